@@ -17,7 +17,7 @@ from pathlib import Path
 
 REPOSITORY = Path(__file__).resolve().parents[1]
 # Files that contain the version -> a regex for the text before the version on its line.
-VERSIONED = {
+VERSION_PREFIXES = {
     "raftkv/__init__.py": '__version__ = "',
     "deploy/chart/Chart.yaml": "version: |appVersion: ",
     "deploy/chart/values.yaml": "image: raftkv:",
@@ -32,21 +32,21 @@ class ReleaseError(Exception):
     """The release can't be made. The message is shown to the user."""
 
 
-def number(version: str) -> tuple[int, ...]:
+def parse_version(version: str) -> tuple[int, ...]:
     """Parse a version into a comparable tuple. Raises ``ReleaseError``."""
     if re.fullmatch(r"\d+\.\d+\.\d+", version) is None:
         raise ReleaseError(f"a version is three numbers, such as 0.2.0, not {version!r}")
     return tuple(map(int, version.split(".")))
 
 
-def released(repository: Path) -> list[str]:
+def list_releases(repository: Path) -> list[str]:
     """Return the versions that have a section in the changelog or a tag, oldest first."""
     logged = re.findall(r"^## (\d+\.\d+\.\d+) - ", (repository / CHANGELOG).read_text("utf-8"), re.MULTILINE)
     tagged = re.findall(r"^v(\d+\.\d+\.\d+)$", git(repository, "tag", "--list"), re.MULTILINE)
-    return sorted({*logged, *tagged}, key=number)
+    return sorted({*logged, *tagged}, key=parse_version)
 
 
-def release_commit(repository: Path, version: str) -> str:
+def find_release_commit(repository: Path, version: str) -> str:
     """Return the commit that made a release. A checkout may lack its tag. Raises ``ReleaseError``."""
     # NB: a shallow clone's oldest commit appears to add the whole changelog, so match the message too.
     conditions = f"-S## {version} - ", "--fixed-strings", f"--grep=Release {version}"
@@ -65,19 +65,19 @@ def previous_release(repository: Path) -> str:
     """
     if not (repository / ".git").exists():
         raise ReleaseError("a source archive lacks the code of earlier releases. Use a git clone")
-    versions = released(repository)
-    last = release_commit(repository, versions[-1])
+    versions = list_releases(repository)
+    last = find_release_commit(repository, versions[-1])
     is_changed = git(repository, "diff", "--name-only", last, "--", PACKAGE)
     return versions[-1] if is_changed else versions[-2]
 
 
-def changes(repository: Path, version: str, day: str) -> dict[str, tuple[str, str]]:
+def plan_edits(repository: Path, version: str, day: str) -> dict[str, tuple[str, str]]:
     """Return the old and new text of each file that the release changes. Raises ``ReleaseError``."""
     log = (repository / CHANGELOG).read_text("utf-8")
     if not log.partition(UNRELEASED)[2].split("\n## ")[0].strip():
         raise ReleaseError(f"{CHANGELOG} has nothing under Unreleased: say what users and operators notice")
     edits = {CHANGELOG: (log, log.replace(UNRELEASED, f"{UNRELEASED}\n## {version} - {day}\n", 1))}
-    for name, prefix_pattern in VERSIONED.items():
+    for name, prefix_pattern in VERSION_PREFIXES.items():
         old = (repository / name).read_text("utf-8")
         new, count = re.subn(rf"^({prefix_pattern})\d[\w.]*", rf"\g<1>{version}", old, flags=re.MULTILINE)
         if not count:
@@ -86,7 +86,7 @@ def changes(repository: Path, version: str, day: str) -> dict[str, tuple[str, st
     return edits
 
 
-def run_nodes(repository: Path, directory: Path) -> None:
+def write_format_samples(repository: Path, directory: Path) -> None:
     """Use the checkout's code to write a sample of each file format to ``directory``."""
     script = '. scripts/venv.sh; ensure_venv dev; run_python -m tools.release_files "$1"'
     if subprocess.run(
@@ -96,16 +96,20 @@ def run_nodes(repository: Path, directory: Path) -> None:
 
 
 def release(
-    repository: Path, version: str, *, dry_run: bool, write_samples: Callable[[Path, Path], None] = run_nodes
+    repository: Path,
+    version: str,
+    *,
+    dry_run: bool,
+    write_samples: Callable[[Path, Path], None] = write_format_samples,
 ) -> None:
     """Make the release. Raises ``ReleaseError`` if it can't be made."""
-    new_version = number(version)
-    releases = released(repository)
-    if releases and new_version <= number(releases[-1]):
+    new_version = parse_version(version)
+    releases = list_releases(repository)
+    if releases and new_version <= parse_version(releases[-1]):
         raise ReleaseError(f"{version} must be above the last release, {releases[-1]}")
     if dirty := git(repository, "status", "--porcelain"):
         raise ReleaseError(f"commit or remove these changes first:\n{dirty}")
-    edits = changes(repository, version, f"{datetime.now(UTC):%Y-%m-%d}")
+    edits = plan_edits(repository, version, f"{datetime.now(UTC):%Y-%m-%d}")
     for name, (old, new) in edits.items():
         if old != new:
             print("".join(unified_diff(old.splitlines(True), new.splitlines(True), name, name, n=1)))

@@ -12,11 +12,11 @@ import tempfile
 from pathlib import Path
 from typing import Any
 
-UNCHECKED = 3
+EXIT_UNCHECKED = 3
 DEADLINE_S = 120.0
 
 
-def report(packages: list[dict[str, Any]]) -> int:
+def report_vulnerabilities(packages: list[dict[str, Any]]) -> int:
     """Print pip-audit's findings, and return the exit code."""
     for package in packages:
         for vulnerability in package.get("vulns", ()):
@@ -27,7 +27,7 @@ def report(packages: list[dict[str, Any]]) -> int:
     if unknown := [package["name"] for package in packages if "skip_reason" in package]:
         names = "any package" if len(unknown) == len(packages) else ", ".join(unknown)
         print(f"The vulnerability database doesn't know {names}")
-        return UNCHECKED
+        return EXIT_UNCHECKED
     print(f"No known vulnerabilities in {len(packages)} packages")
     return 0
 
@@ -45,9 +45,9 @@ def main() -> int:
         except subprocess.TimeoutExpired:
             message = f"no response within {DEADLINE_S:.0f} s"
         if output_path.exists():
-            return report(json.loads(output_path.read_text())["dependencies"])
+            return report_vulnerabilities(json.loads(output_path.read_text())["dependencies"])
     print(f"The vulnerability database can't be reached: {message.splitlines()[-1]}")
-    return UNCHECKED
+    return EXIT_UNCHECKED
 
 
 if __name__ == "__main__":

@@ -29,11 +29,11 @@ DAY_S = 86_400
 def ca(name: str = "ca") -> CertificateAuthority:
     """Return the CA with this name, creating it on first use."""
     directory = Path(tempfile.mkdtemp(prefix="raftkv-certificates-"))
-    atexit.register(_remove, directory, os.getpid())
+    atexit.register(_remove_directory, directory, os.getpid())
     return CertificateAuthority(directory / name)
 
 
-def _remove(directory: Path, owner_pid: int) -> None:
+def _remove_directory(directory: Path, owner_pid: int) -> None:
     if os.getpid() == owner_pid:  # not in a forked process
         shutil.rmtree(directory, ignore_errors=True)
 
@@ -51,14 +51,14 @@ def user_files(name: str = "alice") -> CertificatePaths:
 
 def certificates(issued: CertificatePaths | None = None) -> CertificateReloader:
     """Return a reloader for ``issued``, which defaults to the shared node certificate."""
-    return CertificateReloader(files_of(issued or node_files()), HOST)
+    return CertificateReloader(to_tls_files(issued or node_files()), HOST)
 
 
-def files_of(issued: CertificatePaths) -> TlsFiles:
+def to_tls_files(issued: CertificatePaths) -> TlsFiles:
     return TlsFiles(issued.certificate, issued.key, issued.ca)
 
 
-class Minimal:
+class MinimalCertificate:
     """A certificate with only the required extensions, like those that plain ``openssl`` creates.
 
     The name ``node`` makes it a node certificate, and a name ending in ``ca`` makes it a CA. ``valid_s`` is
@@ -66,7 +66,10 @@ class Minimal:
     """
 
     def __init__(
-        self, name: str, issuer: Minimal | None = None, valid_s: tuple[float, float] = (-DAY_S, 90 * DAY_S)
+        self,
+        name: str,
+        issuer: MinimalCertificate | None = None,
+        valid_s: tuple[float, float] = (-DAY_S, 90 * DAY_S),
     ) -> None:
         self._key = ec.generate_private_key(ec.SECP256R1())
         self._name = x509.Name.from_rfc4514_string(f"CN={name}")
@@ -90,7 +93,9 @@ class Minimal:
         self.expires_at_s = int(expires.timestamp())
 
 
-def install(directory: Path, chain: list[Minimal], cas: list[Minimal]) -> TlsFiles:
+def install_certificates(
+    directory: Path, chain: list[MinimalCertificate], cas: list[MinimalCertificate]
+) -> TlsFiles:
     """Write or overwrite the certificate chain, the key of ``chain[0]`` and the CA bundle."""
     directory.mkdir(exist_ok=True)
     files = TlsFiles(directory / "tls.crt", directory / "tls.key", directory / "ca.crt")

@@ -9,20 +9,20 @@ ROOT = Path(__file__).parents[2]
 DOCS = ROOT / "docs"
 
 
-def read(page: str) -> str:
+def read_doc_page(page: str) -> str:
     """Return the text of ``page``, a path relative to the repository root."""
     return (ROOT / page).read_text(encoding="utf-8")
 
 
-def headings(text: str) -> list[str]:
+def find_headings(text: str) -> list[str]:
     return re.findall(r"^#+ (.*)", re.sub(r"(?s)```.*?```", "", text), re.MULTILINE)
 
 
-def section(text: str, heading: str) -> str:
+def extract_section(text: str, heading: str) -> str:
     """Return the text between a second-level heading and the next one."""
     return text.split(f"\n## {heading}\n")[1].partition("\n## ")[0]
 
 
-def blocks(text: str, language: str) -> list[str]:
+def find_code_blocks(text: str, language: str) -> list[str]:
     """Return the fenced code blocks in ``language``."""
     return re.findall(rf"```{language}\n(.*?)```", text, re.DOTALL)

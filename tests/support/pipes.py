@@ -9,7 +9,7 @@ from pathlib import Path
 
 
 @contextmanager
-def piped(text: str) -> Iterator[Path]:
+def open_text_pipe(text: str) -> Iterator[Path]:
     """Yield the path of a pipe that contains ``text``, like the shell's ``<(echo text)``."""
     reader, writer = os.pipe()
     os.write(writer, f"{text}\n".encode())

@@ -12,24 +12,24 @@ from typing import Any
 
 import pytest
 
-from scripts.release import number
+from scripts.release import parse_version
 
 _ROOT = Path(__file__).parents[1] / "releases"
-OLDER = _ROOT / "older"
+PRE_RELEASE_DIR = _ROOT / "older"
 
 
-def stores(*names: str) -> pytest.MarkDecorator:
+def parametrize_stores(*names: str) -> pytest.MarkDecorator:
     """Run a test with ``store`` set to each of these directories of each release."""
     paths = [release / name for release in sorted(_ROOT.glob("[0-9]*")) for name in names]
     assert paths, "tests/releases has no release"
     return pytest.mark.parametrize("store", paths, ids=lambda path: f"{path.parent.name}-{path.name}")
 
 
-def is_from(store: Path, version: str) -> bool:
+def is_release_at_least(store: Path, version: str) -> bool:
     """Return whether the store was written by release ``version`` or later."""
-    return number(store.parent.name) >= number(version)
+    return parse_version(store.parent.name) >= parse_version(version)
 
 
-def expected(store: Path) -> dict[str, Any]:
+def load_expected(store: Path) -> dict[str, Any]:
     """Return the data that the release's own client read from the store."""
     return json.loads((store / "expected.json").read_text())

@@ -47,12 +47,12 @@ def examples(count: int, **options: Any) -> settings:
     return settings(max_examples=scaled(count), **options)
 
 
-def spread(cases: Iterable[object], every: int) -> list[ParameterSet]:
+def sample_cases(cases: Iterable[object], every: int) -> list[ParameterSet]:
     """Build ``parametrize`` values. One in ``every`` cases always runs; the rest are marked ``deep``."""
-    return spread_rows([(case,) for case in cases], every)
+    return sample_case_rows([(case,) for case in cases], every)
 
 
-def spread_rows(rows: Iterable[Iterable[object]], every: int) -> list[ParameterSet]:
+def sample_case_rows(rows: Iterable[Iterable[object]], every: int) -> list[ParameterSet]:
     """Do the same as ``spread`` for cases with several parameters."""
     return [
         pytest.param(*row, marks=() if number % every == 0 else pytest.mark.deep)

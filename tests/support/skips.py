@@ -12,7 +12,7 @@ NOT_APPLICABLE = "Not applicable"
 Report = pytest.TestReport | pytest.CollectReport
 
 
-class NoSkips:
+class NoSkipsPlugin:
     """A pytest plugin that turns skipped tests and modules into failures."""
 
     @pytest.hookimpl(wrapper=True, tryfirst=True)

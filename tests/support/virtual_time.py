@@ -40,7 +40,7 @@ _READ_DEADLINE_S = 60.0
 _MAX_EVENTS = 5_000_000
 
 
-class _Loopback(SocketNetwork):
+class _LoopbackNetwork(SocketNetwork):
     def draw_delay_ms(self, one: str, other: str) -> float:
         return ITERATION_MS + self.host_delays_ms.get(one, 0.0) + self.host_delays_ms.get(other, 0.0)
 
@@ -58,11 +58,11 @@ class MemoryLoop(VirtualLoop):
         self.executor_call_s = 0.0
         self._executor_clock_s = 0.0
         self.world.now_ms = _START_MS
-        self.sockets = _Loopback(self.world)
+        self.sockets = _LoopbackNetwork(self.world)
         self.sockets.window_bytes = WINDOW_BYTES
         # Unhandled exceptions from callbacks and tasks. Any entry fails the test.
-        self.complaints: list[dict[str, Any]] = []
-        self.set_exception_handler(lambda _, context: self.complaints.append(context))
+        self.unhandled_errors: list[dict[str, Any]] = []
+        self.set_exception_handler(lambda _, context: self.unhandled_errors.append(context))
         self._ports = count(10_001)
         self._generators: WeakSet[AsyncGenerator[Any, Any]] = WeakSet()
 
@@ -86,9 +86,9 @@ class MemoryLoop(VirtualLoop):
         finally:
             sys.set_asyncgen_hooks(*hooks)
 
-    def start(self, work: Awaitable[T]) -> Pending[T]:
+    def start(self, work: Awaitable[T]) -> BlockingFuture[T]:
         """Schedule ``work``. It makes progress whenever the loop runs."""
-        return Pending(self, asyncio.ensure_future(work, loop=self))
+        return BlockingFuture(self, asyncio.ensure_future(work, loop=self))
 
     def run(self, work: Awaitable[T]) -> T:
         """Run until ``work`` is done, and return its result."""
@@ -113,7 +113,7 @@ class MemoryLoop(VirtualLoop):
         port: int = 0,
         certificates: CertificateReloader | None = None,
         on_shortage: object = None,
-    ) -> Listener:
+    ) -> MemoryListener:
         """Accept connections on ``port``, or on a free port if it is 0. ``certificates`` enables TLS."""
         if certificates is not None:
             protocol = cast(Any, TlsProtocolFactory(protocol, lambda: certificates.current.client_port))
@@ -121,7 +121,7 @@ class MemoryLoop(VirtualLoop):
         if str(port) in self.sockets.listeners:
             raise OSError(errno.EADDRINUSE, "Address already in use")
         self.sockets.listeners[str(port)] = self, protocol
-        return Listener(self.sockets, port)
+        return MemoryListener(self.sockets, port)
 
     def connect(self, port: int) -> BlockingSocket:
         """Connect to ``port``. Raise ``ConnectionRefusedError`` if nothing is listening."""
@@ -138,7 +138,7 @@ class MemoryLoop(VirtualLoop):
             self.start(asyncio.wait(tasks)).result(_READ_DEADLINE_S)
         self.run(self.shutdown_asyncgens())
         self.kill()
-        assert not self.complaints, self.complaints
+        assert not self.unhandled_errors, self.unhandled_errors
 
     # -- for asyncio, and for raftkv's clients -------------------------------------------------------------
 
@@ -151,8 +151,8 @@ class MemoryLoop(VirtualLoop):
 
     async def create_server(  # type: ignore[override]
         self, protocol_factory: Callable[[], Any], host: str = "", port: int = 0, **options: object
-    ) -> Server:
-        return Server(self.sockets, self.listen(protocol_factory, port).port)
+    ) -> MemoryServer:
+        return MemoryServer(self.sockets, self.listen(protocol_factory, port).port)
 
     def client_transport(self) -> SimHttpTransport:
         return SimHttpTransport()
@@ -184,7 +184,7 @@ class MemoryLoop(VirtualLoop):
             self.create_task(cast("Coroutine[Any, Any, None]", generator.aclose()))
 
 
-class Pending(Generic[T]):
+class BlockingFuture(Generic[T]):
     """The result of work started by a synchronous test, similar to ``concurrent.futures.Future``."""
 
     def __init__(self, loop: MemoryLoop, future: asyncio.Future[T]) -> None:
@@ -199,7 +199,7 @@ class Pending(Generic[T]):
         return self._future.result()
 
 
-class Listener:
+class MemoryListener:
     """An in-memory listening port, similar to ``TcpAcceptor``."""
 
     def __init__(self, sockets: SocketNetwork, port: int) -> None:
@@ -210,7 +210,7 @@ class Listener:
         self._listeners.pop(str(self.port), None)
 
 
-class Server:
+class MemoryServer:
     """The in-memory result of ``asyncio.start_server``. It doubles as its own listening socket."""
 
     def __init__(self, sockets: SocketNetwork, port: int) -> None:
@@ -218,7 +218,7 @@ class Server:
         self.sockets = [self]
         self._listeners = sockets.listeners
 
-    async def __aenter__(self) -> Server:
+    async def __aenter__(self) -> MemoryServer:
         return self
 
     async def __aexit__(self, *error: object) -> None:
@@ -243,7 +243,7 @@ class BlockingSocket(io.RawIOBase, asyncio.Protocol):
     def __init__(self, loop: MemoryLoop) -> None:
         self._loop = loop
         self._received = bytearray()
-        self._has_ended = False
+        self._is_at_eof = False
         self._error: Exception | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -255,11 +255,11 @@ class BlockingSocket(io.RawIOBase, asyncio.Protocol):
         self._transport.pause_reading()
 
     def eof_received(self) -> bool:
-        self._has_ended = True
+        self._is_at_eof = True
         return True
 
     def connection_lost(self, exc: Exception | None) -> None:
-        self._has_ended = True
+        self._is_at_eof = True
         self._error = exc
 
     def sendall(self, data: bytes) -> None:
@@ -275,7 +275,7 @@ class BlockingSocket(io.RawIOBase, asyncio.Protocol):
     def recv(self, size_bytes: int) -> bytes:
         if not self._received:
             self._transport.resume_reading()
-            self._loop.run_until(lambda: self._received or self._has_ended, _READ_DEADLINE_S)
+            self._loop.run_until(lambda: self._received or self._is_at_eof, _READ_DEADLINE_S)
         if not self._received and self._error is not None:
             raise self._error
         data = bytes(self._received[:size_bytes])
@@ -309,11 +309,11 @@ async def settle() -> None:
         await asyncio.sleep(0)
 
 
-def stand_still(ms: float) -> None:
+def simulate_process_pause(ms: float) -> None:
     """Advance virtual time without running timers, as if the process were paused."""
     cast(MemoryLoop, asyncio.get_running_loop()).world.now_ms += ms
 
 
-def after(delay_ms: float) -> float:
+def deadline_after(delay_ms: float) -> float:
     """Return the deadline ``delay_ms`` from now, in loop time."""
     return asyncio.get_running_loop().time() + delay_ms / 1000

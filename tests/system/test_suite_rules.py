@@ -13,7 +13,7 @@ pytestmark = pytest.mark.deep
 
 ROOT = Path(__file__).parents[2]
 
-REAL_THINGS = """
+REAL_IO_TESTS = """
 import contextlib, socket, subprocess, threading
 import pytest
 
@@ -72,7 +72,7 @@ def run_pytest(directory: Path, tier: str, source: str, *options: str, prelude: 
 
 
 def test_unit_test_fails_when_using_socket_process_or_thread(tmp_path: Path) -> None:
-    output = run_pytest(tmp_path, "unit", REAL_THINGS)
+    output = run_pytest(tmp_path, "unit", REAL_IO_TESTS)
     assert "3 failed, 1 passed, 1 error" in output
     for action in ("listen on a socket", "open a network connection", "start a process", "start a thread"):
         assert f"A unit test must not {action}" in output

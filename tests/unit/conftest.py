@@ -24,7 +24,7 @@ from tests.support.virtual_time import MemoryLoop
 _STEP_S = 0.0001
 
 # Python audit events (PEP 578), with descriptions for the failure message.
-_FORBIDDEN = {
+_FORBIDDEN_AUDIT_EVENTS = {
     "socket.bind": "listen on a socket",
     "socket.connect": "open a network connection",
     "socket.sendto": "send a datagram",
@@ -41,9 +41,9 @@ _guarded = threading.local()
 
 
 def _guard(event: str, arguments: object) -> None:
-    if event in _FORBIDDEN and hasattr(_guarded, "violations"):
+    if event in _FORBIDDEN_AUDIT_EVENTS and hasattr(_guarded, "violations"):
         _guarded.violations.append(
-            f"A unit test must not {_FORBIDDEN[event]}. Use the fixture loop, or move it to tests/system."
+            f"A unit test must not {_FORBIDDEN_AUDIT_EVENTS[event]}. Use the fixture loop, or move it to tests/system."
         )
         pytest.fail(_guarded.violations[-1])
 
@@ -91,27 +91,27 @@ def _steady_processor() -> Iterator[None]:
 
 
 @cache
-def _loop_of_this_test() -> MemoryLoop:
+def _get_test_loop() -> MemoryLoop:
     return MemoryLoop()
 
 
 def pytest_asyncio_loop_factories() -> dict[str, Callable[[], MemoryLoop]]:
-    return {"memory": _loop_of_this_test}
+    return {"memory": _get_test_loop}
 
 
 @pytest.fixture(autouse=True)
 def _finish_the_loop() -> Iterator[None]:
     yield
-    if _loop_of_this_test.cache_info().currsize:
-        loop = _loop_of_this_test()
-        _loop_of_this_test.cache_clear()
+    if _get_test_loop.cache_info().currsize:
+        loop = _get_test_loop()
+        _get_test_loop.cache_clear()
         loop.finish()
 
 
 @pytest.fixture
 def loop() -> MemoryLoop:
     """The test's event loop. An async test runs on it, and a synchronous test drives it."""
-    return _loop_of_this_test()
+    return _get_test_loop()
 
 
 @pytest.fixture(scope="module")

@@ -24,7 +24,7 @@ EXEMPT = PACKAGE / "sim/world/internals.py"
 DOCUMENTED = {"_asdict", "_current_frames", "_exit", "_fields", "_getframe", "_make", "_replace", "_thread"}
 # APScheduler's ``BaseJobStore`` requires a store to set these on its jobs, from its own attributes. And no
 # public API reports whether a scheduler has a job's executor, without which it deletes the job.
-DEMANDED = {
+ALLOWED_NAMES_BY_FILE = {
     PACKAGE / "contrib/apscheduler.py": {"_alias", "_jobstore_alias", "_scheduler", "_lookup_executor"},
     # No public name tells whether Django runs tests. test_django_isolation.py fails if this one changes.
     PACKAGE / "contrib/django/conf.py": {"_TestState"},
@@ -36,15 +36,15 @@ def is_private(name: str) -> bool:
 
 
 @cache
-def nodes_of(tree: ast.AST) -> list[ast.AST]:
+def list_nodes(tree: ast.AST) -> list[ast.AST]:
     """Return all nodes of ``tree``. The result is cached, because walking trees dominates the run time."""
     return list(ast.walk(tree))
 
 
-def defined(tree: ast.AST) -> set[str]:
+def find_defined_names(tree: ast.AST) -> set[str]:
     """Return the names of the functions, classes, variables and ``self`` attributes defined in ``tree``."""
     names = set()
-    for node in nodes_of(tree):
+    for node in list_nodes(tree):
         match node:
             case ast.FunctionDef(name) | ast.AsyncFunctionDef(name) | ast.ClassDef(name):
                 names.add(name)
@@ -56,13 +56,13 @@ def defined(tree: ast.AST) -> set[str]:
 
 
 @cache
-def names_of(base: type) -> set[str]:
+def find_class_member_names(base: type) -> set[str]:
     with suppress(OSError, TypeError, SyntaxError):  # no source is available
-        return {*vars(base), *defined(ast.parse(inspect.getsource(base)))}
+        return {*vars(base), *find_defined_names(ast.parse(inspect.getsource(base)))}
     return set(vars(base))
 
 
-def inherited(node: ast.ClassDef, imported: dict[str, str]) -> set[str]:
+def find_inherited_names(node: ast.ClassDef, imported: dict[str, str]) -> set[str]:
     """Return the names that a class inherits from base classes in other packages."""
     names = set()
     for base in node.bases:
@@ -72,41 +72,43 @@ def inherited(node: ast.ClassDef, imported: dict[str, str]) -> set[str]:
         if first in imported and not imported[first].startswith("django.tasks."):
             base_class = pkgutil.resolve_name(imported[first] + dot + rest)
             for ancestor in getattr(base_class, "__mro__", ()):
-                names |= names_of(ancestor)
+                names |= find_class_member_names(ancestor)
     return names
 
 
-def foreign_names(tree: ast.Module, own: set[str]) -> Iterator[str]:
+def find_external_private_names(tree: ast.Module, own: set[str]) -> Iterator[str]:
     imported = {}
-    for node in nodes_of(tree):
+    for node in list_nodes(tree):
         if isinstance(node, ast.Import | ast.ImportFrom):
             for alias in node.names:
                 path = f"{node.module}.{alias.name}" if isinstance(node, ast.ImportFrom) else alias.name
                 if not path.startswith("raftkv"):
                     imported[alias.asname or alias.name] = path
                     yield from filter(is_private, path.split("."))
-    for node in nodes_of(tree):
+    for node in list_nodes(tree):
         match node:
             case ast.Attribute(owner, name) | ast.Call(
                 ast.Name("getattr" | "setattr" | "hasattr" | "delattr"), [owner, ast.Constant(str(name)), *_]
             ):
                 if is_private(name) and (name not in own or ast.unparse(owner).partition(".")[0] in imported):
                     yield name
-            case ast.ClassDef() if inherited_private := set(filter(is_private, inherited(node, imported))):
-                used = {child.attr for child in nodes_of(node) if isinstance(child, ast.Attribute)}
-                yield from (used | defined(node)) & inherited_private
+            case ast.ClassDef() if inherited_private := set(
+                filter(is_private, find_inherited_names(node, imported))
+            ):
+                used = {child.attr for child in list_nodes(node) if isinstance(child, ast.Attribute)}
+                yield from (used | find_defined_names(node)) & inherited_private
 
 
 def test_raftkv_uses_no_private_names_of_other_packages_outside_allowlist() -> None:
     trees = {path: ast.parse(path.read_bytes()) for path in PACKAGE.rglob("*.py") if path != EXEMPT}
-    raftkv_names = set().union(*map(defined, trees.values()))
+    raftkv_names = set().union(*map(find_defined_names, trees.values()))
     violations = {
         f"{path}: {name}"
         for path, tree in trees.items()
-        for name in foreign_names(tree, raftkv_names)
-        if name not in DEMANDED.get(path, ())
+        for name in find_external_private_names(tree, raftkv_names)
+        if name not in ALLOWED_NAMES_BY_FILE.get(path, ())
     }
-    nodes_of.cache_clear()
+    list_nodes.cache_clear()
     assert violations == set()
 
 
@@ -123,4 +125,4 @@ def test_raftkv_uses_no_private_names_of_other_packages_outside_allowlist() -> N
     ],
 )
 def test_checker_detects_external_private_name_in_sample_code(source: str) -> None:
-    assert list(foreign_names(ast.parse(source), own={"_loop", "_put"}))
+    assert list(find_external_private_names(ast.parse(source), own={"_loop", "_put"}))

@@ -7,17 +7,17 @@ import itertools
 
 import pytest
 
-from tests.support.virtual_time import WINDOW_BYTES, MemoryLoop, Server
+from tests.support.virtual_time import WINDOW_BYTES, MemoryLoop, MemoryServer
 from tests.support.waiting import until
 
-Ends = tuple[asyncio.StreamReader, asyncio.StreamWriter]
+StreamPair = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 
 
-async def connected() -> tuple[Ends, Ends]:
+async def open_connected_pair() -> tuple[StreamPair, StreamPair]:
     """Open a connection, and return its client and server ends."""
-    accepted: asyncio.Queue[Ends] = asyncio.Queue()
+    accepted: asyncio.Queue[StreamPair] = asyncio.Queue()
     server = await asyncio.start_server(lambda *ends: accepted.put_nowait(ends))
-    assert isinstance(server, Server)
+    assert isinstance(server, MemoryServer)
     return await asyncio.open_connection(port=server.port), await accepted.get()
 
 
@@ -50,7 +50,7 @@ async def test_until_raises_assertion_error_if_condition_never_holds() -> None:
 
 
 async def test_drain_blocks_on_slow_reader_and_close_delivers_buffered_data() -> None:
-    (_, writer), (reader, other) = await connected()
+    (_, writer), (reader, other) = await open_connected_pair()
     data = bytes(range(256)) * (WINDOW_BYTES // 16)
     writer.write(data)
     with pytest.raises(TimeoutError):
@@ -61,7 +61,7 @@ async def test_drain_blocks_on_slow_reader_and_close_delivers_buffered_data() ->
 
 
 async def test_blocked_writer_gets_connection_reset_when_peer_closes() -> None:
-    (_, writer), (_, other) = await connected()
+    (_, writer), (_, other) = await open_connected_pair()
     writer.write(bytes(16 * WINDOW_BYTES))
     other.close()
     with pytest.raises(ConnectionResetError):

@@ -16,11 +16,11 @@ from playwright.sync_api import Page
 
 from raftkv import Client
 from raftkv.testing import LocalCluster
-from tests.support.dashboard.browser import CHROMIUM, chromium, see
+from tests.support.dashboard.browser import CHROMIUM, chromium, expect_text
 from tests.support.pages import DOCS
-from tools.bench.common.harness import RunError, run_main, say
+from tools.bench.common.harness import RunError, echo, run_main
 
-TARGET = DOCS / "images" / "failover.gif"
+GIF_PATH = DOCS / "images" / "failover.gif"
 FRAME_S = 0.4
 SCENE_S = 5
 HEALTHY = "1 more node may fail"
@@ -54,11 +54,11 @@ def record_scene(page: Page, client: Client, caption: str, until: str) -> Iterat
         raise RunError(f"The dashboard didn't say {until!r} within {SCENE_S} s. Record on a quieter machine.")
 
 
-def record(page: Page, cluster: LocalCluster) -> Iterator[Frame]:
+def record_failover(page: Page, cluster: LocalCluster) -> Iterator[Frame]:
     leader = cluster.leader()
     follower = next(node for node in cluster.nodes if node.name != leader.name)
     page.goto(f"{follower.url}/ui")
-    see(page, HEALTHY)
+    expect_text(page, HEALTHY)
     page.add_style_tag(content=STYLE)
     with cluster.client() as client:
         yield from record_scene(page, client, f"1. {leader.name} is the leader. A client writes.", HEALTHY)
@@ -69,7 +69,7 @@ def record(page: Page, cluster: LocalCluster) -> Iterator[Frame]:
         yield from record_scene(page, client, f"3. {leader.name} restarts, and catches up.", HEALTHY)
 
 
-def save(frames: Sequence[Frame]) -> None:
+def save_gif(frames: Sequence[Frame]) -> None:
     """Write the GIF. Its frames share one palette, so that each stores only the pixels that change."""
     images = [Image.open(io.BytesIO(frame.png)).convert("RGB") for frame in frames]
 
@@ -77,8 +77,8 @@ def save(frames: Sequence[Frame]) -> None:
     palette = images[len(images) // 2].quantize(128, Image.Quantize.MAXCOVERAGE)
     first, *others = (image.quantize(palette=palette, dither=Image.Dither.NONE) for image in images)
     durations_ms = [frame.duration_ms for frame in frames]
-    first.save(TARGET, save_all=True, append_images=others, duration=durations_ms, loop=0, optimize=True)
-    say(f"Wrote {TARGET}: {sum(durations_ms) / 1000:.0f} s, {TARGET.stat().st_size // 1024} KiB")
+    first.save(GIF_PATH, save_all=True, append_images=others, duration=durations_ms, loop=0, optimize=True)
+    echo(f"Wrote {GIF_PATH}: {sum(durations_ms) / 1000:.0f} s, {GIF_PATH.stat().st_size // 1024} KiB")
 
 
 def main(arguments: Sequence[str] | None) -> int:
@@ -87,8 +87,8 @@ def main(arguments: Sequence[str] | None) -> int:
         raise RunError("Chromium is not installed. Debian: apt install chromium")
     with chromium() as browser, LocalCluster() as cluster:
         page = browser.new_page(viewport={"width": 1000, "height": 690}, bypass_csp=True)
-        frames = list(record(page, cluster))
-    save(frames)
+        frames = list(record_failover(page, cluster))
+    save_gif(frames)
     return 0
 
 

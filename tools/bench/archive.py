@@ -14,25 +14,32 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 import raftkv
-from tools.bench.common.document import environment, write_section
-from tools.bench.common.harness import Cluster, finish, make_parser, run_main, running_cluster, say
+from tools.bench.common.document import describe_environment, write_section
+from tools.bench.common.harness import Cluster, echo, make_parser, report_verdict, run_main, running_cluster
+from tools.bench.common.preload import write_keys
 from tools.bench.common.process_stats import resident_bytes
-from tools.bench.common.stores import write_keys
 from tools.bench.common.wrk import require_tools, run_wrk
 
-LEAST_RATE = 0.85
-MOST_MEMORY = 1.1
-MOST_TIME = 2.0
+MIN_THROUGHPUT_RATIO = 0.85
+MAX_MEMORY_RATIO = 1.1
+MAX_LATENCY_RATIO = 2.0
 KEYS = 10_000
 VALUE_BYTES = 64
 CONNECTIONS = 64
 FEW_CHANGES = 100_000
 VERSIONS = 10
 # By default, the in-memory log grows by 64 MiB between snapshots, regardless of the archive.
-GROWING = ("--archive-bytes", str(16 << 30), "--snapshot-bytes", str(4 << 20), "--snapshot-margin-bytes", "0")
+LARGE_ARCHIVE_OPTIONS = (
+    "--archive-bytes",
+    str(16 << 30),
+    "--snapshot-bytes",
+    str(4 << 20),
+    "--snapshot-margin-bytes",
+    "0",
+)
 
 
-class Size(NamedTuple):
+class ArchiveMeasurement(NamedTuple):
     """A node's footprint after ``changes`` changes, and the median time to read one key's history."""
 
     changes: int
@@ -60,10 +67,12 @@ async def compare_puts(options: argparse.Namespace) -> tuple[str, list[str]]:
         "| PUTs/s with the archive | without | ratio |\n|---:|---:|---:|\n"
         f"| {rate:,.0f} | {baseline:,.0f} | {rate / baseline:.2f} |\n"
     )
-    return table, [f"PUTs reach {rate / baseline:.2f} times the rate"] if rate < LEAST_RATE * baseline else []
+    return table, [
+        f"PUTs reach {rate / baseline:.2f} times the rate"
+    ] if rate < MIN_THROUGHPUT_RATIO * baseline else []
 
 
-async def grow(cluster: Cluster, key: str, changes: int) -> Size:
+async def grow_and_measure(cluster: Cluster, key: str, changes: int) -> ArchiveMeasurement:
     """Write ``changes`` changes, interleaved with versions of ``key``, and then measure the node."""
     (node,) = cluster.nodes
     for version in range(VERSIONS):
@@ -76,16 +85,18 @@ async def grow(cluster: Cluster, key: str, changes: int) -> Size:
         response = await cluster.request("GET", node, f"/v1/history?key={key}")
         times_ms.append((time.perf_counter() - start_s) * 1000)
         assert len(response.body["versions"]) == VERSIONS, response
-    status = await cluster.running_status(node)
+    status = await cluster.require_status(node)
     memory_bytes = resident_bytes(node.pid)
-    return Size(status["revision"], status["archive"]["bytes"], memory_bytes, statistics.median(times_ms))
+    return ArchiveMeasurement(
+        status["revision"], status["archive"]["bytes"], memory_bytes, statistics.median(times_ms)
+    )
 
 
 async def compare_sizes(options: argparse.Namespace) -> tuple[str, list[str]]:
     """Compare a small archive with a large one. Return the table and the missed goals."""
-    async with running_cluster(options.directory, size=1, options=GROWING) as cluster:
-        few = await grow(cluster, "few", FEW_CHANGES)
-        many = await grow(cluster, "many", options.changes)
+    async with running_cluster(options.directory, size=1, options=LARGE_ARCHIVE_OPTIONS) as cluster:
+        few = await grow_and_measure(cluster, "few", FEW_CHANGES)
+        many = await grow_and_measure(cluster, "many", options.changes)
     table = "| changes | on disk | memory | one key's history |\n|---:|---:|---:|---:|\n"
     for size in (few, many):
         table += (
@@ -93,8 +104,8 @@ async def compare_sizes(options: argparse.Namespace) -> tuple[str, list[str]]:
             f"| {size.memory_bytes >> 20:,} MiB | {size.history_ms:.1f} ms |\n"
         )
     ratios = {
-        "memory": (many.memory_bytes / few.memory_bytes, MOST_MEMORY),
-        "time": (many.history_ms / few.history_ms, MOST_TIME),
+        "memory": (many.memory_bytes / few.memory_bytes, MAX_MEMORY_RATIO),
+        "time": (many.history_ms / few.history_ms, MAX_LATENCY_RATIO),
     }
     return table, [
         f"{ratio:.2f} times the {metric}" for metric, (ratio, limit) in ratios.items() if ratio > limit
@@ -108,14 +119,14 @@ async def run(options: argparse.Namespace) -> int:
     for compare, is_enabled in ((compare_puts, options.repetitions), (compare_sizes, options.changes)):
         if is_enabled:
             table, missed_here = await compare(options)
-            say(table)
+            echo(table)
             tables.append(table)
             missed += missed_here
     if options.write:
         turns = f"turns of PUTs: {options.repetitions}, of {options.seconds} s"
-        details = environment(f"raftkv {raftkv.__version__}; {turns}")
+        details = describe_environment(f"raftkv {raftkv.__version__}; {turns}")
         write_section("scripts/bench archive", [*tables, details])
-    return finish("archive", missed)
+    return report_verdict("archive", missed)
 
 
 def main(arguments: Sequence[str] | None) -> int:

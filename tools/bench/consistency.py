@@ -20,13 +20,13 @@ from pathlib import Path
 
 import aiohttp
 
-from tests.support.cluster.harness import Node
+from tests.support.cluster.harness import HarnessNode
 from tools.bench.common.document import write_section
-from tools.bench.common.harness import RunError, make_parser, run_main, running_cluster, say
+from tools.bench.common.harness import RunError, echo, make_parser, run_main, running_cluster
 from tools.bench.common.open_loop import percentile
+from tools.bench.common.preload import write_keys
 from tools.bench.common.process_stats import load_average
-from tools.bench.common.stores import write_keys
-from tools.bench.common.wrk import Run, require_tools
+from tools.bench.common.wrk import LoadResult, require_tools
 from tools.bench.throughput.bench import run_load
 
 PAGE = Path(__file__).parents[2] / "docs" / "guide" / "consistency.md"
@@ -34,7 +34,7 @@ LOAD_POLL_S = 5.0
 
 
 @dataclass(frozen=True, slots=True)
-class Level:
+class ReadScenario:
     """A consistency level and a target node. In ``query``, ``{revision}`` is the current revision."""
 
     name: str
@@ -47,20 +47,20 @@ class Level:
 
 
 LEVELS = [
-    Level("linearizable", "consistency=linearizable", on_leader=True),
-    Level("linearizable", "consistency=linearizable"),
-    Level("lease", "consistency=lease", on_leader=True),
-    Level("lease", "consistency=lease"),
-    Level("stale, max_staleness=500ms", "consistency=stale&max_staleness=500ms"),
-    Level("stale", "consistency=stale"),
-    Level("stale, min_revision", "consistency=stale&min_revision={revision}"),
+    ReadScenario("linearizable", "consistency=linearizable", on_leader=True),
+    ReadScenario("linearizable", "consistency=linearizable"),
+    ReadScenario("lease", "consistency=lease", on_leader=True),
+    ReadScenario("lease", "consistency=lease"),
+    ReadScenario("stale, max_staleness=500ms", "consistency=stale&max_staleness=500ms"),
+    ReadScenario("stale", "consistency=stale"),
+    ReadScenario("stale, min_revision", "consistency=stale&min_revision={revision}"),
 ]
-Results = Mapping[Level, Mapping[int, Sequence[Run]]]
+Results = Mapping[ReadScenario, Mapping[int, Sequence[LoadResult]]]
 """level -> connections -> runs"""
 
 
 @dataclass(frozen=True, slots=True)
-class ReadYourWrites:
+class ReadYourWritesLatencies:
     """Latencies of writes through the leader, and of reading them back through a follower."""
 
     write_ms: Sequence[float]
@@ -68,10 +68,10 @@ class ReadYourWrites:
 
 
 async def measure(
-    leader: Node, follower: Node, nodes: Sequence[Node], options: argparse.Namespace
+    leader: HarnessNode, follower: HarnessNode, nodes: Sequence[HarnessNode], options: argparse.Namespace
 ) -> Results:
     levels = [level for level in LEVELS if not options.only or level.name in options.only]
-    results: dict[Level, dict[int, list[Run]]] = {
+    results: dict[ReadScenario, dict[int, list[LoadResult]]] = {
         level: {number: [] for number in options.connections} for level in levels
     }
     async with (
@@ -89,14 +89,16 @@ async def measure(
                 if run.failed:
                     raise RunError(f"{run.failed} reads failed at level {level.name}: {run.errors}")
                 results[level][connections].append(run)
-                say(
+                echo(
                     f"turn {repetition}  {level.name:27} {level.target:9} {connections:3} connections:"
                     f" {run.per_second:8,.0f}/s  p50 {run.p50_ms:6.2f} ms  p99 {run.p99_ms:6.2f} ms"
                 )
     return results
 
 
-async def measure_read_your_writes(leader: Node, follower: Node, count: int) -> ReadYourWrites:
+async def measure_read_your_writes(
+    leader: HarnessNode, follower: HarnessNode, count: int
+) -> ReadYourWritesLatencies:
     write_ms = []
     read_ms = []
     async with aiohttp.ClientSession() as session:
@@ -113,20 +115,22 @@ async def measure_read_your_writes(leader: Node, follower: Node, count: int) -> 
             write_ms.append((written_s - started_s) * 1000)
             if read != value:
                 raise RunError(f"Wrote {value!r} at revision {revision}, but read {read!r}")
-    return ReadYourWrites(write_ms, read_ms)
+    return ReadYourWritesLatencies(write_ms, read_ms)
 
 
 def format_ms(values: Sequence[float]) -> str:
     return f"{statistics.median(values):.2f} ms (p99 {percentile(values, 99):.2f})"
 
 
-def cpu_us(run: Run, seconds: float) -> float:
+def cpu_us(run: LoadResult, seconds: float) -> float:
     """Return the CPU time per read, summed over all nodes, or NaN if it is unknown."""
     used_s = sum(run.cpu_s.values()) if run.cpu_s else float("nan")
     return used_s / (run.per_second * seconds) * 1e6
 
 
-def table(results: Results, timings: ReadYourWrites, load: float, options: argparse.Namespace) -> str:
+def format_table(
+    results: Results, timings: ReadYourWritesLatencies, load: float, options: argparse.Namespace
+) -> str:
     columns = [f"{number} conn.: reads/s | p50 ms | p99 ms | CPU µs" for number in options.connections]
     lines = [f"| level | sent to | {' | '.join(columns)} |", "|---|---|" + "--:|" * (4 * len(columns))]
     for level, by_connections in results.items():
@@ -159,19 +163,19 @@ async def wait_for_low_load(max_load: float, timeout_s: float) -> float:
 async def run(options: argparse.Namespace) -> int:
     require_tools(wrk="wrk")
     load = await wait_for_low_load(options.max_load, options.patience)
-    say(f"Load average: {load:.1f}")
+    echo(f"Load average: {load:.1f}")
     lease = ("--leader-lease", f"{options.lease_ms}ms")
     async with running_cluster(options.directory, options=lease) as cluster:
         leader = await cluster.leader()
         follower = cluster.others(leader)[0]
         await write_keys("raftkv", leader.url, options.keys, options.value_bytes)
-        await cluster.caught_up(follower)
+        await cluster.until_caught_up(follower)
         results = await measure(leader, follower, cluster.nodes, options)
         timings = await measure_read_your_writes(leader, follower, options.own_writes)
         if await cluster.leader() is not leader:
             raise RunError("The leader has changed, so the results are invalid")
-    text = table(results, timings, load, options)
-    say(f"\n{text}")
+    text = format_table(results, timings, load, options)
+    echo(f"\n{text}")
     if options.write is not None:
         write_section("scripts/bench consistency", [text], options.write)
     return 0

@@ -23,36 +23,43 @@ from raftkv.etcd.api import server  # noqa: F401 - declares the methods
 from raftkv.etcd.api.calls import JSON_METHODS
 from raftkv.etcd.formats.json_format import JsonCodec
 from raftkv.state_machine.engine.machine import KvMachine
-from tests.support.cluster.harness import Node
-from tests.support.costs.requests import Costly, Sizes, at_the_end, each, fill, of_etcd
+from tests.support.cluster.harness import HarnessNode
+from tests.support.costs.requests import (
+    ExpensiveRequest,
+    StoreSizes,
+    fill_store,
+    generate_etcd_requests,
+    generate_final_requests,
+    generate_rest_requests,
+)
 from tools.bench.common.harness import (
     Cluster,
     RunError,
-    finish,
+    echo,
     make_parser,
+    report_verdict,
     run_main,
     running_cluster,
-    say,
 )
 from tools.bench.common.process_stats import load_average
-from tools.bench.snapshot_stall import Latencies, cancel_all, terms, write_data
+from tools.bench.snapshot_stall import Latencies, cancel_all, fetch_terms, write_snapshots
 
 GOAL_MS = 50.0
-PROBE_PAUSE_S = 0.005
+PROBE_INTERVAL_S = 0.005
 IDLE_S = 5.0
 SETTLE_S = 0.3
 REQUEST_TIMEOUT_S = 60
 
 
-def prepare(nodes: Sequence[Node], sizes: Sizes) -> None:
+def prepare(nodes: Sequence[HarnessNode], sizes: StoreSizes) -> None:
     """Write the nodes' initial data."""
     machine = KvMachine()
-    fill(machine, sizes)
+    fill_store(machine, sizes)
     applied = machine.store.revision
-    write_data(nodes, machine, SnapshotMeta(Index(applied), Term(1), applied))
+    write_snapshots(nodes, machine, SnapshotMeta(Index(applied), Term(1), applied))
 
 
-async def probe(cluster: Cluster, node: Node, latencies: Latencies) -> None:
+async def probe(cluster: Cluster, node: HarnessNode, latencies: Latencies) -> None:
     """Alternately write and read a small key through ``node``."""
     url = f"{node.url}/v1/kv/probe/{node.name}"
     while True:
@@ -62,18 +69,18 @@ async def probe(cluster: Cluster, node: Node, latencies: Latencies) -> None:
                 await response.read()
                 if response.status >= 300:
                     latencies.failures.append(f"{method} through {node.name}: {response.status}")
-            latencies.sent.append((sent_s, time.perf_counter() - sent_s))
-            await asyncio.sleep(PROBE_PAUSE_S)
+            latencies.samples.append((sent_s, time.perf_counter() - sent_s))
+            await asyncio.sleep(PROBE_INTERVAL_S)
 
 
-def over_grpc(request: Costly) -> Costly:
+def convert_to_grpc(request: ExpensiveRequest) -> ExpensiveRequest:
     """Convert a JSON request for etcd's API to the equivalent gRPC call, whose success status is 0."""
     method = JSON_METHODS[request.path]
     message = JsonCodec().decode(method.request_type, request.body or b"").SerializeToString()
     return request._replace(path=method.grpc_path, body=len(message).to_bytes(5) + message, status=0)
 
 
-async def send(node: Node, request: Costly) -> int:
+async def send(node: HarnessNode, request: ExpensiveRequest) -> int:
     """Send a request with curl, so that a large response doesn't delay the probes. Return the status."""
     command = ["curl", "--silent", "--output", os.devnull, "--dump-header", "-", "--globoff"]
     command += ["--max-time", str(REQUEST_TIMEOUT_S), "--request", request.method, node.url + request.path]
@@ -94,17 +101,17 @@ async def send(node: Node, request: Costly) -> int:
     return int([-1, *re.findall(rb"(?:HTTP/1.1|grpc-status:) (\d+)", head)][-1])
 
 
-async def measure(cluster: Cluster, sizes: Sizes, delays_ms: dict[str, list[float]]) -> list[str]:
+async def measure(cluster: Cluster, sizes: StoreSizes, delays_ms: dict[str, list[float]]) -> list[str]:
     """Send every type of request, and add the probes' delays to ``delays_ms``. Return other violations."""
     leader = await cluster.leader()
-    before = await terms(cluster)
+    before = await fetch_terms(cluster)
     async with cluster.session.put(f"{leader.url}/v1/kv/first") as response:
         revision = (await response.json())["revision"]
     requests = [
-        *each(sizes, revision),
-        *of_etcd(sizes, "json"),
-        *map(over_grpc, of_etcd(sizes, "grpc")),
-        *at_the_end(),
+        *generate_rest_requests(sizes, revision),
+        *generate_etcd_requests(sizes, "json"),
+        *map(convert_to_grpc, generate_etcd_requests(sizes, "grpc")),
+        *generate_final_requests(),
     ]
     gc.disable()  # A garbage collection in this process takes 50 ms, and would count as a delay.
     latencies = Latencies()
@@ -113,18 +120,18 @@ async def measure(cluster: Cluster, sizes: Sizes, delays_ms: dict[str, list[floa
     try:
         started_s = time.perf_counter()
         await asyncio.sleep(IDLE_S)
-        say(f"{max(latencies.between(started_s, time.perf_counter())):7.1f} ms  without other requests")
+        echo(f"{max(latencies.between(started_s, time.perf_counter())):7.1f} ms  without other requests")
         for request in requests:
             started_s = time.perf_counter()
             status = await send(leader, request)
             took_ms = (time.perf_counter() - started_s) * 1000
             await asyncio.sleep(SETTLE_S)  # followers apply it after the response
             longest_ms = max(latencies.between(started_s, time.perf_counter()))
-            say(f"{longest_ms:7.1f} ms  {request.name} (took {took_ms:.0f} ms)")
+            echo(f"{longest_ms:7.1f} ms  {request.name} (took {took_ms:.0f} ms)")
             delays_ms.setdefault(request.name, []).append(longest_ms)
             if status != request.status:
                 missed.append(f"{request.name}: status {status} instead of {request.status}")
-        after = await terms(cluster)
+        after = await fetch_terms(cluster)
     finally:
         gc.enable()
         errors = await cancel_all(probes)
@@ -138,15 +145,15 @@ async def measure(cluster: Cluster, sizes: Sizes, delays_ms: dict[str, list[floa
 async def run(options: argparse.Namespace) -> int:
     delays_ms: dict[str, list[float]] = {}
     missed: list[str] = []
-    sizes = Sizes(options.keys, large_values=options.large_values)
+    sizes = StoreSizes(options.keys, large_values=options.large_values)
     for _ in range(options.rounds):
         async with running_cluster(options.directory, prepare=lambda nodes: prepare(nodes, sizes)) as cluster:
-            say(f"Load average: {load_average():.1f}. Longest delay of small requests during:")
+            echo(f"Load average: {load_average():.1f}. Longest delay of small requests during:")
             missed += await measure(cluster, sizes, delays_ms)
     for name, round_delays_ms in delays_ms.items():
         if (longest_ms := max(round_delays_ms)) > GOAL_MS:
             missed.append(f"{name} delayed others by {longest_ms:.0f} ms, more than {GOAL_MS:.0f} ms")
-    return finish("costly-requests", missed)
+    return report_verdict("costly-requests", missed)
 
 
 def main(arguments: Sequence[str] | None) -> int:

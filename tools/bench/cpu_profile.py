@@ -1,7 +1,7 @@
 """CPU profile of the leader, per request, for PUT, linearizable GET and stale GET (Linux only).
 
 wrk sends requests, and py-spy samples the leader's stack, with native frames. A sample is attributed to the
-innermost frame that matches one of ``PARTS``. CPU time per thread comes from /proc, and excludes the load
+innermost frame that matches one of ``COMPONENTS``. CPU time per thread comes from /proc, and excludes the load
 generator.
 """
 
@@ -19,11 +19,11 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from tests.support.cluster.harness import Node
-from tools.bench.common.harness import Cluster, RunError, make_parser, run_main, running_cluster, say
+from tests.support.cluster.harness import HarnessNode
+from tools.bench.common.harness import Cluster, RunError, echo, make_parser, run_main, running_cluster
+from tools.bench.common.preload import write_keys
 from tools.bench.common.process_stats import cpu_seconds
-from tools.bench.common.stores import write_keys
-from tools.bench.common.wrk import output_of, require_tools, run_wrk
+from tools.bench.common.wrk import capture_output, require_tools, run_wrk
 
 REQUESTS = {"PUT": "put", "GET": "get", "stale GET": "stale"}  # operations of requests.lua
 CONNECTIONS = 64
@@ -33,7 +33,7 @@ SAMPLES_PER_S = 200
 WARM_UP_S = 2
 
 # A frame is "function (file:line)". The first match counts.
-PARTS: tuple[tuple[str, re.Pattern[str]], ...] = (
+COMPONENTS: tuple[tuple[str, re.Pattern[str]], ...] = (
     ("kernel: socket writes", re.compile(r"^(__)?(libc_)?(write|writev|send|sendmsg|sendto) \(")),
     ("kernel: socket reads", re.compile(r"^(__)?(libc_)?(read|readv|recv|recvmsg|recvfrom) \(")),
     ("kernel: epoll", re.compile(r"^(__)?epoll_")),
@@ -50,29 +50,29 @@ PARTS: tuple[tuple[str, re.Pattern[str]], ...] = (
 
 
 @dataclass(frozen=True, slots=True)
-class Profile:
+class CpuProfile:
     """CPU time per request, in microseconds. ``parts`` breaks down the leader's event loop thread."""
 
     per_second: float
-    parts: Mapping[str, float]
+    components: Mapping[str, float]
     disk_us: float  # the leader's other threads
     followers_us: float  # total of all followers
 
     @property
     def leader_us(self) -> float:
-        return sum(self.parts.values()) + self.disk_us
+        return sum(self.components.values()) + self.disk_us
 
 
-def part_of(stack: Sequence[str]) -> str:
+def classify_stack(stack: Sequence[str]) -> str:
     """Return the component that a sample belongs to. ``stack`` has the outermost frame first."""
     for frame in reversed(stack):
-        for name, pattern in PARTS:
+        for name, pattern in COMPONENTS:
             if pattern.search(frame):
                 return name
     return "event loop"
 
 
-def shares_of(raw: str) -> dict[str, float]:
+def compute_shares(raw: str) -> dict[str, float]:
     """Return each component's share of the event loop thread's samples.
 
     ``raw`` is py-spy's output, with a line ``frame;frame;... samples`` for each stack.
@@ -82,36 +82,39 @@ def shares_of(raw: str) -> dict[str, float]:
         frames, _, samples = line.rpartition(" ")
         stack = frames.split(";")
         if not any("threading.py" in frame for frame in stack):
-            counts[part_of(stack)] += int(samples)
+            counts[classify_stack(stack)] += int(samples)
     return {name: count / counts.total() for name, count in counts.items()}
 
 
-def thread_seconds(pid: int) -> dict[int, float]:
+def read_thread_cpu_seconds(pid: int) -> dict[int, float]:
     """Return the cumulative CPU time of each thread."""
     return {int(path.name): cpu_seconds(path / "stat") for path in Path(f"/proc/{pid}/task").iterdir()}
 
 
-async def profile(cluster: Cluster, operation: str, seconds: int, directory: Path) -> Profile:
+async def profile(cluster: Cluster, operation: str, seconds: int, directory: Path) -> CpuProfile:
     leader = await cluster.leader()
     nodes = [leader, *cluster.others(leader)]
     urls = [leader.url]
     request = ("raftkv", operation, str(KEYS), str(VALUE_BYTES))
     await run_wrk(urls, request, CONNECTIONS, WARM_UP_S)
     # Measure CPU time without py-spy, which pauses the process for each sample.
-    before = [thread_seconds(node.pid) for node in nodes]
+    before = [read_thread_cpu_seconds(node.pid) for node in nodes]
     run = await run_wrk(urls, request, CONNECTIONS, seconds)
     used = [
-        {thread: cpu_s - earlier.get(thread, 0.0) for thread, cpu_s in thread_seconds(node.pid).items()}
+        {
+            thread: cpu_s - earlier.get(thread, 0.0)
+            for thread, cpu_s in read_thread_cpu_seconds(node.pid).items()
+        }
         for node, earlier in zip(nodes, before, strict=True)
     ]
     if run.failed:
         raise RunError(f"{run.failed} requests failed")
     load = asyncio.create_task(run_wrk(urls, request, CONNECTIONS, seconds + 1))
-    shares = shares_of(await sample(leader, seconds, directory / f"{operation}.raw"))
+    shares = compute_shares(await sample_stacks(leader, seconds, directory / f"{operation}.raw"))
     await load
     to_us = 1e6 / (run.per_second * seconds)
     loop_us = used[0][leader.pid] * to_us
-    return Profile(
+    return CpuProfile(
         run.per_second,
         {name: share * loop_us for name, share in shares.items()},
         sum(used[0].values()) * to_us - loop_us,
@@ -126,20 +129,20 @@ def find_py_spy() -> str:
     return executable
 
 
-async def sample(node: Node, seconds: int, path: Path) -> str:
+async def sample_stacks(node: HarnessNode, seconds: int, path: Path) -> str:
     command = [find_py_spy(), "record", "--native", "-f", "raw", "-r", str(SAMPLES_PER_S), "-d", str(seconds)]
-    await output_of([*command, "-o", str(path), "--pid", str(node.pid)])
+    await capture_output([*command, "-o", str(path), "--pid", str(node.pid)])
     return path.read_text()  # noqa: ASYNC240 - nothing else is running
 
 
-def table(profiles: Mapping[str, Profile]) -> str:
+def format_table(profiles: Mapping[str, CpuProfile]) -> str:
     lines = [f"| µs per request | {' | '.join(profiles)} |", f"|---|{'---:|' * len(profiles)}"]
 
     def row(name: str, values: Sequence[float]) -> str:
         return f"| {name} | {' | '.join(f'{value:.1f}' for value in values)} |"
 
     columns = profiles.values()
-    lines += [row(name, [profile.parts.get(name, 0.0) for profile in columns]) for name, _ in PARTS]
+    lines += [row(name, [profile.components.get(name, 0.0) for profile in columns]) for name, _ in COMPONENTS]
     lines.append(row("disk thread", [profile.disk_us for profile in columns]))
     lines.append(row("**leader**", [profile.leader_us for profile in columns]))
     lines.append(row("**followers, together**", [profile.followers_us for profile in columns]))
@@ -157,7 +160,7 @@ async def run(options: argparse.Namespace) -> int:
                 name: await profile(cluster, operation, options.seconds, Path(directory))
                 for name, operation in REQUESTS.items()
             }
-    say(table(profiles))
+    echo(format_table(profiles))
     return 0
 
 

@@ -17,8 +17,22 @@ import aiohttp
 from playwright.sync_api import Browser, Locator, Page
 
 from raftkv.testing import LocalCluster
-from tests.support.dashboard.browser import CHROMIUM, chromium, click, leader_on, playground, see
-from tools.bench.common.harness import RunError, finish, make_directory, make_parser, run_main, say
+from tests.support.dashboard.browser import (
+    CHROMIUM,
+    chromium,
+    click,
+    expect_text,
+    get_displayed_leader,
+    playground,
+)
+from tools.bench.common.harness import (
+    RunError,
+    echo,
+    make_parser,
+    make_temp_directory,
+    report_verdict,
+    run_main,
+)
 from tools.bench.common.process_stats import cpu_seconds
 from tools.bench.common.wrk import require_tools, run_wrk
 
@@ -34,25 +48,25 @@ UNTIL_SHOWN = """(name) => new Promise((resolve) => setInterval(
   () => document.querySelector(".node.unreachable .name")?.textContent === name && resolve(), 10))"""
 
 
-def opened(browser: Browser, cluster: LocalCluster) -> Page:
+def open_dashboard(browser: Browser, cluster: LocalCluster) -> Page:
     page = browser.new_page()
     page.goto(f"{cluster.nodes[0].url}/ui")
-    see(page, "1 more node may fail")
+    expect_text(page, "1 more node may fail")
     return page
 
 
-def seconds_until_shown(page: Page, cluster: LocalCluster) -> float:
+def measure_crash_display_delay(page: Page, cluster: LocalCluster) -> float:
     leader = cluster.leader()
     killed_s = time.monotonic()
     leader.kill()
     page.evaluate(UNTIL_SHOWN, leader.name)
     took_s = time.monotonic() - killed_s
     leader.start()
-    see(page, "1 more node may fail")
+    expect_text(page, "1 more node may fail")
     return took_s
 
 
-def cpu_percent(cluster: LocalCluster, seconds: int) -> list[float]:
+def measure_cpu_percent(cluster: LocalCluster, seconds: int) -> list[float]:
     files = [Path(f"/proc/{node.pid}/stat") for node in cluster.nodes]
     time.sleep(2)
     before = list(map(cpu_seconds, files))
@@ -60,7 +74,7 @@ def cpu_percent(cluster: LocalCluster, seconds: int) -> list[float]:
     return [(cpu_seconds(file) - used) / seconds * 100 for file, used in zip(files, before, strict=True)]
 
 
-async def put_ratio(cluster: LocalCluster, leader: str) -> float:
+async def measure_put_ratio(cluster: LocalCluster, leader: str) -> float:
     """Return the PUT throughput with open pages, relative to the throughput without them.
 
     The pages' requests are simulated, because a browser would compete with the nodes for CPU.
@@ -86,38 +100,40 @@ async def put_ratio(cluster: LocalCluster, leader: str) -> float:
 
 def measure(cluster: LocalCluster, seconds: int) -> int:
     with chromium() as browser:
-        idle = cpu_percent(cluster, seconds)
-        pages = [opened(browser, cluster) for _ in range(PAGES)]
-        with_open = max(now - before for now, before in zip(cpu_percent(cluster, seconds), idle, strict=True))
+        idle = measure_cpu_percent(cluster, seconds)
+        pages = [open_dashboard(browser, cluster) for _ in range(PAGES)]
+        with_open = max(
+            now - before for now, before in zip(measure_cpu_percent(cluster, seconds), idle, strict=True)
+        )
         for page in pages:
             page.close()
-        with_closed = mean(cpu_percent(cluster, seconds)) - mean(idle)
-        page = opened(browser, cluster)
-        shown_s = max(seconds_until_shown(page, cluster) for _ in range(KILLS))
-    ratio = asyncio.run(put_ratio(cluster, cluster.leader().url))
+        with_closed = mean(measure_cpu_percent(cluster, seconds)) - mean(idle)
+        page = open_dashboard(browser, cluster)
+        shown_s = max(measure_crash_display_delay(page, cluster) for _ in range(KILLS))
+    ratio = asyncio.run(measure_put_ratio(cluster, cluster.leader().url))
     results = {
         f"the leader's death is shown after at most {shown_s:.2f} s": shown_s < 1,
         f"{PAGES} open pages cost a node at most {with_open:.2f} % of a core": with_open < 2,
         f"closed pages cost {with_closed:.2f} %": with_closed < NOISE_PERCENT,
         f"with {PAGES} pages, PUTs reach {ratio:.2f} times their speed": ratio >= NOISE_RATIO,
     }
-    say("\n".join(results))
-    return finish("dashboard", [text for text, is_met in results.items() if not is_met])
+    echo("\n".join(results))
+    return report_verdict("dashboard", [text for text, is_met in results.items() if not is_met])
 
 
-def save_part(element: Locator, name: str) -> None:
+def screenshot_element(element: Locator, name: str) -> None:
     element.screenshot(path=DOCS / "images" / f"{name}.png")
-    say(f"Wrote docs/images/{name}.png")
+    echo(f"Wrote docs/images/{name}.png")
 
 
-def save(page: Page, name: str, after_s: float = 1, *, is_whole: bool = True) -> None:
+def screenshot_page(page: Page, name: str, after_s: float = 1, *, is_whole: bool = True) -> None:
     time.sleep(after_s)
     page.evaluate("document.activeElement.blur()")
     page.screenshot(path=DOCS / "images" / f"{name}.png", full_page=is_whole)
-    say(f"Wrote docs/images/{name}.png")
+    echo(f"Wrote docs/images/{name}.png")
 
 
-def photograph_history(browser: Browser, cluster: LocalCluster) -> None:
+def screenshot_history(browser: Browser, cluster: LocalCluster) -> None:
     """Take the screenshot for the documentation's home page."""
     with cluster.client() as client:
         client.put("shop/currency", "EUR")
@@ -126,13 +142,13 @@ def photograph_history(browser: Browser, cluster: LocalCluster) -> None:
         client.put("shop/database", "host=db2.internal pool=20")
     page = browser.new_page(viewport={"width": 1100, "height": 400})
     page.goto(f"{cluster.nodes[0].url}/ui#keys?prefix=shop/&key=shop/database")
-    see(page, "Revert to revision")
-    see(page, "1 more node may fail")
-    save(page, "keys")
+    expect_text(page, "Revert to revision")
+    expect_text(page, "1 more node may fail")
+    screenshot_page(page, "keys")
     page.close()
 
 
-def photograph_playground(browser: Browser, url: str) -> None:
+def screenshot_playground(browser: Browser, url: str) -> None:
     page = browser.new_page(viewport={"width": 1280, "height": 400}, color_scheme="dark")
     node = page.request.get(url.replace("/ui", "/playground/state")).json()["nodes"][-1]["url"]
     light = browser.new_page(viewport={"width": 1280, "height": 400})
@@ -140,54 +156,54 @@ def photograph_playground(browser: Browser, url: str) -> None:
     page.goto(url)
     click(page, "Start writing")
     time.sleep(10)
-    click(page, f"Kill {leader_on(page)}")
-    save(light, "dashboard", after_s=6)
+    click(page, f"Kill {get_displayed_leader(page)}")
+    screenshot_page(light, "dashboard", after_s=6)
     click(page, "Check for lost writes")
-    save(page, "playground")
+    screenshot_page(page, "playground")
     light.close()
     page.set_viewport_size({"width": 1200, "height": 660})
     click(page, "Stories")
-    begin_story(page, "A minority rejects requests")
+    start_story(page, "A minority rejects requests")
     advance_story(page, to_step=2)
-    save(page, "story", after_s=SETTLE_S, is_whole=False)
+    screenshot_page(page, "story", after_s=SETTLE_S, is_whole=False)
     page.close()
 
 
-def photograph_raft(browser: Browser, url: str) -> None:
+def screenshot_raft_tutorial(browser: Browser, url: str) -> None:
     """Take the screenshots for "Raft in ten minutes". Leaders vary, so that page doesn't name the nodes."""
     page = browser.new_page(viewport={"width": 1000, "height": 900})
     page.goto(url)
     click(page, "Stories")
-    begin_story(page, "An election")
-    see(page, "1 more node may fail")
-    save_part(card(page, "Cluster"), "raft-leader")
+    start_story(page, "An election")
+    expect_text(page, "1 more node may fail")
+    screenshot_element(locate_card(page, "Cluster"), "raft-leader")
 
     advance_story(page, to_step=2)
     advance_story(page, to_step=3)
-    see(page, "No more nodes may fail")
+    expect_text(page, "No more nodes may fail")
     time.sleep(SETTLE_S)
-    save_part(card(page, "Cluster"), "raft-election")
-    save_part(card(page, "Timeline"), "raft-timeline")
+    screenshot_element(locate_card(page, "Cluster"), "raft-election")
+    screenshot_element(locate_card(page, "Timeline"), "raft-timeline")
 
     click(page, "All stories")
-    begin_story(page, "A minority rejects requests")
+    start_story(page, "A minority rejects requests")
     advance_story(page, to_step=2)
     time.sleep(SETTLE_S)
-    save_part(card(page, "Cluster"), "raft-partition")
+    screenshot_element(locate_card(page, "Cluster"), "raft-partition")
     page.close()
 
 
-def begin_story(page: Page, title: str) -> None:
+def start_story(page: Page, title: str) -> None:
     click(page, f"Begin: {title}")
-    see(page, "Step 1")
+    expect_text(page, "Step 1")
 
 
 def advance_story(page: Page, *, to_step: int) -> None:
     click(page, "Next")
-    see(page, f"Step {to_step}")
+    expect_text(page, f"Step {to_step}")
 
 
-def card(page: Page, title: str) -> Locator:
+def locate_card(page: Page, title: str) -> Locator:
     return page.locator(f"section:has(> h2:text-is('{title}'))")
 
 
@@ -203,14 +219,14 @@ def main(arguments: Sequence[str] | None) -> int:
     if options.screenshots:
         with chromium() as browser:
             with LocalCluster() as cluster:
-                photograph_history(browser, cluster)
+                screenshot_history(browser, cluster)
             with playground() as url:
-                photograph_playground(browser, url)
+                screenshot_playground(browser, url)
             with playground() as url:
-                photograph_raft(browser, url)
+                screenshot_raft_tutorial(browser, url)
         return 0
     require_tools(wrk="wrk")
-    directory = make_directory(options.directory)
+    directory = make_temp_directory(options.directory)
     try:
         with LocalCluster(directory=directory) as cluster:
             return measure(cluster, options.seconds)

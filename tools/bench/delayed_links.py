@@ -21,7 +21,7 @@ from pathlib import Path
 
 from tools.bench.common.harness import RunError
 from tools.nemesis.hosts import Host
-from tools.nemesis.network import NamespaceNetwork, why_no_namespaces
+from tools.nemesis.network import NamespaceNetwork, namespace_skip_reason
 
 _START_DEADLINE_S = 20.0
 # A connection to a closed port is refused after one round trip. The first attempt also waits for ARP.
@@ -45,12 +45,12 @@ class SiteNetwork(NamespaceNetwork):
         """Move ``hosts`` behind a link that delays both directions. Closing ``stack`` stops the link."""
         near = f"{name}near"
         far = f"{name}far"
-        self._at_bridge(f"link add {name} up type bridge")
+        self._run_ip_at_bridge(f"link add {name} up type bridge")
         for tap, bridge in ((near, name), (far, "bridge")):
-            self._at_bridge(f"tuntap add {tap} mode tap")
-            self._at_bridge(f"link set {tap} master {bridge} up")
+            self._run_ip_at_bridge(f"tuntap add {tap} mode tap")
+            self._run_ip_at_bridge(f"link set {tap} master {bridge} up")
         for host in hosts:
-            self._at_bridge(f"link set {host.name} master {name}")
+            self._run_ip_at_bridge(f"link set {host.name} master {name}")
             self._link_directly(host)
         switch = Path(stack.enter_context(tempfile.TemporaryDirectory()), "switch")
         self._start(stack, f"vde_switch --hub --tap {near} --sock {switch}")
@@ -71,13 +71,13 @@ class SiteNetwork(NamespaceNetwork):
         link = self._namespace(host)
         namespace = self._namespace(host)
         local_ip = f"{self._subnet}.1"
-        _ip(f"link add {link} up type veth peer name direct netns {namespace}")
-        _ip(f"-n {namespace} link set direct up")
-        _ip(f"-n {namespace} route add {local_ip} dev direct src {host.ip}")
-        _ip(f"route replace {host.ip} dev {link} src {local_ip}")
+        _run_ip(f"link add {link} up type veth peer name direct netns {namespace}")
+        _run_ip(f"-n {namespace} link set direct up")
+        _run_ip(f"-n {namespace} route add {local_ip} dev direct src {host.ip}")
+        _run_ip(f"route replace {host.ip} dev {link} src {local_ip}")
 
-    def _at_bridge(self, arguments: str) -> None:
-        _ip(f"-n {self._bridge} {arguments}")
+    def _run_ip_at_bridge(self, arguments: str) -> None:
+        _run_ip(f"-n {self._bridge} {arguments}")
 
     def _start(self, stack: ExitStack, command: str) -> None:
         # Both programs have a console, and exit when their standard input ends.
@@ -92,7 +92,7 @@ class SiteNetwork(NamespaceNetwork):
 @contextmanager
 def running_sites(sites: Sequence[Sequence[Host]], round_trip_ms: float) -> Iterator[SiteNetwork]:
     """Create the network, and set the hosts' addresses. Raises RunError if this machine can't do that."""
-    if reason := why_no_namespaces():
+    if reason := namespace_skip_reason():
         raise RunError(reason)
     if not all(map(shutil.which, ("vde_switch", "wirefilter"))):
         raise RunError("Delayed links need vde_switch and wirefilter (apt install vde-switch vde-wirefilter)")
@@ -108,5 +108,5 @@ def running_sites(sites: Sequence[Sequence[Host]], round_trip_ms: float) -> Iter
         yield network
 
 
-def _ip(arguments: str) -> None:
+def _run_ip(arguments: str) -> None:
     subprocess.run(["ip", *arguments.split()], check=True)

@@ -15,21 +15,21 @@ from pathlib import Path
 
 from raftkv.launcher import PROGRAM
 from tools.bench.common.etcd import running_etcd_cluster
-from tools.bench.common.harness import Host, finish, make_parser, run_main, running_cluster, say
-from tools.bench.common.stores import write_keys
-from tools.bench.common.wrk import output_of, require_tools
+from tools.bench.common.harness import Host, echo, make_parser, report_verdict, run_main, running_cluster
+from tools.bench.common.preload import write_keys
+from tools.bench.common.wrk import capture_output, require_tools
 
 GOAL_S = 60
 GOAL_MB = 1500
 
 
-async def checksum(url: str) -> str:
+async def fetch_checksum(url: str) -> str:
     return (
-        await output_of(["etcdctl", "--endpoints", url, "--command-timeout=2m", "endpoint", "hashkv"])
+        await capture_output(["etcdctl", "--endpoints", url, "--command-timeout=2m", "endpoint", "hashkv"])
     ).split()[-1]
 
 
-def peak_mb(pid: int) -> float:
+def read_peak_memory_mb(pid: int) -> float:
     return int(re.findall(r"VmHWM:\s*(\d+)", Path(f"/proc/{pid}/status").read_text())[0]) * 1.024e-3
 
 
@@ -38,9 +38,9 @@ async def run(options: argparse.Namespace) -> int:
     async with running_etcd_cluster(options.directory, [Host()]) as etcd:
         url = etcd.nodes[0].url
         file = str(etcd.directory / "etcd.db")
-        say(f"Writing {options.keys:,} keys to etcd")
+        echo(f"Writing {options.keys:,} keys to etcd")
         await write_keys("etcd", url, options.keys, options.value_bytes)
-        await output_of(["etcdctl", "--endpoints", url, "snapshot", "save", file])
+        await capture_output(["etcdctl", "--endpoints", url, "snapshot", "save", file])
         for source in (["etcd-snapshot", file], ["etcd", url, "--no-follow"]):
             async with running_cluster(options.directory) as cluster:
                 started_s = time.monotonic()
@@ -50,14 +50,14 @@ async def run(options: argparse.Namespace) -> int:
                 )
                 exit_code = await process.wait()
                 took_s = time.monotonic() - started_s
-                checksums = {await checksum(node.url) for node in (*etcd.nodes, *cluster.nodes)}
+                checksums = {await fetch_checksum(node.url) for node in (*etcd.nodes, *cluster.nodes)}
                 exited_children_mb = resource.getrusage(resource.RUSAGE_CHILDREN).ru_maxrss * 1.024e-3
-                max_mb = max(exited_children_mb, *(peak_mb(node.pid) for node in cluster.nodes))
+                max_mb = max(exited_children_mb, *(read_peak_memory_mb(node.pid) for node in cluster.nodes))
             result = f"{source[0]}: {took_s:.1f} s, at most {max_mb:.0f} MB, checksums {sorted(checksums)}"
-            say(result)
+            echo(result)
             if exit_code or took_s >= GOAL_S or max_mb >= GOAL_MB or len(checksums) > 1:
                 missed.append(result)
-    return finish("etcd-import", missed)
+    return report_verdict("etcd-import", missed)
 
 
 def main(arguments: Sequence[str] | None) -> int:

@@ -18,24 +18,24 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
-from tests.support.cluster.harness import Node
-from tests.support.cluster.load import Load, Put, Writes, raftkv_put
+from tests.support.cluster.harness import HarnessNode
+from tests.support.cluster.load import PutFunction, WriteLoad, WriteOutcomes, raftkv_put
 from tools.bench.common.document import require_matplotlib
 from tools.bench.common.etcd import etcd_put, running_etcd_cluster
 from tools.bench.common.harness import (
     Cluster,
     Host,
     RunError,
-    finish,
+    echo,
     make_parser,
+    report_verdict,
     run_main,
     running_cluster,
-    say,
 )
-from tools.bench.failover_metrics import AFTER_S, BEFORE_S, Round, make_round
-from tools.bench.failover_report import plot, table, write_document
-from tools.bench.faults import FAULTS, Network, inject, repair, running_network
-from tools.nemesis.network import why_no_namespaces
+from tools.bench.failover_metrics import AFTER_S, BEFORE_S, RoundMetrics, compute_round_metrics
+from tools.bench.failover_report import format_table, plot, write_document
+from tools.bench.faults import FAULTS, PartitionableNetwork, inject_fault, repair_fault, running_network
+from tools.nemesis.network import namespace_skip_reason
 
 RECOVERY_DEADLINE_S = 20.0
 SETTLE_S = 0.5  # how long writes continue after recovery
@@ -44,31 +44,31 @@ NODES = 3
 
 
 @dataclass(frozen=True, slots=True)
-class Store:
+class FailoverTarget:
     name: str
     version: str
     cluster: Cluster
-    put: Put
+    put: PutFunction
 
 
 @dataclass(slots=True)
-class Trial:
+class FailoverTrial:
     """The running stores for one type of fault. The store under load holds ``turn``."""
 
-    stores: Sequence[Store]
-    network: Network | None
+    stores: Sequence[FailoverTarget]
+    network: PartitionableNetwork | None
     rate: float
     rng: random.Random
-    turn: asyncio.Lock
+    load_lock: asyncio.Lock
 
-    async def run_round(self, store: Store, fault: str, number: int) -> Round:
+    async def run_round(self, store: FailoverTarget, fault: str, number: int) -> RoundMetrics:
         cluster = store.cluster
-        async with AsyncExitStack() as responses, self.turn:
+        async with AsyncExitStack() as responses, self.load_lock:
             leader = await cluster.leader()
             survivors = cluster.others(leader)
             prefix = f"{fault}/{number:03}/"
-            writes = Writes()
-            load = Load(
+            writes = WriteOutcomes()
+            load = WriteLoad(
                 survivors,
                 prefix,
                 writes=writes,
@@ -81,19 +81,19 @@ class Trial:
             # Vary the time since the last heartbeat.
             await asyncio.sleep(BEFORE_S + self.rng.uniform(0.1, 0.2))
             started_at = time.perf_counter()
-            await inject(fault, leader, survivors, self.network)
+            await inject_fault(fault, leader, survivors, self.network)
             injected_at = time.perf_counter()
             load.probe()
             await load.until_acknowledged(1, RECOVERY_DEADLINE_S, since=injected_at)
             await asyncio.sleep(max(started_at + AFTER_S - time.perf_counter(), SETTLE_S))
             load.stop()
-            await repair(fault, leader, self.network)
-            await cluster.caught_up(leader)
+            await repair_fault(fault, leader, self.network)
+            await cluster.until_caught_up(leader)
         violations = await check_survivors(store, survivors, writes, prefix)
-        result = make_round(
+        result = compute_round_metrics(
             load.acks, writes.failures, violations, started_at=started_at, injected_at=injected_at
         )
-        say(
+        echo(
             f"{store.name:6}  round {number:3}  {FAULTS[fault]} {leader.name}"
             f"  next write {result.recovery_ms:7.1f} ms  longest gap {result.gap_ms:7.1f} ms"
             f"  slowest {result.slowest_ms:7.1f} ms  before: a write {result.before_ms:5.1f} ms,"
@@ -103,19 +103,21 @@ class Trial:
         return result
 
 
-async def check_survivors(store: Store, survivors: Sequence[Node], writes: Writes, prefix: str) -> list[str]:
+async def check_survivors(
+    store: FailoverTarget, survivors: Sequence[HarnessNode], writes: WriteOutcomes, prefix: str
+) -> list[str]:
     """Return raftkv's lost and duplicated writes, by node. etcd's data isn't checked."""
     if store.name != "raftkv":
         return []
     return [
         f"{node.name}: {violation}"
         for node in survivors
-        for violation in writes.violations(await store.cluster.items(node, prefix))
+        for violation in writes.find_violations(await store.cluster.items(node, prefix))
     ]
 
 
 @asynccontextmanager
-async def running_trial(options: argparse.Namespace, fault: str) -> AsyncIterator[Trial]:
+async def running_trial(options: argparse.Namespace, fault: str) -> AsyncIterator[FailoverTrial]:
     """Start the stores, in network namespaces if the fault needs them."""
     names = ["raftkv"] if options.against is None else [options.against, "raftkv"]
     async with AsyncExitStack() as stack:
@@ -126,12 +128,12 @@ async def running_trial(options: argparse.Namespace, fault: str) -> AsyncIterato
         for i, name in enumerate(names):
             hosts = network.hosts[NODES * i : NODES * (i + 1)] if network else [Host()] * NODES
             stores.append(await start_store(stack, name, options.directory, hosts))
-        yield Trial(stores, network, options.rate, random.Random(options.seed), asyncio.Lock())
+        yield FailoverTrial(stores, network, options.rate, random.Random(options.seed), asyncio.Lock())
 
 
 async def start_store(
     stack: AsyncExitStack, name: str, directory: Path | None, hosts: Sequence[Host]
-) -> Store:
+) -> FailoverTarget:
     cluster: Cluster
     if name == "raftkv":
         cluster = await stack.enter_async_context(running_cluster(directory, hosts=hosts))
@@ -139,14 +141,14 @@ async def start_store(
         cluster = await stack.enter_async_context(running_etcd_cluster(directory, hosts))
     status = await cluster.status(cluster.nodes[0])
     put = raftkv_put if name == "raftkv" else etcd_put
-    return Store(name, status["version"] if status else "unknown", cluster, put)
+    return FailoverTarget(name, status["version"] if status else "unknown", cluster, put)
 
 
-def possible_faults(requested: Sequence[str]) -> list[str]:
+def filter_supported_faults(requested: Sequence[str]) -> list[str]:
     """Return the requested faults that this machine supports. Raises RunError if there are none."""
-    skip_reason = why_no_namespaces() if "partition" in requested else None
+    skip_reason = namespace_skip_reason() if "partition" in requested else None
     if skip_reason:
-        say(f"WARNING: Skipping partitions: {skip_reason}")
+        echo(f"WARNING: Skipping partitions: {skip_reason}")
     faults = [fault for fault in requested if fault != "partition" or not skip_reason]
     if not faults:
         raise RunError("No event is left")
@@ -154,10 +156,10 @@ def possible_faults(requested: Sequence[str]) -> list[str]:
 
 
 async def run(options: argparse.Namespace) -> int:
-    faults = possible_faults(options.events)
+    faults = filter_supported_faults(options.events)
     if options.write:
         require_matplotlib()
-    results: dict[tuple[str, str], list[Round]] = {}
+    results: dict[tuple[str, str], list[RoundMetrics]] = {}
     versions: dict[str, str] = {}
     failed: list[str] = []
     directories: list[Path] = []
@@ -177,8 +179,8 @@ async def run(options: argparse.Namespace) -> int:
     if options.write:
         plot(results)
         write_document(results, versions, options)
-    say(f"\n{table(results)}")
-    return finish("failover", failed, list(dict.fromkeys(directories)))
+    echo(f"\n{format_table(results)}")
+    return report_verdict("failover", failed, list(dict.fromkeys(directories)))
 
 
 def main(arguments: Sequence[str] | None) -> int:

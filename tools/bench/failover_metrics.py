@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from itertools import pairwise
 from statistics import median
 
-from tests.support.cluster.load import Ack
+from tests.support.cluster.load import AcknowledgedWrite
 
 BIN_S = 0.01
 # The plotted time window around the fault.
@@ -24,7 +24,7 @@ BINS = round((BEFORE_S + AFTER_S) / BIN_S)
 
 
 @dataclass(frozen=True, slots=True)
-class Round:
+class RoundMetrics:
     """Metrics of one injected fault.
 
     Attributes:
@@ -44,21 +44,21 @@ class Round:
     per_bin: tuple[int, ...]
 
 
-def make_round(
-    acks: Sequence[Ack],
+def compute_round_metrics(
+    acks: Sequence[AcknowledgedWrite],
     failures: Mapping[str, str],
     violations: Sequence[str],
     *,
     started_at: float,
     injected_at: float,
-) -> Round:
+) -> RoundMetrics:
     """Compute the metrics of a fault whose injection lasted from ``started_at`` to ``injected_at``.
 
     ``acks`` must include writes sent before and after the fault.
     """
     times = [ack.acked_at for ack in acks]
     before_at = started_at - BEFORE_S
-    return Round(
+    return RoundMetrics(
         recovery_ms=(min(ack.acked_at for ack in acks if ack.sent_at >= injected_at) - started_at) * 1e3,
         gap_ms=longest_gap_s(times, started_at) * 1e3,
         before_ms=median(ack.latency_s for ack in acks if before_at <= ack.acked_at < started_at) * 1e3,
@@ -67,7 +67,7 @@ def make_round(
         acked=len(acks),
         failures=dict(failures),
         violations=tuple(violations),
-        per_bin=bins([at - started_at for at in times]),
+        per_bin=count_by_bin([at - started_at for at in times]),
     )
 
 
@@ -76,7 +76,7 @@ def longest_gap_s(times: Sequence[float], since: float) -> float:
     return max((later - earlier for earlier, later in pairwise(sorted(times)) if later > since), default=0.0)
 
 
-def bins(times_s: Sequence[float]) -> tuple[int, ...]:
+def count_by_bin(times_s: Sequence[float]) -> tuple[int, ...]:
     """Count times, in seconds from the fault, by bin. Times outside the bins are ignored."""
     counts = [0] * BINS
     for time_s in times_s:
@@ -86,5 +86,5 @@ def bins(times_s: Sequence[float]) -> tuple[int, ...]:
     return tuple(counts)
 
 
-Rounds = Mapping[tuple[str, str], Sequence[Round]]
+FailoverResults = Mapping[tuple[str, str], Sequence[RoundMetrics]]
 """(fault, store) -> rounds"""

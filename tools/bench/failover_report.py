@@ -6,25 +6,25 @@ import argparse
 from collections.abc import Mapping
 from statistics import mean, median
 
-from tools.bench.common.document import BENCHMARKS, environment, pyplot, write_section
+from tools.bench.common.document import BENCHMARKS, describe_environment, import_pyplot, write_section
 from tools.bench.failover_metrics import (
     AFTER_S,
     BEFORE_S,
     BIN_S,
     BINS,
-    Rounds,
+    FailoverResults,
 )
 from tools.bench.faults import FAULTS
 
 PLOT = BENCHMARKS.parents[1] / "images" / "failover.png"
-_HEAD = (
+_TABLE_HEADER = (
     "| event | store | next write, ms: median | worst | longest gap, ms: median | worst "
     "| acknowledged writes | failed writes |"
 )
 
 
-def table(results: Rounds) -> str:
-    rows = [_HEAD, "|---|---|" + "---:|" * (_HEAD.count("|") - 3)]
+def format_table(results: FailoverResults) -> str:
+    rows = [_TABLE_HEADER, "|---|---|" + "---:|" * (_TABLE_HEADER.count("|") - 3)]
     for (fault, store), rounds in results.items():
         cells = [
             FAULTS[fault],
@@ -40,19 +40,21 @@ def table(results: Rounds) -> str:
     return "\n".join(rows) + "\n"
 
 
-def write_document(results: Rounds, versions: Mapping[str, str], options: argparse.Namespace) -> None:
+def write_document(
+    results: FailoverResults, versions: Mapping[str, str], options: argparse.Namespace
+) -> None:
     stores = ", ".join(f"{store} {version}" for store, version in versions.items())
-    details = environment(
+    details = describe_environment(
         f"{stores}; {options.rate:g} writes per second, {options.rounds} rounds of each event"
     )
     image = f"![Acknowledged writes over time, for each event and each store](../images/{PLOT.name})\n"
-    write_section("scripts/bench failover", [table(results), details, image])
+    write_section("scripts/bench failover", [format_table(results), details, image])
 
 
-def plot(results: Rounds) -> None:
+def plot(results: FailoverResults) -> None:
     """Plot acknowledged writes over time, averaged over the rounds, with a subplot for each fault."""
     faults = list(dict.fromkeys(fault for fault, _ in results))
-    figure, axes = pyplot().subplots(
+    figure, axes = import_pyplot().subplots(
         len(faults), 1, figsize=(10, 2.4 * len(faults)), sharex=True, squeeze=False
     )
     times_s = [i * BIN_S - BEFORE_S for i in range(BINS)]

@@ -14,7 +14,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
-from tests.support.cluster.harness import Node
+from tests.support.cluster.harness import HarnessNode
 from tools.bench.common.harness import Host
 from tools.nemesis.hosts import make_hosts
 from tools.nemesis.network import NamespaceNetwork
@@ -28,13 +28,13 @@ FAULTS: Mapping[str, str] = {
 _SIGNALS = {"kill": signal.SIGKILL, "term": signal.SIGTERM, "stop": signal.SIGSTOP}
 
 
-class Network:
+class PartitionableNetwork:
     """Partitions nodes that run on ``hosts``."""
 
     def __init__(self, hosts: Sequence[Host]) -> None:
         self.hosts = hosts
 
-    def partition(self, node: Node, others: Sequence[Node]) -> None:
+    def partition(self, node: HarnessNode, others: Sequence[HarnessNode]) -> None:
         """Drop all packets between ``node`` and ``others``.
 
         The rules are applied atomically. Otherwise, the node that is partitioned first would have a shorter
@@ -43,28 +43,30 @@ class Network:
         rules = "".join(f"-A INPUT -s {n.host} -j DROP\n-A OUTPUT -d {n.host} -j DROP\n" for n in others)
         self._run(node, "iptables-restore --noflush", f"*filter\n{rules}COMMIT\n")
 
-    def heal(self, node: Node) -> None:
+    def heal(self, node: HarnessNode) -> None:
         self._run(node, "iptables --flush", "")
 
-    def _run(self, node: Node, command: str, stdin: str) -> None:
+    def _run(self, node: HarnessNode, command: str, stdin: str) -> None:
         """Run a command on the node's host."""
         prefix = next(host.command_prefix for host in self.hosts if host.ip == node.host)
         subprocess.run([*prefix, *command.split()], input=stdin, text=True, capture_output=True, check=True)
 
 
 @contextmanager
-def running_network(hosts: int) -> Iterator[Network]:
-    """Create the namespaces, and remove them on exit. Check ``why_no_namespaces`` first."""
+def running_network(hosts: int) -> Iterator[PartitionableNetwork]:
+    """Create the namespaces, and remove them on exit. Check ``namespace_skip_reason`` first."""
     namespace_hosts = make_hosts(Path(), hosts)
     namespaces = NamespaceNetwork(f"fo{os.getpid()}", namespace_hosts)
     try:
         namespaces.create()
-        yield Network([Host(host.ip, host.command_prefix) for host in namespace_hosts])
+        yield PartitionableNetwork([Host(host.ip, host.command_prefix) for host in namespace_hosts])
     finally:
         namespaces.remove()
 
 
-async def inject(fault: str, leader: Node, others: Sequence[Node], network: Network | None) -> None:
+async def inject_fault(
+    fault: str, leader: HarnessNode, others: Sequence[HarnessNode], network: PartitionableNetwork | None
+) -> None:
     """Inject the fault, and return once it is effective."""
     if fault in _SIGNALS:
         leader.signal(_SIGNALS[fault])
@@ -72,7 +74,7 @@ async def inject(fault: str, leader: Node, others: Sequence[Node], network: Netw
         await asyncio.to_thread(network.partition, leader, others)
 
 
-async def repair(fault: str, leader: Node, network: Network | None) -> None:
+async def repair_fault(fault: str, leader: HarnessNode, network: PartitionableNetwork | None) -> None:
     """Undo the fault. The old leader runs again when this returns, but may not have caught up."""
     if fault == "stop":
         leader.signal(signal.SIGCONT)

@@ -13,19 +13,19 @@ import itertools
 import time
 from collections.abc import Callable, Coroutine, Sequence
 
-from tools.bench.common.groups import change, running_groups, until_settled
-from tools.bench.common.harness import Cluster, finish, make_parser, run_main, say
+from tools.bench.common.groups import change_sharding, running_groups, wait_for_shard_moves
+from tools.bench.common.harness import Cluster, echo, make_parser, report_verdict, run_main
 from tools.bench.common.open_loop import run_open_loop
+from tools.bench.common.preload import format_key, write_keys
 from tools.bench.common.process_stats import load_average
-from tools.bench.common.stores import key_of, write_keys
-from tools.bench.common.wrk import Run
+from tools.bench.common.wrk import LoadResult
 
 GOAL_MS = 500.0
-JOINED = "g2"
+SECOND_GROUP = "g2"
 KEYS = 32  # number of keys that the load reads and writes
 
 
-def make_requests(address: str) -> Callable[[], bytes]:
+def make_request_factory(address: str) -> Callable[[], bytes]:
     """Return a factory of raw HTTP/1.1 requests, which cycles through a PUT and a GET of each key."""
     bodies = itertools.count(1)
     requests = itertools.cycle([(method, number) for number in range(KEYS) for method in ("PUT", "GET")])
@@ -33,27 +33,27 @@ def make_requests(address: str) -> Callable[[], bytes]:
     def make_request() -> bytes:
         method, number = next(requests)
         body = b"%d" % next(bodies) if method == "PUT" else b""
-        head = f"{method} /v1/kv/{key_of(number)} HTTP/1.1\r\nHost: {address}\r\n"
+        head = f"{method} /v1/kv/{format_key(number)} HTTP/1.1\r\nHost: {address}\r\n"
         return f"{head}Content-Length: {len(body)}\r\n\r\n".encode() + body
 
     return make_request
 
 
-async def move_all(home: Cluster) -> None:
+async def move_shards_and_back(home: Cluster) -> None:
     """Move half of the shards to the second group, and then back."""
     for label, method, path in (
         ("half of the shards moved", "POST", "/v1/moves"),
-        ("and back", "DELETE", f"/v1/groups/{JOINED}"),
+        ("and back", "DELETE", f"/v1/groups/{SECOND_GROUP}"),
     ):
         started = time.perf_counter()
-        await change(home, method, path)
-        await until_settled(home)
-        say(f"  {label} after {time.perf_counter() - started:.1f} s")
+        await change_sharding(home, method, path)
+        await wait_for_shard_moves(home)
+        echo(f"  {label} after {time.perf_counter() - started:.1f} s")
 
 
-async def load(
+async def generate_load(
     clusters: Sequence[Cluster], per_second: float, during: Coroutine[None, None, None]
-) -> list[Run]:
+) -> list[LoadResult]:
     """Send requests to the leader of each group."""
     done = asyncio.ensure_future(during)
 
@@ -62,14 +62,17 @@ async def load(
 
     addresses = [(await cluster.leader()).url.removeprefix("http://") for cluster in clusters]
     return await asyncio.gather(
-        *(run_open_loop(address, make_requests(address), per_second, until_done()) for address in addresses)
+        *(
+            run_open_loop(address, make_request_factory(address), per_second, until_done())
+            for address in addresses
+        )
     )
 
 
-def show(label: str, runs: Sequence[Run]) -> float:
+def report_runs(label: str, runs: Sequence[LoadResult]) -> float:
     """Print the results of each group, and return the maximum latency in milliseconds."""
-    for name, run in zip(("g1", JOINED), runs, strict=True):
-        say(
+    for name, run in zip(("g1", SECOND_GROUP), runs, strict=True):
+        echo(
             f"{label} through {name}: {run.per_second:,.0f}/s  p50 {run.p50_ms:.1f}  p99 {run.p99_ms:.1f}"
             f"  max {run.max_ms:.1f} ms  failed: {run.failed} {run.errors}"
         )
@@ -80,18 +83,20 @@ async def run(options: argparse.Namespace) -> int:
     async with running_groups(options.directory, 2) as clusters:
         home = clusters[0]
         rate = options.rate / 2
-        say(f"Load average: {load_average():.1f}")
+        echo(f"Load average: {load_average():.1f}")
         await write_keys("raftkv", home.nodes[0].url, options.keys, options.value_bytes)
-        baseline_ms = show("without moves", await load(clusters, rate, asyncio.sleep(options.quiet)))
-        runs = await load(clusters, rate, move_all(home))
-        moving_ms = show("with moves", runs)
+        baseline_ms = report_runs(
+            "without moves", await generate_load(clusters, rate, asyncio.sleep(options.quiet))
+        )
+        runs = await generate_load(clusters, rate, move_shards_and_back(home))
+        moving_ms = report_runs("with moves", runs)
         moves = [event for node in home.nodes for event in node.events() if event["event"] == "Shards moved"]
         stopped_ms = [event["stopped_ms"] for event in moves]
-        say(f"{len(moves)} lots of shards moved. No group served them for {stopped_ms} ms")
+        echo(f"{len(moves)} lots of shards moved. No group served them for {stopped_ms} ms")
     missed = [f"{failed} requests failed"] if (failed := sum(run.failed for run in runs)) else []
     if moving_ms - baseline_ms > GOAL_MS:
         missed.append(f"the longest request took {moving_ms - baseline_ms:.0f} ms longer than without moves")
-    return finish("move-shards", missed)
+    return report_verdict("move-shards", missed)
 
 
 def main(arguments: Sequence[str] | None) -> int:

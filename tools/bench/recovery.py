@@ -21,9 +21,9 @@ from multiprocessing import get_context
 from typing import NamedTuple
 
 from raftkv import AsyncClient, Client, LeaseLost, RaftkvError, __version__
-from tools.bench.common.document import environment, rounded, write_section
-from tools.bench.common.harness import finish, make_parser, run_main, running_cluster, say
-from tools.bench.workloads.client_program import in_tasks, in_threads
+from tools.bench.common.document import describe_environment, format_measurement, write_section
+from tools.bench.common.harness import echo, make_parser, report_verdict, run_main, running_cluster
+from tools.bench.workloads.client_program import measure_in_tasks, measure_in_threads
 
 PROCESSES = {"tasks": 1, "threads": 1, "processes": 16}
 CAPACITY_S = 3
@@ -44,40 +44,40 @@ MAX_THREADS = 2000
 NORMAL_FACTOR = 3
 NORMAL_S = 0.05
 
-HEAD = (
+TABLE_HEADER = (
     "| callers | calls/s offered | failed calls | until normal, s | latency, ms: before | after "
     "| locks lost |\n|---|---:|---:|---:|---:|---:|---:|"
 )
 
 
-class Call(NamedTuple):
+class CallResult(NamedTuple):
     due_s: float
     latency_s: float
     has_failed: bool
 
 
-class Load:
+class ClientLoad:
     """The calls of one client, and their results. ``starts_at`` is a monotonic timestamp."""
 
     def __init__(self, urls: list[str], per_second: float, starts_at: float) -> None:
-        self.calls: list[Call] = []
+        self.calls: list[CallResult] = []
         self.has_kept_lock = False
         self._urls = urls
-        self._begins_at = starts_at
+        self._starts_at = starts_at
         self._due = [starts_at + number / per_second for number in range(int(per_second * RUN_S))]
 
-    def run(self, mode: str) -> Load:
+    def run(self, mode: str) -> ClientLoad:
         with suppress(LeaseLost):
             if mode == "threads":
-                self._with_threads()
+                self._run_with_threads()
             else:
-                asyncio.run(self._with_tasks())
+                asyncio.run(self._run_with_tasks())
         return self
 
     def _record(self, due_at: float, *, has_failed: bool) -> None:
-        self.calls.append(Call(due_at - self._begins_at, time.monotonic() - due_at, has_failed))
+        self.calls.append(CallResult(due_at - self._starts_at, time.monotonic() - due_at, has_failed))
 
-    def _with_threads(self) -> None:
+    def _run_with_threads(self) -> None:
         def call(due_at: float) -> None:
             result = None
             with suppress(RaftkvError):
@@ -92,7 +92,7 @@ class Load:
                     pool.submit(call, due_at)
             self.has_kept_lock = not lock.lost
 
-    async def _with_tasks(self) -> None:
+    async def _run_with_tasks(self) -> None:
         async def call(due_at: float) -> None:
             result = None
             with suppress(RaftkvError):
@@ -108,22 +108,22 @@ class Load:
             self.has_kept_lock = not lock.lost
 
 
-def capacity(urls: list[str], mode: str) -> float:
+def measure_capacity(urls: list[str], mode: str) -> float:
     """Measure the calls per second of one client under closed-loop load."""
 
     async def with_tasks() -> float:
         async with AsyncClient(urls) as client:
-            return await in_tasks(
+            return await measure_in_tasks(
                 lambda: client.increment("n"), CAPACITY_TASKS // PROCESSES[mode], CAPACITY_S
             )
 
     if mode != "threads":
         return asyncio.run(with_tasks())
     with Client(urls) as client:
-        return in_threads(lambda: client.increment("n"), "threads", CAPACITY_S)
+        return measure_in_threads(lambda: client.increment("n"), "threads", CAPACITY_S)
 
 
-async def measure(mode: str, options: argparse.Namespace) -> list[Load]:
+async def measure(mode: str, options: argparse.Namespace) -> list[ClientLoad]:
     loop = asyncio.get_running_loop()
     count = PROCESSES[mode]
     async with running_cluster(options.directory) as cluster:
@@ -132,15 +132,15 @@ async def measure(mode: str, options: argparse.Namespace) -> list[Load]:
             rounds = []
             for _ in range(3):
                 rates = await asyncio.gather(
-                    *(loop.run_in_executor(pool, capacity, urls, mode) for _ in range(count))
+                    *(loop.run_in_executor(pool, measure_capacity, urls, mode) for _ in range(count))
                 )
                 rounds.append(sum(rates))
 
             # In the first round, the processes start at different times.
             per_second = max(rounds[1:])
-            say(f"{mode}: the capacity is {per_second:,.0f} calls/s")
+            echo(f"{mode}: the capacity is {per_second:,.0f} calls/s")
             starts_at = time.monotonic() + 1
-            load = Load(urls, per_second / count / 2, starts_at)
+            load = ClientLoad(urls, per_second / count / 2, starts_at)
             loads = [loop.run_in_executor(pool, load.run, mode) for _ in range(count)]
             await asyncio.sleep(starts_at + BEFORE_S - time.monotonic())
             try:
@@ -153,7 +153,7 @@ async def measure(mode: str, options: argparse.Namespace) -> list[Load]:
             return await asyncio.gather(*loads)
 
 
-def judge(mode: str, loads: Sequence[Load]) -> tuple[str, list[str]]:
+def evaluate_recovery(mode: str, loads: Sequence[ClientLoad]) -> tuple[str, list[str]]:
     """Return a table row and the violations."""
     calls = [call for load in loads for call in load.calls]
     latencies_s = defaultdict(list)
@@ -171,8 +171,8 @@ def judge(mode: str, loads: Sequence[Load]) -> tuple[str, list[str]]:
     recovery_s = max(0, max(slow + failed, default=0) + 1 - BEFORE_S - PAUSE_S)
     lost = sum(not load.has_kept_lock for load in loads)
     row = (
-        f"| {mode} | {rounded(len(calls) / RUN_S)} | {len(failed):,} of {len(calls):,} | {recovery_s} "
-        f"| {rounded(before_s * 1000)} | {rounded(after_s * 1000)} | {lost} of {len(loads)} |"
+        f"| {mode} | {format_measurement(len(calls) / RUN_S)} | {len(failed):,} of {len(calls):,} | {recovery_s} "
+        f"| {format_measurement(before_s * 1000)} | {format_measurement(after_s * 1000)} | {lost} of {len(loads)} |"
     )
     violations = []
     if recovery_s > RECOVERY_S:
@@ -189,17 +189,17 @@ def main(arguments: Sequence[str] | None = None) -> int:
     options = parser.parse_args(arguments)
     if options.write and options.only:
         parser.error("--write publishes the whole table: leave out --only")
-    report = [HEAD]
+    report = [TABLE_HEADER]
     violations = []
     for mode in [options.only] if options.only else PROCESSES:
-        row, missed = judge(mode, asyncio.run(measure(mode, options)))
+        row, missed = evaluate_recovery(mode, asyncio.run(measure(mode, options)))
         report.append(row)
         violations += missed
-    report += ["", environment(f"raftkv {__version__}; one run of {RUN_S} s for each row")]
-    say("\n".join(["", *report]))
+    report += ["", describe_environment(f"raftkv {__version__}; one run of {RUN_S} s for each row")]
+    echo("\n".join(["", *report]))
     if options.write:
         write_section("scripts/bench recovery", report)
-    return finish("recovery", violations)
+    return report_verdict("recovery", violations)
 
 
 if __name__ == "__main__":

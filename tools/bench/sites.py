@@ -14,12 +14,12 @@ from dataclasses import dataclass
 from pathlib import Path
 from statistics import median
 
-from tests.support.cluster.harness import Node
-from tools.bench.common.document import BENCHMARKS, environment, write_section
-from tools.bench.common.harness import Cluster, Host, RunError, make_parser, run_main, running_cluster, say
+from tests.support.cluster.harness import HarnessNode
+from tools.bench.common.document import BENCHMARKS, describe_environment, write_section
+from tools.bench.common.harness import Cluster, Host, RunError, echo, make_parser, run_main, running_cluster
 from tools.bench.delayed_links import running_sites
 from tools.nemesis.hosts import make_hosts
-from tools.nemesis.network import both_ways
+from tools.nemesis.network import bidirectional_pairs
 
 PAGE = BENCHMARKS.parents[1] / "operations" / "sites.md"
 # The site of each node. The first node leads, and the last one is at another site.
@@ -59,7 +59,7 @@ Column = dict[tuple[str, str], float]
 """The results for one layout and round-trip time, keyed by the first two cells of their rows."""
 
 
-async def send(cluster: Cluster, node: Node, probe: Probe) -> float:
+async def send(cluster: Cluster, node: HarnessNode, probe: Probe) -> float:
     """Send one request, and return its latency in milliseconds. Raises RunError if it fails."""
     method = "GET" if probe.value is None else "PUT"
     path = f"/v1/kv/{'large' if probe.is_large else 'small'}?timeout=20s&{probe.query}"
@@ -70,7 +70,7 @@ async def send(cluster: Cluster, node: Node, probe: Probe) -> float:
     return 1000 * (time.perf_counter() - started)
 
 
-async def sample(cluster: Cluster, node: Node, probe: Probe, requests: int) -> list[float]:
+async def sample_latencies(cluster: Cluster, node: HarnessNode, probe: Probe, requests: int) -> list[float]:
     """Send requests of one kind, and return their latencies. A busy probe sends for one second."""
 
     async def send_after(delay_s: float) -> float:
@@ -84,7 +84,7 @@ async def sample(cluster: Cluster, node: Node, probe: Probe, requests: int) -> l
     return [await send_after(random.uniform(0, 0.05)) for _ in range(count)]
 
 
-async def lead(cluster: Cluster, node: Node) -> None:
+async def transfer_leadership(cluster: Cluster, node: HarnessNode) -> None:
     """Make ``node`` the leader, and wait until all nodes have caught up."""
 
     async def leads() -> bool:
@@ -94,20 +94,20 @@ async def lead(cluster: Cluster, node: Node) -> None:
     await cluster.until(leads, f"{node.name} leads")
     await send(cluster, node, PROBES[0])
     for member in cluster.nodes:
-        await cluster.caught_up(member)
+        await cluster.until_caught_up(member)
 
 
 async def measure_latencies(cluster: Cluster, requests: int) -> Column:
     leader = cluster.nodes[0]
     remote = cluster.nodes[-1]
-    await lead(cluster, leader)
-    term = (await cluster.running_status(leader))["term"]
+    await transfer_leadership(cluster, leader)
+    term = (await cluster.require_status(leader))["term"]
     column: Column = {}
     for probe in PROBES:
         for client_site, node in (("the leader's site", leader), ("another site", remote)):
-            column[probe.title, client_site] = median(await sample(cluster, node, probe, requests))
-            await cluster.caught_up(remote)
-    if (await cluster.running_status(leader))["term"] != term:
+            column[probe.title, client_site] = median(await sample_latencies(cluster, node, probe, requests))
+            await cluster.until_caught_up(remote)
+    if (await cluster.require_status(leader))["term"] != term:
         raise RunError("There was an election although no node had failed")
     return column
 
@@ -123,22 +123,22 @@ async def measure(layout: str, round_trip_ms: int, options: argparse.Namespace) 
         node_hosts = [Host(host.ip, host.command_prefix) for host in hosts]
         async with running_cluster(options.directory, options=settings.split(), hosts=node_hosts) as cluster:
             column |= await measure_latencies(cluster, options.requests)
-            leader_links = both_ways(hosts[:1], hosts)
+            leader_links = bidirectional_pairs(hosts[:1], hosts)
             failovers_ms = []
             for _ in range(options.failovers):
-                await lead(cluster, cluster.nodes[0])
+                await transfer_leadership(cluster, cluster.nodes[0])
                 await asyncio.sleep(random.uniform(0.5, 0.6))
                 network.block(leader_links, reset=False)
                 failovers_ms.append(await send(cluster, cluster.nodes[1], PROBES[0]))
                 network.unblock(leader_links)
-    say(f"{layout} sites, {round_trip_ms} ms: failovers took {[round(ms) for ms in failovers_ms]} ms")
+    echo(f"{layout} sites, {round_trip_ms} ms: failovers took {[round(ms) for ms in failovers_ms]} ms")
     return column | {
         ("failover, median", ""): median(failovers_ms),
         ("failover, worst", ""): max(failovers_ms),
     }
 
 
-def table(columns: Mapping[str, Column]) -> str:
+def format_table(columns: Mapping[str, Column]) -> str:
     """Format the columns, keyed by title, as a Markdown table."""
     lines = [f"| milliseconds | client at | {' | '.join(columns)} |", "|---|---|" + "--:|" * len(columns)]
     for row in next(iter(columns.values())):
@@ -153,11 +153,11 @@ async def run(options: argparse.Namespace) -> int:
         for layout in options.sites
         for round_trip_ms in options.round_trips
     }
-    say(f"\n{table(columns)}")
+    echo(f"\n{format_table(columns)}")
     if options.write:
         counts = f"medians of {options.requests} requests ({LARGE_REQUESTS} of 1 MiB)"
         counts += f", {options.failovers} failovers"
-        write_section("scripts/bench sites", [table(columns), environment(counts)], PAGE)
+        write_section("scripts/bench sites", [format_table(columns), describe_environment(counts)], PAGE)
     return 0
 
 

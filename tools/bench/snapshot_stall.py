@@ -24,15 +24,15 @@ from raftkv.state_machine.commands.operations import Put
 from raftkv.state_machine.engine.machine import KvMachine
 from raftkv.storage.bootstrap import write_restored_data
 from raftkv.storage.disk import OsFileSystem
-from tests.support.cluster.harness import Node
+from tests.support.cluster.harness import HarnessNode
 from tools.bench.common.harness import (
     Cluster,
     RunError,
-    finish,
+    echo,
     make_parser,
+    report_verdict,
     run_main,
     running_cluster,
-    say,
 )
 from tools.bench.common.open_loop import percentile
 from tools.bench.common.process_stats import load_average, resident_bytes
@@ -43,30 +43,30 @@ GOAL_MEMORY_MB = 700.0
 VALUE_BYTES = 64
 BATCH_KEYS = 500
 SNAPSHOT_TIMEOUT_S = 60
-PROBE_PAUSE_S = 0.005
+PROBE_INTERVAL_S = 0.005
 WARM_UP_S = 2.0
 START_DEADLINE_S = 120.0
 
 
-def key_of(number: int) -> str:
+def format_key(number: int) -> str:
     return f"key-{number:012}"
 
 
 # -- initial data ------------------------------------------------------------------------------------------
 
 
-def machine_with(keys: int) -> tuple[KvMachine, SnapshotMeta]:
+def build_machine(keys: int) -> tuple[KvMachine, SnapshotMeta]:
     machine = KvMachine()
     rng = random.Random(1)
     batches = range(0, keys, BATCH_KEYS)
     for number, first in enumerate(batches, 1):
         numbers = range(first, min(keys, first + BATCH_KEYS))
-        commands = [encode(Put(key_of(n).encode(), rng.randbytes(VALUE_BYTES))) for n in numbers]
+        commands = [encode(Put(format_key(n).encode(), rng.randbytes(VALUE_BYTES))) for n in numbers]
         machine.apply(number, machine.encode_batch(BatchId(NodeId("n1"), 1, number, number), commands))
     return machine, SnapshotMeta(Index(len(batches)), Term(1), len(batches))
 
 
-def write_data(nodes: Sequence[Node], machine: KvMachine, last: SnapshotMeta) -> None:
+def write_snapshots(nodes: Sequence[HarnessNode], machine: KvMachine, last: SnapshotMeta) -> None:
     """Write a snapshot of ``machine`` into every node's data directory."""
     chunks = [chunk for chunk in machine.export() if chunk]
     for node in nodes:
@@ -82,7 +82,7 @@ def write_data(nodes: Sequence[Node], machine: KvMachine, last: SnapshotMeta) ->
         write_restored_data(
             files, config.data_dir, config.node_id, last_entry=last, cluster_ids=(), chunks=chunks
         )
-    say(f"Wrote {len(nodes)} snapshots, {sum(map(len, chunks)) / 1e6:.0f} MB each")
+    echo(f"Wrote {len(nodes)} snapshots, {sum(map(len, chunks)) / 1e6:.0f} MB each")
 
 
 # -- load --------------------------------------------------------------------------------------------------
@@ -92,12 +92,12 @@ def write_data(nodes: Sequence[Node], machine: KvMachine, last: SnapshotMeta) ->
 class Latencies:
     """Request latencies. ``sent`` has pairs of send time (``perf_counter``) and latency, in seconds."""
 
-    sent: list[tuple[float, float]] = field(default_factory=list)
+    samples: list[tuple[float, float]] = field(default_factory=list)
     failures: list[str] = field(default_factory=list)
 
     def between(self, from_s: float, until_s: float) -> list[float]:
         """Return the latencies of all requests that overlap the interval, in milliseconds."""
-        return [latency * 1e3 for at, latency in self.sent if at <= until_s and at + latency >= from_s]
+        return [latency * 1e3 for at, latency in self.samples if at <= until_s and at + latency >= from_s]
 
 
 async def write_load(
@@ -113,21 +113,21 @@ async def write_load(
         due_s = max(due_s + interval_s, time.perf_counter())
         await asyncio.sleep(due_s - time.perf_counter())
         sent_s = time.perf_counter()
-        url = f"{node.url}/v1/kv/{key_of(rng.randrange(options.keys))}"
+        url = f"{node.url}/v1/kv/{format_key(rng.randrange(options.keys))}"
         async with session.put(url, data=rng.randbytes(VALUE_BYTES)) as response:
             await response.read()
             if response.status >= 300:
                 latencies.failures.append(f"{node.name}: {response.status}")
-        latencies.sent.append((sent_s, time.perf_counter() - sent_s))
+        latencies.samples.append((sent_s, time.perf_counter() - sent_s))
 
 
-async def probe(session: aiohttp.ClientSession, node: Node, latencies: Latencies) -> None:
+async def probe(session: aiohttp.ClientSession, node: HarnessNode, latencies: Latencies) -> None:
     while True:
         sent_s = time.perf_counter()
         async with session.get(f"{node.url}/livez") as response:
             await response.read()
-        latencies.sent.append((sent_s, time.perf_counter() - sent_s))
-        await asyncio.sleep(PROBE_PAUSE_S)
+        latencies.samples.append((sent_s, time.perf_counter() - sent_s))
+        await asyncio.sleep(PROBE_INTERVAL_S)
 
 
 async def cancel_all(tasks: Sequence[asyncio.Task[None]]) -> list[str]:
@@ -138,7 +138,7 @@ async def cancel_all(tasks: Sequence[asyncio.Task[None]]) -> list[str]:
     return [repr(result) for result in results if isinstance(result, Exception)]
 
 
-def percentiles(latencies_ms: Sequence[float]) -> str:
+def format_percentiles(latencies_ms: Sequence[float]) -> str:
     p50, p99, p999, longest = (percentile(latencies_ms, percent) for percent in (50, 99, 99.9, 100))
     return f"p50 {p50:.1f}  p99 {p99:.1f}  p99.9 {p999:.1f}  max {longest:.1f} ms"
 
@@ -146,17 +146,17 @@ def percentiles(latencies_ms: Sequence[float]) -> str:
 # -- the benchmark -----------------------------------------------------------------------------------------
 
 
-async def terms(cluster: Cluster) -> set[int]:
+async def fetch_terms(cluster: Cluster) -> set[int]:
     """Return the terms of all nodes. More than one term, or a change, means that there was an election."""
     statuses = [await cluster.status(node) for node in cluster.nodes]
     return {status["term"] if status else -1 for status in statuses}
 
 
-async def take_snapshots(cluster: Cluster, nodes: Sequence[Node]) -> tuple[float, float]:
+async def take_snapshots(cluster: Cluster, nodes: Sequence[HarnessNode]) -> tuple[float, float]:
     """Take snapshots on ``nodes`` concurrently. Return the start and end times."""
     started_s = time.perf_counter()
 
-    async def take(node: Node) -> None:
+    async def take(node: HarnessNode) -> None:
         url = f"{node.url}/v1/snapshot?timeout={SNAPSHOT_TIMEOUT_S}s"
         timeout = aiohttp.ClientTimeout(2 * SNAPSHOT_TIMEOUT_S)
         async with cluster.session.post(url, timeout=timeout) as response:
@@ -167,7 +167,7 @@ async def take_snapshots(cluster: Cluster, nodes: Sequence[Node]) -> tuple[float
     return started_s, time.perf_counter()
 
 
-def steps(cluster: Cluster, rounds: int) -> Iterator[tuple[str, list[Node]]]:
+def plan_snapshots(cluster: Cluster, rounds: int) -> Iterator[tuple[str, list[HarnessNode]]]:
     """Yield a label and the nodes to snapshot: in each round, every node alone and then all together."""
     for number in range(1, rounds + 1):
         for node in cluster.nodes:
@@ -187,26 +187,28 @@ async def measure(cluster: Cluster, options: argparse.Namespace) -> list[str]:
         started_s = time.perf_counter()
         await asyncio.sleep(options.quiet)
         ended_s = time.perf_counter()
-        say(f"without snapshots  PUT    {percentiles(puts.between(started_s, ended_s))}")
-        say(f"                   /livez {percentiles(probes.between(started_s, ended_s))}")
-        before = await terms(cluster)
+        echo(f"without snapshots  PUT    {format_percentiles(puts.between(started_s, ended_s))}")
+        echo(f"                   /livez {format_percentiles(probes.between(started_s, ended_s))}")
+        before = await fetch_terms(cluster)
         put_ms: list[float] = []
         probe_ms: list[float] = []
-        for label, nodes in steps(cluster, options.rounds):
+        for label, nodes in plan_snapshots(cluster, options.rounds):
             started_s, ended_s = await take_snapshots(cluster, nodes)
             step_ms = puts.between(started_s, ended_s)
             probe_ms += probes.between(started_s, ended_s)
             put_ms += step_ms
-            say(f"{label:18} PUT    {percentiles(step_ms)}  snapshot took {ended_s - started_s:5.1f} s")
-        after = await terms(cluster)
+            echo(
+                f"{label:18} PUT    {format_percentiles(step_ms)}  snapshot took {ended_s - started_s:5.1f} s"
+            )
+        after = await fetch_terms(cluster)
     finally:
         errors = await cancel_all(tasks)
-    say(f"with snapshots     PUT    {percentiles(put_ms)}")
-    say(f"                   /livez {percentiles(probe_ms)}")
+    echo(f"with snapshots     PUT    {format_percentiles(put_ms)}")
+    echo(f"                   /livez {format_percentiles(probe_ms)}")
     for node in cluster.nodes:
         status = await cluster.status(node)
         if status is not None:
-            say(f"{node.name}: longest step of its last snapshot {status['snapshot']['longest_step_ms']} ms")
+            echo(f"{node.name}: longest step of its last snapshot {status['snapshot']['longest_step_ms']} ms")
     missed = [f"failed requests: {failures[:3]}"] if (failures := errors + puts.failures) else []
     if before != after or len(before) != 1:
         missed.append(f"election during snapshots: terms {sorted(before)} before, {sorted(after)} after")
@@ -215,7 +217,7 @@ async def measure(cluster: Cluster, options: argparse.Namespace) -> list[str]:
     return missed
 
 
-async def restart(cluster: Cluster, node: Node) -> float:
+async def measure_restart(cluster: Cluster, node: HarnessNode) -> float:
     """Kill and start a node. Return the seconds until it serves."""
     node.kill()
     started_s = time.perf_counter()
@@ -225,21 +227,21 @@ async def restart(cluster: Cluster, node: Node) -> float:
 
 
 async def run(options: argparse.Namespace) -> int:
-    prepare = lambda nodes: write_data(nodes, *machine_with(options.keys))  # noqa: E731
+    prepare = lambda nodes: write_snapshots(nodes, *build_machine(options.keys))  # noqa: E731
     async with running_cluster(options.directory, prepare=prepare) as cluster:
-        say(f"Load average: {load_average():.1f}")
+        echo(f"Load average: {load_average():.1f}")
         memory = "  ".join(f"{resident_bytes(node.pid) / 1e6:.0f} MB" for node in cluster.nodes)
-        say(f"Memory after the start: {memory}")
+        echo(f"Memory after the start: {memory}")
         missed = await measure(cluster, options)
-        restarts_s = [await restart(cluster, node) for node in cluster.nodes]
+        restarts_s = [await measure_restart(cluster, node) for node in cluster.nodes]
         sizes_mb = [resident_bytes(node.pid) / 1e6 for node in cluster.nodes]
-    say(f"Restarts: {'  '.join(f'{restart_s:.1f} s' for restart_s in restarts_s)}")
-    say(f"Memory after restarts: {'  '.join(f'{size_mb:.0f} MB' for size_mb in sizes_mb)}")
+    echo(f"Restarts: {'  '.join(f'{restart_s:.1f} s' for restart_s in restarts_s)}")
+    echo(f"Memory after restarts: {'  '.join(f'{size_mb:.0f} MB' for size_mb in sizes_mb)}")
     if max(restarts_s) >= GOAL_RESTART_S:
         missed.append(f"restart: {max(restarts_s):.1f} s, not under {GOAL_RESTART_S:.0f} s")
     if max(sizes_mb) >= GOAL_MEMORY_MB:
         missed.append(f"memory: {max(sizes_mb):.0f} MB, not under {GOAL_MEMORY_MB:.0f} MB")
-    return finish("snapshot-stall", missed)
+    return report_verdict("snapshot-stall", missed)
 
 
 def main(arguments: Sequence[str] | None) -> int:

@@ -22,7 +22,7 @@ from tools.bench.common.process_stats import resident_bytes
 BATCH_COMMANDS = 50
 
 
-class Timer:
+class CpuTimer:
     """Records the CPU time of each call to one operation."""
 
     def __init__(self) -> None:
@@ -41,55 +41,55 @@ class Timer:
         print(f"{label:<44} {per_key}{total:6.2f} s in total, longest {longest:7.2f} ms", flush=True)
 
 
-class Bench:
+class StateMachineBenchmark:
     def __init__(self, keys: int) -> None:
         self.machine = KvMachine()
         self.random = random.Random(1)
         self.keys = [b"%016x" % self.random.getrandbits(60) for _ in range(keys)]
         self.seq = 0
 
-    def batch(self, keys: Iterable[bytes]) -> bytes:
+    def make_batch(self, keys: Iterable[bytes]) -> bytes:
         self.seq += 1
         commands = [encode(Put(key, self.random.randbytes(64))) for key in keys]
         return self.machine.encode_batch(BatchId("n1", 1, self.seq, self.seq), commands)
 
     def put(self, label: str, keys: list[bytes]) -> None:
-        timer = Timer()
+        timer = CpuTimer()
         for start in range(0, len(keys), BATCH_COMMANDS):
-            timer.call(self.machine.apply, 0, self.batch(keys[start : start + BATCH_COMMANDS]))
+            timer.call(self.machine.apply, 0, self.make_batch(keys[start : start + BATCH_COMMANDS]))
         timer.print(label, len(keys))
 
     def collect_garbage(self) -> None:
-        timer = Timer()
+        timer = CpuTimer()
         for _ in range(3):
             timer.call(gc.collect)
         timer.print("full garbage collection")
 
     def export(self, label: str, writes: int) -> list[bytes]:
         """Export all chunks, and apply ``writes`` puts after each chunk."""
-        timer = Timer()
+        timer = CpuTimer()
         chunks = []
         export = self.machine.export()
         while (chunk := timer.call(next, export, None)) is not None:
             chunks.append(chunk)
             if writes:
-                self.machine.apply(0, self.batch(self.random.choices(self.keys, k=writes)))
+                self.machine.apply(0, self.make_batch(self.random.choices(self.keys, k=writes)))
         timer.print(label)
         return chunks
 
     def restore(self, chunks: list[bytes]) -> None:
         """Restore into the same machine, which then frees its previous state incrementally."""
         restorer = self.machine.create_restorer()
-        feed = Timer()
-        finish = Timer()
-        free = Timer()
+        feed = CpuTimer()
+        finish = CpuTimer()
+        free = CpuTimer()
         for chunk in chunks:
             feed.call(restorer.feed, chunk)
         feed.print("restore")
         finish.call(restorer.finish)
         finish.print("  finish")
         for _ in range(len(self.keys) // 500):
-            free.call(self.machine.apply, 0, self.batch([]))
+            free.call(self.machine.apply, 0, self.make_batch([]))
         free.print("  empty batches, which free the previous state")
 
 
@@ -99,7 +99,7 @@ def main() -> None:
     )
     parser.add_argument("--keys", type=int, default=1_000_000, help="number of keys (default: 1000000)")
     keys = parser.parse_args().keys
-    bench = Bench(keys)
+    bench = StateMachineBenchmark(keys)
     gc.freeze()  # the keys above aren't part of the state machine
     before = resident_bytes(os.getpid())
     bench.put("put, new keys", bench.keys)

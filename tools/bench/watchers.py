@@ -14,12 +14,12 @@ from contextlib import asynccontextmanager
 
 import aiohttp
 
-from tests.support.cluster.harness import Node
+from tests.support.cluster.harness import HarnessNode
 from tests.support.waiting import until
-from tools.bench.common.harness import RunError, make_parser, run_main, running_cluster, say
+from tools.bench.common.harness import RunError, echo, make_parser, run_main, running_cluster
+from tools.bench.common.preload import write_keys
 from tools.bench.common.process_stats import CpuMeter, load_average, resident_bytes
-from tools.bench.common.stores import write_keys
-from tools.bench.common.wrk import Run, require_tools
+from tools.bench.common.wrk import LoadResult, require_tools
 from tools.bench.throughput.bench import run_load
 
 CONNECT_BATCH = 100
@@ -54,7 +54,7 @@ class Watcher(asyncio.Protocol):
 
 
 @asynccontextmanager
-async def watching(node: Node, count: int) -> AsyncIterator[list[Watcher]]:
+async def open_watches(node: HarnessNode, count: int) -> AsyncIterator[list[Watcher]]:
     """Open ``count`` watches, and wait on exit until the node is idle. Raises RunError if a watch is lost."""
     loop = asyncio.get_running_loop()
     watchers: list[Watcher] = []
@@ -75,12 +75,12 @@ async def watching(node: Node, count: int) -> AsyncIterator[list[Watcher]]:
                 watcher.transport.abort()
 
     async def is_idle() -> bool:
-        return await idle_percent(node, 0.5) < IDLE_PERCENT
+        return await measure_cpu_percent(node, 0.5) < IDLE_PERCENT
 
     await until(is_idle, "the node has ended all watches")
 
 
-async def idle_percent(node: Node, seconds: float) -> float:
+async def measure_cpu_percent(node: HarnessNode, seconds: float) -> float:
     """Measure the node's CPU usage, in percent of a core."""
     meter = CpuMeter([node])
     await asyncio.sleep(seconds)
@@ -94,60 +94,62 @@ async def warm_up(url: str) -> None:
             raise RunError(f"{response.status} {await response.text()}")
 
 
-async def measure_puts(leader: Node, options: argparse.Namespace) -> Run:
+async def measure_puts(leader: HarnessNode, options: argparse.Namespace) -> LoadResult:
     run = await run_load(leader.url, "put", options, [leader])
     if run.failed:
         raise RunError(f"{run.failed} PUTs failed: {run.errors}")
     return run
 
 
-async def compare_idle(leader: Node, options: argparse.Namespace) -> None:
+async def compare_idle(leader: HarnessNode, options: argparse.Namespace) -> None:
     before_bytes = resident_bytes(leader.pid)
-    before_cpu = await idle_percent(leader, options.idle_seconds)
-    async with watching(leader, options.watchers) as watchers:
+    before_cpu = await measure_cpu_percent(leader, options.idle_seconds)
+    async with open_watches(leader, options.watchers) as watchers:
         after_bytes = resident_bytes(leader.pid)
-        after_cpu = await idle_percent(leader, options.idle_seconds)
+        after_cpu = await measure_cpu_percent(leader, options.idle_seconds)
         events = min(watcher.events for watcher in watchers)
     per_watcher_kib = (after_bytes - before_bytes) / 1024 / options.watchers
-    say(
+    echo(
         f"Memory: {before_bytes / MIB:.0f} MiB without watchers, {after_bytes / MIB:.0f} MiB with,"
         f" {per_watcher_kib:.1f} KiB per watcher"
     )
-    say(
+    echo(
         f"CPU over {options.idle_seconds:g} s: {before_cpu:.1f} % of a core without watchers,"
         f" {after_cpu:.1f} % with ({events} events per watcher)"
     )
 
 
-async def compare_puts(leader: Node, options: argparse.Namespace) -> None:
-    without: list[Run] = []
-    with_watchers: list[Run] = []
+async def compare_puts(leader: HarnessNode, options: argparse.Namespace) -> None:
+    without: list[LoadResult] = []
+    with_watchers: list[LoadResult] = []
     for number in range(1, options.repetitions + 1):
         without.append(await measure_puts(leader, options))
-        async with watching(leader, options.watchers):
+        async with open_watches(leader, options.watchers):
             with_watchers.append(await measure_puts(leader, options))
-        say(f"PUT run {number}: {medians(without[-1:])} without, {medians(with_watchers[-1:])} with watchers")
+        echo(
+            f"PUT run {number}: {format_medians(without[-1:])} without, {format_medians(with_watchers[-1:])} with watchers"
+        )
     ratio = statistics.median(
         watched.per_second / baseline.per_second
         for baseline, watched in zip(without, with_watchers, strict=True)
     )
-    say(
-        f"PUT medians: {medians(without)} without, {medians(with_watchers)} with watchers, ratio {ratio:.2f};"
+    echo(
+        f"PUT medians: {format_medians(without)} without, {format_medians(with_watchers)} with watchers, ratio {ratio:.2f};"
         f" load average {load_average():.1f}"
     )
 
 
-def medians(runs: Sequence[Run]) -> str:
+def format_medians(runs: Sequence[LoadResult]) -> str:
     per_second = statistics.median(run.per_second for run in runs)
     return f"{per_second:,.0f}/s (p99 {statistics.median(run.p99_ms for run in runs):.1f} ms)"
 
 
 async def run(options: argparse.Namespace) -> int:
     require_tools(wrk="wrk")
-    say(f"Load average: {load_average():.1f}")
+    echo(f"Load average: {load_average():.1f}")
     async with running_cluster(options.directory) as cluster:
         leader = await cluster.leader()
-        say(f"{options.watchers:,} watchers, each of its own key, on the leader of three nodes")
+        echo(f"{options.watchers:,} watchers, each of its own key, on the leader of three nodes")
         await warm_up(leader.url)
         await write_keys("raftkv", leader.url, options.keys, options.value_bytes)
         if options.idle_seconds:

@@ -19,30 +19,30 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from scripts.release import REPOSITORY, ReleaseError, previous_release, release_commit
-from tests.support.cluster.harness import Node
+from scripts.release import REPOSITORY, ReleaseError, find_release_commit, previous_release
+from tests.support.cluster.harness import HarnessNode
 from tools.bench.common.harness import Cluster, RunError, running_cluster
 from tools.bench.common.old_build import cached_build, run_step
 
 CLIENT_PROGRAM = Path(__file__).parent / "clients/python_program.py"
 
 # With these options, a busy machine causes neither elections nor failed requests.
-PATIENT_OPTIONS = (
+LONG_TIMEOUT_OPTIONS = (
     *("--election-timeout-min", "2s", "--election-timeout-max", "3s"),
     *("--request-timeout", "30s", "--drain-timeout", "30s"),
 )
 
-_IMPORTED = "Imported raftkv"
+_IMPORT_EVENT = "Imported raftkv"
 
 # The report has the same format as a node's log events.
 _REPORT = f"""
 import json, os, runpy, raftkv
-report = dict(event={_IMPORTED!r}, level="info", pid=os.getpid(), package=raftkv.__path__[0])
+report = dict(event={_IMPORT_EVENT!r}, level="info", pid=os.getpid(), package=raftkv.__path__[0])
 print(json.dumps(report), flush=True)
 """
 
 # A node recovers unreadable data from its peers. These warnings are the only trace of that.
-_DISCARDED = ("Removed an incomplete write", "Can't use the archive")
+_DISCARDED_DATA_WARNINGS = ("Removed an incomplete write", "Can't use the archive")
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -54,11 +54,11 @@ class Build:
     modules: Mapping[str, bytes]
 
     @classmethod
-    def of_checkout(cls) -> Build:
-        return cls("the checkout", Path(sys.executable), _modules_in(REPOSITORY / "raftkv"))
+    def from_checkout(cls) -> Build:
+        return cls("the checkout", Path(sys.executable), _read_modules(REPOSITORY / "raftkv"))
 
     @classmethod
-    def of_revision(cls, revision: str, name: str) -> Build:
+    def from_revision(cls, revision: str, name: str) -> Build:
         python = cached_build(revision).with_name("python")
         archive = run_step("git", "-C", str(REPOSITORY), "archive", f"{revision}:raftkv")
         modules = {}
@@ -69,25 +69,25 @@ class Build:
         return cls(name, python, modules)
 
     @classmethod
-    def of_last_release(cls) -> Build:
+    def from_last_release(cls) -> Build:
         """Return the last release's build. Raises ``RunError`` if the git history lacks the release."""
         try:
             version = previous_release(REPOSITORY)
-            return cls.of_revision(release_commit(REPOSITORY, version), version)
+            return cls.from_revision(find_release_commit(REPOSITORY, version), version)
         except ReleaseError as error:
             raise RunError(str(error)) from None
 
-    def install(self, node: Node) -> None:
+    def install(self, node: HarnessNode) -> None:
         """Make ``node`` use this build from its next startup."""
         node.program = self._command("runpy.run_module('raftkv', run_name='__main__')")
 
-    def check_node(self, node: Node) -> None:
+    def check_node(self, node: HarnessNode) -> None:
         """Check that the latest process of ``node`` runs this build."""
-        reports = [event for event in node.events(_IMPORTED) if event["pid"] == node.pid]
+        reports = [event for event in node.events(_IMPORT_EVENT) if event["pid"] == node.pid]
         assert reports, f"{node.name} hasn't reported which code it runs"
         self._check_package(node.name, Path(reports[-1]["package"]))
 
-    async def run_client(self, node: Node) -> None:
+    async def run_client(self, node: HarnessNode) -> None:
         """Run ``CLIENT_PROGRAM`` with this build's client, connected only to ``node``."""
         process = await self.start_program(CLIENT_PROGRAM, node.url)
         await process.communicate()
@@ -113,21 +113,23 @@ class Build:
         return str(self.python), "-I", "-c", _REPORT + statement
 
     def _check_package(self, process_name: str, package: Path) -> None:
-        actual = _modules_in(package)
+        actual = _read_modules(package)
         assert actual == self.modules, f"{process_name} should run {self.name}, but {package} has other code"
 
 
 @asynccontextmanager
-async def cluster_of(
+async def running_build_cluster(
     build: Build, directory: Path | None, options: Sequence[str] = ()
 ) -> AsyncIterator[Cluster]:
     """Start three nodes of ``build``. After an ``AssertionError``, their data and logs are kept."""
 
-    def install(nodes: Sequence[Node]) -> None:
+    def install(nodes: Sequence[HarnessNode]) -> None:
         for node in nodes:
             build.install(node)
 
-    async with running_cluster(directory, prepare=install, options=(*PATIENT_OPTIONS, *options)) as cluster:
+    async with running_cluster(
+        directory, prepare=install, options=(*LONG_TIMEOUT_OPTIONS, *options)
+    ) as cluster:
         try:
             for node in cluster.nodes:
                 build.check_node(node)
@@ -142,11 +144,11 @@ def check_logs(cluster: Cluster) -> None:
     for node in cluster.nodes:
         problems = node.messages()
         for event in node.events():
-            is_discarded = event["level"] == "warning" and event["event"].startswith(_DISCARDED)
+            is_discarded = event["level"] == "warning" and event["event"].startswith(_DISCARDED_DATA_WARNINGS)
             if is_discarded or event["level"] == "error":
                 problems.append(json.dumps(event))
         assert not problems, "\n".join([f"{node.name} has logged:", *problems[:10]])
 
 
-def _modules_in(package: Path) -> dict[str, bytes]:
+def _read_modules(package: Path) -> dict[str, bytes]:
     return {str(path.relative_to(package)): path.read_bytes() for path in package.rglob("*.py")}

@@ -31,21 +31,26 @@ from typing import Any
 
 from raftkv import Client, RaftkvError
 from raftkv.launcher import reserve_ports
-from tests.support.pages import ROOT, blocks, read, section
-from tools.bench.common.harness import finish, make_directory, make_parser, run_main, say
+from tests.support.pages import ROOT, extract_section, find_code_blocks, read_doc_page
+from tools.bench.common.harness import echo, make_parser, make_temp_directory, report_verdict, run_main
 
 PAGE = "docs/operations/kubernetes.md"
-WRITE_PAUSE_S = 0.1
+WRITE_INTERVAL_S = 0.1
 DEADLINE_S = 180.0
 DRAIN_S = 20
 EXAMPLE_TIME = "2026-12-27T09:00:00Z"
 # These values fit a small machine, and make the check of a wrong image time out sooner.
-SMALL = "--set resources.requests.cpu=100m,resources.requests.memory=256Mi,checkTimeoutSeconds=45"
+SMALL_MACHINE_FLAGS = (
+    "--set resources.requests.cpu=100m,resources.requests.memory=256Mi,checkTimeoutSeconds=45"
+)
 
 
-def commands(heading: str) -> list[str]:
+def read_commands(heading: str) -> list[str]:
     """Return the shell code blocks in a section of the page."""
-    return [textwrap.dedent(block) for block in blocks(section(read(PAGE), heading), "sh")]
+    return [
+        textwrap.dedent(block)
+        for block in find_code_blocks(extract_section(read_doc_page(PAGE), heading), "sh")
+    ]
 
 
 def wait_until(condition: Callable[[], object], description: str) -> None:
@@ -55,13 +60,13 @@ def wait_until(condition: Callable[[], object], description: str) -> None:
         time.sleep(1)
 
 
-class Shell:
+class KubernetesShell:
     """Runs commands in ``directory``, where kubectl and helm use ``namespace``."""
 
     def __init__(self, directory: Path, namespace: str) -> None:
         self.directory = directory
         self.namespace = namespace
-        self.examples: dict[str, str] = {}
+        self.substitutions: dict[str, str] = {}
         """Replacements for the page's example values, such as an image name."""
         self._env = {**os.environ, "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
         self.run("umask 077; kubectl config view --raw --flatten --minify >kubeconfig")
@@ -70,7 +75,7 @@ class Shell:
 
     def run(self, script: str, *, fails: bool = False) -> str:
         """Run a script and return its stdout. With ``fails``, expect a failure, and include stderr."""
-        for example, actual in self.examples.items():
+        for example, actual in self.substitutions.items():
             script = script.replace(example, actual)
         command = ["bash", "-e", "-c", script]
         result = subprocess.run(
@@ -84,7 +89,7 @@ class Shell:
         return json.loads(self.run(f"{command} --output json"))
 
 
-class Writer:
+class BackgroundWriter:
     """Writes a new key ten times a second, with the client's default settings."""
 
     def __init__(self, connect: Callable[[], Client]) -> None:
@@ -95,7 +100,7 @@ class Writer:
         """The start and end time of each key's write."""
         self.failures: list[str] = []
 
-    def __enter__(self) -> Writer:
+    def __enter__(self) -> BackgroundWriter:
         self.start()
         return self
 
@@ -115,7 +120,7 @@ class Writer:
         self._client.close()
 
     def _write(self) -> None:
-        while not self._stop.wait(WRITE_PAUSE_S):
+        while not self._stop.wait(WRITE_INTERVAL_S):
             key = f"{self._prefix}{time.time_ns()}"
             started = time.time()
             try:
@@ -129,57 +134,59 @@ class Writer:
         target = len(self.acknowledged) + 10
         wait_until(lambda: len(self.acknowledged) >= target, "writes succeed")
 
-    def stored(self) -> set[str]:
+    def read_stored_keys(self) -> set[str]:
         return {item.key for item in self._client.scan(self._prefix) if item.text == item.key}
 
-    def lost(self) -> set[str]:
+    def find_lost_keys(self) -> set[str]:
         expected = set(self.acknowledged)
-        return expected - self.stored()
+        return expected - self.read_stored_keys()
 
 
-class Steps:
+class ChartSteps:
     """The test's steps. Each public method is a step that the command line can select by name."""
 
-    def __init__(self, shell: Shell, writer: Writer, image: str) -> None:
+    def __init__(self, shell: KubernetesShell, writer: BackgroundWriter, image: str) -> None:
         self._shell = shell
         self._writer = writer
         self._image = image
 
     def update(self) -> None:
-        before = self._pods()
-        self._shell.run(commands("Update")[0])
+        before = self._get_pod_uids()
+        self._shell.run(read_commands("Update")[0])
         self._expect_members(3)
-        assert not before.items() & self._pods().items(), "a pod wasn't updated"
+        assert not before.items() & self._get_pod_uids().items(), "a pod wasn't updated"
 
     def wrong_image(self) -> None:
-        upgrade, rollback = commands("Update")
+        upgrade, rollback = read_commands("Update")
         wrong = re.sub(r"image=\S+", r"\g<0>-missing", upgrade).rstrip()
-        before = self._pods()
-        self._return_to_this_revision()
+        before = self._get_pod_uids()
+        self._set_rollback_target()
         self._shell.run(wrong, fails=True)
-        assert self._pods() == before, "a pod was restarted"
+        assert self._get_pod_uids() == before, "a pod was restarted"
         self._shell.run(f"{wrong} --no-hooks --timeout 25s", fails=True)
-        assert {name for name, _ in before.items() - self._pods().items()} == {"raftkv-2"}
+        assert {name for name, _ in before.items() - self._get_pod_uids().items()} == {"raftkv-2"}
         self._shell.run(rollback)
         self._expect_members(3)
 
     def pod_out(self) -> None:
-        before = self._pods()
+        before = self._get_pod_uids()
         self._shell.run(f"kubectl set image pod/raftkv-0 raftkv={self._image}-missing")
         self._shell.run("kubectl wait pod/raftkv-0 --for condition=Ready=false --timeout 2m")
-        output = self._shell.run(f"{commands('Update')[0].rstrip()} --set options.log-level=info", fails=True)
+        output = self._shell.run(
+            f"{read_commands('Update')[0].rstrip()} --set options.log-level=info", fails=True
+        )
         assert "Upgrade refused: the pod raftkv-0 isn't ready" in output, output
-        assert self._pods() == before, "a pod was restarted"
+        assert self._get_pod_uids() == before, "a pod was restarted"
         self._shell.run("kubectl delete pod raftkv-0")
         self._expect_members(3)
 
     def scale(self) -> None:
-        up, down = commands("Scale")
-        before = self._pods()
-        self._return_to_this_revision()
+        up, down = read_commands("Scale")
+        before = self._get_pod_uids()
+        self._set_rollback_target()
         self._shell.run(up)
         self._expect_members(5)
-        output = self._shell.run(commands("Update")[1], fails=True)
+        output = self._shell.run(read_commands("Update")[1], fails=True)
         assert "would change the number of members from 5 to 3" in output, output
         self._shell.run("helm rollback raftkv")
         self._shell.run("helm upgrade raftkv deploy/chart --reuse-values --wait --set members=null")
@@ -187,44 +194,46 @@ class Steps:
         self._shell.run(down)
         self._expect_members(3)
         wait_until(lambda: "data-raftkv-3" not in self._shell.run("kubectl get pvc"), "the disks are deleted")
-        assert self._pods() == before, "a pod was restarted"
+        assert self._get_pod_uids() == before, "a pod was restarted"
 
     def lost_disk(self) -> None:
-        self._shell.run(commands("Replace a lost disk")[0])
+        self._shell.run(read_commands("Replace a lost disk")[0])
         self._expect_members(3)
         assert "Added this node to the cluster" in self._shell.run("kubectl logs raftkv-0")
 
     def drain(self) -> None:
-        drain, uncordon = commands("Drain a machine")
-        self._shell.examples["worker-1"] = self._shell.json("kubectl get pod raftkv-0")["spec"]["nodeName"]
-        before = self._pods()
+        drain, uncordon = read_commands("Drain a machine")
+        self._shell.substitutions["worker-1"] = self._shell.json("kubectl get pod raftkv-0")["spec"][
+            "nodeName"
+        ]
+        before = self._get_pod_uids()
         try:
             # If the evicted member can't be rescheduled, the drain waits forever.
             self._shell.run(f"timeout {DRAIN_S} {drain.rstrip()} || [ $? = 124 ]")
-            assert before.items() - self._pods().items(), "no member was evicted"
+            assert before.items() - self._get_pod_uids().items(), "no member was evicted"
         finally:
             self._shell.run(uncordon)
         self._expect_members(3)
 
     def new_ca(self) -> None:
-        self._shell.run("".join(commands("Replace the CA")))
+        self._shell.run("".join(read_commands("Replace the CA")))
         self._shell.run("kubectl exec raftkv-0 -- cat /tls/ca.crt | cmp - new/ca.crt")
-        assert "File exists" in self._shell.run(commands("Replace the CA")[1], fails=True)
+        assert "File exists" in self._shell.run(read_commands("Replace the CA")[1], fails=True)
         self._expect_members(3)
 
     def restore(self) -> None:
         shell = self._shell
-        shell.examples["s3://backups/prod"] = f"s3://backups/prod-{secrets.token_hex(4)}"
-        start_backup, save_file, save_secrets = commands("Back up")
-        from_s3, copy_file, from_file, reinstall = commands("Restore")
-        with _minio(shell) as host:
+        shell.substitutions["s3://backups/prod"] = f"s3://backups/prod-{secrets.token_hex(4)}"
+        start_backup, save_file, save_secrets = read_commands("Back up")
+        from_s3, copy_file, from_file, reinstall = read_commands("Restore")
+        with _running_minio(shell) as host:
             shell.run("kubectl delete secret raftkv-s3 --ignore-not-found")
             shell.run(start_backup + save_secrets)
             self._writer.stop()
             shell.run(save_file)
             file_time = time.time()
             self._writer.start()
-            self._expect_refusal(from_s3.replace(EXAMPLE_TIME, "2020-01-01T00:00Z"), "The backup begins at")
+            self._expect_rejection(from_s3.replace(EXAMPLE_TIME, "2020-01-01T00:00Z"), "The backup begins at")
             earlier = datetime.now(UTC).replace(microsecond=0)
             self._writer.wait_for_more()
             later = datetime.now(UTC).replace(microsecond=0)
@@ -233,7 +242,7 @@ class Steps:
             self._restore_to(later.timestamp(), from_s3.replace(EXAMPLE_TIME, later.isoformat()))
             again = from_s3.replace(EXAMPLE_TIME, earlier.isoformat()).replace("prod-2", "prod-2b")
             self._restore_to(earlier.timestamp(), again)
-            self._expect_refusal(from_file.replace("--set restore.at= ", ""), "Add --set restore.at=")
+            self._expect_rejection(from_file.replace("--set restore.at= ", ""), "Add --set restore.at=")
             self._restore_to(file_time, copy_file + from_file)
             self._restore_into_new_namespace(reinstall)
             shell.run("helm upgrade raftkv deploy/chart --reuse-values --wait --set backup.url=")
@@ -242,25 +251,25 @@ class Steps:
         self._expect_members(3)
         self.lost_disk()
 
-    def _expect_refusal(self, script: str, reason: str) -> None:
-        before = self._pods()
+    def _expect_rejection(self, script: str, reason: str) -> None:
+        before = self._get_pod_uids()
         output = self._shell.run(script, fails=True)
         assert reason in output, output
-        assert self._pods() == before, "a pod was restarted"
-        say(f"  refused: {reason}")
+        assert self._get_pod_uids() == before, "a pod was restarted"
+        echo(f"  refused: {reason}")
 
     def _upgrade_with_unresponsive_s3(self, host: str) -> None:
         """Check that Helm fails, and that the working backup keeps running."""
         shell = self._shell
         backup_pods = "kubectl get pods --selector app.kubernetes.io/component=backup"
         (working,) = shell.json(backup_pods)["items"]
-        self._return_to_this_revision()
+        self._set_rollback_target()
         with socket.create_server((host, 0)) as unresponsive:
             shell.run(
                 f"sed 's/{host}:.*/{host}:{unresponsive.getsockname()[1]}/' s3.env >unresponsive.env\n"
                 "kubectl create secret generic unresponsive --from-env-file unresponsive.env"
             )
-            self._expect_refusal(
+            self._expect_rejection(
                 "helm upgrade raftkv deploy/chart --reuse-values --wait --timeout 45s "
                 "--set s3Secret=unresponsive",
                 "raftkv-backup",
@@ -271,7 +280,7 @@ class Steps:
                 pod["metadata"]["name"] for pod in pods if pod["status"]["containerStatuses"][0]["ready"]
             ]
             assert ready == [working["metadata"]["name"]], ready
-        shell.run(f"{commands('Update')[1]}kubectl delete secret unresponsive")
+        shell.run(f"{read_commands('Update')[1]}kubectl delete secret unresponsive")
 
     def _restore_to(self, restore_point: float, script: str) -> None:
         """Run a restore, and check that the running client continues to work."""
@@ -281,7 +290,7 @@ class Steps:
         ended = time.time()
         self._writer.wait_for_more()
         self._check_restored(restore_point, started, ended)
-        assert not self._writer.lost(), "writes before the restored point in time are missing"
+        assert not self._writer.find_lost_keys(), "writes before the restored point in time are missing"
 
     def _restore_into_new_namespace(self, script: str) -> None:
         """Lose everything except the backup and the saved Secrets. The client keeps its CA and token."""
@@ -290,29 +299,29 @@ class Steps:
         self._shell.run("kubectl delete deployment raftkv-backup --cascade=foreground")
         _install(self._shell, script)
         self._writer.start()
-        assert not self._writer.lost(), "writes are missing in the new installation"
-        say("  restored into a new installation")
+        assert not self._writer.find_lost_keys(), "writes are missing in the new installation"
+        echo("  restored into a new installation")
 
     def _check_restored(self, restore_point: float, started: float, ended: float) -> None:
         """Check that writes after ``restore_point`` are gone. Stop tracking writes that may be undone."""
         writer = self._writer
-        stored = self._writer.stored()
+        stored = self._writer.read_stored_keys()
         for key, (sent, acked) in list(writer.acknowledged.items()):
             assert not (sent > restore_point and acked < started and key in stored), (
                 f"{key} was written after the moment"
             )
             if acked > restore_point and sent < ended:
                 del writer.acknowledged[key]
-        say(f"  {len(writer.failures)} calls failed during the restore")
+        echo(f"  {len(writer.failures)} calls failed during the restore")
         writer.failures.clear()
 
-    def _return_to_this_revision(self) -> None:
+    def _set_rollback_target(self) -> None:
         """Point the page's rollback command at the currently deployed revision."""
         history = self._shell.json("helm history raftkv")
         revision = max(release["revision"] for release in history if release["status"] == "deployed")
-        self._shell.examples["rollback raftkv 4"] = f"rollback raftkv {revision}"
+        self._shell.substitutions["rollback raftkv 4"] = f"rollback raftkv {revision}"
 
-    def _pods(self) -> dict[str, str]:
+    def _get_pod_uids(self) -> dict[str, str]:
         """Return the UID of each member's pod, by name."""
         pods = self._shell.json("kubectl get pods --selector app.kubernetes.io/component=member")["items"]
         return {pod["metadata"]["name"]: pod["metadata"]["uid"] for pod in pods}
@@ -331,11 +340,11 @@ class Steps:
         assert voters == [f"raftkv-{n}" for n in range(count)], members
 
 
-STEPS = ["install", *(name.replace("_", "-") for name in vars(Steps) if not name.startswith("_"))]
+STEPS = ["install", *(name.replace("_", "-") for name in vars(ChartSteps) if not name.startswith("_"))]
 
 
 @contextmanager
-def _minio(shell: Shell) -> Iterator[str]:
+def _running_minio(shell: KubernetesShell) -> Iterator[str]:
     """Run MinIO where the pods reach it, with the bucket "backups", and write ``s3.env``. Yield its host."""
     with socket.socket(type=socket.SOCK_DGRAM) as route:
         route.connect((shell.json("kubectl get pod raftkv-0")["status"]["podIP"], 8000))
@@ -362,7 +371,7 @@ def _minio(shell: Shell) -> Iterator[str]:
             server.kill()
 
 
-def _install(shell: Shell, script: str) -> None:
+def _install(shell: KubernetesShell, script: str) -> None:
     """Run ``script``, which installs the chart, in an empty namespace."""
     namespace = shell.namespace
     shell.run(
@@ -370,12 +379,12 @@ def _install(shell: Shell, script: str) -> None:
     )
     # The chart must work under the strictest Pod Security Standard.
     shell.run(f"kubectl label namespace {namespace} pod-security.kubernetes.io/enforce=restricted")
-    shell.run(script.replace("--wait", f"--wait {SMALL}"))
+    shell.run(script.replace("--wait", f"--wait {SMALL_MACHINE_FLAGS}"))
 
 
-def _client_factory(shell: Shell) -> Callable[[], Client]:
+def _client_factory(shell: KubernetesShell) -> Callable[[], Client]:
     """Return a function that creates a client with the credentials and the variables of the page."""
-    credentials, variables = commands("Connect a client")
+    credentials, variables = read_commands("Connect a client")
     shell.run(credentials)
     settings = dict(re.findall(r"RAFTKV_(\w+)=(.*)", shell.run(f"{variables}env")))
     ca = shell.directory / settings["CA"]
@@ -400,10 +409,10 @@ def main(arguments: Sequence[str] | None = None) -> int:
     steps = options.steps or STEPS
     violations = []
     with ExitStack() as stack:
-        directory = make_directory(options.directory)
+        directory = make_temp_directory(options.directory)
         stack.callback(shutil.rmtree, directory)
-        shell = Shell(directory, options.namespace)
-        shell.examples = {
+        shell = KubernetesShell(directory, options.namespace)
+        shell.substitutions = {
             "deploy/chart": shlex.quote(str(options.chart.resolve())),
             "registry.example.com/raftkv:0.3.0": options.image,
             "registry.example.com/raftkv:0.3.1": options.new_image,
@@ -411,19 +420,19 @@ def main(arguments: Sequence[str] | None = None) -> int:
         }
         if "install" in steps:
             started = time.time()
-            _install(shell, commands("Install")[1])
-            say(f"install: {time.time() - started:.0f} s")
-        writer = stack.enter_context(Writer(_client_factory(shell)))
+            _install(shell, read_commands("Install")[1])
+            echo(f"install: {time.time() - started:.0f} s")
+        writer = stack.enter_context(BackgroundWriter(_client_factory(shell)))
         for name in (name for name in steps if name != "install"):
             started = time.time()
-            getattr(Steps(shell, writer, options.image), name.replace("-", "_"))()
+            getattr(ChartSteps(shell, writer, options.image), name.replace("-", "_"))()
             writer.wait_for_more()
             violations += [f"{name}: a call failed: {failure}" for failure in writer.failures]
             writer.failures.clear()
-            assert not (lost := writer.lost()), f"{name}: {len(lost)} acknowledged writes were lost"
+            assert not (lost := writer.find_lost_keys()), f"{name}: {len(lost)} acknowledged writes were lost"
             took_s = [acked - sent for sent, acked in list(writer.acknowledged.values()) if acked > started]
-            say(f"{name}: {time.time() - started:.0f} s, {len(took_s)} writes, slowest {max(took_s):.2f} s")
-    return finish("chart", violations)
+            echo(f"{name}: {time.time() - started:.0f} s, {len(took_s)} writes, slowest {max(took_s):.2f} s")
+    return report_verdict("chart", violations)
 
 
 if __name__ == "__main__":

@@ -10,31 +10,31 @@ import asyncio
 from collections.abc import Sequence
 from pathlib import Path
 
-from tools.bench.common.harness import finish, make_parser, run_main, say
-from tools.e2e.builds import Build, cluster_of
+from tools.bench.common.harness import echo, make_parser, report_verdict, run_main
+from tools.e2e.builds import Build, running_build_cluster
 
 
-async def check(client: Build, nodes: Build, directory: Path | None) -> None:
-    async with cluster_of(nodes, directory) as cluster:
+async def check_compatibility(client: Build, nodes: Build, directory: Path | None) -> None:
+    async with running_build_cluster(nodes, directory) as cluster:
         follower = cluster.others(await cluster.leader())[0]
         await client.run_client(follower)
-    say(f"The client of {client.name} works with the nodes of {nodes.name}")
+    echo(f"The client of {client.name} works with the nodes of {nodes.name}")
 
 
 async def run(options: argparse.Namespace) -> None:
-    old = Build.of_last_release()
-    new = Build.of_checkout()
+    old = Build.from_last_release()
+    new = Build.from_checkout()
     if options.only != "new-client":
-        await check(old, new, options.directory)
+        await check_compatibility(old, new, options.directory)
     if options.only != "old-client":
-        await check(new, old, options.directory)
+        await check_compatibility(new, old, options.directory)
 
 
 def main(arguments: Sequence[str] | None) -> int:
     parser = make_parser("e2e client-versions", "Run old clients on new nodes, and the other way round.")
     parser.add_argument("--only", choices=("old-client", "new-client"), help="check only one direction")
     asyncio.run(run(parser.parse_args(arguments)))
-    return finish("client-versions", [])
+    return report_verdict("client-versions", [])
 
 
 if __name__ == "__main__":

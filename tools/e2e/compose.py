@@ -20,7 +20,7 @@ from pathlib import Path
 
 from raftkv import Client, NoQuorum, RaftkvError
 from raftkv.launcher import reserve_ports
-from tools.bench.common.harness import finish, run_main, say
+from tools.bench.common.harness import echo, report_verdict, run_main
 
 ROOT = Path(__file__).parents[2]
 PROJECT = f"raftkv-compose-{os.getpid()}"
@@ -39,7 +39,7 @@ def docker(*arguments: str) -> str:
     return result.stdout
 
 
-def until(condition: Callable[[], object], description: str) -> None:
+def wait_until(condition: Callable[[], object], description: str) -> None:
     deadline_s = time.monotonic() + DEADLINE_S
     while time.monotonic() < deadline_s:
         with suppress(RaftkvError):
@@ -49,14 +49,14 @@ def until(condition: Callable[[], object], description: str) -> None:
     raise AssertionError(f"timed out: {description}")
 
 
-def blocks(heading: str) -> list[str]:
+def read_code_blocks(heading: str) -> list[str]:
     """Return the code blocks in a section of the page."""
     page = (ROOT / "docs/operations/docker.md").read_text(encoding="utf-8")
     section = page.partition(f"## {heading}\n")[2].partition("\n## ")[0]
     return re.findall(r"```\w+\n(.*?)```", section.replace("\\\n  ", ""), re.DOTALL)
 
 
-class Project:
+class ComposeProject:
     """A Compose file that runs with free ports and its own image. ``text`` may be edited."""
 
     def __init__(self, text: str, directory: Path) -> None:
@@ -72,7 +72,7 @@ class Project:
     def client(self, port: int) -> Client:
         return Client(f"http://127.0.0.1:{self._ports[port]}", learn=False)
 
-    def follow(self, commands: str) -> None:
+    def run_commands(self, commands: str) -> None:
         """Run a block of commands from the page."""
         for line in commands.replace("raftkv_", f"{PROJECT}_").splitlines():
             _, command, *arguments = shlex.split(line)
@@ -86,9 +86,9 @@ class Project:
         docker("volume", "rm", *(f"{PROJECT}_{service}" for service in services))
         self.compose("up", "-d", *services)
 
-    def logged(self, service: str, text: str) -> str:
+    def wait_for_log(self, service: str, text: str) -> str:
         """Wait until ``service`` has logged ``text``, and return its log."""
-        until(lambda: text in self.compose("logs", service), f"{service} logs {text!r}")
+        wait_until(lambda: text in self.compose("logs", service), f"{service} logs {text!r}")
         return self.compose("logs", service)
 
     def write_keys(self) -> None:
@@ -107,55 +107,55 @@ class Project:
                 ]
                 return len(voters) == len(members) == count
 
-            until(are_voters, f"the node at {port} has {count} voters")
+            wait_until(are_voters, f"the node at {port} has {count} voters")
             for key in KEYS:
                 item = client.get(key, timeout=DEADLINE_S)
                 assert item is not None, f"{key} is lost"
 
 
 @contextmanager
-def running(name: str) -> Iterator[Project]:
+def running_project(name: str) -> Iterator[ComposeProject]:
     with tempfile.TemporaryDirectory() as directory:
-        project = Project((ROOT / name).read_text(encoding="utf-8"), Path(directory))
+        project = ComposeProject((ROOT / name).read_text(encoding="utf-8"), Path(directory))
         try:
             project.compose("up", "-d")
             yield project
         except Exception:
-            say(project.compose("logs", "--tail=40"))
+            echo(project.compose("logs", "--tail=40"))
             raise
         finally:
             project.compose("down", "--volumes", "--timeout=0")
 
 
-def lose_one_volume(project: Project) -> None:
-    project.follow(*blocks("Lose one volume"))
-    project.logged("n3", "] Caught up with the leader")
+def lose_one_volume(project: ComposeProject) -> None:
+    project.run_commands(*read_code_blocks("Lose one volume"))
+    project.wait_for_log("n3", "] Caught up with the leader")
     project.expect_voters(8003, 3)
-    say("n3 has lost its volume, and has come back by itself")
+    echo("n3 has lost its volume, and has come back by itself")
 
 
-def lose_two_volumes(project: Project) -> None:
+def lose_two_volumes(project: ComposeProject) -> None:
     project.remove_volumes("n2", "n3")
-    advice = project.logged("n1", "Too many members have lost their data")
+    advice = project.wait_for_log("n1", "Too many members have lost their data")
     for service in ("n2", "n3"):
-        project.logged(service, "their logs say how to recover")
+        project.wait_for_log(service, "their logs say how to recover")
     for port in (8001, 8002, 8003):
         with project.client(port) as client, suppress(NoQuorum):
             client.get(KEYS[0], timeout=3)
             raise AssertionError(f"the node at {port} serves reads without a quorum")
 
-    commands, setting = blocks("Lose two volumes")
+    commands, setting = read_code_blocks("Lose two volumes")
     assert f"run='raftkv {commands.partition('--rm n1 ')[2].strip()}'" in advice
     assert f"start n1 with --data-dir {setting.split()[1]} " in advice
-    project.follow(commands)
+    project.run_commands(commands)
     project.text = project.text.replace("RAFTKV_ID: n1\n", f"RAFTKV_ID: n1\n{setting}")
     project.compose("up", "-d")
     project.expect_voters(8002, 3)
-    say("n2 and n3 have lost their volumes, and the advice of n1 has recovered the data")
+    echo("n2 and n3 have lost their volumes, and the advice of n1 has recovered the data")
 
 
-def grow_to_five(project: Project) -> None:
-    settings, end = blocks("Grow to five nodes")
+def grow_to_five(project: ComposeProject) -> None:
+    settings, end = read_code_blocks("Grow to five nodes")
     for line in settings.splitlines():
         project.text = re.sub(f"{line.partition(':')[0]}:.*", line, project.text)
     project.text = project.text.rpartition("volumes:")[0] + end
@@ -169,19 +169,19 @@ def grow_to_five(project: Project) -> None:
     project.compose("kill", "n1", "n2")
     with project.client(8004) as client:
         client.put("five", "nodes", timeout=DEADLINE_S)
-    say("Five nodes tolerate two failures, and raftkv status in a container shows them all")
+    echo("Five nodes tolerate two failures, and raftkv status in a container shows them all")
 
 
-def lose_a_volume_of_a_group(project: Project) -> None:
+def lose_volume_in_sharded_store(project: ComposeProject) -> None:
     def has_joined() -> bool:
         container = project.compose("ps", "--all", "--quiet", "join").strip()
         return docker("inspect", "--format={{.State.Status}} {{.State.ExitCode}}", container) == "exited 0\n"
 
-    until(has_joined, "the second group joins")
+    wait_until(has_joined, "the second group joins")
     project.write_keys()
     project.remove_volumes("g2-n1")
     project.expect_voters(8011, 3)
-    say("A node of a sharded store has lost its volume, and has come back by itself")
+    echo("A node of a sharded store has lost its volume, and has come back by itself")
 
 
 def main(arguments: Sequence[str] | None) -> int:
@@ -190,17 +190,17 @@ def main(arguments: Sequence[str] | None) -> int:
     try:
         has_bytecode = "import argparse, os; assert os.path.exists(argparse.__spec__.cached), 'no bytecode'"
         docker("run", "--rm", "--entrypoint=python", IMAGE, "-c", has_bytecode)
-        with running("docker-compose.yml") as project:
+        with running_project("docker-compose.yml") as project:
             project.write_keys()
             project.expect_voters(8003, 3)
             lose_one_volume(project)
             lose_two_volumes(project)
             grow_to_five(project)
-        with running("docker-compose.sharded.yml") as project:
-            lose_a_volume_of_a_group(project)
+        with running_project("docker-compose.sharded.yml") as project:
+            lose_volume_in_sharded_store(project)
     finally:
         docker("rmi", "--no-prune", IMAGE)
-    return finish("compose", [], [])
+    return report_verdict("compose", [], [])
 
 
 if __name__ == "__main__":

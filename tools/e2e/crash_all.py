@@ -21,17 +21,17 @@ from contextlib import ExitStack, asynccontextmanager
 from dataclasses import dataclass, field
 
 from raftkv.launcher import PROGRAM
-from tests.support.cluster.harness import Node
-from tests.support.cluster.load import Load, Writes
+from tests.support.cluster.harness import HarnessNode
+from tests.support.cluster.load import WriteLoad, WriteOutcomes
 from tools.bench.common.harness import (
     Cluster,
     RunError,
-    finish,
-    make_directory,
+    echo,
     make_parser,
+    make_temp_directory,
+    report_verdict,
     run_main,
     running_cluster,
-    say,
 )
 from tools.e2e.loop_disks import FILE_SYSTEMS, LoopDisk, loop_disk
 
@@ -42,19 +42,21 @@ SMALL_FILES = ("--segment-bytes", "64KiB", "--snapshot-bytes", "128KiB")
 
 
 @dataclass(slots=True)
-class Trial:
+class CrashTrial:
     """A cluster, and the outcomes of all writes to it. ``disks`` is empty without ``--power-cut``."""
 
     cluster: Cluster
     disks: Sequence[LoopDisk]
     writers: int
     rng: random.Random
-    writes: Writes = field(default_factory=Writes)
+    writes: WriteOutcomes = field(default_factory=WriteOutcomes)
 
     async def crash_under_load(self, number: int) -> int:
         """Write the keys of round ``number`` until all nodes crash. Return how many were acknowledged."""
         nodes = self.cluster.nodes
-        async with Load(nodes, f"{PREFIX}{number:03}/", writes=self.writes, writers=self.writers) as load:
+        async with WriteLoad(
+            nodes, f"{PREFIX}{number:03}/", writes=self.writes, writers=self.writers
+        ) as load:
             await load.until_acknowledged(10 * self.writers)
             await asyncio.sleep(self.rng.uniform(0.1, 0.8))
             # The signals come first, so that no node can react to its failed disk.
@@ -79,9 +81,9 @@ class Trial:
         await self.cluster.leader(among=self.cluster.nodes)
         return (time.perf_counter() - started) * 1e3
 
-    async def violations(self, node: Node) -> list[str]:
+    async def find_violations(self, node: HarnessNode) -> list[str]:
         """Check that ``node`` has the writes of all rounds, and history back to the first revision."""
-        violations = self.writes.violations(await self.cluster.items(node, PREFIX))
+        violations = self.writes.find_violations(await self.cluster.items(node, PREFIX))
         first = next(iter(self.writes.acknowledged))
         reply = await self.cluster.request("GET", node, "/v1/diff", params={"key": first, "from": 1})
         if reply.status != 200:
@@ -92,13 +94,13 @@ class Trial:
 @asynccontextmanager
 async def running_trial(
     options: argparse.Namespace, program: tuple[str, ...], node_options: Sequence[str] = ()
-) -> AsyncIterator[Trial]:
+) -> AsyncIterator[CrashTrial]:
     """Start a cluster that runs ``program``. If its data is kept, so are its disk images."""
-    root = make_directory(options.directory)
+    root = make_temp_directory(options.directory)
     mounts = ExitStack()
     disks = list[LoopDisk]()
 
-    def prepare(nodes: Sequence[Node]) -> None:
+    def prepare(nodes: Sequence[HarnessNode]) -> None:
         for node in nodes:
             node.program = program
             if options.power_cut:
@@ -108,13 +110,13 @@ async def running_trial(
     try:
         with mounts:
             async with running_cluster(root, prepare=prepare, options=node_options) as cluster:
-                yield Trial(cluster, disks, options.writers, random.Random(options.seed))
+                yield CrashTrial(cluster, disks, options.writers, random.Random(options.seed))
     finally:
         # The logs are only left if the cluster's data is kept.
         if not any(root.glob("*/*.log")):
             shutil.rmtree(root)
         elif disks:
-            say(f"The images of the disks are in {root}")
+            echo(f"The images of the disks are in {root}")
 
 
 async def run_control(options: argparse.Namespace) -> None:
@@ -122,14 +124,16 @@ async def run_control(options: argparse.Namespace) -> None:
     async with running_trial(options, WITHOUT_SYNCS) as trial:
         cluster = trial.cluster
         # The cluster itself must survive, so that it can be queried for the missing writes.
-        await cluster.until(lambda: all(map(Node.starts_registered, cluster.nodes)), "all nodes have joined")
+        await cluster.until(
+            lambda: all(map(HarnessNode.count_registrations, cluster.nodes)), "all nodes have joined"
+        )
         for disk in trial.disks:
             disk.sync()
         acknowledged = await trial.crash_under_load(0)
         await trial.restart()
         stored = await cluster.items(cluster.nodes[0], PREFIX)
     lost = trial.writes.acknowledged.keys() - stored.keys()
-    say(f"control    nodes without syncs lost {len(lost)} of {acknowledged} acknowledged writes")
+    echo(f"control    nodes without syncs lost {len(lost)} of {acknowledged} acknowledged writes")
     if not lost:
         raise RunError(
             f"The control lost no writes, so a cut of {options.power_cut} doesn't discard unsynced data here."
@@ -149,23 +153,23 @@ async def run(options: argparse.Namespace) -> int:
             restart_ms = await trial.restart()
             # Check through a different node in each round.
             node = cluster.nodes[number % len(cluster.nodes)]
-            round_violations = await trial.violations(node)
+            round_violations = await trial.find_violations(node)
             violations += [f"round {number}, {node.name}: {violation}" for violation in round_violations]
-            say(
+            echo(
                 f"round {number:3}  acknowledged {acknowledged:6}  new leader after {restart_ms:6.0f} ms"
                 f"  {'; '.join(round_violations) or 'all acknowledged writes found'}"
             )
         for node in cluster.nodes:
             violations += [
-                f"at the end, {node.name}: {violation}" for violation in await trial.violations(node)
+                f"at the end, {node.name}: {violation}" for violation in await trial.find_violations(node)
             ]
         cluster.keep_data = bool(violations)
     faults = f"power cuts on {options.power_cut}" if options.power_cut else "crashes"
-    say(
+    echo(
         f"\n{options.rounds} {faults}, {len(writes.acknowledged)} acknowledged writes,"
         f" {len(writes.failures)} failed"
     )
-    return finish("crash-all", violations, [cluster.directory] if violations else [])
+    return report_verdict("crash-all", violations, [cluster.directory] if violations else [])
 
 
 def main(arguments: Sequence[str] | None) -> int:

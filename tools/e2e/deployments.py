@@ -16,13 +16,13 @@ from collections.abc import Sequence
 from contextlib import suppress
 
 from raftkv import AsyncClient, AsyncQueue
-from tools.bench.common.harness import finish, make_parser, run_main, running_cluster, say
+from tools.bench.common.harness import echo, make_parser, report_verdict, run_main, running_cluster
 
 DEADLINE_S = 180.0
 JOBS_PER_S = 10
 RUN_S = 0.5  # how long each generation of workers runs, once all of them are up
 
-BLOCKING = """
+BLOCKING_WORKER = """
 import socket, sys, time, raftkv
 
 def send(job):
@@ -36,7 +36,7 @@ with raftkv.Client(sys.argv[1]) as client:
     client.queue("mail").work(send)
 """
 
-ASYNCHRONOUS = """
+ASYNC_WORKER = """
 import asyncio, contextlib, sys, raftkv
 
 async def send(job):
@@ -55,7 +55,7 @@ asyncio.run(main())
 """
 
 
-class Service:
+class FakeService:
     """The service that jobs call. It counts each job's successes and failures."""
 
     def __init__(self) -> None:
@@ -72,13 +72,13 @@ class Service:
         writer.write(b"-" if self.is_down else b"+")
         writer.close()
 
-    async def fail(self, duration_s: float) -> None:
+    async def simulate_outage(self, duration_s: float) -> None:
         self.is_down = True
         await asyncio.sleep(duration_s)
         self.is_down = False
 
 
-class Workers:
+class WorkerProcesses:
     """Worker processes, half of them blocking and half asynchronous."""
 
     def __init__(self, count: int, urls: str, port: int) -> None:
@@ -89,7 +89,7 @@ class Workers:
 
     async def start(self) -> None:
         for number in range(self._count):
-            program = (BLOCKING, ASYNCHRONOUS)[number % 2]
+            program = (BLOCKING_WORKER, ASYNC_WORKER)[number % 2]
             command = (sys.executable, "-c", program, *self._arguments)
             self._running.append(await asyncio.create_subprocess_exec(*command, stderr=PIPE))
 
@@ -116,7 +116,7 @@ async def produce(queue: AsyncQueue, ids: list[str], stop: asyncio.Event) -> Non
         await asyncio.sleep(1 / JOBS_PER_S)
 
 
-async def until_up(client: AsyncClient, workers: int) -> None:
+async def wait_for_workers(client: AsyncClient, workers: int) -> None:
     """Wait until all workers are up. Each worker holds one lease."""
     while True:
         if len(await client.leases()) >= workers:
@@ -124,7 +124,7 @@ async def until_up(client: AsyncClient, workers: int) -> None:
         await asyncio.sleep(0.1)
 
 
-async def until_empty(queue: AsyncQueue) -> None:
+async def wait_until_empty(queue: AsyncQueue) -> None:
     while True:
         stats = await queue.stats()
         if not stats.waiting + stats.delayed + stats.running:
@@ -133,7 +133,7 @@ async def until_empty(queue: AsyncQueue) -> None:
 
 
 async def deploy(
-    client: AsyncClient, service: Service, workers: Workers, options: argparse.Namespace
+    client: AsyncClient, service: FakeService, workers: WorkerProcesses, options: argparse.Namespace
 ) -> list[str]:
     """Restart the workers repeatedly while producing jobs, and return the job IDs."""
     queue = client.queue("mail")
@@ -143,30 +143,32 @@ async def deploy(
         tasks.create_task(produce(queue, ids, stop_producing))
         for number in range(options.restarts + 1):
             await workers.start()
-            await asyncio.wait_for(until_up(client, options.workers), DEADLINE_S)
+            await asyncio.wait_for(wait_for_workers(client, options.workers), DEADLINE_S)
             if number == options.restarts // 4:
-                tasks.create_task(service.fail(options.outage))
+                tasks.create_task(service.simulate_outage(options.outage))
             if number < options.restarts:
                 await asyncio.sleep(RUN_S)
                 start_s = time.perf_counter()
                 await asyncio.wait_for(workers.stop(), DEADLINE_S)
                 if leases := await client.leases():
                     workers.violations.append(f"{len(leases)} leases have outlived their workers")
-                say(f"restart {number + 1}: the workers stopped within {time.perf_counter() - start_s:.2f} s")
+                echo(
+                    f"restart {number + 1}: the workers stopped within {time.perf_counter() - start_s:.2f} s"
+                )
         stop_producing.set()
-    await asyncio.wait_for(until_empty(queue), DEADLINE_S)
+    await asyncio.wait_for(wait_until_empty(queue), DEADLINE_S)
     await asyncio.wait_for(workers.stop(), DEADLINE_S)
     return ids
 
 
 async def run(options: argparse.Namespace) -> int:
-    service = Service()
+    service = FakeService()
     async with (
         running_cluster(options.directory) as cluster,
         await asyncio.start_server(service.serve, "127.0.0.1") as server,
         AsyncClient(urls := ",".join(node.url for node in cluster.nodes)) as client,
     ):
-        workers = Workers(options.workers, urls, server.sockets[0].getsockname()[1])
+        workers = WorkerProcesses(options.workers, urls, server.sockets[0].getsockname()[1])
         try:
             ids = await deploy(client, service, workers, options)
         finally:
@@ -180,8 +182,8 @@ async def run(options: argparse.Namespace) -> int:
         if options.outage and not service.failures:
             violations.append("no job has met the outage")
         cluster.keep_data = bool(violations)
-    say(f"{len(ids)} jobs, of which {len(service.failures)} failed {service.failures.total()} times")
-    return finish("deployments", violations, [cluster.directory] if violations else [])
+    echo(f"{len(ids)} jobs, of which {len(service.failures)} failed {service.failures.total()} times")
+    return report_verdict("deployments", violations, [cluster.directory] if violations else [])
 
 
 def main(arguments: Sequence[str] | None) -> int:

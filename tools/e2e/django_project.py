@@ -8,7 +8,7 @@ import sys
 from pathlib import Path
 from typing import Any
 
-from tools.e2e.programs import Program, Programs
+from tools.e2e.programs import Program, ProgramRunner
 
 ROOT = Path(__file__).parents[2]
 UV = sys.executable, "-m", "uv", "--quiet"
@@ -22,11 +22,11 @@ TASKS = {{"default": {{"BACKEND": "raftkv.contrib.django.tasks.TaskBackend"}}}}
 """
 
 
-class Project:
+class DjangoProject:
     """A project from ``startproject``, in its own virtual environment, without raftkv's server extra."""
 
     def __init__(
-        self, programs: Programs, python: str, endpoints: str, database_port: int, tasks: Path
+        self, programs: ProgramRunner, python: str, endpoints: str, database_port: int, tasks: Path
     ) -> None:
         self._programs = programs
         self._python = str(programs.directory / "venv/bin/python")

@@ -19,22 +19,22 @@ import time
 from collections.abc import Sequence
 from pathlib import Path
 
-from tests.support.cluster.harness import Node
+from tests.support.cluster.harness import HarnessNode
 from tests.support.waiting import until
 from tools.bench.common.etcd import etcd_call
-from tools.bench.common.harness import Cluster, finish, make_parser, run_main, running_cluster, say
+from tools.bench.common.harness import Cluster, echo, make_parser, report_verdict, run_main, running_cluster
 from tools.bench.common.wrk import require_tools
-from tools.e2e.programs import Program, Programs
+from tools.e2e.programs import Program, ProgramRunner
 
 SOURCES = Path(__file__).resolve().with_name("clients")
 DEBIAN_GOPATH = "/usr/share/gocode"  # has etcd's client after: apt install golang-etcd-server-dev
 RUST_PACKAGE = "etcd-client-py==0.5.1"
 NODE_PACKAGES = ("etcd3@1.1.2", "@grpc/grpc-js@1.14.7")
 DOWN_S = 14  # longer than the lease TTL of the Go and Node clients
-WATCHED = "counter"
+WATCHED_KEY = "counter"
 
 
-def install(programs: Programs) -> dict[str, list[str]]:
+def install(programs: ProgramRunner) -> dict[str, list[str]]:
     """Install the clients, and return the command for each."""
     shutil.copytree(SOURCES, programs.directory, dirs_exist_ok=True)
     programs.run("go", "build", "-o", "go-client", "client.go", GO111MODULE="off", GOPATH=DEBIAN_GOPATH)
@@ -47,16 +47,16 @@ def install(programs: Programs) -> dict[str, list[str]]:
     }
 
 
-def reports(program: Program) -> list[str]:
+def read_reports(program: Program) -> list[str]:
     return [line[2:] for line in program.output().splitlines() if line.startswith("> ")]
 
 
-async def until_reported(program: Program, report: str) -> None:
-    await until(lambda: report in reports(program), f"{program.log_path.stem} reports {report!r}")
+async def wait_for_report(program: Program, report: str) -> None:
+    await until(lambda: report in read_reports(program), f"{program.log_path.stem} reports {report!r}")
 
 
-class Trial:
-    def __init__(self, cluster: Cluster, programs: Programs) -> None:
+class ClientFailoverScenario:
+    def __init__(self, cluster: Cluster, programs: ProgramRunner) -> None:
         self.cluster = cluster
         self.programs = programs
         self.survivor, *self.victims = cluster.nodes
@@ -69,10 +69,10 @@ class Trial:
 
         async def launch(name: str, job: str, key: str, report: str) -> Program:
             program = self.programs.start(f"{language}-{name}", *command, job, key, *urls)
-            await until_reported(program, report)
+            await wait_for_report(program, report)
             return program
 
-        self.watchers[language] = await launch("watch", "watch", WATCHED, "ready")
+        self.watchers[language] = await launch("watch", "watch", WATCHED_KEY, "ready")
         for job in ["lock"] if language == "Rust" else ["lock", "election"]:
             key = f"{language} {job}"
             holder = await launch(f"{job}-holder", job, key, "acquired")
@@ -82,11 +82,11 @@ class Trial:
         end = time.monotonic() + duration_s
         while time.monotonic() < end:
             self.values.append(str(len(self.values)))
-            reply = await self.cluster.put(self.survivor, WATCHED, self.values[-1])
+            reply = await self.cluster.put(self.survivor, WATCHED_KEY, self.values[-1])
             assert reply.status < 300, reply
             await asyncio.sleep(0.02)
 
-    async def kill_as_leader(self, node: Node) -> None:
+    async def kill_as_leader(self, node: HarnessNode) -> None:
         session = self.cluster.session
         leader = await self.cluster.leader()
         status = await etcd_call(session, node.url, "/v3/maintenance/status", {})
@@ -94,38 +94,38 @@ class Trial:
         await etcd_call(session, leader.url, "/v3/maintenance/transfer-leadership", target)
         await self.write(DOWN_S / 2)  # clients need time to reconnect to a restarted node
         assert await self.cluster.leader() is node, f"{node.name} isn't the leader"
-        say(f"kill -9 the leader {node.name}, for {DOWN_S} s")
+        echo(f"kill -9 the leader {node.name}, for {DOWN_S} s")
         node.kill()
         await self.cluster.leader()
         await self.write(DOWN_S)
         node.start()
-        await self.cluster.caught_up(node)
+        await self.cluster.until_caught_up(node)
 
     async def check(self) -> None:
         for name, (holder, waiter) in self.pairs.items():
-            assert reports(waiter) == ["ready"], f"{name}: two holders"
+            assert read_reports(waiter) == ["ready"], f"{name}: two holders"
             holder.close_input()
-            await until_reported(holder, "released")
-            await until_reported(waiter, "acquired")
-            say(f"  {name}: kept by its holder, then passed to the one that waited")
+            await wait_for_report(holder, "released")
+            await wait_for_report(waiter, "acquired")
+            echo(f"  {name}: kept by its holder, then passed to the one that waited")
         for language, watcher in self.watchers.items():
-            await until_reported(watcher, self.values[-1])
-            assert reports(watcher) == ["ready", *self.values], f"{language} watch: wrong events"
-            say(f"  {language} watch: all {len(self.values)} changes, once and in order")
+            await wait_for_report(watcher, self.values[-1])
+            assert read_reports(watcher) == ["ready", *self.values], f"{language} watch: wrong events"
+            echo(f"  {language} watch: all {len(self.values)} changes, once and in order")
 
 
 async def run(options: argparse.Namespace) -> int:
     require_tools(go="golang-go golang-etcd-server-dev", npm="npm")
     async with running_cluster(options.directory) as cluster:
-        with Programs(cluster.directory) as programs:
-            say("Installing the clients")
-            trial = Trial(cluster, programs)
+        with ProgramRunner(cluster.directory) as programs:
+            echo("Installing the clients")
+            trial = ClientFailoverScenario(cluster, programs)
             for language, command in install(programs).items():
                 await trial.start(language, command)
             for node in trial.victims:
                 await trial.kill_as_leader(node)
             await trial.check()
-    return finish("etcd-clients", [])
+    return report_verdict("etcd-clients", [])
 
 
 def main(arguments: Sequence[str] | None) -> int:

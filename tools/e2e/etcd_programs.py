@@ -16,17 +16,17 @@ import aiohttp
 
 from raftkv.launcher import HOST, reserve_ports
 from tests.support.waiting import until
-from tools.bench.common.etcd import etcd_call, text64
+from tools.bench.common.etcd import encode_base64, etcd_call
 from tools.bench.common.harness import (
     Cluster,
     RunError,
-    finish,
+    echo,
     make_parser,
+    report_verdict,
     run_main,
     running_cluster,
-    say,
 )
-from tools.e2e.programs import Program, Programs
+from tools.e2e.programs import Program, ProgramRunner
 
 DEADLINE_S = 120
 
@@ -37,7 +37,7 @@ async def kill_leader(cluster: Cluster) -> None:
 
 
 async def put(cluster: Cluster, key: str, value: str) -> None:
-    body = {"key": text64(key.encode()), "value": text64(value.encode())}
+    body = {"key": encode_base64(key.encode()), "value": encode_base64(value.encode())}
     await etcd_call(cluster.session, (await cluster.leader()).url, "/v3/kv/put", body)
 
 
@@ -53,7 +53,7 @@ async def until_ok(session: aiohttp.ClientSession, program: Program, url: str) -
     await until(is_ok, f"{url} responds with 200", DEADLINE_S)
 
 
-def resolve(port: int, name: str) -> str:
+def resolve_ipv4(port: int, name: str) -> str:
     """Return the name's only IPv4 address (the end of the DNS response), or "" if there is no response."""
     labels = b"".join(bytes([len(label)]) + label.encode() for label in name.split("."))
     query = struct.pack(">6H", 1, 0, 1, 0, 0, 0) + labels + struct.pack(">BHH", 0, 1, 1)
@@ -64,7 +64,7 @@ def resolve(port: int, name: str) -> str:
     return ""
 
 
-async def coredns(cluster: Cluster, programs: Programs) -> str:
+async def check_coredns(cluster: Cluster, programs: ProgramRunner) -> str:
     (port,) = reserve_ports(1)
     urls = " ".join(node.url for node in cluster.nodes)
     programs.write("Corefile", f"example.org:{port} {{\nbind {HOST}\netcd {{\nendpoint {urls}\n}}\n}}\n")
@@ -72,7 +72,9 @@ async def coredns(cluster: Cluster, programs: Programs) -> str:
 
     async def publish(address: str) -> None:
         await put(cluster, "/skydns/org/example/www", json.dumps({"host": address}))
-        await until(lambda: resolve(port, "www.example.org") == address, f"CoreDNS answers with {address}")
+        await until(
+            lambda: resolve_ipv4(port, "www.example.org") == address, f"CoreDNS answers with {address}"
+        )
 
     await publish("192.0.2.1")
     await kill_leader(cluster)
@@ -80,7 +82,7 @@ async def coredns(cluster: Cluster, programs: Programs) -> str:
     return "resolves a name, and sees its new address"
 
 
-async def traefik(cluster: Cluster, programs: Programs) -> str:
+async def check_traefik(cluster: Cluster, programs: ProgramRunner) -> str:
     (port,) = reserve_ports(1)
     options = (
         f"--providers.etcd.endpoints={','.join(f'{node.host}:{node.port}' for node in cluster.nodes)} "
@@ -96,28 +98,28 @@ async def traefik(cluster: Cluster, programs: Programs) -> str:
     return "loads a route, and sees its change"
 
 
-TRIALS = {"coredns": coredns, "traefik": traefik}
+PROGRAM_CHECKS = {"coredns": check_coredns, "traefik": check_traefik}
 
 
 async def run(options: argparse.Namespace) -> int:
-    names = [options.only] if options.only else list(TRIALS)
+    names = [options.only] if options.only else list(PROGRAM_CHECKS)
     if not any(map(shutil.which, names)):
         raise RunError(f"Nothing to try. Not on PATH: {', '.join(names)}")
     for name in names:
         if not shutil.which(name):
-            say(f"{name} is skipped: it isn't on PATH")
+            echo(f"{name} is skipped: it isn't on PATH")
             continue
         async with running_cluster(options.directory) as cluster:
-            with Programs(cluster.directory) as programs:
+            with ProgramRunner(cluster.directory) as programs:
                 started = time.monotonic()
-                result = await TRIALS[name](cluster, programs)
-                say(f"{name} {result} ({time.monotonic() - started:.0f} s)")
-    return finish("etcd-programs", [])
+                result = await PROGRAM_CHECKS[name](cluster, programs)
+                echo(f"{name} {result} ({time.monotonic() - started:.0f} s)")
+    return report_verdict("etcd-programs", [])
 
 
 def main(arguments: Sequence[str] | None) -> int:
     parser = make_parser("e2e etcd-programs", "Test CoreDNS and Traefik against raftkv.")
-    parser.add_argument("--only", choices=TRIALS, help="test only this program")
+    parser.add_argument("--only", choices=PROGRAM_CHECKS, help="test only this program")
     return asyncio.run(run(parser.parse_args(arguments)))
 
 

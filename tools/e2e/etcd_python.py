@@ -12,9 +12,9 @@ import signal
 import sys
 from collections.abc import Sequence
 
-from tools.bench.common.harness import finish, make_parser, run_main, running_cluster, say
-from tools.e2e.etcd_clients import SOURCES, WATCHED, reports, until_reported
-from tools.e2e.programs import Programs
+from tools.bench.common.harness import echo, make_parser, report_verdict, run_main, running_cluster
+from tools.e2e.etcd_clients import SOURCES, WATCHED_KEY, read_reports, wait_for_report
+from tools.e2e.programs import ProgramRunner
 
 LIBRARIES = {"aetcd": "1.0.0", "etcd3gw": "2.8.0"}
 OUTAGE_S = 15
@@ -25,29 +25,29 @@ PADDING = " " + "x" * 100_000
 
 async def run(options: argparse.Namespace) -> int:
     async with running_cluster(options.directory) as cluster:
-        with Programs(cluster.directory) as programs:
-            say("Installing the clients")
+        with ProgramRunner(cluster.directory) as programs:
+            echo("Installing the clients")
             programs.run(sys.executable, "-m", "venv", "clients")
             programs.run("clients/bin/pip", "install", *map("==".join, LIBRARIES.items()))
             node, *others = cluster.nodes
             command = "clients/bin/python", str(SOURCES / "python_watchers.py")
-            watchers = [programs.start(name, *command, name, WATCHED, node.url) for name in LIBRARIES]
+            watchers = [programs.start(name, *command, name, WATCHED_KEY, node.url) for name in LIBRARIES]
             expected = ["ready"]
 
             async def write(count: int) -> None:
                 for _ in range(count):
                     expected.append(str(len(expected)))
-                    reply = await cluster.put(node, WATCHED, expected[-1] + PADDING)
+                    reply = await cluster.put(node, WATCHED_KEY, expected[-1] + PADDING)
                     assert reply.status < 300, reply
 
             async def check() -> None:
                 for watcher in watchers:
-                    await until_reported(watcher, expected[-1])
-                    assert reports(watcher) == expected, f"{watcher.log_path.stem}: wrong events"
-                    say(f"  {watcher.log_path.stem} has all {len(expected) - 1} changes")
+                    await wait_for_report(watcher, expected[-1])
+                    assert read_reports(watcher) == expected, f"{watcher.log_path.stem}: wrong events"
+                    echo(f"  {watcher.log_path.stem} has all {len(expected) - 1} changes")
 
             await check()
-            say(f"kill -9 two of three nodes, for {OUTAGE_S} s")
+            echo(f"kill -9 two of three nodes, for {OUTAGE_S} s")
             for other in others:
                 other.kill()
             await asyncio.sleep(OUTAGE_S)
@@ -57,7 +57,7 @@ async def run(options: argparse.Namespace) -> int:
             await write(3)
             await check()
 
-            say(f"Suspending the clients for {SUSPENDED_S} s")
+            echo(f"Suspending the clients for {SUSPENDED_S} s")
             for watcher in watchers:
                 watcher.process.send_signal(signal.SIGSTOP)
             await write(200)
@@ -65,7 +65,7 @@ async def run(options: argparse.Namespace) -> int:
             for watcher in watchers:
                 watcher.process.send_signal(signal.SIGCONT)
             await check()
-    return finish("etcd-python", [])
+    return report_verdict("etcd-python", [])
 
 
 def main(arguments: Sequence[str] | None) -> int:

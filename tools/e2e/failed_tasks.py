@@ -15,36 +15,43 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from raftkv.testing import LocalCluster
-from tests.support.cluster.prometheus import Prometheus
-from tests.support.dashboard.browser import CHROMIUM, chromium, click, see
+from tests.support.cluster.prometheus import FakePrometheus
+from tests.support.dashboard.browser import CHROMIUM, chromium, click, expect_text
 from tests.support.waiting import DEADLINE_S, block_until
-from tools.bench.common.harness import RunError, finish, make_directory, make_parser, run_main, say
-from tools.e2e.django_project import Project
+from tools.bench.common.harness import (
+    RunError,
+    echo,
+    make_parser,
+    make_temp_directory,
+    report_verdict,
+    run_main,
+)
+from tools.e2e.django_project import DjangoProject
 from tools.e2e.postgres import Postgres
-from tools.e2e.programs import Programs
+from tools.e2e.programs import ProgramRunner
 
-MODULE = Path(__file__).parent / "clients/invoice_tasks.py"
+TASKS_MODULE = Path(__file__).parent / "clients/invoice_tasks.py"
 TASKS = 300
 OUTAGE_S = 10
 QUEUE = "django.default"
 
 # Long enough that the browser's CPU load causes no elections, which would fire other alerts.
-STEADY = ("--election-timeout-min=2s", "--election-timeout-max=3s")
+LONG_ELECTION_TIMEOUTS = ("--election-timeout-min=2s", "--election-timeout-max=3s")
 
 WITH_RETRIES = 'TASKS["default"]["OPTIONS"] = {"RETRY": True}\n'
 
 
-class Scenario:
+class FailedTasksScenario:
     """Runs the manual-retry and automatic-retry rounds on the same cluster and project."""
 
-    def __init__(self, programs: Programs, cluster: LocalCluster, python: str) -> None:
+    def __init__(self, programs: ProgramRunner, cluster: LocalCluster, python: str) -> None:
         self._cluster = cluster
         self._queue = programs.enter_context(cluster.client(timeout=DEADLINE_S)).queue(QUEUE)
         self._database = Postgres(programs)
         self._database.query("CREATE TABLE sent (number integer PRIMARY KEY, address text)")
         endpoints = ",".join(node.url for node in cluster.nodes)
-        self._project = Project(programs, python, endpoints, self._database.port, MODULE)
-        self._prometheus = Prometheus(dict.fromkeys(cluster.nodes, "raftkv"))
+        self._project = DjangoProject(programs, python, endpoints, self._database.port, TASKS_MODULE)
+        self._prometheus = FakePrometheus(dict.fromkeys(cluster.nodes, "raftkv"))
 
     def run(self, screenshot_dir: Path) -> None:
         self._check_alerts()
@@ -61,13 +68,13 @@ class Scenario:
     @contextmanager
     def _outage(self, name: str) -> Iterator[list[str]]:
         """Run tasks through an outage and yield their IDs. After the block, all of them must succeed."""
-        say(f"{name}: PostgreSQL stops for {OUTAGE_S} s")
+        echo(f"{name}: PostgreSQL stops for {OUTAGE_S} s")
         self._database.query("TRUNCATE sent")
         ids = self._project.evaluate(
             f"[send_invoice.enqueue(n, to=f'user{{n}}@example.com').id for n in range({TASKS})]"
         )
         worker = self._project.start(name, "raftkv_worker", "--concurrency=4")
-        block_until(lambda: self._sent() >= 10, "the first tasks")
+        block_until(lambda: self._count_sent_invoices() >= 10, "the first tasks")
         self._database.stop()
         time.sleep(OUTAGE_S)
         self._database.start()
@@ -77,12 +84,12 @@ class Scenario:
         yield ids
         block_until(self._is_idle, "the end of the retries")
         self._check_statuses(ids, SUCCESSFUL=TASKS)
-        assert self._sent() == TASKS, "the database lacks invoices"
+        assert self._count_sent_invoices() == TASKS, "the database lacks invoices"
         self._check_alerts()
         worker.process.terminate()
         assert worker.process.wait(DEADLINE_S) == 0, worker.output()
 
-    def _sent(self) -> int:
+    def _count_sent_invoices(self) -> int:
         return int(self._database.query("SELECT count(*) FROM sent"))
 
     def _is_idle(self) -> bool:
@@ -94,7 +101,7 @@ class Scenario:
             self._project.evaluate(f"[send_invoice.get_result(each).status for each in {ids}]")
         )
         assert statuses == expected, f"Django reports {statuses}, instead of {expected}"
-        say(f"  tasks: {expected}")
+        echo(f"  tasks: {expected}")
 
     def _check_alerts(self, **warnings: int) -> None:
         """Check that exactly these alerts fire if the metrics keep their current values."""
@@ -102,7 +109,7 @@ class Scenario:
         self._prometheus.hold(minutes=6)
         self._prometheus.expect(warning=warnings)
         self._prometheus.check(self._cluster.directory)
-        say(f"  alerts: {', '.join(warnings) or 'none'}")
+        echo(f"  alerts: {', '.join(warnings) or 'none'}")
 
 
 def repair_in_browser(url: str, failed: int, screenshot_dir: Path) -> None:
@@ -118,16 +125,16 @@ def repair_in_browser(url: str, failed: int, screenshot_dir: Path) -> None:
         page.goto(f"{url}/ui")
         page.locator("header").get_by_role("link", name="Jobs").click()
         click(page, f"{failed} failed in {QUEUE}")
-        see(page, "@example.com")
+        expect_text(page, "@example.com")
         take_screenshots("jobs")
         page.get_by_role("link", name="shop.tasks.send_invoice").first.click()
-        see(page, "in send_invoice")
-        see(page, "django.db.utils.OperationalError")
+        expect_text(page, "in send_invoice")
+        expect_text(page, "django.db.utils.OperationalError")
         take_screenshots("job")
         click(page, QUEUE)
         click(page, "Retry all")
         click(page, "Confirm")
-        see(page, f"Retried {failed} of {failed} jobs.")
+        expect_text(page, f"Retried {failed} of {failed} jobs.")
 
 
 def main(arguments: Sequence[str] | None) -> int:
@@ -137,14 +144,17 @@ def main(arguments: Sequence[str] | None) -> int:
     options = parser.parse_args(arguments)
     if CHROMIUM is None or shutil.which("promtool") is None:
         raise RunError("Chromium or promtool isn't installed. Debian: apt install chromium prometheus")
-    directory = make_directory(options.directory)
+    directory = make_temp_directory(options.directory)
     try:
-        with LocalCluster(directory=directory, options=STEADY) as cluster, Programs(directory) as programs:
-            Scenario(programs, cluster, options.python).run(options.screenshots or directory)
+        with (
+            LocalCluster(directory=directory, options=LONG_ELECTION_TIMEOUTS) as cluster,
+            ProgramRunner(directory) as programs,
+        ):
+            FailedTasksScenario(programs, cluster, options.python).run(options.screenshots or directory)
     except AssertionError as error:
-        return finish("failed-tasks", [str(error)], [directory])
+        return report_verdict("failed-tasks", [str(error)], [directory])
     shutil.rmtree(directory)
-    return finish("failed-tasks", [])
+    return report_verdict("failed-tasks", [])
 
 
 if __name__ == "__main__":

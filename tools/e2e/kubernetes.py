@@ -27,26 +27,26 @@ from tools.bench.common.harness import (
     Cluster,
     RunError,
     StandaloneNode,
-    finish,
-    make_directory,
+    echo,
     make_parser,
+    make_temp_directory,
+    report_verdict,
     run_main,
-    say,
-    started,
+    running_nodes,
 )
 from tools.e2e.etcd_programs import DEADLINE_S, kill_leader, until_ok
-from tools.e2e.programs import Program, Programs
+from tools.e2e.programs import Program, ProgramRunner
 
 NAMESPACE = "/api/v1/namespaces/default"
 SECRETS = f"{NAMESPACE}/secrets"
 SECRET_BYTES = 500_000
 WRITERS = 4
 CHANGES = 200  # before the leader is killed, and again afterwards
-METADATA = {"Accept": "application/json;as=PartialObjectMetadata;g=meta.k8s.io;v=v1"}
+METADATA_ONLY_HEADERS = {"Accept": "application/json;as=PartialObjectMetadata;g=meta.k8s.io;v=v1"}
 
 
 class ApiServer:
-    def __init__(self, cluster: Cluster, programs: Programs) -> None:
+    def __init__(self, cluster: Cluster, programs: ProgramRunner) -> None:
         (port,) = reserve_ports(1)
         token = secrets.token_hex()
         ca, certificate, key = user_files()
@@ -79,13 +79,15 @@ class ApiServer:
             assert response.ok, await response.text()
             return await response.json()
 
-    async def change(self, method: str, path: str = "", body: object = None) -> None:
+    async def write_with_retry(self, method: str, path: str = "", body: object = None) -> None:
         """Send a write request, and retry it while its outcome is unknown, as controllers do."""
         attempts = count()
 
         async def is_done() -> bool:
             is_retry = next(attempts) > 0
-            async with self.session.request(method, SECRETS + path, json=body, headers=METADATA) as response:
+            async with self.session.request(
+                method, SECRETS + path, json=body, headers=METADATA_ONLY_HEADERS
+            ) as response:
                 text = await response.text()
             if response.status >= 500:
                 return False
@@ -95,7 +97,7 @@ class ApiServer:
         await until(is_done, f"{method} succeeds", DEADLINE_S)
 
 
-def check_with_kubeadm(cluster: Cluster, programs: Programs) -> None:
+def check_with_kubeadm(cluster: Cluster, programs: ProgramRunner) -> None:
     """Run kubeadm's preflight check for external etcd.
 
     The other preflight checks concern this machine, so all errors are downgraded to warnings.
@@ -121,14 +123,16 @@ def check_with_kubeadm(cluster: Cluster, programs: Programs) -> None:
     assert "ExternalEtcd" not in output, output
 
 
-def data_of(name: str) -> dict[str, str]:
+def make_secret_data(name: str) -> dict[str, str]:
     return {"blob": b64encode(random.Random(name).randbytes(SECRET_BYTES)).decode()}
 
 
-async def fill(server: ApiServer, names: Sequence[str]) -> None:
+async def create_secrets(server: ApiServer, names: Sequence[str]) -> None:
     async def create(writer_names: Sequence[str]) -> None:
         for name in writer_names:
-            await server.change("POST", body={"metadata": {"name": name}, "data": data_of(name)})
+            await server.write_with_retry(
+                "POST", body={"metadata": {"name": name}, "data": make_secret_data(name)}
+            )
 
     await asyncio.gather(*(create(names[writer::WRITERS]) for writer in range(WRITERS)))
 
@@ -140,7 +144,7 @@ async def check_contents(server: ApiServer, names: Sequence[str]) -> None:
         page = await server.list(limit="50", **{"continue": cursor})
         for item in page["items"]:
             listed_names.append(name := item["metadata"]["name"])
-            assert item["data"] == data_of(name), f"The Secret {name} has other data"
+            assert item["data"] == make_secret_data(name), f"The Secret {name} has other data"
         cursor = page["metadata"].get("continue")
     assert listed_names == names, f"{len(listed_names)} of {len(names)} Secrets are listed"
 
@@ -154,8 +158,8 @@ async def watch_across_failover(server: ApiServer, cluster: Cluster) -> int:
     async def write(writer: int) -> None:
         while not stop_writing.is_set():
             name = f"w{writer}-{len(changes_by_writer[writer])}"
-            await server.change("POST", body={"metadata": {"name": name}})
-            await server.change("DELETE", f"/{name}")
+            await server.write_with_retry("POST", body={"metadata": {"name": name}})
+            await server.write_with_retry("DELETE", f"/{name}")
             changes_by_writer[writer] += ("ADDED", name), ("DELETED", name)
 
     async def wait_for_changes() -> None:
@@ -174,7 +178,7 @@ async def watch_across_failover(server: ApiServer, cluster: Cluster) -> int:
 
     async def run_workload() -> None:
         await asyncio.gather(fail_over(), *map(write, range(WRITERS)))
-        await server.change("POST", body={"metadata": {"name": "last"}})
+        await server.write_with_retry("POST", body={"metadata": {"name": "last"}})
 
     async def read(watch: aiohttp.ClientResponse) -> None:
         while seen[-1:] != [("ADDED", "last")]:
@@ -194,7 +198,7 @@ async def watch_across_failover(server: ApiServer, cluster: Cluster) -> int:
 
 
 def plan_cluster(options: argparse.Namespace) -> Cluster:
-    directory = make_directory(options.directory)
+    directory = make_temp_directory(options.directory)
     tls_files = node_files()
     nodes = StandaloneNode.plan_cluster(directory, 3, options=["--client-cert-auth"])
     for node in nodes:
@@ -211,18 +215,18 @@ async def run(options: argparse.Namespace) -> int:
     started_s = time.monotonic()
 
     async def report(text: str) -> None:
-        term = (await cluster.running_status(await cluster.leader()))["term"]
-        say(f"{time.monotonic() - started_s:4.0f} s, term {term}: {text}")
+        term = (await cluster.require_status(await cluster.leader()))["term"]
+        echo(f"{time.monotonic() - started_s:4.0f} s, term {term}: {text}")
 
-    async with started(plan_cluster(options)) as cluster:
-        with Programs(cluster.directory) as programs:
+    async with running_nodes(plan_cluster(options)) as cluster:
+        with ProgramRunner(cluster.directory) as programs:
             check_with_kubeadm(cluster, programs)
             await report("kubeadm accepts the cluster as its external etcd")
             server = ApiServer(cluster, programs)
             async with server.session:
                 program = await server.start()
                 await report("the API server is ready")
-                await fill(server, names)
+                await create_secrets(server, names)
                 await report(f"it has stored {options.megabytes} MB in {len(names)} Secrets")
                 program.kill()
                 await server.start()
@@ -231,7 +235,9 @@ async def run(options: argparse.Namespace) -> int:
                 await report("it lists all Secrets with their data")
                 changes = await watch_across_failover(server, cluster)
                 await report(f"a watch got all {changes} changes while raftkv's leader was killed")
-        return finish("kubernetes", [line for node in cluster.nodes for line in node.unexpected_output()])
+        return report_verdict(
+            "kubernetes", [line for node in cluster.nodes for line in node.unexpected_output()]
+        )
 
 
 def main(arguments: Sequence[str] | None) -> int:

@@ -17,17 +17,17 @@ from typing import Any
 
 from raftkv import AsyncClient, Put
 from raftkv.state_machine.store.slices import batched
-from tools.bench.common.harness import Cluster, finish, make_parser, run_main, running_cluster, say
+from tools.bench.common.harness import Cluster, echo, make_parser, report_verdict, run_main, running_cluster
 
 PREFIX = "k/"
-OF_ETCD = {"key": "ay8=", "range_end": "azA="}
-WAYS = ("REST", "etcd", "keys with TTLs", "revocation", "expiry")
-OTHERS_TTL_S = 1
+ETCD_KEY_RANGE = {"key": "ay8=", "range_end": "azA="}
+DELETION_METHODS = ("REST", "etcd", "keys with TTLs", "revocation", "expiry")
+UNRELATED_LEASE_TTL_S = 1
 EXPIRY_S = 5
-MAX_TTLS = 190_000
+MAX_KEYS_WITH_TTL = 190_000
 
 
-async def fill(client: AsyncClient, method: str, keys: int) -> int:
+async def create_keys(client: AsyncClient, method: str, keys: int) -> int:
     """Create the keys and return a lease ID. The keys are attached to it only for revocation and expiry."""
     lease = (await client.grant(EXPIRY_S)).lease
     options_by_method: dict[str, dict[str, Any]] = {"keys with TTLs": {"ttl": 3600}, "REST": {}, "etcd": {}}
@@ -38,7 +38,7 @@ async def fill(client: AsyncClient, method: str, keys: int) -> int:
     return lease
 
 
-async def observe(url: str, counts: set[int]) -> float:
+async def poll_key_count(url: str, counts: set[int]) -> float:
     """Add a node's key count to ``counts`` until it is zero. Return the maximum latency in seconds."""
     slowest_s = 0.0
     count = None
@@ -53,41 +53,41 @@ async def observe(url: str, counts: set[int]) -> float:
     return slowest_s
 
 
-async def renew(client: AsyncClient) -> None:
+async def keep_lease_alive(client: AsyncClient) -> None:
     """Renew a short lease until cancelled. Raise ``NoSuchLease`` if it expires."""
-    lease = (await client.grant(OTHERS_TTL_S)).lease
+    lease = (await client.grant(UNRELATED_LEASE_TTL_S)).lease
     while True:
-        await asyncio.sleep(OTHERS_TTL_S / 3)
+        await asyncio.sleep(UNRELATED_LEASE_TTL_S / 3)
         await client.keep_alive(lease)
 
 
-async def try_way(cluster: Cluster, client: AsyncClient, method: str, keys: int) -> list[str]:
-    lease = await fill(client, method, keys)
+async def check_deletion(cluster: Cluster, client: AsyncClient, method: str, keys: int) -> list[str]:
+    lease = await create_keys(client, method, keys)
     leader = await cluster.leader()
     counts = {keys}
     async with client.lock("other"), asyncio.timeout(60), asyncio.TaskGroup() as tasks:
-        renewal_task = tasks.create_task(renew(client))
+        renewal_task = tasks.create_task(keep_lease_alive(client))
         before = (await client.put("mark", "")).revision
         for node in cluster.nodes:
-            await cluster.caught_up(node)
-        term = (await cluster.running_status(leader))["term"]
+            await cluster.until_caught_up(node)
+        term = (await cluster.require_status(leader))["term"]
         started_s = time.monotonic()
-        observers = asyncio.gather(*(observe(node.url, counts) for node in cluster.nodes))
+        observers = asyncio.gather(*(poll_key_count(node.url, counts) for node in cluster.nodes))
         if method == "etcd":
-            await cluster.request("POST", leader, "/v3/kv/deleterange", json=OF_ETCD)
+            await cluster.request("POST", leader, "/v3/kv/deleterange", json=ETCD_KEY_RANGE)
         elif method == "revocation":
             await client.revoke(lease)
         elif method != "expiry":
             await client.delete_range(prefix=PREFIX)
         slowest_s = max(await observers)
-        say(
+        echo(
             f"{method}: gone after {time.monotonic() - started_s:.2f} s;"
             f" slowest read {slowest_s * 1000:.0f} ms"
         )
-        await asyncio.sleep(OTHERS_TTL_S)
+        await asyncio.sleep(UNRELATED_LEASE_TTL_S)
         renewal_task.cancel()
         revisions = (await client.put("mark", "")).revision - before - 1
-    actual = revisions, counts, (await cluster.running_status(leader))["term"] - term
+    actual = revisions, counts, (await cluster.require_status(leader))["term"] - term
     return [] if actual == (1, {keys, 0}, 0) else [f"{method}: (revisions, counts, elections) are {actual}"]
 
 
@@ -97,10 +97,10 @@ async def run(options: argparse.Namespace) -> int:
         running_cluster(options.directory) as cluster,
         AsyncClient([node.url for node in cluster.nodes], timeout=60) as client,
     ):
-        for method in WAYS:
-            keys = min(options.keys, MAX_TTLS) if method == "keys with TTLs" else options.keys
-            failures += await try_way(cluster, client, method, keys)
-    return finish("large-commands", failures)
+        for method in DELETION_METHODS:
+            keys = min(options.keys, MAX_KEYS_WITH_TTL) if method == "keys with TTLs" else options.keys
+            failures += await check_deletion(cluster, client, method, keys)
+    return report_verdict("large-commands", failures)
 
 
 def main(arguments: Sequence[str] | None = None) -> int:

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import sys
 
-from scripts.release import REPOSITORY, ReleaseError, previous_release, release_commit
+from scripts.release import REPOSITORY, ReleaseError, find_release_commit, previous_release
 
 if __name__ == "__main__":
     try:
         version = previous_release(REPOSITORY)
-        print(version, release_commit(REPOSITORY, version))
+        print(version, find_release_commit(REPOSITORY, version))
     except ReleaseError as error:
         print(error, file=sys.stderr)
         sys.exit(3)

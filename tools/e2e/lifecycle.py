@@ -17,16 +17,16 @@ from dataclasses import dataclass, field
 import aiohttp
 
 from raftkv.launcher import reserve_ports
-from tests.support.cluster.harness import Node
+from tests.support.cluster.harness import HarnessNode
 from tools.bench.common.harness import (
     Cluster,
     RunError,
     StandaloneNode,
-    finish,
+    echo,
     make_parser,
+    report_verdict,
     run_main,
     running_cluster,
-    say,
 )
 
 PREFIX = "life/"
@@ -53,7 +53,7 @@ LOAD_AFTER_S = 2.0
 
 
 @dataclass(slots=True)
-class Writers:
+class OverwriteLoad:
     """Closed-loop writers. Each has its own keys, so that the last acknowledged value of a key is known."""
 
     keys: int
@@ -63,7 +63,9 @@ class Writers:
     last: dict[str, str] = field(default_factory=dict)  # key -> last acknowledged value
     stopping: bool = False
 
-    async def run(self, session: aiohttp.ClientSession, nodes: Sequence[Node], puts: int | None) -> None:
+    async def run(
+        self, session: aiohttp.ClientSession, nodes: Sequence[HarnessNode], puts: int | None
+    ) -> None:
         """Write ``puts`` values or, if ``puts`` is None, write until ``stopping`` is set."""
         self.stopping = False
         limit = None if puts is None else self.written + puts
@@ -96,7 +98,7 @@ def check_disk_usage(cluster: Cluster) -> list[str]:
         segments = sum(name.endswith(".log") for name in sizes)
         snapshots = sum(name.endswith(".snap") for name in sizes)
         size_mib = sum(sizes.values()) / 2**20
-        say(f"  {node.name}: {segments:3} segments, {snapshots} snapshots, {size_mib:6.1f} MiB")
+        echo(f"  {node.name}: {segments:3} segments, {snapshots} snapshots, {size_mib:6.1f} MiB")
         if segments > MAX_SEGMENTS:
             violations.append(f"{node.name} has {segments} segments, more than {MAX_SEGMENTS}")
         if snapshots > MAX_SNAPSHOTS:
@@ -104,7 +106,7 @@ def check_disk_usage(cluster: Cluster) -> list[str]:
     return violations
 
 
-async def check_data(cluster: Cluster, writers: Writers) -> list[str]:
+async def check_data(cluster: Cluster, writers: OverwriteLoad) -> list[str]:
     """Return a violation for each node that doesn't hold the last acknowledged values."""
     violations = []
     for node in cluster.nodes:
@@ -114,7 +116,7 @@ async def check_data(cluster: Cluster, writers: Writers) -> list[str]:
     return violations
 
 
-async def replace(cluster: Cluster, lost: Node, contact: Node) -> Node:
+async def replace_node(cluster: Cluster, lost: HarnessNode, contact: HarnessNode) -> HarnessNode:
     """Replace ``lost`` by a new node, through ``contact``. Return the new node once it is a voter."""
     port, peer_port = reserve_ports(2)
     directory = cluster.directory / "n4"
@@ -140,11 +142,11 @@ async def replace(cluster: Cluster, lost: Node, contact: Node) -> Node:
 
 async def run(options: argparse.Namespace) -> int:
     async with running_cluster(options.directory, options=(*OPTIONS, *SHORT_HISTORY)) as cluster:
-        writers = Writers(options.keys, options.writers)
+        writers = OverwriteLoad(options.keys, options.writers)
         started = time.perf_counter()
         await writers.run(cluster.session, cluster.nodes, options.puts)
         elapsed_s = time.perf_counter() - started
-        say(f"{writers.written:,} PUTs over {options.keys:,} keys in {elapsed_s:.0f} s. Disk usage:")
+        echo(f"{writers.written:,} PUTs over {options.keys:,} keys in {elapsed_s:.0f} s. Disk usage:")
         violations = check_disk_usage(cluster)
         lost = (await cluster.leader()) if options.leader else cluster.others(await cluster.leader())[0]
         survivors = cluster.others(lost)
@@ -153,8 +155,8 @@ async def run(options: argparse.Namespace) -> int:
         shutil.rmtree(lost.data_dir)
         before = writers.written
         started = time.perf_counter()
-        node = await replace(cluster, lost, survivors[0])
-        say(
+        node = await replace_node(cluster, lost, survivors[0])
+        echo(
             f"{lost.name} lost its disk. {node.name} replaced it after {time.perf_counter() - started:.1f} s"
             f" and {writers.written - before:,} PUTs"
         )
@@ -162,14 +164,14 @@ async def run(options: argparse.Namespace) -> int:
         writers.stopping = True
         await load
         started = time.perf_counter()
-        await cluster.caught_up(node, DEADLINE_S)
-        say(f"{node.name} caught up {time.perf_counter() - started:.1f} s after the last PUT. Disk usage:")
+        await cluster.until_caught_up(node, DEADLINE_S)
+        echo(f"{node.name} caught up {time.perf_counter() - started:.1f} s after the last PUT. Disk usage:")
         violations += check_disk_usage(cluster)
         violations += await check_data(cluster, writers)
         violations += writers.failures[:5]
         cluster.keep_data = bool(violations)
-    say(f"{writers.written:,} PUTs, {len(writers.failures)} failed")
-    return finish("lifecycle", violations, [cluster.directory] if violations else [])
+    echo(f"{writers.written:,} PUTs, {len(writers.failures)} failed")
+    return report_verdict("lifecycle", violations, [cluster.directory] if violations else [])
 
 
 def main(arguments: Sequence[str] | None) -> int:

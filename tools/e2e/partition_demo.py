@@ -10,7 +10,7 @@ import tempfile
 from collections.abc import Mapping
 from pathlib import Path
 
-from tests.support.cluster.harness import Cluster, Node, Reply
+from tests.support.cluster.harness import HarnessNode, NodeResponse, ProcessCluster
 from tests.support.cluster.relays import running_with_relays
 
 LEASE_MS = 200
@@ -22,18 +22,18 @@ LEVELS = {
     "stale": "consistency=stale",
     "stale, min_revision=2": "consistency=stale&min_revision=2",
 }
-Replies = Mapping[str, Reply]
+RepliesByLevel = Mapping[str, NodeResponse]
 """Read responses by consistency level."""
 
 
-async def read_all_levels(cluster: Cluster, node: Node, wait: str = "500ms") -> Replies:
+async def read_all_levels(cluster: ProcessCluster, node: HarnessNode, wait: str = "500ms") -> RepliesByLevel:
     replies = await asyncio.gather(
         *(cluster.get(node, "key", f"?timeout={wait}&{query}") for query in LEVELS.values())
     )
     return dict(zip(LEVELS, replies, strict=True))
 
 
-async def partition(directory: Path) -> tuple[Replies, Replies, Replies]:
+async def read_across_partition(directory: Path) -> tuple[RepliesByLevel, RepliesByLevel, RepliesByLevel]:
     """Write "old", partition the leader, and write "new" through the majority.
 
     Return the read responses from a follower before the partition, from the old leader once its data is older
@@ -60,7 +60,7 @@ async def partition(directory: Path) -> tuple[Replies, Replies, Replies]:
         return before, minority, await read_all_levels(cluster, others[1], wait="10s")
 
 
-def _cell(reply: Reply) -> str:
+def _format_cell(reply: NodeResponse) -> str:
     if reply.status != 200:
         return f"{reply.status} {reply.body.get('code', '')}"
     age_ms = reply.headers.get("Raftkv-Staleness-Ms")
@@ -69,11 +69,13 @@ def _cell(reply: Reply) -> str:
 
 def main() -> None:
     with tempfile.TemporaryDirectory(prefix="raftkv-partition-") as directory:
-        before, minority, majority = asyncio.run(partition(Path(directory)))
+        before, minority, majority = asyncio.run(read_across_partition(Path(directory)))
     print('Three nodes. "old" is written, then the leader is partitioned, then "new" is written.\n')
     print(f"{'consistency':24}{'follower, before':36}{'old leader':36}majority")
     for level in LEVELS:
-        print(f"{level:24}{_cell(before[level]):36}{_cell(minority[level]):36}{_cell(majority[level])}")
+        print(
+            f"{level:24}{_format_cell(before[level]):36}{_format_cell(minority[level]):36}{_format_cell(majority[level])}"
+        )
 
 
 if __name__ == "__main__":

@@ -23,23 +23,23 @@ from raftkv.launcher import HOST, reserve_ports
 from tests.support.waiting import until
 from tools.bench.common.harness import (
     Cluster,
-    finish,
+    echo,
     make_parser,
+    report_verdict,
     run_main,
     running_cluster,
-    say,
 )
 from tools.bench.common.wrk import require_tools
 from tools.e2e.postgres import ACCOUNT, postgres_directory
-from tools.e2e.programs import Program, Programs
+from tools.e2e.programs import Program, ProgramRunner
 
 TTL_S = 30  # Patroni's default TTL for the primary's lease
 DEADLINE_S = 180
-PAUSE_S = 0.05
+QUERY_INTERVAL_S = 0.05
 RECONNECT_S = 0.5
 
 
-class Connection:
+class PsqlConnection:
     """A psql process that is restarted after an error."""
 
     def __init__(self, port: int) -> None:
@@ -75,12 +75,12 @@ class Connection:
                 await psql.stdin.wait_closed()
 
 
-class Server:
+class PatroniServer:
     """A Patroni process and the PostgreSQL server that it manages."""
 
     patroni: Program
 
-    def __init__(self, name: str, cluster: Cluster, programs: Programs) -> None:
+    def __init__(self, name: str, cluster: Cluster, programs: ProgramRunner) -> None:
         self.name = name
         self._programs = programs
         self.port, self._api_port = reserve_ports(2)
@@ -139,36 +139,36 @@ class Server:
             os.kill(abs(int((self._home / "data/postmaster.pid").read_text().split()[0])), signum)
 
     async def query(self, sql: str) -> str:
-        async with aclosing(Connection(self.port)) as connection:
+        async with aclosing(PsqlConnection(self.port)) as connection:
             return await connection.query(sql)
 
 
-class Trial:
-    def __init__(self, cluster: Cluster, programs: Programs) -> None:
+class FailoverScenario:
+    def __init__(self, cluster: Cluster, programs: ProgramRunner) -> None:
         self.cluster = cluster
-        self.servers = [Server(f"pg{number}", cluster, programs) for number in (1, 2, 3)]
+        self.servers = [PatroniServer(f"pg{number}", cluster, programs) for number in (1, 2, 3)]
         self.violations: set[str] = set()
         self._rows = itertools.count()
 
-    async def write(self, server: Server) -> None:
-        async with aclosing(Connection(server.port)) as connection:
+    async def insert_rows(self, server: PatroniServer) -> None:
+        async with aclosing(PsqlConnection(server.port)) as connection:
             for row in self._rows:
                 result = await connection.query(f"INSERT INTO trial VALUES ({row}) RETURNING value")
                 if result:
                     server.acknowledged.append(row)
-                await asyncio.sleep(PAUSE_S if result else RECONNECT_S)
+                await asyncio.sleep(QUERY_INTERVAL_S if result else RECONNECT_S)
 
-    async def observe(self, server: Server) -> None:
-        async with aclosing(Connection(server.port)) as connection:
+    async def monitor_role(self, server: PatroniServer) -> None:
+        async with aclosing(PsqlConnection(server.port)) as connection:
             while True:
                 result = await connection.query("SELECT pg_is_in_recovery() AS value")
                 server.promotions += result == "f" and not server.is_primary
                 server.is_primary = result == "f"
                 if len(names := [peer.name for peer in self.servers if peer.is_primary]) > 1:
                     self.violations.add(f"{' and '.join(names)} were primaries at the same time")
-                await asyncio.sleep(PAUSE_S if result else RECONNECT_S)
+                await asyncio.sleep(QUERY_INTERVAL_S if result else RECONNECT_S)
 
-    def primary(self) -> Server:
+    def primary(self) -> PatroniServer:
         primaries = [server for server in self.servers if server.is_primary]
         assert primaries, "There is no primary"
         return primaries[0]
@@ -187,7 +187,7 @@ class Trial:
 
         await until(is_replicated, "two standbys follow, one of them synchronously", DEADLINE_S)
 
-    async def until_written(self, servers: Sequence[Server], rows: int) -> None:
+    async def until_written(self, servers: Sequence[PatroniServer], rows: int) -> None:
         def count() -> int:
             return sum(len(server.acknowledged) for server in servers)
 
@@ -198,7 +198,7 @@ class Trial:
         acknowledged = {row for server in self.servers for row in server.acknowledged}
         stored_rows = await self.primary().query("SELECT string_agg(value::text, ' ') AS value FROM trial")
         lost = acknowledged - set(map(int, stored_rows.split()))
-        say(f"  {len(acknowledged)} transactions acknowledged, {len(lost)} lost")
+        echo(f"  {len(acknowledged)} transactions acknowledged, {len(lost)} lost")
         if lost:
             self.violations.add(f"{len(lost)} acknowledged transactions are lost")
 
@@ -209,31 +209,31 @@ class Trial:
         promotions = primary.promotions
         started = time.monotonic()
         if of_leader:
-            say(f"kill -9 raftkv's leader {leader.name}")
+            echo(f"kill -9 raftkv's leader {leader.name}")
             leader.kill()
         if of_primary:
-            say(f"kill -9 the primary {primary.name}")
+            echo(f"kill -9 the primary {primary.name}")
             primary.kill()
             await self.until_written([server for server in self.servers if server is not primary], 10)
-            say(f"  {self.primary().name} accepts writes after {time.monotonic() - started:.0f} s")
+            echo(f"  {self.primary().name} accepts writes after {time.monotonic() - started:.0f} s")
             primary.start()
         else:
             await asyncio.sleep(TTL_S + 10)
             await self.until_written(self.servers, 10)
             if primary.is_primary and primary.promotions == promotions:
-                say(f"  {primary.name} has stayed the primary for {time.monotonic() - started:.0f} s")
+                echo(f"  {primary.name} has stayed the primary for {time.monotonic() - started:.0f} s")
             else:
                 self.violations.add(f"{primary.name} didn't stay the primary")
         if of_leader:
             leader.start()
-            await self.cluster.caught_up(leader)
+            await self.cluster.until_caught_up(leader)
         await self.until_replicated()
         await self.check_rows()
 
     async def run(self) -> None:
         for server in self.servers:
             server.start()
-        jobs = (self.observe, self.write, self.write)
+        jobs = (self.monitor_role, self.insert_rows, self.insert_rows)
         tasks = [asyncio.create_task(job(server)) for server in self.servers for job in jobs]
         try:
             await self.until_replicated()
@@ -251,12 +251,14 @@ class Trial:
 async def run(options: argparse.Namespace) -> int:
     require_tools(patroni="patroni")
     async with running_cluster(options.directory) as cluster:
-        with Programs(cluster.directory) as programs:
-            say(f"Starting three servers with {programs.run('patroni', '--version').strip()}")
-            trial = Trial(cluster, programs)
+        with ProgramRunner(cluster.directory) as programs:
+            echo(f"Starting three servers with {programs.run('patroni', '--version').strip()}")
+            trial = FailoverScenario(cluster, programs)
             await trial.run()
         cluster.keep_data = bool(trial.violations)
-    return finish("patroni", sorted(trial.violations), [cluster.directory] if trial.violations else [])
+    return report_verdict(
+        "patroni", sorted(trial.violations), [cluster.directory] if trial.violations else []
+    )
 
 
 def main(arguments: Sequence[str] | None) -> int:

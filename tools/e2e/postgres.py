@@ -10,7 +10,7 @@ from pathlib import Path
 from raftkv.launcher import reserve_ports
 from tests.support.waiting import DEADLINE_S, block_until
 from tools.bench.common.harness import RunError
-from tools.e2e.programs import Program, Programs
+from tools.e2e.programs import Program, ProgramRunner
 
 # PostgreSQL refuses to run as root.
 ACCOUNT = {"user": "postgres", "group": "postgres", "extra_groups": []} if os.getuid() == 0 else {}
@@ -26,7 +26,7 @@ def postgres_directory() -> Path:
 class Postgres:
     """A new PostgreSQL server with default settings, stopped when ``programs`` closes."""
 
-    def __init__(self, programs: Programs) -> None:
+    def __init__(self, programs: ProgramRunner) -> None:
         self._programs = programs
         self._bin = postgres_directory()
         self.port = reserve_ports(1)[0]

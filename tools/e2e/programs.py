@@ -44,7 +44,7 @@ class Program:
         self.close_input()
 
 
-class Programs(ExitStack):
+class ProgramRunner(ExitStack):
     """Runs programs in ``directory``, and kills them on exit."""
 
     def __init__(self, directory: Path) -> None:

@@ -27,8 +27,8 @@ from typing import Any
 from raftkv import AsyncClient, Permission, QueueStats
 from raftkv.client.http.credentials import TOKEN_VARIABLE
 from tests.support.cluster import access
-from tools.bench.common.harness import Cluster, finish, make_parser, run_main, say
-from tools.e2e.builds import Build, cluster_of
+from tools.bench.common.harness import Cluster, echo, make_parser, report_verdict, run_main
+from tools.e2e.builds import Build, running_build_cluster
 from tools.e2e.clients import queue_program
 from tools.e2e.clients.queue_program import COUNTERS, DEADLINE_S, DELAY_S, PRIORITIES, QUEUE
 
@@ -40,7 +40,7 @@ CLOCK_ERROR_S = 1.0
 
 
 @dataclass(eq=False)
-class Program:
+class QueueProcess:
     """A ``queue_program.py`` process. ``reports`` holds its parsed stdout, and ``log`` its stderr."""
 
     name: str
@@ -86,9 +86,9 @@ class QueueUpgrade:
         self._queue = admin.queue(QUEUE)
         self._token = token
         self._stack = stack
-        self._workers: list[Program] = []
-        self._producers: list[Program] = []
-        self._began_s = time.monotonic()
+        self._workers: list[QueueProcess] = []
+        self._producers: list[QueueProcess] = []
+        self._started_s = time.monotonic()
 
     async def run(self, old: Build, new: Build) -> None:
         old_worker = await self._start_worker(old)
@@ -96,7 +96,7 @@ class QueueUpgrade:
         await self._until_working("start with the old build", old_worker)
         new_worker = await self._start_worker(new)
         new_producer = await self._start_producer(new)
-        await self._until_each_kind("add a new worker and a new producer", new_worker)
+        await self._until_all_job_kinds("add a new worker and a new producer", new_worker)
 
         for node in self._cluster.nodes:
             await node.terminate()
@@ -104,14 +104,14 @@ class QueueUpgrade:
             node.start()
             await self._cluster.until_serving(node)
             new.check_node(node)
-            await self._cluster.caught_up(node)
+            await self._cluster.until_caught_up(node)
             await self._until_working(f"upgrade {node.name}", old_worker, new_worker)
 
-        await self._until_each_kind("run the old worker on new nodes", old_worker)
-        await self._pause(old_worker, new_worker)
+        await self._until_all_job_kinds("run the old worker on new nodes", old_worker)
+        await self._check_pause(old_worker, new_worker)
         await old_worker.stop()
         await old_producer.stop()
-        await self._until_each_kind("go on with only the new build", new_worker)
+        await self._until_all_job_kinds("go on with only the new build", new_worker)
         await new_producer.stop()
         await self._until_stats(
             "all jobs end", lambda stats: not stats.waiting + stats.delayed + stats.running
@@ -119,7 +119,7 @@ class QueueUpgrade:
         await new_worker.stop()
         await self._check_jobs()
 
-    async def _pause(self, *workers: Program) -> None:
+    async def _check_pause(self, *workers: QueueProcess) -> None:
         await self._queue.pause()
         first = (await self._admin.put("pause", "has begun")).revision
         await self._until_stats("jobs gather", lambda stats: stats.waiting >= JOBS_PER_STEP)
@@ -131,27 +131,27 @@ class QueueUpgrade:
         ]
         assert not claimed, f"workers have taken jobs during the pause: {claimed}"
 
-    async def _start_worker(self, build: Build) -> Program:
+    async def _start_worker(self, build: Build) -> QueueProcess:
         self._workers.append(await self._start(f"worker{len(self._workers)}", build, "work"))
         return self._workers[-1]
 
-    async def _start_producer(self, build: Build) -> Program:
+    async def _start_producer(self, build: Build) -> QueueProcess:
         name = f"producer{len(self._producers)}"
         self._producers.append(await self._start(name, build, "produce"))
         return self._producers[-1]
 
-    async def _start(self, name: str, build: Build, *arguments: str) -> Program:
+    async def _start(self, name: str, build: Build, *arguments: str) -> QueueProcess:
         log = self._cluster.directory / f"{name}.log"
         environment = os.environ | {TOKEN_VARIABLE: self._token}
         with log.open("wb") as errors:
             process = await build.start_program(
                 Path(queue_program.__file__),
-                urls_of(self._cluster),
+                format_endpoints(self._cluster),
                 *arguments,
                 stderr=errors,
                 env=environment,
             )
-        program = Program(f"{name} of {build.name}", process, log)
+        program = QueueProcess(f"{name} of {build.name}", process, log)
         self._stack.push_async_callback(program.kill)
         return program
 
@@ -159,12 +159,12 @@ class QueueUpgrade:
         """Return the jobs enqueued so far, by ID."""
         return {job["id"]: job for producer in self._producers for job in producer.reports}
 
-    async def _until_working(self, step: str, *workers: Program) -> None:
+    async def _until_working(self, step: str, *workers: QueueProcess) -> None:
         """Wait until every worker has started ``JOBS_PER_STEP`` more jobs."""
         targets = {worker: len(worker.reports) + JOBS_PER_STEP for worker in workers}
         await self._until(step, lambda: all(len(worker.reports) >= targets[worker] for worker in workers))
 
-    async def _until_each_kind(self, step: str, *workers: Program) -> None:
+    async def _until_all_job_kinds(self, step: str, *workers: QueueProcess) -> None:
         """Wait until the workers have started new jobs of every priority, with and without a delay."""
         offsets = {worker: len(worker.reports) for worker in workers}
 
@@ -183,7 +183,7 @@ class QueueUpgrade:
             return condition()
 
         await self._cluster.until(is_satisfied, f"the end of the step {step!r}")
-        say(f"{time.monotonic() - self._began_s:6.1f} s  {step:40} {len(self._jobs())} jobs")
+        echo(f"{time.monotonic() - self._started_s:6.1f} s  {step:40} {len(self._jobs())} jobs")
 
     async def _until_stats(self, description: str, condition: Callable[[QueueStats], bool]) -> None:
         async def is_satisfied() -> bool:
@@ -212,7 +212,7 @@ class QueueUpgrade:
         assert not leftover_keys, f"the empty queue has keys: {leftover_keys}"
 
 
-def urls_of(cluster: Cluster) -> str:
+def format_endpoints(cluster: Cluster) -> str:
     return ",".join(node.url for node in cluster.nodes)
 
 
@@ -227,14 +227,14 @@ async def create_user(admin: AsyncClient) -> str:
 
 
 async def run(options: argparse.Namespace) -> None:
-    old = Build.of_last_release()
-    new = Build.of_checkout()
+    old = Build.from_last_release()
+    new = Build.from_checkout()
     root_token = os.environ[access.TOKEN_VARIABLE] = secrets.token_hex(32)
     with tempfile.NamedTemporaryFile("w") as token_file:
         print(root_token, file=token_file, flush=True)
         async with (
-            cluster_of(old, options.directory, ("--root-token-file", token_file.name)) as cluster,
-            AsyncClient(urls_of(cluster), token=root_token, timeout=DEADLINE_S) as admin,
+            running_build_cluster(old, options.directory, ("--root-token-file", token_file.name)) as cluster,
+            AsyncClient(format_endpoints(cluster), token=root_token, timeout=DEADLINE_S) as admin,
             AsyncExitStack() as stack,
         ):
             await QueueUpgrade(cluster, admin, await create_user(admin), stack).run(old, new)
@@ -243,7 +243,7 @@ async def run(options: argparse.Namespace) -> None:
 def main(arguments: Sequence[str] | None) -> int:
     parser = make_parser("e2e queue-upgrade", "Upgrade a queue's nodes, workers and producers.")
     asyncio.run(run(parser.parse_args(arguments)))
-    return finish("queue-upgrade", [])
+    return report_verdict("queue-upgrade", [])
 
 
 if __name__ == "__main__":

@@ -11,9 +11,9 @@ from collections.abc import Sequence
 from contextlib import closing, suppress
 from typing import Self
 
-from tests.support.cluster.connection import Connection, NoResponse, NotSent
-from tests.support.cluster.harness import Node
-from tests.support.cluster.load import Writes
+from tests.support.cluster.connection import NoResponse, RawHttpConnection, RequestNotSent
+from tests.support.cluster.harness import HarnessNode
+from tests.support.cluster.load import WriteOutcomes
 from tests.support.waiting import DEADLINE_S, until
 
 RETRY_S = 0.02
@@ -25,7 +25,7 @@ class ReadChecker:
     Readers retry while their node is unavailable, so they also check its first responses after a restart.
     """
 
-    def __init__(self, nodes: Sequence[Node], writes: Writes) -> None:
+    def __init__(self, nodes: Sequence[HarnessNode], writes: WriteOutcomes) -> None:
         self.read_counts = dict.fromkeys(nodes, 0)
         self._writes = writes
         self._highest_revision = 0
@@ -55,15 +55,15 @@ class ReadChecker:
 
         await until(has_enough_reads, f"each node answers {count} more reads")
 
-    async def _read_forever(self, node: Node) -> None:
-        with closing(Connection(node.host, node.port)) as connection:
+    async def _read_forever(self, node: HarnessNode) -> None:
+        with closing(RawHttpConnection(node.host, node.port)) as connection:
             while True:
-                with suppress(NotSent, NoResponse):
+                with suppress(RequestNotSent, NoResponse):
                     while await self._check_read(node, connection):
                         self.read_counts[node] += 1
                 await asyncio.sleep(RETRY_S)
 
-    async def _check_read(self, node: Node, connection: Connection) -> bool:
+    async def _check_read(self, node: HarnessNode, connection: RawHttpConnection) -> bool:
         """Perform and check one read. Return False if the node is unavailable."""
         key, value = next(reversed(self._writes.acknowledged.items()))
         min_revision = self._highest_revision

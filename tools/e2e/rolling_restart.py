@@ -18,9 +18,9 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from raftkv.launcher import STOP_TIMEOUT_S
-from tests.support.cluster.harness import Node
-from tests.support.cluster.load import ReconnectingLoad, Writes
-from tools.bench.common.harness import Cluster, finish, make_parser, run_main, running_cluster, say
+from tests.support.cluster.harness import HarnessNode
+from tests.support.cluster.load import ReconnectingLoad, WriteOutcomes
+from tools.bench.common.harness import Cluster, echo, make_parser, report_verdict, run_main, running_cluster
 
 GOAL_MS = 50.0
 WARM_UP_ACKS = 20  # per writer
@@ -28,7 +28,7 @@ PREFIX = "rolling/"
 
 
 @dataclass(frozen=True, slots=True)
-class Restart:
+class RestartRecord:
     """The timing and exit code of one restart. Timestamps are from ``time.perf_counter``."""
 
     name: str
@@ -45,7 +45,7 @@ class Restart:
 
 
 @dataclass(frozen=True, slots=True)
-class Gaps:
+class AckGaps:
     """The longest gaps between acknowledgements, in ms, during shutdown, startup and the baseline period."""
 
     stop: float
@@ -57,16 +57,16 @@ class Gaps:
         return max(self.stop, self.start)
 
 
-async def restart(cluster: Cluster, node: Node) -> Restart:
+async def restart_node(cluster: Cluster, node: HarnessNode) -> RestartRecord:
     """Stop and start ``node``, and wait until it has caught up."""
     leader = await cluster.leader()
     signaled_s = time.perf_counter()
     node.signal(signal.SIGTERM)
-    exit_code = await node.exit_code(STOP_TIMEOUT_S)
+    exit_code = await node.wait_for_exit(STOP_TIMEOUT_S)
     exited_s = time.perf_counter()
     node.start()
-    await cluster.caught_up(node)
-    return Restart(node.name, leader is node, signaled_s, exited_s, time.perf_counter(), exit_code)
+    await cluster.until_caught_up(node)
+    return RestartRecord(node.name, leader is node, signaled_s, exited_s, time.perf_counter(), exit_code)
 
 
 def longest_gap_ms(acked_at: Sequence[float], from_s: float, until_s: float) -> float:
@@ -76,49 +76,49 @@ def longest_gap_ms(acked_at: Sequence[float], from_s: float, until_s: float) -> 
     return max(gaps, default=0.0) * 1e3
 
 
-def report(restarts: Sequence[Restart], gaps: Sequence[Gaps]) -> None:
+def print_report(restarts: Sequence[RestartRecord], gaps: Sequence[AckGaps]) -> None:
     for record, gap in zip(restarts, gaps, strict=True):
-        say(
+        echo(
             f"restarted {record.name} ({'leader' if record.was_leader else 'follower':8})  longest gap"
             f" {gap.stop:6.1f} ms at the stop, {gap.start:6.1f} ms at the start,"
             f" {gap.reference:6.1f} ms after it"
             f"  exited after {record.exited_s - record.signaled_s:5.2f} s, caught up after"
             f" {record.caught_up_s - record.signaled_s:5.2f} s"
         )
-    say("\nLongest gaps, median and worst:")
+    echo("\nLongest gaps, median and worst:")
     for role, was_leader in (("leader", True), ("follower", False)):
         role_gaps = [
             gap for record, gap in zip(restarts, gaps, strict=True) if record.was_leader is was_leader
         ]
         if role_gaps:
-            say(
+            echo(
                 f"{role:8} restarted {len(role_gaps):3} times:"
-                f" {median_and_worst([gap.longest for gap in role_gaps])}"
-                f" (stop: {median_and_worst([gap.stop for gap in role_gaps])},"
-                f" start: {median_and_worst([gap.start for gap in role_gaps])})"
+                f" {format_median_and_worst([gap.longest for gap in role_gaps])}"
+                f" (stop: {format_median_and_worst([gap.stop for gap in role_gaps])},"
+                f" start: {format_median_and_worst([gap.start for gap in role_gaps])})"
             )
     worst = max(gap.longest for gap in gaps)
-    say(f"without a restart: {median_and_worst([gap.reference for gap in gaps])}")
-    say(f"Goal, under {GOAL_MS:.0f} ms: {'met' if worst < GOAL_MS else 'MISSED'} (worst {worst:.1f} ms)")
+    echo(f"without a restart: {format_median_and_worst([gap.reference for gap in gaps])}")
+    echo(f"Goal, under {GOAL_MS:.0f} ms: {'met' if worst < GOAL_MS else 'MISSED'} (worst {worst:.1f} ms)")
 
 
-def median_and_worst(times_ms: Sequence[float]) -> str:
+def format_median_and_worst(times_ms: Sequence[float]) -> str:
     return f"{statistics.median(times_ms):.1f} and {max(times_ms):.1f} ms"
 
 
 async def run(options: argparse.Namespace) -> int:
-    writes = Writes()
-    restarts: list[Restart] = []
+    writes = WriteOutcomes()
+    restarts: list[RestartRecord] = []
     async with running_cluster(options.directory) as cluster:
         async with ReconnectingLoad(cluster.nodes, PREFIX, writes=writes, writers=options.writers) as load:
             await load.until_acknowledged(WARM_UP_ACKS)
             for _ in range(options.rounds):
                 for node in cluster.nodes:
-                    restarts.append(await restart(cluster, node))
+                    restarts.append(await restart_node(cluster, node))
                     await asyncio.sleep(restarts[-1].reference_until_s - time.perf_counter())
         violations = [f"{key} failed: {error}" for key, error in list(writes.failures.items())[:5]]
         for node in cluster.nodes:
-            node_violations = writes.violations(await cluster.items(node, PREFIX))
+            node_violations = writes.find_violations(await cluster.items(node, PREFIX))
             violations += [f"{node.name}: {violation}" for violation in node_violations]
         violations += [
             f"{record.name} exited with {record.exit_code}" for record in restarts if record.exit_code
@@ -126,20 +126,20 @@ async def run(options: argparse.Namespace) -> int:
         cluster.keep_data = bool(violations)
     acked_at = sorted(ack.acked_at for ack in load.acks)
     gaps = [
-        Gaps(
+        AckGaps(
             longest_gap_ms(acked_at, record.signaled_s, record.exited_s),
             longest_gap_ms(acked_at, record.exited_s, record.caught_up_s),
             longest_gap_ms(acked_at, record.caught_up_s, record.reference_until_s),
         )
         for record in restarts
     ]
-    report(restarts, gaps)
-    say(
+    print_report(restarts, gaps)
+    echo(
         f"{len(load.acks)} acknowledged writes, {len(writes.failures)} failed, slowest"
         f" {max(ack.latency_s for ack in load.acks) * 1e3:.1f} ms,"
         f" {load.reconnects} reconnects"
     )
-    return finish("rolling-restart", violations, [cluster.directory] if violations else [])
+    return report_verdict("rolling-restart", violations, [cluster.directory] if violations else [])
 
 
 def main(arguments: Sequence[str] | None) -> int:

@@ -69,7 +69,7 @@ try_django() {
     die "the app for Django has wrong types"
   "$python" -m pytest -q -n 2 -p no:django tests/system/contrib/test_django{,_isolation,_tasks}.py ||
     die "the tests failed with Django 6"
-  "$python" -m pytest -q -p no:django tests/system/docs/test_front_page.py -k django ||
+  "$python" -m pytest -q -p no:django tests/system/docs/test_readme_commands.py -k django ||
     die "the Django guide's first steps failed"
   "$python" -m pytest -q -p no:cacheprovider -p no:asyncio "$example" || die "the tests of $example failed"
   "$python" "$example/manage.py" test shop || die "manage.py test failed in $example"

@@ -30,12 +30,20 @@ import aiohttp
 from raftkv import AsyncClient, Client
 from raftkv.launcher import HOST, reserve_ports
 from scripts.release import REPOSITORY
-from tests.support.examples.programs import DJANGO_APP, NGINX_MAIN, PATH, patient
-from tests.support.metrics import metric_in
+from tests.support.examples.programs import DJANGO_APP, NGINX_MAIN, PATH, read_with_long_timeouts
+from tests.support.metrics import sum_metric
 from tests.support.waiting import until
-from tools.bench.common.harness import Cluster, RunError, finish, make_parser, run_main, running_cluster, say
+from tools.bench.common.harness import (
+    Cluster,
+    RunError,
+    echo,
+    make_parser,
+    report_verdict,
+    run_main,
+    running_cluster,
+)
 from tools.bench.common.old_build import cached_build
-from tools.e2e.programs import Programs
+from tools.e2e.programs import ProgramRunner
 
 NGINX_EXAMPLE = REPOSITORY / "examples/nginx.conf"
 WSGI_PROGRAM = Path(__file__).parent / "clients/wsgi_program.py"
@@ -43,7 +51,7 @@ DEADLINE_S = 120
 WORKERS = 3
 
 # The number of reports, and of reads, that each server must serve per phase.
-STEP = 12
+REQUESTS_PER_PHASE = 12
 
 SERVERS = {
     "uwsgi": "uwsgi --http-socket {address} --master --processes {workers} --enable-threads --need-app "
@@ -52,26 +60,26 @@ SERVERS = {
 }
 
 # Maps each key to the key that a proxy's path normalization would turn it into, which must stay unchanged.
-TWINS = {"/data/db": "data/db", "data/https://host": "data/https:/host", "data/a/../b": "data/b"}
-KEYS = [*TWINS, *TWINS.values()]
+NORMALIZED_KEYS = {"/data/db": "data/db", "data/https://host": "data/https:/host", "data/a/../b": "data/b"}
+KEYS = [*NORMALIZED_KEYS, *NORMALIZED_KEYS.values()]
 
 # Upstream server addresses by proxy port.
 Upstreams = Mapping[int, Sequence[str]]
 
 
-CALLS = "raftkv_websocket_calls_total"
-SOCKETS = "raftkv_websockets"
+WEBSOCKET_CALLS_METRIC = "raftkv_websocket_calls_total"
+OPEN_WEBSOCKETS_METRIC = "raftkv_websockets"
 
 
-def start_plain_nginx(programs: Programs, sites: Upstreams, store: Upstreams) -> None:
-    start_nginx(programs, plain_servers({**sites, **store}))
+def start_plain_nginx(programs: ProgramRunner, sites: Upstreams, store: Upstreams) -> None:
+    start_nginx(programs, render_minimal_config({**sites, **store}))
 
 
-def start_example_nginx(programs: Programs, sites: Upstreams, store: Upstreams) -> None:
-    start_nginx(programs, plain_servers(sites), example_server(store))
+def start_example_nginx(programs: ProgramRunner, sites: Upstreams, store: Upstreams) -> None:
+    start_nginx(programs, render_minimal_config(sites), render_example_config(store))
 
 
-def example_server(store: Upstreams) -> str:
+def render_example_config(store: Upstreams) -> str:
     """Return ``examples/nginx.conf`` with only the addresses replaced."""
     ((port, nodes),) = store.items()
     addresses = dict(zip(("8001", "8002", "8003"), nodes, strict=True)) | {"8080": f"{HOST}:{port}"}
@@ -80,7 +88,7 @@ def example_server(store: Upstreams) -> str:
     )
 
 
-def plain_servers(upstreams: Upstreams) -> str:
+def render_minimal_config(upstreams: Upstreams) -> str:
     lines = []
     for port, addresses in upstreams.items():
         servers = " ".join(f"server {address};" for address in addresses)
@@ -92,13 +100,15 @@ def plain_servers(upstreams: Upstreams) -> str:
     return "\n".join(lines)
 
 
-def start_nginx(programs: Programs, *settings: str) -> None:
+def start_nginx(programs: ProgramRunner, *settings: str) -> None:
     programs.write("site.conf", "\n".join(settings))
     programs.write("nginx.conf", NGINX_MAIN)
-    programs.start("nginx", find("nginx"), "-e", "stderr", "-p", str(programs.directory), "-c", "nginx.conf")
+    programs.start(
+        "nginx", find_executable("nginx"), "-e", "stderr", "-p", str(programs.directory), "-c", "nginx.conf"
+    )
 
 
-def start_traefik(programs: Programs, sites: Upstreams, store: Upstreams) -> None:
+def start_traefik(programs: ProgramRunner, sites: Upstreams, store: Upstreams) -> None:
     routers = {}
     services = {}
     options = ["--providers.file.filename=routes.yml", "--global.checknewversion=false"]
@@ -110,7 +120,7 @@ def start_traefik(programs: Programs, sites: Upstreams, store: Upstreams) -> Non
             "loadBalancer": {"servers": [{"url": f"http://{address}"} for address in addresses]}
         }
     programs.write("routes.yml", json.dumps({"http": {"routers": routers, "services": services}}))
-    programs.start("traefik", find("traefik"), *options)
+    programs.start("traefik", find_executable("traefik"), *options)
 
 
 class Proxy(NamedTuple):
@@ -118,29 +128,33 @@ class Proxy(NamedTuple):
 
     name: str
     program: str
-    start: Callable[[Programs, Upstreams, Upstreams], None]
+    start: Callable[[ProgramRunner, Upstreams, Upstreams], None]
     passes_upgrade: bool
     prefix: str = ""
 
 
-EXAMPLE = Proxy("nginx with our example", "nginx", start_example_nginx, passes_upgrade=True, prefix="/raftkv")
+EXAMPLE_PROXY = Proxy(
+    "nginx with our example", "nginx", start_example_nginx, passes_upgrade=True, prefix="/raftkv"
+)
 PROXIES = (
     Proxy("plain nginx", "nginx", start_plain_nginx, passes_upgrade=False),
-    EXAMPLE,
+    EXAMPLE_PROXY,
     Proxy("Traefik", "traefik", start_traefik, passes_upgrade=True),
 )
 
 
-def find(program: str) -> str:
+def find_executable(program: str) -> str:
     if (path := shutil.which(program, path=PATH)) is None:
         raise RunError(f"{program} isn't on PATH")
     return path
 
 
-def write_site(programs: Programs, old_client: str | None) -> None:
+def write_site(programs: ProgramRunner, old_client: str | None) -> None:
     """Write the site's files, with timeouts long enough for a busy machine."""
     # Otherwise the client would discover the members and bypass the proxy.
-    text, replaced = re.subn(r"raftkv\.Client\(", "raftkv.Client(learn=False, ", patient(DJANGO_APP))
+    text, replaced = re.subn(
+        r"raftkv\.Client\(", "raftkv.Client(learn=False, ", read_with_long_timeouts(DJANGO_APP)
+    )
     assert replaced == 1, "the site doesn't create one client"
     programs.write(DJANGO_APP.name, text)
     shutil.copy(WSGI_PROGRAM, programs.directory)
@@ -149,7 +163,7 @@ def write_site(programs: Programs, old_client: str | None) -> None:
         (programs.directory / "raftkv").symlink_to(package)
 
 
-class Visitors:
+class SiteLoad:
     """Continuously requests one server's pages, and checks each response."""
 
     def __init__(self, name: str, session: aiohttp.ClientSession, url: str) -> None:
@@ -165,45 +179,51 @@ class Visitors:
 
     def start(self, tasks: asyncio.TaskGroup) -> None:
         # One concurrent report per worker prevents a single worker from serving all the other requests.
-        for visit in (*[self._report] * WORKERS, self._home, self._read, self._read, self._change):
+        for visit in (
+            *[self._report_loop] * WORKERS,
+            self._home_page_loop,
+            self._read_loop,
+            self._read_loop,
+            self._write_loop,
+        ):
             tasks.create_task(visit())
 
-    async def _ask(self, method: str, path: str, **query: str) -> tuple[Any, str]:
+    async def _request(self, method: str, path: str, **query: str) -> tuple[Any, str]:
         timeout = aiohttp.ClientTimeout(total=DEADLINE_S)
         async with self._session.request(method, self._url + path, params=query, timeout=timeout) as response:
             text = await response.text()
             assert response.status == 200, f"{self.name}: {path} {query} gives {response.status} {text[:200]}"
             return json.loads(text), response.headers["Worker"]
 
-    async def _report(self) -> None:
+    async def _report_loop(self) -> None:
         while not self.is_stopping:
-            page, _ = await self._ask("GET", "/report")
+            page, _ = await self._request("GET", "/report")
             assert page["number"] not in self.numbers, f"{self.name}: two reports are number {page['number']}"
             self.numbers.append(page["number"])
 
-    async def _home(self) -> None:
+    async def _home_page_loop(self) -> None:
         while not self.is_stopping:
-            page, worker = await self._ask("GET", "/")
+            page, worker = await self._request("GET", "/")
             greeting = int(page["greeting"])
             assert greeting >= self.greetings.get(worker, 0), f"{self.name}: a view has gone back"
             self.greetings[worker] = greeting
 
-    async def _read(self) -> None:
+    async def _read_loop(self) -> None:
         keys = cycle(KEYS)
         while not self.is_stopping:
             key = next(keys)
-            page, _ = await self._ask("GET", "/key", key=key)
+            page, _ = await self._request("GET", "/key", key=key)
             assert page["value"] == key, f"{self.name}: a read of {key} returns {page['value']}"
             self.reads += 1
 
-    async def _change(self) -> None:
+    async def _write_loop(self) -> None:
         """Write and delete a per-server key that path normalization would turn into a shared key."""
         key = f"data/{self.name}/../b"
         values = map(str, count())
         while not self.is_stopping:
             for method, value in (("PUT", next(values)), ("DELETE", None)):
-                await self._ask(method, "/key", key=key, value=value or "")
-                page, _ = await self._ask("GET", "/key", key=key)
+                await self._request(method, "/key", key=key, value=value or "")
+                page, _ = await self._request("GET", "/key", key=key)
                 assert page["value"] == value, f"{self.name}: {key} is {page['value']} instead of {value}"
 
 
@@ -218,22 +238,22 @@ async def until_served(session: aiohttp.ClientSession, url: str) -> None:
     await until(is_served, f"{url} responds with 200", DEADLINE_S)
 
 
-def upstream_of(cluster: Cluster, port: int) -> Upstreams:
+def make_cluster_upstream(cluster: Cluster, port: int) -> Upstreams:
     return {port: [f"{node.host}:{node.port}" for node in cluster.nodes]}
 
 
-async def metric(cluster: Cluster, name: str, **labels: str) -> float:
+async def sum_cluster_metric(cluster: Cluster, name: str, **labels: str) -> float:
     """Return the sum of a metric over the running nodes."""
     pages = [await cluster.request("GET", node, "/metrics") for node in cluster.nodes if node.alive]
-    return sum(metric_in(page.raw.decode(), name, **labels) for page in pages)
+    return sum(sum_metric(page.raw.decode(), name, **labels) for page in pages)
 
 
-async def start_sites(cluster: Cluster, programs: Programs, proxy: Proxy) -> list[Visitors]:
+async def start_sites(cluster: Cluster, programs: ProgramRunner, proxy: Proxy) -> list[SiteLoad]:
     ports = iter(reserve_ports(1 + 2 * len(SERVERS)))
     store_port = next(ports)
     sites = {name: (next(ports), f"{HOST}:{next(ports)}") for name in SERVERS}
     upstreams = {port: [address] for port, address in sites.values()}
-    proxy.start(programs, upstreams, upstream_of(cluster, store_port))
+    proxy.start(programs, upstreams, make_cluster_upstream(cluster, store_port))
     store_url = f"http://{HOST}:{store_port}{proxy.prefix}"
     await until_served(cluster.session, f"{store_url}/readyz")
 
@@ -242,18 +262,18 @@ async def start_sites(cluster: Cluster, programs: Programs, proxy: Proxy) -> lis
     variables = {"RAFTKV_ENDPOINTS": store_url, "PYTHONPATH": directory, "HOME": directory}
     for name, (_, address) in sites.items():
         program, *options = SERVERS[name].format(address=address, workers=WORKERS).split()
-        programs.start(name, find(program), *options, env=os.environ | variables)
+        programs.start(name, find_executable(program), *options, env=os.environ | variables)
     for port, _ in sites.values():
         await until_served(cluster.session, f"http://{HOST}:{port}/")
-    return [Visitors(name, cluster.session, f"http://{HOST}:{port}") for name, (port, _) in sites.items()]
+    return [SiteLoad(name, cluster.session, f"http://{HOST}:{port}") for name, (port, _) in sites.items()]
 
 
-async def run_phase(client: AsyncClient, sites: Sequence[Visitors], greeting: int) -> None:
+async def run_phase(client: AsyncClient, sites: Sequence[SiteLoad], greeting: int) -> None:
     """Change the greeting. Wait until all workers show it, and until each server has done more work."""
 
-    def make_condition(site: Visitors) -> Callable[[], bool]:
-        reports = len(site.numbers) + STEP
-        reads = site.reads + STEP
+    def make_condition(site: SiteLoad) -> Callable[[], bool]:
+        reports = len(site.numbers) + REQUESTS_PER_PHASE
+        reads = site.reads + REQUESTS_PER_PHASE
         expected = [greeting] * WORKERS
         return lambda: (
             list(site.greetings.values()) == expected and len(site.numbers) >= reports and site.reads >= reads
@@ -264,12 +284,12 @@ async def run_phase(client: AsyncClient, sites: Sequence[Visitors], greeting: in
         await until(condition, f"{site.name} goes on, and its workers show greeting {greeting}", DEADLINE_S)
 
 
-async def check_carrier(cluster: Cluster, proxy: Proxy) -> None:
+async def check_transport(cluster: Cluster, proxy: Proxy) -> None:
     """Check that the workers, which must be under load, use WebSockets only if the proxy allows them."""
-    before = await metric(cluster, CALLS)
+    before = await sum_cluster_metric(cluster, WEBSOCKET_CALLS_METRIC)
 
     async def use_sockets() -> bool:
-        return await metric(cluster, CALLS) >= before + STEP
+        return await sum_cluster_metric(cluster, WEBSOCKET_CALLS_METRIC) >= before + REQUESTS_PER_PHASE
 
     if proxy.passes_upgrade:
         await until(use_sockets, "calls use WebSockets", DEADLINE_S)
@@ -277,14 +297,14 @@ async def check_carrier(cluster: Cluster, proxy: Proxy) -> None:
         assert before == 0, f"behind {proxy.name}, {before:g} calls have used WebSockets"
 
 
-async def check(cluster: Cluster, programs: Programs, proxy: Proxy, *, has_sockets: bool) -> int:
+async def check_proxy(cluster: Cluster, programs: ProgramRunner, proxy: Proxy, *, has_sockets: bool) -> int:
     """Test the sites behind ``proxy`` across a leader failover, and return the number of reports.
 
     ``has_sockets`` is whether the site's client tries to use WebSockets.
     """
 
     async def was_upgrade_rejected() -> bool:
-        return await metric(cluster, "raftkv_request_seconds_count", route="/v1/socket") > 0
+        return await sum_cluster_metric(cluster, "raftkv_request_seconds_count", route="/v1/socket") > 0
 
     urls = [node.url for node in cluster.nodes]
     async with AsyncClient(urls, timeout=DEADLINE_S, websocket=False) as client:
@@ -300,11 +320,11 @@ async def check(cluster: Cluster, programs: Programs, proxy: Proxy, *, has_socke
                 if has_sockets and not proxy.passes_upgrade:
                     await until(was_upgrade_rejected, "a worker tries to open a WebSocket", DEADLINE_S)
                 if has_sockets:
-                    await check_carrier(cluster, proxy)
+                    await check_transport(cluster, proxy)
                 (await cluster.leader()).kill()
                 await run_phase(client, sites, 2)
                 if has_sockets:
-                    await check_carrier(cluster, proxy)
+                    await check_transport(cluster, proxy)
                 for site in sites:
                     site.is_stopping = True
         except ExceptionGroup as errors:
@@ -318,15 +338,17 @@ async def check(cluster: Cluster, programs: Programs, proxy: Proxy, *, has_socke
     return len(numbers)
 
 
-async def check_idle_sockets(cluster: Cluster, programs: Programs) -> None:
+async def check_idle_sockets(cluster: Cluster, programs: ProgramRunner) -> None:
     """Let nginx close the idle sockets of both clients. No call may fail, and none may be applied twice."""
     (port,) = reserve_ports(1)
-    url = f"http://{HOST}:{port}{EXAMPLE.prefix}"
-    start_nginx(programs, "proxy_read_timeout 1s;", example_server(upstream_of(cluster, port)))
+    url = f"http://{HOST}:{port}{EXAMPLE_PROXY.prefix}"
+    start_nginx(
+        programs, "proxy_read_timeout 1s;", render_example_config(make_cluster_upstream(cluster, port))
+    )
     await until_served(cluster.session, f"{url}/readyz")
 
     async def are_closed() -> bool:
-        return await metric(cluster, SOCKETS) == 0
+        return await sum_cluster_metric(cluster, OPEN_WEBSOCKETS_METRIC) == 0
 
     async def check_client(key: str, call: Callable[..., Awaitable[Any]]) -> None:
         counts = count(1)
@@ -336,9 +358,9 @@ async def check_idle_sockets(cluster: Cluster, programs: Programs) -> None:
             assert result.value == next(counts), f"{key}: an increment was lost or repeated"
 
         async def uses_a_socket() -> bool:
-            before = await metric(cluster, CALLS)
+            before = await sum_cluster_metric(cluster, WEBSOCKET_CALLS_METRIC)
             await increment()
-            return await metric(cluster, CALLS) > before
+            return await sum_cluster_metric(cluster, WEBSOCKET_CALLS_METRIC) > before
 
         async def read() -> None:
             assert await call("get", key) is not None, f"{key} is missing"
@@ -359,15 +381,15 @@ async def run(options: argparse.Namespace) -> None:
     proxies = [proxy for proxy in PROXIES if options.only in (None, proxy.program)]
     for proxy in proxies:
         async with running_cluster(options.directory) as cluster:
-            with Programs(cluster.directory) as programs:
+            with ProgramRunner(cluster.directory) as programs:
                 write_site(programs, options.client)
-                reports = await check(cluster, programs, proxy, has_sockets=options.client is None)
-        say(f"Behind {proxy.name}, {reports} reports are counted exactly, and all reads and views are right")
-    if EXAMPLE in proxies:
+                reports = await check_proxy(cluster, programs, proxy, has_sockets=options.client is None)
+        echo(f"Behind {proxy.name}, {reports} reports are counted exactly, and all reads and views are right")
+    if EXAMPLE_PROXY in proxies:
         async with running_cluster(options.directory) as cluster:
-            with Programs(cluster.directory) as programs:
+            with ProgramRunner(cluster.directory) as programs:
                 await check_idle_sockets(cluster, programs)
-        say("No call fails after nginx has closed an idle WebSocket")
+        echo("No call fails after nginx has closed an idle WebSocket")
 
 
 def main(arguments: Sequence[str] | None) -> int:
@@ -375,7 +397,7 @@ def main(arguments: Sequence[str] | None) -> int:
     parser.add_argument("--only", choices=("nginx", "traefik"), help="test only this proxy")
     parser.add_argument("--client", metavar="COMMIT", help="run the site with the client from this commit")
     asyncio.run(run(parser.parse_args(arguments)))
-    return finish("web-servers", [])
+    return report_verdict("web-servers", [])
 
 
 if __name__ == "__main__":

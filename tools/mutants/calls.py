@@ -25,7 +25,7 @@ from tools.shared_client.run import play
 # -- each write is applied once, and each call gets its own result -------------------------------------------
 
 
-def _key_left_out() -> Patch:
+def _omit_idempotency_key() -> Patch:
     original = AsyncWebSocketPool.send
 
     def send(self: AsyncWebSocketPool, request: Request, target: str, headers: Mapping[str, str]) -> object:
@@ -35,7 +35,7 @@ def _key_left_out() -> Patch:
     return AsyncWebSocketPool, "send", send
 
 
-def _answers_mixed_up() -> Patch:
+def _swap_responses() -> Patch:
     """Swap two read responses in the same message, so that each looks valid in isolation."""
     original = WebSocketCallHandler._flush_responses
 
@@ -52,7 +52,7 @@ def _answers_mixed_up() -> Patch:
     return WebSocketCallHandler, "_flush_responses", send
 
 
-def _never_left() -> Patch:
+def _report_calls_as_unsent() -> Patch:
     return (
         loop_websockets._AsyncWebSocketCall,
         "was_sent",
@@ -63,7 +63,7 @@ def _never_left() -> Patch:
 # -- a WebSocket call has no more permissions than a REST request --------------------------------------------
 
 
-def _credentials_checked_once() -> Patch:
+def _check_credentials_once() -> Patch:
     original = AdmissionController.admit
 
     async def admit(self: Any, credentials: Any, connection: Any, *rest: Any, **options: Any) -> Any:
@@ -79,7 +79,7 @@ def _credentials_checked_once() -> Patch:
     return AdmissionController, "admit", admit
 
 
-def _permissions_skipped() -> Patch:
+def _skip_permission_checks() -> Patch:
     original = AdmissionController.admit
 
     async def admit(
@@ -91,7 +91,7 @@ def _permissions_skipped() -> Patch:
     return AdmissionController, "admit", admit
 
 
-def _no_overflow_to_rest() -> Patch:
+def _disable_rest_fallback() -> Patch:
     """Make a call wait for capacity on a full socket instead of falling back to REST."""
     original = loop_websockets._AsyncWebSocket.enqueue_call
 
@@ -116,14 +116,14 @@ def _no_overflow_to_rest() -> Patch:
 
 
 _PATCHES: dict[str, tuple[Patch, ...]] = {
-    "a call on a socket has no idempotency key": (_key_left_out(),),
-    "an answer on a socket goes to another call": (_answers_mixed_up(),),
-    "a call that has left on a socket counts as unsent": (_never_left(),),
-    "credentials are only checked when a socket opens": (_credentials_checked_once(),),
-    "calls on a socket need no permissions": (_permissions_skipped(),),
+    "a call on a socket has no idempotency key": (_omit_idempotency_key(),),
+    "an answer on a socket goes to another call": (_swap_responses(),),
+    "a call that has left on a socket counts as unsent": (_report_calls_as_unsent(),),
+    "credentials are only checked when a socket opens": (_check_credentials_once(),),
+    "calls on a socket need no permissions": (_skip_permission_checks(),),
     "the cancellation of a call on a socket is ignored": (
         (WebSocketCallExchange, "abandon", lambda self: None),
     ),
-    "a call that waits holds up its socket": ((call_socket, "MAX_CALLS", 1), _no_overflow_to_rest()),
+    "a call that waits holds up its socket": ((call_socket, "MAX_CALLS", 1), _disable_rest_fallback()),
 }
 ALL = tuple(Mutant(name, patches, scenario=play) for name, patches in _PATCHES.items())

@@ -15,11 +15,11 @@ from tools.mutants.cluster import ScriptedCluster, checked_scenario
 from tools.mutants.mutant import Mutant
 from tools.mutants.races import SETTLE_MS
 
-_END_TURN = PendingReplicationConfirmations.before_ready
+_ORIGINAL_BEFORE_READY = PendingReplicationConfirmations.before_ready
 _MINUTE_MS = 60_000.0
 
 
-def _unconfirmed(cluster: ScriptedCluster, server: SimServer) -> list[NodeId]:
+def _find_unconfirmed_members(cluster: ScriptedCluster, server: SimServer) -> list[NodeId]:
     return cluster.call(server, lambda db, deadline: db.node_interface.wait_for_members_to_apply(deadline))
 
 
@@ -41,9 +41,11 @@ def member_misses_the_commit(cluster: ScriptedCluster) -> None:
     leader.fsync_gate.resume()
     requester.fsync_gate.resume()
     cluster.wait_until(lambda: requester.machine.store.get(b"k") is not None, "the entry isn't committed")
-    assert _unconfirmed(cluster, requester) == [lagging.name], f"{lagging.name} confirms what it can't read"
+    assert _find_unconfirmed_members(cluster, requester) == [lagging.name], (
+        f"{lagging.name} confirms what it can't read"
+    )
     cluster.network.heal_all()
-    assert not _unconfirmed(cluster, requester)
+    assert not _find_unconfirmed_members(cluster, requester)
 
 
 @checked_scenario()
@@ -57,9 +59,11 @@ def member_has_a_hung_disk(cluster: ScriptedCluster) -> None:
     cluster.put(leader, b"second")
     cluster.wait(20)
     assert follower.machine.store.get(b"k") is not None, f"{follower.name} applies nothing"
-    assert _unconfirmed(cluster, leader) == [follower.name], f"{follower.name} confirms what it may forget"
+    assert _find_unconfirmed_members(cluster, leader) == [follower.name], (
+        f"{follower.name} confirms what it may forget"
+    )
     follower.fsync_gate.resume()
-    assert not _unconfirmed(cluster, leader)
+    assert not _find_unconfirmed_members(cluster, leader)
 
 
 @checked_scenario()
@@ -72,7 +76,7 @@ def old_heartbeat_after_a_restart(cluster: ScriptedCluster) -> None:
     term = leader.replica.node.current_term
     committed = leader.replica.node.commit_index
     cluster.put(leader, b"new")
-    assert not _unconfirmed(cluster, leader)
+    assert not _find_unconfirmed_members(cluster, leader)
     cluster.network.cut_links(cluster.network.node_links(follower.name))
     follower.kill()
     follower.start()
@@ -118,7 +122,7 @@ def member_is_removed_and_added_again(cluster: ScriptedCluster) -> None:
     cluster.wait(50)
     cluster.network.cut_links(cluster.network.node_links(name))
     cluster.put(leader, b"new")
-    assert not _unconfirmed(cluster, leader)
+    assert not _find_unconfirmed_members(cluster, leader)
     change_members(AddLearner(name, f"{name}:1"))
     assert follower.machine.store.get(b"k") is None, f"{name} has caught up too early to show anything"
     for max_staleness_ms in (None, _MINUTE_MS):
@@ -134,14 +138,14 @@ def _always_a_member(self: Replica) -> None:
     self._is_member = True
 
 
-def _stored_is_confirmed(self: PendingReplicationConfirmations, applied: Index, now_ms: float) -> None:
-    _END_TURN(self, self._node.log.last_index, now_ms)
+def _confirm_unapplied_entries(self: PendingReplicationConfirmations, applied: Index, now_ms: float) -> None:
+    _ORIGINAL_BEFORE_READY(self, self._node.log.last_index, now_ms)
 
 
 ALL = (
     Mutant(
         "a member confirms what it has only stored",
-        ((PendingReplicationConfirmations, "before_ready", _stored_is_confirmed),),
+        ((PendingReplicationConfirmations, "before_ready", _confirm_unapplied_entries),),
         scenario=member_misses_the_commit,
     ),
     Mutant(

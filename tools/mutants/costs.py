@@ -21,7 +21,7 @@ from raftkv.state_machine.store.slices import Sliced, run_to_completion
 Patch = tuple[Any, str, Any]
 
 
-def _done_in_part() -> Patch:
+def _commit_partial_txn() -> Patch:
     original = TxnExecutor.execute
     depth = 0
 
@@ -41,7 +41,7 @@ def _done_in_part() -> Patch:
     return TxnExecutor, "execute", execute
 
 
-def _own_limit() -> Patch:
+def _use_local_work_limit() -> Patch:
     original = KvMachine._advance_time_and_expire_leases
 
     def advance_time(self: KvMachine, time_ms: int) -> Sliced[None]:
@@ -51,15 +51,15 @@ def _own_limit() -> Patch:
     return KvMachine, "_advance_time_and_expire_leases", advance_time
 
 
-def _never_postponed(self: KvMachine, command: Any) -> Sliced[Result]:
+def _execute_without_postponing(self: KvMachine, command: Any) -> Sliced[Result]:
     return self._dispatch(command, WorkBudget(self._command_work_limit))
 
 
-def _not_put_back(self: CommandQueue, commands: Sequence[Any]) -> None:
+def _drop_postponed_commands(self: CommandQueue, commands: Sequence[Any]) -> None:
     pass
 
 
-def _late_copies_taken() -> Patch:
+def _accept_late_duplicates() -> Patch:
     original = NumberedKeyTable.admit_write
 
     def admit_write(
@@ -73,11 +73,11 @@ def _late_copies_taken() -> Patch:
     return NumberedKeyTable, "admit_write", admit_write
 
 
-def _no_rows(self: NumberedKeyTable) -> list[ClientSessionRecord]:
+def _export_no_sessions(self: NumberedKeyTable) -> list[ClientSessionRecord]:
     return []
 
 
-async def _at_any_time(self: Driver) -> None:
+async def _skip_wait_for_apply(self: Driver) -> None:
     pass
 
 
@@ -85,11 +85,11 @@ ALL: dict[str, Patch] = {
     "slices change the rows that readers see": (CopyOnWriteRows, "find_bucket", OrderedRows.find_bucket),
     "slices change the leases that readers see": (LeasedKeyIndex, "create_draft", lambda self: self),
     "a key's lease is visible without it": (MachineState, "is_lease_visible", lambda *_: True),
-    "a snapshot begins between two slices": (Driver, "wait_until_entry_fully_applied", _at_any_time),
-    "what costs too much is done in part": _done_in_part(),
-    "each node goes by its own work limit": _own_limit(),
-    "an entry may cost any amount": (KvMachine, "_execute_or_postpone", _never_postponed),
-    "postponed commands are forgotten": (CommandQueue, "requeue_postponed", _not_put_back),
-    "late copies of settled writes are applied": _late_copies_taken(),
-    "clients' own keys left out of snapshots": (NumberedKeyTable, "export_sessions", _no_rows),
+    "a snapshot begins between two slices": (Driver, "wait_until_entry_fully_applied", _skip_wait_for_apply),
+    "what costs too much is done in part": _commit_partial_txn(),
+    "each node goes by its own work limit": _use_local_work_limit(),
+    "an entry may cost any amount": (KvMachine, "_execute_or_postpone", _execute_without_postponing),
+    "postponed commands are forgotten": (CommandQueue, "requeue_postponed", _drop_postponed_commands),
+    "late copies of settled writes are applied": _accept_late_duplicates(),
+    "clients' own keys left out of snapshots": (NumberedKeyTable, "export_sessions", _export_no_sessions),
 }

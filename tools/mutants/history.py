@@ -21,11 +21,11 @@ from tools.mutants import history_scenarios as scenarios
 from tools.mutants.mutant import Mutant
 
 
-def _nothing(*_: object) -> None:
+def _noop(*_: object) -> None:
     pass
 
 
-def _pinned_to_own_revisions(pages: Sequence[reading.GroupKeyStatesPage]) -> tuple[PointInTime, ...]:
+def _pin_to_local_revisions(pages: Sequence[reading.GroupKeyStatesPage]) -> tuple[PointInTime, ...]:
     return attach_history_positions(
         [
             replace(page, history_positions=[HistoryPosition(revision) for revision in page.revisions])
@@ -38,37 +38,37 @@ async def _always_exact(self: Archive, revision: int) -> bool:
     return True
 
 
-def _checksums_ignored(connection: apsw.Connection) -> None:
+def _disable_checksums(connection: apsw.Connection) -> None:
     connection.execute("PRAGMA checksum_verification = OFF").fetchall()
 
 
-async def _nothing_gives_way(self: Archive, *_: object) -> int:
+async def _evict_nothing(self: Archive, *_: object) -> int:
     return self.size_bytes
 
 
-async def _never(*_: object, **__: object) -> None:
+async def _async_noop(*_: object, **__: object) -> None:
     pass
 
 
-async def _no_gap(*_: object) -> int:
+async def _find_no_gap(*_: object) -> int:
     return 0
 
 
-def _only_the_later(self: FlushBatch, later: FlushBatch) -> FlushBatch:
+def _keep_only_later_batch(self: FlushBatch, later: FlushBatch) -> FlushBatch:
     return later
 
 
-_PIN_OF_TIME = reading.HistoryReader._resolve_wall_time
+_original_resolve_wall_time = reading.HistoryReader._resolve_wall_time
 
 
-def _unpinned_after_a_return(
+def _ignore_pins_after_rejoin(
     self: reading.HistoryReader, moment: PointInTime, wall_ms: int, now_ms: int
 ) -> HistoryPosition:
     has_rejoined = not (
         self._machine.timeline.covers_entire_past
         or self._shard_locator.identity.cluster_id in moment.pinned_positions
     )
-    return _PIN_OF_TIME(
+    return _original_resolve_wall_time(
         self, replace(moment, pinned_positions={}) if has_rejoined else moment, wall_ms, now_ms
     )
 
@@ -81,55 +81,55 @@ ALL = (
     ),
     Mutant(
         "a time before a setback is guessed",
-        ((reading, "_require_unambiguous_time", _nothing),),
+        ((reading, "_require_unambiguous_time", _noop),),
         scenario=scenarios.clock_corrected,
     ),
     Mutant(
         "a preview pins the revision that its member finds",
         (
-            (history_range, "attach_history_positions", _pinned_to_own_revisions),
+            (history_range, "attach_history_positions", _pin_to_local_revisions),
             (Archive, "is_time_lookup_exact", _always_exact),
         ),
-        scenario=scenarios.preview_at_a_small_member,
+        scenario=scenarios.preview_on_member_with_small_archive,
     ),
     Mutant(
         "a cluster that joins brings its past",
-        ((Timeline, "on_sharded_store_joined", _nothing),),
-        scenario=scenarios.cluster_with_a_past_joins,
+        ((Timeline, "on_sharded_store_joined", _noop),),
+        scenario=scenarios.cluster_with_history_joins,
     ),
     Mutant(
         "a group that joins again goes by its clock",
-        ((reading.HistoryReader, "_resolve_wall_time", _unpinned_after_a_return),),
+        ((reading.HistoryReader, "_resolve_wall_time", _ignore_pins_after_rejoin),),
         scenario=scenarios.group_joins_again,
     ),
     Mutant(
         "an earlier deletion counts as the last",
-        ((merging, "_drop_possibly_superseded_deletions", _nothing),),
+        ((merging, "_drop_possibly_superseded_deletions", _noop),),
         scenario=scenarios.deleted_again_in_a_removed_group,
     ),
     Mutant(
         "a restored cluster answers for earlier times",
         ((Timeline, "covers_time", lambda *_: True),),
-        scenario=scenarios.restored,
+        scenario=scenarios.query_time_before_restore,
     ),
     Mutant(
         "an archive that has skipped a purge is kept",
         ((ArchiveFile, "_erase_history_if_purge_missed", lambda self, notes: notes),),
-        scenario=scenarios.purge_while_a_member_is_away,
+        scenario=scenarios.purge_while_member_is_down,
     ),
     Mutant(
         "a member leaves with the only history",
-        ((handover, "find_removal_blocker", _nothing),),
+        ((handover, "find_removal_blocker", _noop),),
         scenario=scenarios.only_member_replaced,
     ),
     Mutant(
         "the archive's indexes have no checksums",
-        ((sqlite, "require_checksums", _checksums_ignored),),
+        ((sqlite, "require_checksums", _disable_checksums),),
         scenario=scenarios.bit_flipped_in_an_index,
     ),
     Mutant(
         "jobs push out the history of settings",
-        ((Archive, "_evict_low_priority_changes", _nothing_gives_way),),
+        ((Archive, "_evict_low_priority_changes", _evict_nothing),),
         scenario=scenarios.many_jobs,
     ),
     Mutant(
@@ -139,18 +139,18 @@ ALL = (
     ),
     Mutant(
         "dropped history isn't fetched again",
-        ((Archive, "resume_backfill", _never),),
-        scenario=scenarios.short_of_space_in_turn,
+        ((Archive, "resume_backfill", _async_noop),),
+        scenario=scenarios.rolling_disk_shortage,
     ),
     Mutant(
         "the warning stays when history is back",
-        ((Archive, "update_loss_status", _never),),
-        scenario=scenarios.short_of_space_in_turn,
+        ((Archive, "update_loss_status", _async_noop),),
+        scenario=scenarios.rolling_disk_shortage,
     ),
     Mutant(
         "gaps in the history aren't filled",
-        ((Archive, "find_last_gap_revision", _no_gap),),
-        scenario=scenarios.tight_disk,
+        ((Archive, "find_last_gap_revision", _find_no_gap),),
+        scenario=scenarios.nearly_full_disk,
     ),
     Mutant(
         "history is lost without a warning",
@@ -164,12 +164,12 @@ ALL = (
     ),
     Mutant(
         "a blocked archive forgets what it hasn't written",
-        ((FlushBatch, "merge", _only_the_later),),
+        ((FlushBatch, "merge", _keep_only_later_batch),),
         scenario=scenarios.archive_locked,
     ),
     Mutant(
         "a blocked archive serves what was purged",
-        ((ArchiveErrorGuard, "raise_if_blocked", _nothing), (Archive, "raise_if_blocked", _nothing)),
+        ((ArchiveErrorGuard, "raise_if_blocked", _noop), (Archive, "raise_if_blocked", _noop)),
         scenario=scenarios.archive_locked,
     ),
 )

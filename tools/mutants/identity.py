@@ -24,7 +24,7 @@ from raftkv.transport import peers as peers_module
 Patch = tuple[Any, str, Any]
 
 
-def _everybody_let_in(
+def _admit_every_initial_member(
     initial_member: InitialMemberMessage,
     memberships: Sequence[Membership],
     cluster_id: str,
@@ -40,7 +40,7 @@ def _everybody_let_in(
     return InitialClusterState(cluster_id, dict(memberships[-1].addresses), entries)
 
 
-def _no_contradiction() -> tuple[Patch, ...]:
+def _ignore_incarnation_conflicts() -> tuple[Patch, ...]:
     """Accept any incarnation that a node claims."""
     modules = membership_module, hello_module, peers_module
     return tuple(
@@ -48,7 +48,7 @@ def _no_contradiction() -> tuple[Patch, ...]:
     )
 
 
-def _told_ones_call_themselves_empty() -> Patch:
+def _hide_announced_cluster() -> Patch:
     original = ClusterBootstrap.handle_bootstrap_request
 
     def handle_bootstrap_request(self: ClusterBootstrap, request: bytes) -> bytes | None:
@@ -62,7 +62,7 @@ def _told_ones_call_themselves_empty() -> Patch:
     return ClusterBootstrap, "handle_bootstrap_request", handle_bootstrap_request
 
 
-def _progress_kept() -> Patch:
+def _keep_removed_member_progress() -> Patch:
     """Credit a removed member's acknowledgements to a new member with the same id."""
     original = MembershipChanger._append_membership
 
@@ -84,14 +84,16 @@ ALL: dict[str, tuple[Patch, ...]] = {
     "an initial member takes a beginning without its directory": (
         (initial_members, "may_accept_initial_state", lambda beginning, initial_member: True),
     ),
-    "told initial members call themselves empty": (_told_ones_call_themselves_empty(),),
-    "every initial member is let in later": ((runtime_module, "decide_admission", _everybody_let_in),),
-    "starts of members are not compared": _no_contradiction(),
+    "told initial members call themselves empty": (_hide_announced_cluster(),),
+    "every initial member is let in later": (
+        (runtime_module, "decide_admission", _admit_every_initial_member),
+    ),
+    "starts of members are not compared": _ignore_incarnation_conflicts(),
     "acknowledgements of members are forgotten": (
         (NodeRejectionMonitor, "acknowledged_index", lambda self, node: 0),
     ),
     "one peer's rejection ends a node": ((rejection_module, "majority_size", lambda voters: 1),),
-    "a new member inherits a removed one's progress": (_progress_kept(),),
+    "a new member inherits a removed one's progress": (_keep_removed_member_progress(),),
     "replaced members are rejected by those that were away": (
         (members_module, "find_replaced_members", lambda node, peers: {}),
     ),

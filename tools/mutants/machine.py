@@ -36,11 +36,11 @@ Patch = tuple[Any, str, Any]
 # -- snapshots ---------------------------------------------------------------------------------------------
 
 
-def _no_keys(self: IdempotencyTable) -> list[tuple[str, StoredResult]]:
+def _export_no_results(self: IdempotencyTable) -> list[tuple[str, StoredResult]]:
     return []
 
 
-def _leases_left_out() -> Patch:
+def _omit_leases_from_snapshot() -> Patch:
     original = snapshot_module._export_tables_and_history
 
     def export_tables_and_history(
@@ -54,7 +54,7 @@ def _leases_left_out() -> Patch:
     return snapshot_module, "_export_tables_and_history", export_tables_and_history
 
 
-def _history_left_out() -> Patch:
+def _omit_history_from_snapshot() -> Patch:
     """Export a snapshot as if the whole history had been compacted."""
     original = snapshot_module._export_tables_and_history
 
@@ -66,14 +66,14 @@ def _history_left_out() -> Patch:
     return snapshot_module, "_export_tables_and_history", export_tables_and_history
 
 
-def _new_checksum(compacted: int, checksum: int) -> ChangeHistory:
+def _reset_history_checksum(compacted: int, checksum: int) -> ChangeHistory:
     return ChangeHistory(compacted)
 
 
 # -- time --------------------------------------------------------------------------------------------------
 
 
-def _apply_by_own_clock(self: ObservedKvMachine, time_ms: int, data: bytes) -> Sliced[ApplyResult | None]:
+def _apply_with_local_clock(self: ObservedKvMachine, time_ms: int, data: bytes) -> Sliced[ApplyResult | None]:
     self.current_batch_time_ms = time_ms
     self.current_batch_data = data
     self.is_current_batch_new = False
@@ -83,26 +83,26 @@ def _apply_by_own_clock(self: ObservedKvMachine, time_ms: int, data: bytes) -> S
     return applied
 
 
-def _time_of_each_leader() -> Patch:
+def _reset_time_for_each_leader() -> Patch:
     return Log, "last_time_ms", property(lambda self: 0)
 
 
-def _fast_time(self: Leader, now_ms: float) -> int:
+def _double_cluster_time(self: Leader, now_ms: float) -> int:
     return 2 * self.clock.cluster_time_at(now_ms)
 
 
-def _time_before_it_led(self: Leader, now_ms: float) -> int:
+def _add_uptime_to_cluster_time(self: Leader, now_ms: float) -> int:
     """Add the leader's uptime before its election to the cluster time."""
     return self.clock.cluster_time_at(now_ms) + int(self.since_ms)
 
 
-def _only_says_so(self: LeaseTable, lease: int, time_ms: int) -> Lease | None:
+def _pretend_to_renew(self: LeaseTable, lease: int, time_ms: int) -> Lease | None:
     """Report a lease as renewed, but leave its expiry unchanged."""
     stored_lease = self.get(lease)
     return stored_lease and stored_lease._replace(expires_at_ms=time_ms + stored_lease.ttl_ms)
 
 
-def _nobody_lets_time_pass() -> Patch:
+def _suppress_ticks() -> Patch:
     original = LeaderHousekeeper._next_command
 
     def next_command(self: LeaderHousekeeper) -> object:
@@ -114,20 +114,20 @@ def _nobody_lets_time_pass() -> Patch:
 # -- commands ----------------------------------------------------------------------------------------------
 
 
-def _take_one_by_one(self: Store, changes: NewRows) -> None:
+def _commit_rows_separately(self: Store, changes: NewRows) -> None:
     """Commit each change at a separate revision."""
     for key, row in changes.items():
-        _take(self, {key: row})
+        _original_commit(self, {key: row})
 
 
-_take = Store.commit
+_original_commit = Store.commit
 
 
-def _commit_half(self: TxnExecutor) -> None:
+def _commit_partial_txn(self: TxnExecutor) -> None:
     run_to_completion(self.commit())
 
 
-def _leases_stay(self: TxnExecutor) -> None:
+def _skip_lease_rollback(self: TxnExecutor) -> None:
     pass
 
 
@@ -137,7 +137,7 @@ def _always_execute(
     return execute(command)
 
 
-def _same_for_all(
+def _ignore_fingerprint(
     self: KvMachine, key: IdempotencyKey, fingerprint: bytes, command: Any, execute: Execute
 ) -> Any:
     """Return the stored result of a known idempotency key, even if it belongs to a different command."""
@@ -147,7 +147,7 @@ def _same_for_all(
     return (yield from execute_once(self, key, fingerprint, command, execute))
 
 
-def _own_leases_stay(self: KvMachine) -> Sliced[None]:
+def _keep_empty_implicit_leases(self: KvMachine) -> Sliced[None]:
     yield from ()
     self.store.emptied_leases.clear()
 
@@ -155,17 +155,17 @@ def _own_leases_stay(self: KvMachine) -> Sliced[None]:
 # -- history -----------------------------------------------------------------------------------------------
 
 
-def _since_and_then(self: ChangeHistory, revision: int, skipped: int = 0) -> Iterator[Change]:
+def _resume_one_revision_early(self: ChangeHistory, revision: int, skipped: int = 0) -> Iterator[Change]:
     self.check_not_compacted(revision)
     return self._iter_changes_from(revision)
 
 
-def _since_the_next(self: ChangeHistory, revision: int, skipped: int = 0) -> Iterator[Change]:
+def _resume_one_revision_late(self: ChangeHistory, revision: int, skipped: int = 0) -> Iterator[Change]:
     self.check_not_compacted(revision)
     return self._iter_changes_from(revision + 2)
 
 
-def _pages_all_the_same() -> Patch:
+def _exempt_range_reads() -> Patch:
     """Exempt historical range reads from a mutated ``changes_since``, which is meant to break watches."""
     original = RangeReader.catch_up
     original_changes_since = ChangeHistory.changes_since
@@ -181,13 +181,13 @@ def _pages_all_the_same() -> Patch:
     return RangeReader, "catch_up", catch_up
 
 
-def _get_now(self: Store, key: bytes, revision: int) -> Item | None:
+def _get_current_item(self: Store, key: bytes, revision: int) -> Item | None:
     self.history.check_not_compacted(revision)
     row = self.get_row(key)
     return None if row is None else unpack_item(row)
 
 
-def _deleted_not_seen() -> Patch:
+def _omit_deleted_keys() -> Patch:
     """Omit keys that were deleted later from historical range reads."""
     original = RangeReader.catch_up
 
@@ -200,32 +200,34 @@ def _deleted_not_seen() -> Patch:
 
 
 ALL: dict[str, tuple[Patch, ...]] = {
-    "idempotency keys left out of snapshots": ((IdempotencyTable, "export_results", _no_keys),),
-    "leases left out of snapshots": (_leases_left_out(),),
-    "history left out of snapshots": (_history_left_out(),),
-    "checksum begins anew with a snapshot": ((snapshot_module, "ChangeHistory", _new_checksum),),
-    "leases end by a node's own clock": ((ObservedKvMachine, "apply_in_slices", _apply_by_own_clock),),
-    "cluster time begins anew with a leader": (_time_of_each_leader(),),
-    "cluster time runs ahead of all clocks": ((Leader, "cluster_time_at", _fast_time),),
-    "time before it led counts": ((Leader, "cluster_time_at", _time_before_it_led),),
-    "a renewed lease ends as if it were not": ((LeaseTable, "keep_alive", _only_says_so),),
-    "nobody lets time pass": (_nobody_lets_time_pass(),),
-    "a revision for each part of a transaction": ((Store, "commit", _take_one_by_one),),
-    "what is undone stays": ((TxnExecutor, "roll_back", _commit_half),),
-    "leases of what is undone stay": ((TxnExecutor, "roll_back", _leases_stay),),
+    "idempotency keys left out of snapshots": ((IdempotencyTable, "export_results", _export_no_results),),
+    "leases left out of snapshots": (_omit_leases_from_snapshot(),),
+    "history left out of snapshots": (_omit_history_from_snapshot(),),
+    "checksum begins anew with a snapshot": ((snapshot_module, "ChangeHistory", _reset_history_checksum),),
+    "leases end by a node's own clock": ((ObservedKvMachine, "apply_in_slices", _apply_with_local_clock),),
+    "cluster time begins anew with a leader": (_reset_time_for_each_leader(),),
+    "cluster time runs ahead of all clocks": ((Leader, "cluster_time_at", _double_cluster_time),),
+    "time before it led counts": ((Leader, "cluster_time_at", _add_uptime_to_cluster_time),),
+    "a renewed lease ends as if it were not": ((LeaseTable, "keep_alive", _pretend_to_renew),),
+    "nobody lets time pass": (_suppress_ticks(),),
+    "a revision for each part of a transaction": ((Store, "commit", _commit_rows_separately),),
+    "what is undone stays": ((TxnExecutor, "roll_back", _commit_partial_txn),),
+    "leases of what is undone stay": ((TxnExecutor, "roll_back", _skip_lease_rollback),),
     "an idempotency key is applied each time": ((machine_module, "execute_once", _always_execute),),
-    "an idempotency key's fingerprint is not compared": ((machine_module, "execute_once", _same_for_all),),
+    "an idempotency key's fingerprint is not compared": (
+        (machine_module, "execute_once", _ignore_fingerprint),
+    ),
     "leases of their own outlive their key": (
-        (KvMachine, "_remove_empty_implicit_leases", _own_leases_stay),
+        (KvMachine, "_remove_empty_implicit_leases", _keep_empty_implicit_leases),
     ),
     "a resumed watch tells of a revision again": (
-        (ChangeHistory, "changes_since", _since_and_then),
-        _pages_all_the_same(),
+        (ChangeHistory, "changes_since", _resume_one_revision_early),
+        _exempt_range_reads(),
     ),
     "a resumed watch leaves one revision out": (
-        (ChangeHistory, "changes_since", _since_the_next),
-        _pages_all_the_same(),
+        (ChangeHistory, "changes_since", _resume_one_revision_late),
+        _exempt_range_reads(),
     ),
-    "old revisions are read as they are now": ((Store, "get_at_revision", _get_now),),
-    "old revisions lack what was deleted": (_deleted_not_seen(),),
+    "old revisions are read as they are now": ((Store, "get_at_revision", _get_current_item),),
+    "old revisions lack what was deleted": (_omit_deleted_keys(),),
 }

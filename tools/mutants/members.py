@@ -24,7 +24,7 @@ Patch = tuple[Any, str, Any]
 # -- which membership is in force ---------------------------------------------------------------------------
 
 
-def in_force_when_committed() -> Patch:
+def apply_membership_on_commit() -> Patch:
     """Make a membership take effect when it is committed, instead of when it is appended."""
 
     def membership(self: RaftState) -> Membership:
@@ -36,12 +36,12 @@ def in_force_when_committed() -> Patch:
     return RaftState, "membership", property(membership)
 
 
-def never_rolled_back() -> Patch:
+def keep_truncated_membership() -> Patch:
     """Keep a membership in effect after its entry is truncated from the log."""
     return MembershipHistory, "truncate", lambda self, index: None
 
 
-def not_in_snapshots() -> Patch:
+def ignore_snapshot_membership() -> Patch:
     """Keep the previous membership when installing a snapshot."""
     original = RaftState.install_snapshot
 
@@ -54,7 +54,7 @@ def not_in_snapshots() -> Patch:
 # -- majorities --------------------------------------------------------------------------------------------
 
 
-def _agreed_by(voters: Callable[[RaftState], Sequence[NodeId]]) -> Patch:
+def _replace_quorum_voters(voters: Callable[[RaftState], Sequence[NodeId]]) -> Patch:
     def highest_reached_by_quorum(
         self: LogReplicator, leader: Leader, local_value: Any, get_value: Callable[[Progress], Any]
     ) -> Any:
@@ -65,41 +65,41 @@ def _agreed_by(voters: Callable[[RaftState], Sequence[NodeId]]) -> Patch:
     return LogReplicator, "highest_reached_by_quorum", highest_reached_by_quorum
 
 
-def decided_by_the_union() -> Patch:
+def commit_by_union_majority() -> Patch:
     """Commit entries and confirm reads with one majority of the union of both voter sets."""
-    return _agreed_by(lambda state: state.membership.all_voters)
+    return _replace_quorum_voters(lambda state: state.membership.all_voters)
 
 
-def decided_by_those_to_come() -> Patch:
+def commit_by_incoming_majority() -> Patch:
     """Require only a majority of the incoming voters during joint consensus."""
-    return _agreed_by(lambda state: state.membership.voters)
+    return _replace_quorum_voters(lambda state: state.membership.voters)
 
 
-def elected_by_the_union() -> Patch:
+def elect_by_union_majority() -> Patch:
     def tally(self: RaftElection, votes: dict[NodeId, bool]) -> VoteResult:
         return tally_votes(self._state.membership.all_voters, votes)
 
     return RaftElection, "_tally_votes", tally
 
 
-def learners_counted() -> Patch:
-    return _agreed_by(lambda state: state.membership.members)
+def count_learners() -> Patch:
+    return _replace_quorum_voters(lambda state: state.membership.members)
 
 
-def removed_leader_counted() -> Patch:
+def count_removed_leader() -> Patch:
     """Count the leader towards the majority even if it is no longer a voter."""
-    return _agreed_by(lambda state: sorted({*state.membership.voters, state.node_id}))
+    return _replace_quorum_voters(lambda state: sorted({*state.membership.voters, state.node_id}))
 
 
 # -- preconditions and steps of a change -------------------------------------------------------------------
 
 
-def joint_skipped() -> Patch:
+def skip_joint_consensus() -> Patch:
     """Apply every membership change in one step, without joint consensus."""
     return changes_module, "enter_joint", lambda current, target: target
 
 
-def before_an_own_commit() -> Patch:
+def allow_change_before_first_commit() -> Patch:
     """Let a new leader change the membership before it has committed an entry of its term (Ongaro 2015)."""
     original = MembershipChanger._get_busy_reason
 
@@ -114,7 +114,7 @@ def before_an_own_commit() -> Patch:
     return MembershipChanger, "_get_busy_reason", get_busy_reason
 
 
-def two_at_once() -> Patch:
+def allow_concurrent_changes() -> Patch:
     """Start a membership change before the previous change is committed."""
 
     def get_busy_reason(self: MembershipChanger, leader: Leader) -> str | None:
@@ -130,17 +130,17 @@ def two_at_once() -> Patch:
     return MembershipChanger, "_get_busy_reason", get_busy_reason
 
 
-def unhealthy_taken() -> Patch:
+def skip_quorum_loss_check() -> Patch:
     """Skip the check that a majority of the new voters is reachable."""
     return MembershipChanger, "_get_quorum_loss_reason", lambda self, leader, target: None
 
 
-def promoted_at_once() -> Patch:
+def promote_learners_immediately() -> Patch:
     """Promote a learner before it has caught up."""
     return MembershipChanger, "_has_caught_up", lambda self, leader, node: True
 
 
-def left_by_its_own_leader_only() -> Patch:
+def keep_inherited_joint_membership() -> Patch:
     """Never leave a joint membership that was inherited from an earlier leader."""
     original = MembershipChanger._leave_joint_or_promote_learner
 
@@ -154,11 +154,11 @@ def left_by_its_own_leader_only() -> Patch:
 # -- removed and new members -------------------------------------------------------------------------------
 
 
-def removed_leader_stays() -> Patch:
+def keep_removed_leader() -> Patch:
     return MembershipChanger, "_resign_after_removal", lambda self, leader: None
 
 
-def removed_are_forgotten_at_once() -> Patch:
+def stop_sending_to_removed_members() -> Patch:
     """Stop sending to a member as soon as its removal is appended."""
     original = MembershipChanger._append_membership
 
@@ -171,16 +171,16 @@ def removed_are_forgotten_at_once() -> Patch:
     return MembershipChanger, "_append_membership", append
 
 
-def removed_do_not_stand() -> Patch:
+def forbid_removed_member_campaigns() -> Patch:
     """Keep removed members from campaigning, even while other nodes may still need their votes."""
     return RaftState, "can_campaign", property(lambda self: self.node_id in self.membership.all_voters)
 
 
-def learners_stand() -> Patch:
+def allow_learner_campaigns() -> Patch:
     return RaftState, "can_campaign", property(lambda self: True)
 
 
-def only_members_are_heard() -> Patch:
+def ignore_unknown_candidates() -> Patch:
     """Ignore candidates that aren't voters in the local membership, which may be outdated."""
     original = ConsensusNode.step
 
@@ -193,29 +193,29 @@ def only_members_are_heard() -> Patch:
 
 
 ALL: dict[str, Patch] = {
-    "a membership counts when it is committed": in_force_when_committed(),
-    "a cut membership stays in force": never_rolled_back(),
-    "a snapshot says nothing of the members": not_in_snapshots(),
-    "committed by a majority of both halves together": decided_by_the_union(),
-    "committed by those to come alone": decided_by_those_to_come(),
-    "elected by a majority of both halves together": elected_by_the_union(),
-    "learners counted": learners_counted(),
-    "a removed leader counts itself": removed_leader_counted(),
-    "voters changed in one step": joint_skipped(),
-    "members changed before a commit of the own term": before_an_own_commit(),
-    "two changes of members at once": two_at_once(),
-    "a change that loses the majority taken": unhealthy_taken(),
-    "a learner votes before it has caught up": promoted_at_once(),
-    "joint memberships left by their own leader only": left_by_its_own_leader_only(),
-    "a removed leader stays": removed_leader_stays(),
-    "removed members are told nothing": removed_are_forgotten_at_once(),
-    "removed members never stand": removed_do_not_stand(),
-    "learners stand for election": learners_stand(),
-    "only members' candidates are heard": only_members_are_heard(),
+    "a membership counts when it is committed": apply_membership_on_commit(),
+    "a cut membership stays in force": keep_truncated_membership(),
+    "a snapshot says nothing of the members": ignore_snapshot_membership(),
+    "committed by a majority of both halves together": commit_by_union_majority(),
+    "committed by those to come alone": commit_by_incoming_majority(),
+    "elected by a majority of both halves together": elect_by_union_majority(),
+    "learners counted": count_learners(),
+    "a removed leader counts itself": count_removed_leader(),
+    "voters changed in one step": skip_joint_consensus(),
+    "members changed before a commit of the own term": allow_change_before_first_commit(),
+    "two changes of members at once": allow_concurrent_changes(),
+    "a change that loses the majority taken": skip_quorum_loss_check(),
+    "a learner votes before it has caught up": promote_learners_immediately(),
+    "joint memberships left by their own leader only": keep_inherited_joint_membership(),
+    "a removed leader stays": keep_removed_leader(),
+    "removed members are told nothing": stop_sending_to_removed_members(),
+    "removed members never stand": forbid_removed_member_campaigns(),
+    "learners stand for election": allow_learner_campaigns(),
+    "only members' candidates are heard": ignore_unknown_candidates(),
 }
 
 # The mutants that the simulator detects. The consensus core's golden scripts detect all of ``ALL``.
-NOTICED = (
+DETECTED_BY_SIMULATOR = (
     "joint memberships left by their own leader only",
     "a membership counts when it is committed",
     "a cut membership stays in force",

@@ -18,7 +18,7 @@ from raftkv.consensus.types import Entry, NodeId, StorageWriteId
 Patch = tuple[Any, str, Any]
 
 
-def promises_without_the_log() -> tuple[Patch, ...]:
+def omit_log_from_promises() -> tuple[Patch, ...]:
     original = votes.evaluate_candidate_log
 
     def evaluate_candidate_log(*arguments: Any) -> tuple[Entry, ...] | None:
@@ -27,7 +27,7 @@ def promises_without_the_log() -> tuple[Patch, ...]:
     return ((election_module, "evaluate_candidate_log", evaluate_candidate_log),)
 
 
-def the_first_log_wins() -> tuple[Patch, ...]:
+def adopt_only_first_log() -> tuple[Patch, ...]:
     """Make a candidate that has adopted a log in this term ignore any better log."""
     original = PaxosElection._adopt_voter_log_if_better
 
@@ -41,7 +41,7 @@ def the_first_log_wins() -> tuple[Patch, ...]:
     return ((PaxosElection, "_adopt_voter_log_if_better", adopt_first_log),)
 
 
-def votes_counted_by_the_old_membership() -> tuple[Patch, ...]:
+def tally_votes_by_old_membership() -> tuple[Patch, ...]:
     """Tally votes by the membership at the start of the campaign, ignoring any that was adopted since."""
     original_become_candidate = RaftElection._become_candidate
     original_tally = RaftElection._tally_votes
@@ -60,7 +60,7 @@ def votes_counted_by_the_old_membership() -> tuple[Patch, ...]:
     return ((RaftElection, "_become_candidate", become_candidate), (RaftElection, "_tally_votes", tally))
 
 
-def marks_of_another_log_counted() -> tuple[Patch, ...]:
+def count_writes_of_replaced_log() -> tuple[Patch, ...]:
     """Let a leader count disk writes of entries that it adopted as a candidate and has since replaced."""
     original = ConsensusNode.on_persisted
 
@@ -71,8 +71,8 @@ def marks_of_another_log_counted() -> tuple[Patch, ...]:
 
 
 ALL = {
-    "promises without the log": promises_without_the_log(),
-    "the first log wins, not the best": the_first_log_wins(),
-    "votes counted by the old membership": votes_counted_by_the_old_membership(),
-    "disk counted for a log that was replaced": marks_of_another_log_counted(),
+    "promises without the log": omit_log_from_promises(),
+    "the first log wins, not the best": adopt_only_first_log(),
+    "votes counted by the old membership": tally_votes_by_old_membership(),
+    "disk counted for a log that was replaced": count_writes_of_replaced_log(),
 }

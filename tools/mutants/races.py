@@ -12,13 +12,20 @@ from raftkv.database.consistency import Consistency, wait_until_fresh
 from raftkv.sim.node.server import SimServer
 from raftkv.state_machine.commands.operations import Put
 from tools.mutants.cluster import ScriptedCluster, bootstrap_scenario, checked_scenario, scenario
-from tools.mutants.damage import damage, expect_all_data, expect_no_leader, stop, take_snapshots, write
+from tools.mutants.corruption import (
+    corrupt_value,
+    expect_all_data,
+    expect_no_leader,
+    power_off,
+    take_snapshots,
+    write_values,
+)
 
 # After this time, all incarnations are registered, and the leader appends no entries without a request.
 SETTLE_MS = 2_000
 
 
-def _leader_first(cluster: ScriptedCluster) -> list[SimServer]:
+def _list_nodes_leader_first(cluster: ScriptedCluster) -> list[SimServer]:
     return sorted(cluster.nodes, key=lambda server: not server.is_leader)
 
 
@@ -28,9 +35,9 @@ def _transfer_to(cluster: ScriptedCluster, target: SimServer) -> None:
 
 
 @checked_scenario()
-def two_targets_of_transfers(cluster: ScriptedCluster) -> None:
+def two_transfer_targets(cluster: ScriptedCluster) -> None:
     """Send TimeoutNow to two disconnected nodes in one term. Only one may get the third node's vote."""
-    leader, first, second = _leader_first(cluster)
+    leader, first, second = _list_nodes_leader_first(cluster)
     network = cluster.network
     elections = cluster.safety_checker.election_count
     network.cut_links([(first.name, second.name), (second.name, first.name)])
@@ -47,7 +54,7 @@ def two_targets_of_transfers(cluster: ScriptedCluster) -> None:
 @scenario(timing=RaftTiming(lease_ms=300.0))
 def target_takes_over_late(cluster: ScriptedCluster) -> None:
     """Deliver TimeoutNow after the transfer has timed out. The old leader must not serve lease reads."""
-    leader, target, other = _leader_first(cluster)
+    leader, target, other = _list_nodes_leader_first(cluster)
     network = cluster.network
     delay_ms = cluster.plan.timing.election_timeout_min_ms + 100
     cluster.put(leader, b"old")
@@ -76,7 +83,7 @@ def voter_enters_a_later_term(cluster: ScriptedCluster) -> None:
 
     The voter's lease grant must stay valid.
     """
-    leader, target, voter = _leader_first(cluster)
+    leader, target, voter = _list_nodes_leader_first(cluster)
     network = cluster.network
     term = voter.expected_disk.hard_state.current_term
     cluster.wait(SETTLE_MS)
@@ -95,7 +102,7 @@ def deposed_leader_returns(cluster: ScriptedCluster) -> None:
 
     The leader must discard the extra time.
     """
-    leader, *others = _leader_first(cluster)
+    leader, *others = _list_nodes_leader_first(cluster)
     cluster.wait(SETTLE_MS)
     cluster.network.cut_links(cluster.network.node_links(leader.name))
     cluster.wait_until(lambda: cluster.has_converged(others), f"no member replaces {leader.name}")
@@ -108,7 +115,7 @@ def deposed_leader_returns(cluster: ScriptedCluster) -> None:
 @checked_scenario()
 def read_during_an_earlier_round(cluster: ScriptedCluster) -> None:
     """Acknowledge a write during a heartbeat round. A later read must not get that round's read index."""
-    leader, other, lagging = _leader_first(cluster)
+    leader, other, lagging = _list_nodes_leader_first(cluster)
     network = cluster.network
     replies = [(other.name, leader.name)]
     cluster.put(leader, b"old")
@@ -213,9 +220,9 @@ def one_disk_is_full(cluster: ScriptedCluster) -> None:
 
 
 @checked_scenario(spare_count=1)
-def membership_change_is_cut(cluster: ScriptedCluster) -> None:
+def membership_change_is_truncated(cluster: ScriptedCluster) -> None:
     """Append a membership change only on a deposed leader. Truncating its log must undo the change."""
-    leader, *others = _leader_first(cluster)
+    leader, *others = _list_nodes_leader_first(cluster)
     node = leader.consensus
     spare = cluster.plan.server_names[-1]
     assert node is not None
@@ -235,10 +242,10 @@ def membership_change_is_cut(cluster: ScriptedCluster) -> None:
 @checked_scenario(spare_count=1)
 def candidate_learns_of_a_new_voter(cluster: ScriptedCluster) -> None:
     """Let a Paxos candidate learn of a fourth voter from a promise. Two votes must no longer be enough."""
-    leader, _, lagging = _leader_first(cluster)
+    leader, _, lagging = _list_nodes_leader_first(cluster)
     spare = cluster.servers[cluster.plan.server_names[-1]]
     cluster.wait(SETTLE_MS)
-    stop(cluster, lagging)
+    power_off(cluster, lagging)
     spare.starts_as_new_member = True
     spare.start()
     leader.change_members(
@@ -247,8 +254,8 @@ def candidate_learns_of_a_new_voter(cluster: ScriptedCluster) -> None:
     cluster.wait_until(
         lambda: spare.name in cluster.safety_checker.committed_membership.voters, f"{spare.name} doesn't vote"
     )
-    write(cluster, range(1))
-    stop(cluster, leader, spare)
+    write_values(cluster, range(1))
+    power_off(cluster, leader, spare)
     lagging.start()
     expect_no_leader(cluster)
     expect_all_data(cluster, cluster.list_member_servers(), 0)
@@ -257,14 +264,14 @@ def candidate_learns_of_a_new_voter(cluster: ScriptedCluster) -> None:
 @checked_scenario(size=5)
 def best_log_arrives_second(cluster: ScriptedCluster) -> None:
     """Let a Paxos candidate adopt its first promise's log. Only the second has all committed entries."""
-    leader, other, up_to_date, lagging, candidate = _leader_first(cluster)
+    leader, other, up_to_date, lagging, candidate = _list_nodes_leader_first(cluster)
     cluster.wait(SETTLE_MS)
-    stop(cluster, candidate)
+    power_off(cluster, candidate)
     cluster.put(leader, b"on four nodes")
     cluster.wait(SETTLE_MS)
-    stop(cluster, lagging)
+    power_off(cluster, lagging)
     cluster.put(leader, b"on three nodes")
-    stop(cluster, leader, other)
+    power_off(cluster, leader, other)
 
     # Only the candidate reaches a majority, and a slow disk delays the better promise.
     cluster.network.cut_links([(up_to_date.name, lagging.name), (lagging.name, up_to_date.name)])
@@ -279,9 +286,9 @@ def best_log_arrives_second(cluster: ScriptedCluster) -> None:
 @checked_scenario(size=5, replaces_members=True, outage_ms=10.0, request_timeout_ms=5_000.0)
 def replaced_member_leads(cluster: ScriptedCluster) -> None:
     """Replace a member's data directory while another member is down, which must then accept it as leader."""
-    _, replaced, offline, *_ = _leader_first(cluster)
+    _, replaced, offline, *_ = _list_nodes_leader_first(cluster)
     operator = cluster.faults.member_replacer
-    stop(cluster, replaced, offline)
+    power_off(cluster, replaced, offline)
     operator.start_replacement(replaced)
     cluster.wait_until(lambda: operator.server_being_replaced is None, f"{replaced.name} isn't replaced")
     _transfer_to(cluster, replaced)
@@ -292,11 +299,11 @@ def replaced_member_leads(cluster: ScriptedCluster) -> None:
 @checked_scenario()
 def follower_disk_is_rolled_back(cluster: ScriptedCluster) -> None:
     """Roll a follower's disk back to a copy made since startup. Only its acknowledgements reveal the loss."""
-    leader, follower, other = _leader_first(cluster)
+    leader, follower, other = _list_nodes_leader_first(cluster)
     cluster.wait(SETTLE_MS)
     old_disk = follower.copy_disk()
-    write(cluster, range(2))
-    stop(cluster, follower)
+    write_values(cluster, range(2))
+    power_off(cluster, follower)
     follower.replace_disk(old_disk, is_detectable_by_all=False)
     follower.start()
     cluster.wait_until(
@@ -309,7 +316,7 @@ def follower_disk_is_rolled_back(cluster: ScriptedCluster) -> None:
 
 
 @bootstrap_scenario
-def disk_is_lost_during_the_creation(cluster: ScriptedCluster) -> None:
+def disk_is_lost_during_bootstrap(cluster: ScriptedCluster) -> None:
     """Wipe an initial member's disk while the first entries are in flight. It must not accept them."""
     creator, wiped, other = cluster.nodes
     network = cluster.network
@@ -332,8 +339,8 @@ def disk_is_lost_during_the_creation(cluster: ScriptedCluster) -> None:
 @checked_scenario()
 def leader_is_removed(cluster: ScriptedCluster) -> None:
     """Remove the leader. One of the remaining members must take over immediately."""
-    leader, *others = _leader_first(cluster)
-    write(cluster, range(2))
+    leader, *others = _list_nodes_leader_first(cluster)
+    write_values(cluster, range(2))
     change = RemoveMember(leader.name)
     cluster.call(
         others[0], lambda db, until: db.node_interface.change_members(change, force=False, deadline=until)
@@ -347,7 +354,7 @@ def leader_is_removed(cluster: ScriptedCluster) -> None:
 @checked_scenario()
 def leader_can_only_send(cluster: ScriptedCluster) -> None:
     """Cut the leader's incoming links. It must step down, or its heartbeats would prevent an election."""
-    leader, *others = _leader_first(cluster)
+    leader, *others = _list_nodes_leader_first(cluster)
     cluster.network.cut_links(cluster.network.incoming_links(leader.name))
     cluster.wait_until(
         lambda: any(server.is_leader for server in others), f"no member replaces {leader.name}"
@@ -356,20 +363,20 @@ def leader_can_only_send(cluster: ScriptedCluster) -> None:
 
 
 @checked_scenario()
-def newest_snapshot_is_damaged(cluster: ScriptedCluster) -> None:
+def newest_snapshot_is_corrupt(cluster: ScriptedCluster) -> None:
     """Corrupt a node's newest snapshot. The node must start from its older snapshot and the log after it."""
     follower = cluster.follower
     for numbers in (range(2), range(2, 4)):
-        write(cluster, numbers)
+        write_values(cluster, numbers)
         take_snapshots(cluster, [follower])
-    stop(cluster, follower)
-    damage(follower, 3, ".snap")
+    power_off(cluster, follower)
+    corrupt_value(follower, 3, ".snap")
     follower.start()
     cluster.wait_until(lambda: cluster.has_converged(cluster.nodes), f"{follower.name} doesn't catch up")
     assert not follower.installed_snapshot_count, f"{follower.name} has needed the leader's snapshot"
 
 
-def _leave_behind(cluster: ScriptedCluster, follower: SimServer) -> None:
+def _compact_log_past_follower(cluster: ScriptedCluster, follower: SimServer) -> None:
     """Partition ``follower``, compact the leader's log, and heal the network."""
     leader = cluster.leader
     network = cluster.network
@@ -381,7 +388,7 @@ def _leave_behind(cluster: ScriptedCluster, follower: SimServer) -> None:
 
 
 @checked_scenario()
-def snapshot_after_a_needless_one(cluster: ScriptedCluster) -> None:
+def snapshot_after_redundant_snapshot(cluster: ScriptedCluster) -> None:
     """Make an incoming snapshot redundant with late entries. It must not be installed instead of the next."""
     cluster.wait(SETTLE_MS)
     follower = cluster.follower
@@ -402,8 +409,8 @@ def snapshot_after_a_needless_one(cluster: ScriptedCluster) -> None:
                 deliver(receiver, [envelope])
 
     with patch.object(network, "deliver", delay_entries):
-        write(cluster, range(3))
-        _leave_behind(cluster, follower)
+        write_values(cluster, range(3))
+        _compact_log_past_follower(cluster, follower)
         follower.extra_fsync_delay_ms = 100.0
         transport = follower.peer_transport
         assert transport is not None
@@ -416,7 +423,7 @@ def snapshot_after_a_needless_one(cluster: ScriptedCluster) -> None:
     assert not follower.installed_snapshot_count, "the first snapshot was needed"
     assert not probes["snapshot not needed"] + probes["snapshot matched the log"], "it wasn't received"
     network.cut_links(network.node_links(follower.name))
-    write(cluster, range(3, 6))
-    _leave_behind(cluster, follower)
+    write_values(cluster, range(3, 6))
+    _compact_log_past_follower(cluster, follower)
     expect_all_data(cluster, cluster.nodes, 5)
     assert follower.installed_snapshot_count, "the second snapshot wasn't needed"

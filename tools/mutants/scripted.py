@@ -27,11 +27,11 @@ from tools.mutants import scenarios
 from tools.mutants.mutant import Mutant, Patch
 
 
-def _nothing(*_: object) -> None:
+def _noop(*_: object) -> None:
     pass
 
 
-def _unreachable_target_accepted() -> Patch:
+def _accept_unreachable_target() -> Patch:
     original = LeaderTransferHandler._find_rejection_reason
 
     def find_rejection_reason(self: LeaderTransferHandler, leader: Leader, target: NodeId) -> str:
@@ -41,7 +41,7 @@ def _unreachable_target_accepted() -> Patch:
     return LeaderTransferHandler, "_find_rejection_reason", find_rejection_reason
 
 
-def _forwarded_dropped() -> Patch:
+def _drop_forwarded_batches() -> Patch:
     original = ProposalBacklogHandler.add_forwarded_batches
 
     def add_forwarded(
@@ -53,7 +53,7 @@ def _forwarded_dropped() -> Patch:
     return ProposalBacklogHandler, "add_forwarded_batches", add_forwarded
 
 
-def _oldest_evicted() -> Patch:
+def _evict_oldest_idempotency_key() -> Patch:
     original = IdempotencyTable.admit_write
 
     def admit_write(self: IdempotencyTable, key: str, time_ms: int) -> StoredResult | None:
@@ -64,7 +64,7 @@ def _oldest_evicted() -> Patch:
     return IdempotencyTable, "admit_write", admit_write
 
 
-def _any_checksum(
+def _ignore_restored_checksums(
     local: InitialMemberMessage, responses: Mapping[NodeId, InitialMemberMessage | str]
 ) -> dict[NodeId, str]:
     with_local_checksum = {
@@ -74,7 +74,9 @@ def _any_checksum(
     return find_blocking_members(local, with_local_checksum)
 
 
-def _by_number_alone(known: Incarnation, claimed: Incarnation, *earlier: Mapping[int, str]) -> str:
+def _compare_incarnations_by_number(
+    known: Incarnation, claimed: Incarnation, *earlier: Mapping[int, str]
+) -> str:
     """Treat two incarnations of a data directory as identical if they have the same number."""
     if (known.directory_id, known.number) == (claimed.directory_id, claimed.number):
         return ""
@@ -94,17 +96,17 @@ ALL = (
     ),
     Mutant(
         "a full leader drops forwarded batches",
-        (_forwarded_dropped(),),
+        (_drop_forwarded_batches(),),
         scenario=scenarios.large_values_for_a_full_leader,
     ),
     Mutant(
         "transfer to an unreachable member begins",
-        (_unreachable_target_accepted(),),
+        (_accept_unreachable_target(),),
         scenario=scenarios.transfer_to_unreachable_member,
     ),
     Mutant(
         "new idempotency keys evict old ones",
-        (_oldest_evicted(),),
+        (_evict_oldest_idempotency_key(),),
         scenario=scenarios.too_many_idempotency_keys,
     ),
     Mutant(
@@ -114,13 +116,13 @@ ALL = (
     ),
     Mutant(
         "initial members don't compare their restored data",
-        ((initial_members, "find_blocking_members", _any_checksum),),
+        ((initial_members, "find_blocking_members", _ignore_restored_checksums),),
         scenario=scenarios.restore_of_different_backups,
     ),
     Mutant(
         "a second process on a copy is accepted",
         tuple(
-            (module, "find_incarnation_conflict", _by_number_alone)
+            (module, "find_incarnation_conflict", _compare_incarnations_by_number)
             for module in (membership_module, hello_module, peers_module)
         ),
         scenario=scenarios.second_process_on_a_copy,
@@ -128,8 +130,7 @@ ALL = (
     Mutant(
         "revisions from before a restore are accepted",
         tuple(
-            (module, "reject_pre_restore_revision", _nothing)
-            for module in (consistency_module, database_module)
+            (module, "reject_pre_restore_revision", _noop) for module in (consistency_module, database_module)
         ),
         scenario=scenarios.revision_from_before_a_restore,
     ),

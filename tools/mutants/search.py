@@ -16,7 +16,7 @@ from multiprocessing import get_context
 from pathlib import Path
 
 from tools.mutants import seeds as seeds_module
-from tools.mutants.mutant import Catch, Mutant, find_seed
+from tools.mutants.mutant import Mutant, SeedSearchResult, find_seed
 from tools.mutants.seeds import SEEDS
 from tools.mutants.table import MUTANTS
 
@@ -26,29 +26,29 @@ SEEDS_FILE = Path(seeds_module.__file__)
 _SCENARIO_SEEDS = (0, 1, 2)
 
 # Several mutants may share a scenario. Only the last of them runs it with all ``_SCENARIO_SEEDS``.
-_LAST_MUTANT = {mutant.scenario: mutant for mutant in MUTANTS}
+_LAST_MUTANT_BY_SCENARIO = {mutant.scenario: mutant for mutant in MUTANTS}
 
 
-def search(mutant: Mutant, max_seeds: int) -> Catch:
+def search(mutant: Mutant, max_seeds: int) -> SeedSearchResult:
     """Find a seed that fails without the safeguard, and check that it passes with it.
 
     A scenario must pass with each algorithm. The result has the report of a run that fails this check.
     """
     result = find_seed(mutant, max_seeds, SEEDS.get(mutant.name, 0))
     seeds = set() if result.report is None else {result.report.seed}
-    if mutant.scenario is not None and _LAST_MUTANT.get(mutant.scenario, mutant) is mutant:
+    if mutant.scenario is not None and _LAST_MUTANT_BY_SCENARIO.get(mutant.scenario, mutant) is mutant:
         seeds.update(_SCENARIO_SEEDS)
-    for report in map(mutant.play, sorted(seeds)):
+    for report in map(mutant.run_seed, sorted(seeds)):
         if report.failure is not None:
-            return replace(result, report=report, fails_anyway=True)
+            return replace(result, report=report, fails_unmutated=True)
     return result
 
 
-def with_seeds(source: str, seeds: Mapping[str, int], results: Iterable[Catch]) -> str:
+def render_seeds_file(source: str, seeds: Mapping[str, int], results: Iterable[SeedSearchResult]) -> str:
     """Return ``source``, the text of ``seeds.py``, with a table of ``seeds`` updated from ``results``."""
     latest = dict(seeds)
     for result in results:
-        if result.report is not None and result.is_notice:
+        if result.report is not None and result.is_detected:
             latest[result.mutant] = result.report.seed
     names = sorted(mutant.name for mutant in MUTANTS if mutant.name in latest)
     rows = "".join(f"    {json.dumps(name)}: {latest[name]},\n" for name in names)
@@ -56,18 +56,18 @@ def with_seeds(source: str, seeds: Mapping[str, int], results: Iterable[Catch]) 
     return f"{head}SEEDS = {{\n{rows}}}\n"
 
 
-def _search_by_number(max_seeds: int, index: int) -> Catch:
+def _search_by_index(max_seeds: int, index: int) -> SeedSearchResult:
     """Search in a worker process, which gets the mutant's index because a mutant can't be pickled."""
     return search(MUTANTS[index], max_seeds)
 
 
-def _describe(result: Catch) -> str:
+def _format_result(result: SeedSearchResult) -> str:
     if result.report is None:
         return "NOT DETECTED"
     failure = f"seed {result.report.seed}: {result.report.failure}"[:140]
-    if result.fails_anyway:
+    if result.fails_unmutated:
         return f"FAILS WITH THE SAFEGUARD: {failure}"
-    return failure if result.is_notice else f"ERROR IN THE MUTANT ITSELF: {failure}"
+    return failure if result.is_detected else f"ERROR IN THE MUTANT ITSELF: {failure}"
 
 
 def main() -> int:
@@ -82,19 +82,19 @@ def main() -> int:
     indexes = [index for index, mutant in enumerate(MUTANTS) if options.only in mutant.name]
     if not indexes:
         parser.error(f"no mutant has {options.only!r} in its name")
-    results: list[Catch] = []
+    results: list[SeedSearchResult] = []
     print(f"{'removed safeguard':<44} {'seeds':>5}  detected by")
     with get_context("spawn").Pool(min(len(indexes), os.cpu_count() or 1)) as pool:
-        for result in pool.imap_unordered(partial(_search_by_number, options.seeds), indexes):
+        for result in pool.imap_unordered(partial(_search_by_index, options.seeds), indexes):
             results.append(result)
-            print(f"{result.mutant:<44} {result.seeds:>5}  {_describe(result)}", flush=True)
+            print(f"{result.mutant:<44} {result.seeds:>5}  {_format_result(result)}", flush=True)
             if result.report is not None and options.trace:
                 print(result.report.trace, flush=True)
 
             # The file is saved after each mutant, so that an interrupted search isn't wasted.
             if options.rewrite:
-                SEEDS_FILE.write_text(with_seeds(SEEDS_FILE.read_text(), SEEDS, results))
-    missed = sum(not result.is_notice for result in results)
+                SEEDS_FILE.write_text(render_seeds_file(SEEDS_FILE.read_text(), SEEDS, results))
+    missed = sum(not result.is_detected for result in results)
     print(f"{len(indexes)} mutants, {missed} not detected")
     return 1 if missed else 0
 

@@ -26,7 +26,7 @@ from tools.mutants.cluster import PLAN, CheckedCluster, Scenario, Script, Script
 from tools.mutants.mutant import Mutant
 
 # Enough time for a node to add itself, if it is allowed to.
-_ENOUGH_MS = 20_000.0
+_SELF_ADD_TIMEOUT_MS = 20_000.0
 
 
 class _RestCluster(ScriptedCluster):
@@ -58,13 +58,15 @@ def _start_at_a_new_address(server: SimServer) -> None:
     server.start()
 
 
-def _until_voter(cluster: ScriptedCluster, server: SimServer) -> None:
+def _wait_until_voter(cluster: ScriptedCluster, server: SimServer) -> None:
     def is_voter() -> bool:
         node = server.consensus
         return node is not None and server.name in node.membership.voters and not node.membership.is_joint
 
     servers = list(cluster.servers.values())
-    cluster.run_until(_ENOUGH_MS, lambda: is_voter() and cluster.has_converged(servers), servers, "no voter")
+    cluster.run_until(
+        _SELF_ADD_TIMEOUT_MS, lambda: is_voter() and cluster.has_converged(servers), servers, "no voter"
+    )
 
 
 @_scenario(_CheckedRestCluster, PLAN)
@@ -77,17 +79,17 @@ def machine_is_lost(cluster: ScriptedCluster) -> None:
     lost.replace_disk(None, is_detectable_by_all=False)
     cluster.safety_checker.discard_votes(lost.name)
     _start_at_a_new_address(lost)
-    cluster.wait(_ENOUGH_MS)
+    cluster.wait(_SELF_ADD_TIMEOUT_MS)
     assert survivor.consensus is not None
     assert len(survivor.consensus.membership.voters) == 3, "a member is removed without a quorum"
     other.start()
-    _until_voter(cluster, lost)
+    _wait_until_voter(cluster, lost)
     assert cluster.safety_checker.committed_membership.get_address(lost.name) == f"{lost.name}:3"
     assert lost.machine.store.revision == revision
 
 
 @_scenario(_RestCluster, replace(PLAN, spare_count=1))
-def cluster_is_created_anew(cluster: ScriptedCluster) -> None:
+def cluster_is_recreated(cluster: ScriptedCluster) -> None:
     """Let a new node find a cluster that has no quorum to add it, then restart all members on empty disks."""
     new_server = cluster.servers[NodeId("n4")]
     for server in cluster.nodes[1:]:
@@ -99,7 +101,7 @@ def cluster_is_created_anew(cluster: ScriptedCluster) -> None:
         server.kill()
         server.replace_disk(None, is_detectable_by_all=False)
     cluster.heal_servers(cluster.nodes)
-    _until_voter(cluster, new_server)
+    _wait_until_voter(cluster, new_server)
     assert new_server.process_number == 1, "the node was restarted"
 
 
@@ -112,6 +114,6 @@ ALL = (
     Mutant(
         "a node without data stays with a cluster that is gone",
         ((NodeRuntime, "_stop_to_rejoin", lambda self: None),),
-        scenario=cluster_is_created_anew,
+        scenario=cluster_is_recreated,
     ),
 )

@@ -24,7 +24,7 @@ from raftkv.storage.snapshot_files import SnapshotStore
 Patch = tuple[Any, str, Any]
 
 
-def installed_before_durable() -> Patch:
+def install_before_durable() -> Patch:
     """Install a snapshot as soon as all chunks have arrived, before its file is durable."""
 
     async def finish(self: _IncomingSnapshot) -> None:
@@ -35,7 +35,7 @@ def installed_before_durable() -> Patch:
     return _IncomingSnapshot, "finish", finish
 
 
-def older_one_cannot_be_used() -> Patch:
+def prune_wal_to_newest_snapshot() -> Patch:
     """Prune the WAL up to the newest snapshot, which makes the older snapshot unusable."""
 
     def compute_wal_prune_index(
@@ -46,7 +46,7 @@ def older_one_cannot_be_used() -> Patch:
     return SnapshotPolicy, "compute_wal_prune_index", compute_wal_prune_index
 
 
-def only_the_newest_kept() -> Patch:
+def keep_only_newest_snapshot() -> Patch:
     original = SnapshotStore.remove_all_but_newest
 
     def keep_newest(self: SnapshotStore, number: int) -> int:
@@ -55,14 +55,14 @@ def only_the_newest_kept() -> Patch:
     return SnapshotStore, "remove_all_but_newest", keep_newest
 
 
-def sessions_left_out() -> Patch:
+def omit_sessions() -> Patch:
     def export_rows(self: BatchDeduplicator) -> list[list[Any]]:
         return []
 
     return BatchDeduplicator, "export_rows", export_rows
 
 
-def later_writes_exported() -> Patch:
+def disable_copy_on_write() -> Patch:
     """Disable copy-on-write, so that a snapshot includes later writes."""
 
     def retain_row(self: StoreSnapshot, key: bytes, row: bytes) -> None:
@@ -71,7 +71,7 @@ def later_writes_exported() -> Patch:
     return StoreSnapshot, "retain_row", retain_row
 
 
-def suffix_truncated() -> Patch:
+def truncate_matching_log() -> Patch:
     """Truncate the entries after a received snapshot even if the log matches the snapshot (L12)."""
 
     def on_install(self: FollowerHandler, sender: NodeId, message: InstallSnapshot) -> None:
@@ -84,17 +84,17 @@ def suffix_truncated() -> Patch:
     return FollowerHandler, "on_install_snapshot", on_install
 
 
-def machine_not_swapped() -> Patch:
+def skip_machine_restore() -> Patch:
     original = Replica.apply
 
     def apply(self: Replica, ready: Ready) -> Any:
-        self._restorers_by_snapshot = dict.fromkeys(self._restorers_by_snapshot, _Nothing())
+        self._restorers_by_snapshot = dict.fromkeys(self._restorers_by_snapshot, _NoopRestorer())
         return original(self, ready)
 
     return Replica, "apply", apply
 
 
-class _Nothing:
+class _NoopRestorer:
     def feed(self, chunk: bytes) -> None:
         pass
 
@@ -102,7 +102,7 @@ class _Nothing:
         pass
 
 
-def applied_ignored() -> Patch:
+def reapply_log_at_startup() -> Patch:
     """Reapply the whole log at startup, including the entries that the snapshot covers."""
     original = ConsensusNode.__init__
 
@@ -113,7 +113,7 @@ def applied_ignored() -> Patch:
     return ConsensusNode, "__init__", init
 
 
-def compacted_beyond() -> Patch:
+def compact_beyond_snapshot() -> Patch:
     """Compact all applied entries, instead of only those that the snapshot covers."""
 
     original = ConsensusNode.compact
@@ -124,7 +124,7 @@ def compacted_beyond() -> Patch:
     return ConsensusNode, "compact", compact
 
 
-def named_too_late() -> Patch:
+def label_with_commit_index() -> Patch:
     """Label a snapshot with the commit index, although it only covers the applied entries."""
 
     def capture(self: Replica) -> tuple[SnapshotMeta, SnapshotChunkStream]:
@@ -133,7 +133,7 @@ def named_too_late() -> Patch:
     return Replica, "capture_snapshot", capture
 
 
-def stale_one_used() -> Patch:
+def install_stale_snapshot() -> Patch:
     """Retain a snapshot that was received but not installed, and install it instead of the next snapshot."""
     original = Replica.apply
 
@@ -149,7 +149,7 @@ def stale_one_used() -> Patch:
     return Replica, "apply", apply
 
 
-def damage_not_noticed() -> Patch:
+def skip_snapshot_verification() -> Patch:
     """Assume at startup that the newest snapshot is intact, without verifying it."""
 
     def verify_path(self: SnapshotStore, path: Any) -> SnapshotMeta:
@@ -159,7 +159,7 @@ def damage_not_noticed() -> Patch:
     return SnapshotStore, "verify_path", verify_path
 
 
-def boundary_not_written() -> Patch:
+def skip_boundary_write() -> Patch:
     """Replace the log only in memory when installing a snapshot."""
     original = RaftState.take_storage_write
 
@@ -173,7 +173,7 @@ def boundary_not_written() -> Patch:
     return RaftState, "take_storage_write", take_write
 
 
-def pieces_of_two() -> Patch:
+def share_temp_file() -> Patch:
     """Write two snapshots of the same log position to the same temporary file."""
     original = SnapshotStore.create_writer
 

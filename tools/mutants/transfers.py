@@ -15,7 +15,7 @@ from raftkv.consensus.types import NodeId
 Patch = tuple[Any, str, Any]
 
 
-def old_terms_obeyed() -> Patch:
+def obey_stale_timeout_now() -> Patch:
     """Start an election even on a TimeoutNow from an older term."""
     original = ConsensusNode.step
 
@@ -27,14 +27,14 @@ def old_terms_obeyed() -> Patch:
     return ConsensusNode, "step", step
 
 
-def proposals_taken() -> Patch:
+def accept_proposals_during_transfer() -> Patch:
     def can_append(self: LogReplicator, leader: Leader) -> bool:
         return leader.pending_bytes <= self._state.limits.max_pending_bytes
 
     return LogReplicator, "can_append", can_append
 
 
-def vote_not_awaited() -> Patch:
+def request_votes_before_persisting() -> Patch:
     """Let a transfer target request votes before its own term and vote are durable."""
     original = RaftElection.campaign_for_transfer
 
@@ -48,7 +48,7 @@ def vote_not_awaited() -> Patch:
     return RaftElection, "campaign_for_transfer", campaign_for_transfer
 
 
-def spent_votes_given() -> Patch:
+def vote_twice_for_transfer() -> Patch:
     """Let a node vote a second time in a term if the request belongs to a transfer."""
     original = RaftElection.on_request_vote
 
@@ -60,7 +60,7 @@ def spent_votes_given() -> Patch:
     return RaftElection, "on_request_vote", on_request_vote
 
 
-def told_too_early() -> Patch:
+def send_timeout_now_before_catch_up() -> Patch:
     """Send TimeoutNow before the target's log has caught up."""
     original = LeaderTransferHandler.maybe_send_timeout_now
 
@@ -77,7 +77,7 @@ def told_too_early() -> Patch:
     return LeaderTransferHandler, "maybe_send_timeout_now", maybe_send_timeout_now
 
 
-def every_request_a_transfer() -> Patch:
+def mark_every_campaign_as_transfer() -> Patch:
     """Mark every vote request as part of a transfer."""
     original = RaftElection._become_candidate
 

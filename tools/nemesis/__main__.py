@@ -12,12 +12,21 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from tests.support.cluster.disk_faults import mount_tmpfs, unmount, why_no_strace
-from tools.nemesis.network import NamespaceNetwork, RelayNetwork, why_no_namespaces
-from tools.nemesis.plan import GROUP_FAULTS, ONE_GROUP, REQUIRED, Capability, Fault, Kind, Planner, Window
+from tests.support.cluster.disk_faults import mount_tmpfs, probe_strace_failure, unmount
+from tools.nemesis.network import NamespaceNetwork, RelayNetwork, namespace_skip_reason
+from tools.nemesis.plan import (
+    GROUP_FAULTS,
+    REQUIRED_CAPABILITY,
+    SINGLE_GROUP_FAULTS,
+    Capability,
+    Fault,
+    FaultKind,
+    FaultPlanner,
+    FaultWindow,
+)
 from tools.nemesis.planted import NAMES
-from tools.nemesis.report import Report
-from tools.nemesis.round import CLIENT_VIOLATIONS, Settings, run_round
+from tools.nemesis.report import NemesisReport
+from tools.nemesis.round import CLIENT_VIOLATIONS, RoundSettings, run_round
 from tools.nemesis.workloads import missing_coverage
 
 ROUND_S = 120.0
@@ -25,29 +34,31 @@ MIN_ROUNDS = 2
 # On a busy machine, a short run can miss a required case by chance. It then gets up to this many more rounds.
 EXTRA_ROUNDS = 2
 # Successive rounds cycle through these settings, unless an option overrides them.
-SIZES = (3, 5, 5, 3)
+CLUSTER_SIZES = (3, 5, 5, 3)
 USE_NAMESPACES = (False, True)
 SECURE = (False, True)
 LEASES_MS = (200, 0, 200)  # the nodes' --leader-lease option
 # Planted bugs, and the faults under which each must be detected.
 SELF_TEST = {
-    "reads-without-readindex": (Kind.ISOLATE, Kind.PAUSE),
-    "ack-before-fsync": (Kind.KILL_ALL, Kind.KILL_ALL),
-    "unknown-as-not-applied": (Kind.ISOLATE, Kind.KILL),
-    "reads-without-vote": (Kind.ADD_MEMBER,),
-    "lease-reads-without-lease": (Kind.ISOLATE,),
-    "max-staleness-ignored": (Kind.ISOLATE, Kind.ISOLATE),
-    "min-revision-ignored": (Kind.ISOLATE, Kind.ISOLATE),
-    "idempotency-keys-ignored": (Kind.KILL,),
-    "transactions-not-atomic": (Kind.KILL,),
-    "watches-lose-events": (Kind.KILL,),
-    "watches-repeat-events": (Kind.KILL,),
-    "leases-expire-early": (Kind.KILL,),
-    "keepalives-ignored": (Kind.PAUSE,),  # after a restart, the node's state would differ, and it would exit
-    "leases-never-expire": (Kind.KILL,),
-    "locks-without-queue": (Kind.KILL,),
-    "permissions-ignored": (Kind.KILL,),
-    "moves-lose-keys": (Kind.MOVE_SHARD, Kind.MOVE_SHARD),
+    "reads-without-readindex": (FaultKind.ISOLATE, FaultKind.PAUSE),
+    "ack-before-fsync": (FaultKind.KILL_ALL, FaultKind.KILL_ALL),
+    "unknown-as-not-applied": (FaultKind.ISOLATE, FaultKind.KILL),
+    "reads-without-vote": (FaultKind.ADD_MEMBER,),
+    "lease-reads-without-lease": (FaultKind.ISOLATE,),
+    "max-staleness-ignored": (FaultKind.ISOLATE, FaultKind.ISOLATE),
+    "min-revision-ignored": (FaultKind.ISOLATE, FaultKind.ISOLATE),
+    "idempotency-keys-ignored": (FaultKind.KILL,),
+    "transactions-not-atomic": (FaultKind.KILL,),
+    "watches-lose-events": (FaultKind.KILL,),
+    "watches-repeat-events": (FaultKind.KILL,),
+    "leases-expire-early": (FaultKind.KILL,),
+    "keepalives-ignored": (
+        FaultKind.PAUSE,
+    ),  # after a restart, the node's state would differ, and it would exit
+    "leases-never-expire": (FaultKind.KILL,),
+    "locks-without-queue": (FaultKind.KILL,),
+    "permissions-ignored": (FaultKind.KILL,),
+    "moves-lose-keys": (FaultKind.MOVE_SHARD, FaultKind.MOVE_SHARD),
 }
 SELF_TEST_SECURED = frozenset({"permissions-ignored"})
 SELF_TEST_NODES = 3
@@ -55,12 +66,12 @@ SELF_TEST_FAULT_S = 2.0
 SELF_TEST_START_S = 4.0  # the client processes must have started
 
 
-def say(text: str) -> None:
+def print_flushed(text: str) -> None:
     print(text, flush=True)
 
 
 @dataclass(slots=True)
-class Machine:
+class MachineCapabilities:
     """The fault injection capabilities of this machine, and the faults that can't be tested on it."""
 
     capabilities: frozenset[Capability]
@@ -68,33 +79,35 @@ class Machine:
     not_tested: list[str]
 
 
-def examine_machine(directory: Path, network: str) -> Machine:
+def detect_capabilities(directory: Path, network: str) -> MachineCapabilities:
     """Detect which faults this machine can inject. ``network`` is the value of ``--network``."""
     reasons: dict[Capability, str] = {}
-    if reason := why_no_strace(directory, attach=True):
+    if reason := probe_strace_failure(directory, attach=True):
         reasons[Capability.STRACE] = reason
     if reason := mount_tmpfs(directory / "mount", "1m"):
         reasons[Capability.MOUNT] = reason
     else:
         unmount(directory / "mount")
     not_tested = [
-        f"{', '.join(kind for kind, needed in REQUIRED.items() if needed is capability)}: {reason}"
+        f"{', '.join(kind for kind, needed in REQUIRED_CAPABILITY.items() if needed is capability)}: {reason}"
         for capability, reason in reasons.items()
     ]
-    reason = None if network == "relays" else why_no_namespaces()
+    reason = None if network == "relays" else namespace_skip_reason()
     if reason:
         not_tested.append(f"partitions with iptables, and those between groups: {reason}")
     capabilities = frozenset({Capability.STRACE, Capability.MOUNT} - reasons.keys())
-    return Machine(capabilities, network != "relays" and not reason, not_tested)
+    return MachineCapabilities(capabilities, network != "relays" and not reason, not_tested)
 
 
-def run_all(options: argparse.Namespace, root: Path, machine: Machine) -> int:
+def run_all_rounds(options: argparse.Namespace, root: Path, machine: MachineCapabilities) -> int:
     """Run all rounds and print the report. Return the exit code."""
     seconds = 60 * options.minutes
     round_count = max(MIN_ROUNDS, round(seconds / ROUND_S))
     is_sharded = options.groups > 1
-    planner = Planner(options.seed, options.only or (list(Kind) if is_sharded else ONE_GROUP))
-    total = Report(rounds=0)
+    planner = FaultPlanner(
+        options.seed, options.only or (list(FaultKind) if is_sharded else SINGLE_GROUP_FAULTS)
+    )
+    total = NemesisReport(rounds=0)
     kept_directories = []
     for number in range(round_count + EXTRA_ROUNDS):
         is_extra = number >= round_count
@@ -102,10 +115,10 @@ def run_all(options: argparse.Namespace, root: Path, machine: Machine) -> int:
             break
         directory = root / f"round-{number + 1}"
         directory.mkdir()
-        settings = Settings(
+        settings = RoundSettings(
             directory=directory,
             seed=options.seed * 1_000 + number,
-            nodes=nodes_of(options.nodes, number, is_sharded=is_sharded),
+            nodes=choose_node_count(options.nodes, number, is_sharded=is_sharded),
             use_namespaces=machine.namespaces and (options.network == "netns" or USE_NAMESPACES[number % 2]),
             capabilities=machine.capabilities,
             clients=options.clients,
@@ -117,64 +130,70 @@ def run_all(options: argparse.Namespace, root: Path, machine: Machine) -> int:
             groups=options.groups,
         )
         network_cls = NamespaceNetwork if settings.use_namespaces else RelayNetwork
-        windows = planner.round(
+        windows = planner.plan_round(
             settings.nodes, seconds / round_count, settings.capabilities | network_cls.capabilities
         )
         title = f"round {number + 1}" + (
             ", for cases that haven't happened" if is_extra else f" of {round_count}"
         )
-        report = run_one(settings, windows, title)
+        report = run_and_report_round(settings, windows, title)
         total.add(report)
         if report.violations or options.keep:
             kept_directories.append(directory)
         else:
             shutil.rmtree(directory)
     total.violations += missing_coverage(total.workloads, is_sharded=is_sharded)
-    say("\n" + total.table(machine.not_tested))
+    print_flushed("\n" + total.format_table(machine.not_tested))
     if options.json is not None:
         document = {"seed": options.seed, **total.to_json(), "not_tested": machine.not_tested}
         options.json.write_text(json.dumps(document, indent=2) + "\n", encoding="utf-8")
     for directory in kept_directories:
-        say(f"Data, logs and history are in {directory} (see picture.html if the history is invalid)")
-    say(f"{'FAIL' if total.violations else 'PASS'} nemesis, seed {options.seed}")
+        print_flushed(
+            f"Data, logs and history are in {directory} (see picture.html if the history is invalid)"
+        )
+    print_flushed(f"{'FAIL' if total.violations else 'PASS'} nemesis, seed {options.seed}")
     return 1 if total.violations else 0
 
 
-def nodes_of(option: str, number: int, *, is_sharded: bool) -> int:
+def choose_node_count(option: str, number: int, *, is_sharded: bool) -> int:
     """Return the number of nodes per group in round ``number``. ``option`` is the value of ``--nodes``."""
     if option != "mixed":
         return int(option)
-    return min(SIZES) if is_sharded else SIZES[number % len(SIZES)]
+    return min(CLUSTER_SIZES) if is_sharded else CLUSTER_SIZES[number % len(CLUSTER_SIZES)]
 
 
-def run_one(settings: Settings, windows: Sequence[Window], title: str) -> Report:
+def run_and_report_round(
+    settings: RoundSettings, windows: Sequence[FaultWindow], title: str
+) -> NemesisReport:
     network = "iptables" if settings.use_namespaces else "relays"
     faults = sum(len(window.faults) for window in windows)
     security = ", secured" if settings.secure else ""
     groups = f"{settings.groups} groups of " if settings.groups > 1 else ""
-    say(f"{title}: {groups}{settings.nodes} nodes{security}, network faults by {network}, {faults} faults")
+    print_flushed(
+        f"{title}: {groups}{settings.nodes} nodes{security}, network faults by {network}, {faults} faults"
+    )
     try:
-        report = asyncio.run(run_round(settings, windows, say))
+        report = asyncio.run(run_round(settings, windows, print_flushed))
     except AssertionError as error:
-        report = Report(violations=[f"the round was aborted: {error}"])
-    say(
+        report = NemesisReport(violations=[f"the round was aborted: {error}"])
+    print_flushed(
         f"  {report.operations.total():,} operations ({report.rate:.0f} per second),"
         f" checked in {report.verify_s:.1f} s, {len(report.violations)} violations"
     )
     for violation in report.violations:
-        say(f"  VIOLATION: {violation}")
+        print_flushed(f"  VIOLATION: {violation}")
     return report
 
 
-def self_test(options: argparse.Namespace, root: Path, machine: Machine) -> int:
+def self_test(options: argparse.Namespace, root: Path, machine: MachineCapabilities) -> int:
     """Plant one bug at a time, and check that the clients' responses reveal it. Return the exit code."""
     bugs = [options.plant] if options.plant else list(SELF_TEST)
     missed = []
     for bug in bugs:
-        kinds = SELF_TEST.get(bug, (Kind.ISOLATE, Kind.KILL))
+        kinds = SELF_TEST.get(bug, (FaultKind.ISOLATE, FaultKind.KILL))
         directory = root / bug
         directory.mkdir()
-        settings = Settings(
+        settings = RoundSettings(
             directory,
             options.seed,
             SELF_TEST_NODES,
@@ -184,23 +203,23 @@ def self_test(options: argparse.Namespace, root: Path, machine: Machine) -> int:
             groups=1 if GROUP_FAULTS.isdisjoint(kinds) else 3,
             secure=bug in SELF_TEST_SECURED,
         )
-        report = run_one(settings, [window_of(kinds)], f"bug {bug}")
+        report = run_and_report_round(settings, [make_self_test_window(kinds)], f"bug {bug}")
         if not any(violation.startswith(CLIENT_VIOLATIONS) for violation in report.violations):
             missed.append(bug)
         shutil.rmtree(directory)
-    say(f"FAIL: not found: {', '.join(missed)}" if missed else f"PASS: found {', '.join(bugs)}")
+    print_flushed(f"FAIL: not found: {', '.join(missed)}" if missed else f"PASS: found {', '.join(bugs)}")
     return 1 if missed else 0
 
 
-def window_of(kinds: Sequence[Kind]) -> Window:
+def make_self_test_window(kinds: Sequence[FaultKind]) -> FaultWindow:
     """Build a window of consecutive faults. Each targets the leader, except for ``KILL_ALL``."""
     step_s = 2 * SELF_TEST_FAULT_S
     faults = []
     for number, kind in enumerate(kinds):
-        ranks = tuple(range(SELF_TEST_NODES)) if kind is Kind.KILL_ALL else (0,)
+        ranks = tuple(range(SELF_TEST_NODES)) if kind is FaultKind.KILL_ALL else (0,)
         start_s = SELF_TEST_START_S + number * step_s
         faults.append(Fault(kind, start_s, SELF_TEST_FAULT_S, ranks, severity=0.5, resets=False))
-    return Window(tuple(faults), SELF_TEST_START_S + len(kinds) * step_s, calm_s=1.0)
+    return FaultWindow(tuple(faults), SELF_TEST_START_S + len(kinds) * step_s, quiet_period_s=1.0)
 
 
 def parse_arguments(arguments: Sequence[str] | None) -> argparse.Namespace:
@@ -236,7 +255,11 @@ def parse_arguments(arguments: Sequence[str] | None) -> argparse.Namespace:
         " (default: alternate, if possible)",
     )
     parser.add_argument(
-        "--only", type=Kind, nargs="+", metavar="KIND", help=f"inject only these faults: {', '.join(Kind)}"
+        "--only",
+        type=FaultKind,
+        nargs="+",
+        metavar="KIND",
+        help=f"inject only these faults: {', '.join(FaultKind)}",
     )
     parser.add_argument("--clients", type=int, default=24, help="clients for single keys (default: 24)")
     parser.add_argument(
@@ -267,15 +290,15 @@ def main(arguments: Sequence[str] | None = None) -> int:
     parent = options.directory or next((path for path in (Path("/var/tmp"),) if path.is_dir()), None)
     root = Path(tempfile.mkdtemp(prefix="raftkv-nemesis-", dir=parent))
     try:
-        machine = examine_machine(root, options.network)
+        machine = detect_capabilities(root, options.network)
         for line in machine.not_tested:
-            say(f"NOT TESTED: {line}")
+            print_flushed(f"NOT TESTED: {line}")
         lacks_namespaces = options.network == "netns" and not machine.namespaces
         if lacks_namespaces or (options.no_skips and machine.not_tested):
             return 2
-        return (self_test if options.self_test else run_all)(options, root, machine)
+        return (self_test if options.self_test else run_all_rounds)(options, root, machine)
     except KeyboardInterrupt:
-        say(f"Interrupted. Data and logs are in {root}")
+        print_flushed(f"Interrupted. Data and logs are in {root}")
         return 130
     finally:
         if not any(path.name.startswith("round-") for path in root.iterdir()):

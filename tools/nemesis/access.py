@@ -14,23 +14,23 @@ from collections.abc import Sequence
 from typing import Any
 
 from raftkv.verify.history import RecordedOutcome
-from tests.support.cluster.harness import Cluster
+from tests.support.cluster.harness import ProcessCluster
 from tools.nemesis.client import WorkloadClient
-from tools.nemesis.final_state import Data
+from tools.nemesis.final_state import ItemsByKey
 from tools.nemesis.http_client import kv_path
-from tools.nemesis.request_log import PREFIX, Recorder, Request, select
+from tools.nemesis.request_log import PREFIX, LoggedRequest, RequestRecorder, select_requests
 
 WORKER = "worker"
 GUEST = "guest"
 PREFIXES = {WORKER: "", GUEST: "guests/"}  # the key prefix that each user may read, write and watch
 FORBIDDEN_KEYS = f"{PREFIX}forbidden/"
-REFUSED = (401, 403)
+REJECTED_STATUSES = (401, 403)
 ATTEMPTS_PER_TOKEN = 10
 PAUSE_S = 0.1
 TIMEOUT_MS = 3_000  # for account changes, which wait for all groups
 
 
-async def create_users(cluster: Cluster) -> dict[str, str]:
+async def create_users(cluster: ProcessCluster) -> dict[str, str]:
     """Create the users in ``PREFIXES``, and return a token for each. Raise AssertionError on timeout."""
     tokens: dict[str, str] = {}
 
@@ -50,20 +50,22 @@ async def create_users(cluster: Cluster) -> dict[str, str]:
     return tokens
 
 
-class Intruder(WorkloadClient):
-    errors = (*REFUSED, 404, 409)  # the checker reports 404 and 409 as violations
+class UnauthorizedClient(WorkloadClient):
+    errors = (*REJECTED_STATUSES, 404, 409)  # the checker reports 404 and 409 as violations
 
-    def __init__(self, name: str, nodes: list[str], rng: random.Random, record: Recorder, token: str) -> None:
+    def __init__(
+        self, name: str, nodes: list[str], rng: random.Random, record: RequestRecorder, token: str
+    ) -> None:
         """Create a client that sends ``token``, or no credentials if it is empty."""
         super().__init__(name, nodes, rng, record)
         self._token = token
 
     async def run(self, stopping: asyncio.Event) -> None:
         while not stopping.is_set():
-            await self.intrude(self._token, stale=True)
+            await self.send_forbidden_request(self._token, stale=True)
         self.close()
 
-    async def intrude(self, token: str, *, stale: bool) -> None:
+    async def send_forbidden_request(self, token: str, *, stale: bool) -> None:
         """Send one forbidden request to a random node. If ``stale`` is set, it may be a stale read."""
         key = f"{FORBIDDEN_KEYS}{self.rng.randrange(1_000)}"
         put = {"put": {"key": key, "value": ""}}
@@ -80,11 +82,13 @@ class Intruder(WorkloadClient):
         method, path, document, query = self.rng.choice(requests)
         self.switch_node()
         params = {"request": f"{method} {path} {query} at {self.node}"}
-        await self.send("intrude", method, path, document, query=query, headers=_bearer(token), params=params)
-        await self.between_requests(failed=False, pause_s=PAUSE_S)
+        await self.send(
+            "intrude", method, path, document, query=query, headers=_make_auth_headers(token), params=params
+        )
+        await self.pause_between_requests(failed=False, pause_s=PAUSE_S)
 
 
-class FormerWorker(Intruder):
+class RevokedTokenClient(UnauthorizedClient):
     """A client that creates and revokes tokens as the administrator, and then tries to use them.
 
     A partitioned node may still serve stale reads for a revoked token, and a partitioned group may serve any
@@ -94,15 +98,15 @@ class FormerWorker(Intruder):
 
     async def run(self, stopping: asyncio.Event) -> None:
         while not stopping.is_set():
-            token = await self._revoked_token()
+            token = await self._create_revoked_token()
             for _ in range(ATTEMPTS_PER_TOKEN if token else 0):
-                await self.intrude(token, stale=False)
-            await self.between_requests(failed=not token, pause_s=PAUSE_S)
+                await self.send_forbidden_request(token, stale=False)
+            await self.pause_between_requests(failed=not token, pause_s=PAUSE_S)
         self.close()
 
-    async def _revoked_token(self) -> str:
+    async def _create_revoked_token(self) -> str:
         """Create, use and revoke a token. Return the token, or "" after a failure."""
-        admin_headers = _bearer(self._token)
+        admin_headers = _make_auth_headers(self._token)
         created = await self.send(
             "create token",
             "POST",
@@ -116,7 +120,7 @@ class FormerWorker(Intruder):
         token: str = created.response["token"]
         self.switch_node()
         await self.send(
-            "use token", "GET", "/v1/kv", query={"prefix": FORBIDDEN_KEYS}, headers=_bearer(token)
+            "use token", "GET", "/v1/kv", query={"prefix": FORBIDDEN_KEYS}, headers=_make_auth_headers(token)
         )
         path = f"/v1/tokens/{created.response['id']}"
         revoked = await self.send(
@@ -125,21 +129,23 @@ class FormerWorker(Intruder):
         return token if revoked.ok and not revoked.response.get("unconfirmed_groups") else ""
 
 
-def _bearer(token: str) -> dict[str, str]:
+def _make_auth_headers(token: str) -> dict[str, str]:
     return {"Authorization": token and f"Bearer {token}"}
 
 
 # -- checker -----------------------------------------------------------------------------------------------
 
 
-def check_responses(requests: Sequence[Request], data: Data) -> list[str]:
+def check_responses(requests: Sequence[LoggedRequest], data: ItemsByKey) -> list[str]:
     """Return a violation for each forbidden request that wasn't rejected, and each forbidden key."""
-    completed = [request for request in select(requests, "intrude") if request.outcome is RecordedOutcome.OK]
+    completed = [
+        request for request in select_requests(requests, "intrude") if request.outcome is RecordedOutcome.OK
+    ]
     return [
         *(
             f"{request.client} got {request.status} for {request.params['request']}"
             for request in completed
-            if request.status not in REFUSED
+            if request.status not in REJECTED_STATUSES
         ),
         *(
             f"{key!r} was written without permission"
@@ -149,12 +155,12 @@ def check_responses(requests: Sequence[Request], data: Data) -> list[str]:
     ]
 
 
-def count(requests: Sequence[Request]) -> Counter[str]:
-    statuses = Counter(request.status for request in select(requests, "intrude"))
+def count(requests: Sequence[LoggedRequest]) -> Counter[str]:
+    statuses = Counter(request.status for request in select_requests(requests, "intrude"))
     return Counter(
         {
             "refused: no credentials": statuses[401],
             "refused: no permission": statuses[403],
-            "tokens revoked": sum(request.ok for request in select(requests, "revoke token")),
+            "tokens revoked": sum(request.ok for request in select_requests(requests, "revoke token")),
         }
     )

@@ -16,25 +16,25 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from raftkv.verify.history import RecordedOutcome
-from tests.support.cluster.harness import Cluster
+from tests.support.cluster.harness import ProcessCluster
 from tools.nemesis.change_log import Change, ChangeLog
 from tools.nemesis.client import WorkloadClient
-from tools.nemesis.final_state import Data
-from tools.nemesis.request_log import PREFIX, Request, RevisionTimes, select
+from tools.nemesis.final_state import ItemsByKey
+from tools.nemesis.request_log import PREFIX, LoggedRequest, RevisionTimes, select_requests
 
 KEYS = f"{PREFIX}{{bank}}/"  # tagged, because a transaction's keys must be in one shard
 ACCOUNTS = [f"{KEYS}account/{number}" for number in range(6)]
 COUNTERS = [f"{KEYS}counter/{number}" for number in range(2)]
-IDS = f"{KEYS}done/"
+TXN_ID_PREFIX = f"{KEYS}done/"
 INITIAL_BALANCE = 100
 TOTAL = INITIAL_BALANCE * len(ACCOUNTS)
 PAUSE_S = 0.04
 MAX_ATTEMPTS = 6
-RETRY_ANYWAY = 0.2  # probability of a retry after a response
-SET_UP = "set-up"
+EXTRA_RETRY_PROBABILITY = 0.2  # probability of a retry after a response
+SETUP_CLIENT = "set-up"
 
 
-def transaction(params: Mapping[str, Any]) -> dict[str, Any]:
+def build_transaction(params: Mapping[str, Any]) -> dict[str, Any]:
     """Build the JSON document of a transaction.
 
     Args:
@@ -53,24 +53,35 @@ def transaction(params: Mapping[str, Any]) -> dict[str, Any]:
 
 def id_key(transaction_id: str) -> str:
     """Return the key that holds the id of the client's last transaction."""
-    return f"{IDS}{transaction_id.rpartition('-')[0]}"
+    return f"{TXN_ID_PREFIX}{transaction_id.rpartition('-')[0]}"
 
 
-async def create_accounts(cluster: Cluster) -> Request:
+async def create_accounts(cluster: ProcessCluster) -> LoggedRequest:
     """Create the accounts, once the cluster accepts transactions. Raise AssertionError on timeout."""
-    params = {"id": f"{SET_UP}-0", "amounts": dict.fromkeys(ACCOUNTS, INITIAL_BALANCE)}
-    completed: list[Request] = []
+    params = {"id": f"{SETUP_CLIENT}-0", "amounts": dict.fromkeys(ACCOUNTS, INITIAL_BALANCE)}
+    completed: list[LoggedRequest] = []
 
     async def try_create() -> bool:
         call_time = time.monotonic()
         leader = await cluster.leader()
         response = await cluster.request(
-            "POST", leader, "/v1/txn", json=transaction(params), headers={"Idempotency-Key": SET_UP}
+            "POST",
+            leader,
+            "/v1/txn",
+            json=build_transaction(params),
+            headers={"Idempotency-Key": SETUP_CLIENT},
         )
         if response.status == 200:
             completed.append(
-                Request(
-                    SET_UP, "txn", call_time, time.monotonic(), RecordedOutcome.OK, 200, params, response.body
+                LoggedRequest(
+                    SETUP_CLIENT,
+                    "txn",
+                    call_time,
+                    time.monotonic(),
+                    RecordedOutcome.OK,
+                    200,
+                    params,
+                    response.body,
                 )
             )
         return bool(completed)
@@ -97,14 +108,14 @@ class BankClient(WorkloadClient):
                 for item in request.response.get("items", []):
                     mod_revisions[item["key"]] = item["mod_revision"]
                 revision = max(revision, request.revision or 0)
-            await self.between_requests(failed=not request.ok, pause_s=PAUSE_S)
+            await self.pause_between_requests(failed=not request.ok, pause_s=PAUSE_S)
         self.close()
 
     def _new_params(self, amounts: Mapping[str, int]) -> dict[str, Any]:
         self._transactions += 1
         return {"id": f"{self.name}-{self._transactions}", "amounts": amounts}
 
-    async def _transfer(self, mod_revisions: Mapping[str, int]) -> Request:
+    async def _transfer(self, mod_revisions: Mapping[str, int]) -> LoggedRequest:
         source, target = self.rng.sample(ACCOUNTS, 2)
         amount = self.rng.randint(1, 30)
         params = self._new_params({source: -amount, target: amount})
@@ -112,21 +123,21 @@ class BankClient(WorkloadClient):
             params["if_unchanged"] = [source, mod_revisions[source]]
         if self.rng.random() < 0.5:
             return await self._send_idempotent(params)
-        return await self.send("txn", "POST", "/v1/txn", transaction(params), params=params)
+        return await self.send("txn", "POST", "/v1/txn", build_transaction(params), params=params)
 
-    async def _send_idempotent(self, params: dict[str, Any]) -> Request:
+    async def _send_idempotent(self, params: dict[str, Any]) -> LoggedRequest:
         """Send a transaction with an idempotency key until there is a response, and sometimes again."""
         headers = {"Idempotency-Key": params["id"]}
         for _ in range(MAX_ATTEMPTS):
             request = await self.send(
-                "txn", "POST", "/v1/txn", transaction(params), headers=headers, params=params
+                "txn", "POST", "/v1/txn", build_transaction(params), headers=headers, params=params
             )
-            if request.ok and self.rng.random() >= RETRY_ANYWAY:
+            if request.ok and self.rng.random() >= EXTRA_RETRY_PROBABILITY:
                 break
             self.switch_node()
         return request
 
-    async def _read_accounts(self, last_seen: int) -> Request:
+    async def _read_accounts(self, last_seen: int) -> LoggedRequest:
         query = {"prefix": f"{KEYS}account/"}
         draw = self.rng.random()
         params: dict[str, Any] = {}
@@ -146,7 +157,7 @@ class ShardedBankClient(BankClient):
 # -- checker -----------------------------------------------------------------------------------------------
 
 
-def check_responses(requests: Sequence[Request], data: Data) -> list[str]:
+def check_responses(requests: Sequence[LoggedRequest], data: ItemsByKey) -> list[str]:
     """Return the violations that can be detected without the change log."""
     violations = []
     # Bounds on how often each key was changed.
@@ -169,7 +180,7 @@ def check_responses(requests: Sequence[Request], data: Data) -> list[str]:
             violations.append(
                 f"{key} was changed {changes} times, not {min_changes[key]} to {max_changes[key]} times"
             )
-    reads = [request for request in select(requests, "total") if request.ok]
+    reads = [request for request in select_requests(requests, "total") if request.ok]
     totals = {
         sum(int(item["value"]) for item in read.response["items"])
         for read in reads
@@ -179,37 +190,37 @@ def check_responses(requests: Sequence[Request], data: Data) -> list[str]:
     return violations + [f"the total of all accounts is {total}" for total in sorted(totals - {TOTAL})]
 
 
-def _attempts_by_id(requests: Sequence[Request]) -> dict[str, list[Request]]:
-    by_id: defaultdict[str, list[Request]] = defaultdict(list)
-    for request in select(requests, "txn"):
+def _attempts_by_id(requests: Sequence[LoggedRequest]) -> dict[str, list[LoggedRequest]]:
+    by_id: defaultdict[str, list[LoggedRequest]] = defaultdict(list)
+    for request in select_requests(requests, "txn"):
         by_id[request.params["id"]].append(request)
     return by_id
 
 
-def check(requests: Sequence[Request], log: ChangeLog, times: RevisionTimes) -> list[str]:
+def check(requests: Sequence[LoggedRequest], log: ChangeLog, times: RevisionTimes) -> list[str]:
     """Check the requests against the change log, and return the violations."""
     applied: defaultdict[str, list[int]] = defaultdict(list)
     for change in log.changes:
-        if change.key.startswith(IDS) and change.value is not None:
+        if change.key.startswith(TXN_ID_PREFIX) and change.value is not None:
             applied[change.value].append(change.revision)
     violations = []
     for name, attempts in _attempts_by_id(requests).items():
         violations += [
             f"transaction {name} {violation}"
-            for violation in _check_one(attempts, applied.pop(name, []), log, times)
+            for violation in _check_transaction(attempts, applied.pop(name, []), log, times)
         ]
     violations += [
         f"transaction {name} was never requested, but applied at {revisions}"
         for name, revisions in applied.items()
     ]
     violations += _check_ids(log)
-    for request in select(requests, "total"):
+    for request in select_requests(requests, "total"):
         violations += _check_read(request, log, times)
     return violations
 
 
-def _check_one(
-    attempts: Sequence[Request], revisions: Sequence[int], log: ChangeLog, times: RevisionTimes
+def _check_transaction(
+    attempts: Sequence[LoggedRequest], revisions: Sequence[int], log: ChangeLog, times: RevisionTimes
 ) -> list[str]:
     """Check the requests of one transaction, which was applied at ``revisions``."""
     first = attempts[0]
@@ -234,9 +245,10 @@ def _check_effect(
 ) -> list[str]:
     violations = []
     expected = {
-        key: str(_number(log.at(key, revision - 1)) + amount) for key, amount in params["amounts"].items()
+        key: str(_parse_int_value(log.get_at_revision(key, revision - 1)) + amount)
+        for key, amount in params["amounts"].items()
     } | {id_key(params["id"]): params["id"]}
-    actual = {change.key: change.value for change in log.of_revision[revision]}
+    actual = {change.key: change.value for change in log.by_revision[revision]}
     if actual != expected:
         violations.append(f"wrote {actual} at revision {revision}, not {expected}")
     if not _condition_holds(params, revision - 1, log):
@@ -246,7 +258,9 @@ def _check_effect(
     return violations
 
 
-def _check_response(request: Request, log: ChangeLog, times: RevisionTimes, call_time: float) -> list[str]:
+def _check_response(
+    request: LoggedRequest, log: ChangeLog, times: RevisionTimes, call_time: float
+) -> list[str]:
     revision = request.revision or 0
     response = request.response
     seen = times.highest_before(call_time)
@@ -260,8 +274,8 @@ def _check_response(request: Request, log: ChangeLog, times: RevisionTimes, call
     returned = [
         (result["increment"]["value"], result["increment"]["version"]) for result in response["results"][:-1]
     ]
-    changes = [log.at(key, revision) for key in request.params["amounts"]]
-    expected = [(_number(change), change.version if change else 0) for change in changes]
+    changes = [log.get_at_revision(key, revision) for key in request.params["amounts"]]
+    expected = [(_parse_int_value(change), change.version if change else 0) for change in changes]
     return [] if returned == expected else [f"returned {returned} at revision {revision}, not {expected}"]
 
 
@@ -269,21 +283,21 @@ def _condition_holds(params: Mapping[str, Any], revision: int, log: ChangeLog) -
     if "if_unchanged" not in params:
         return True
     key, mod_revision = params["if_unchanged"]
-    change = log.at(key, revision)
+    change = log.get_at_revision(key, revision)
     return bool(mod_revision == (change.revision if change else 0))
 
 
 def _check_ids(log: ChangeLog) -> list[str]:
     """Check that accounts and counters only change at revisions that also write a transaction id."""
     violations = []
-    for revision, changes in log.of_revision.items():
+    for revision, changes in log.by_revision.items():
         keys = {change.key for change in changes}
-        if keys & {*ACCOUNTS, *COUNTERS} and not any(key.startswith(IDS) for key in keys):
+        if keys & {*ACCOUNTS, *COUNTERS} and not any(key.startswith(TXN_ID_PREFIX) for key in keys):
             violations.append(f"revision {revision} isn't of a transaction: {changes}")
     return violations
 
 
-def _check_read(request: Request, log: ChangeLog, times: RevisionTimes) -> list[str]:
+def _check_read(request: LoggedRequest, log: ChangeLog, times: RevisionTimes) -> list[str]:
     if not request.ok:
         return []
     items = request.response["items"]
@@ -298,22 +312,22 @@ def _check_read(request: Request, log: ChangeLog, times: RevisionTimes) -> list[
 def _check_items(items: Sequence[Mapping[str, Any]], revision: int, log: ChangeLog) -> list[str]:
     """Check ``items``, a read of all accounts at ``revision``, against the change log."""
     returned = {item["key"]: (item["value"], item["mod_revision"], item["version"]) for item in items}
-    changes = {key: log.at(key, revision) for key in ACCOUNTS}
+    changes = {key: log.get_at_revision(key, revision) for key in ACCOUNTS}
     expected = {
         key: (change.value, change.revision, change.version) for key, change in changes.items() if change
     }
     return [] if returned == expected else [f"returned {returned} at revision {revision}, not {expected}"]
 
 
-def _number(change: Change | None) -> int:
+def _parse_int_value(change: Change | None) -> int:
     return int(change.value) if change is not None and change.value is not None else 0
 
 
-def count(requests: Sequence[Request]) -> Counter[str]:
-    attempts = Counter(request.params["id"] for request in select(requests, "txn"))
+def count(requests: Sequence[LoggedRequest]) -> Counter[str]:
+    attempts = Counter(request.params["id"] for request in select_requests(requests, "txn"))
     succeeded = {
         request.params["id"]: request.response["succeeded"]
-        for request in select(requests, "txn")
+        for request in select_requests(requests, "txn")
         if request.ok
     }
     return Counter(
@@ -321,6 +335,6 @@ def count(requests: Sequence[Request]) -> Counter[str]:
             "transactions succeeded": sum(succeeded.values()),
             "transactions not succeeded": sum(not has_succeeded for has_succeeded in succeeded.values()),
             "transactions retried": sum(attempts[name] > 1 for name in succeeded),
-            "totals read": sum(request.ok for request in select(requests, "total")),
+            "totals read": sum(request.ok for request in select_requests(requests, "total")),
         }
     )

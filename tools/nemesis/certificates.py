@@ -14,7 +14,7 @@ from tests.support.cluster.access import CA_VARIABLE, TOKEN_VARIABLE
 from tools.nemesis.hosts import Host
 
 
-class Certificates:
+class RoundCredentials:
     """The TLS files and root token of a round.
 
     Inside its ``with`` block, clients use TLS and the token, as do child processes that are started there.

@@ -17,8 +17,8 @@ from typing import Any
 import aiohttp
 
 from raftkv.verify.history import Delete, DeleteResult, History, Put, RecordedOutcome, WriteResult
-from tests.support.cluster.access import credentials, tls
-from tests.support.cluster.harness import Node
+from tests.support.cluster.access import get_auth_headers, get_tls_context
+from tests.support.cluster.harness import HarnessNode
 from tools.nemesis.request_log import FIRST_KEY, RevisionTimes
 
 READ_TIMEOUT_S = 60.0
@@ -55,19 +55,19 @@ class ChangeLog:
     def __init__(self, changes: Sequence[Change]) -> None:
         """Index ``changes``, which must be sorted by revision."""
         self.changes = list(changes)
-        self.of_key: defaultdict[str, list[Change]] = defaultdict(list)
-        self.of_revision: defaultdict[int, list[Change]] = defaultdict(list)
+        self.by_key: defaultdict[str, list[Change]] = defaultdict(list)
+        self.by_revision: defaultdict[int, list[Change]] = defaultdict(list)
         for change in changes:
-            self.of_key[change.key].append(change)
-            self.of_revision[change.revision].append(change)
+            self.by_key[change.key].append(change)
+            self.by_revision[change.revision].append(change)
 
     @property
     def last_revision(self) -> int:
         return self.changes[-1].revision if self.changes else 0
 
-    def at(self, key: str, revision: int) -> Change | None:
+    def get_at_revision(self, key: str, revision: int) -> Change | None:
         """Return the change that wrote the key's value as of ``revision``, or None if it didn't exist."""
-        changes = self.of_key.get(key, [])
+        changes = self.by_key.get(key, [])
         index = bisect_right(changes, revision, key=lambda change: change.revision)
         latest = changes[index - 1] if index else None
         return None if latest is None or latest.value is None else latest
@@ -88,29 +88,29 @@ class ChangeLog:
             if change.revision < previous:
                 violations.append(f"{change} follows revision {previous}")
             previous = change.revision
-            old = self.at(change.key, change.revision - 1)
+            old = self.get_at_revision(change.key, change.revision - 1)
             if change.value is None:
                 violations += [] if old else [f"{change}: the key didn't exist"]
                 continue
             expected = (old.create_revision, old.version + 1) if old else (change.revision, 1)
             if (change.create_revision, change.version) != expected:
                 violations.append(f"{change}: create revision and version should be {expected}")
-        for revision, changes in self.of_revision.items():
+        for revision, changes in self.by_revision.items():
             if len({change.key for change in changes}) < len(changes):
                 violations.append(f"revision {revision} changes a key twice")
         return violations
 
 
-async def read_change_log(node: Node, last: int) -> ChangeLog:
+async def read_change_log(node: HarnessNode, last: int) -> ChangeLog:
     """Read the changes up to revision ``last`` from one node. Raise AssertionError if the watch fails."""
     changes: list[Change] = []
     url = f"{node.url}/v1/watch?prefix=&from=1"
-    headers = {"Accept": "application/x-ndjson", **credentials()}
+    headers = {"Accept": "application/x-ndjson", **get_auth_headers()}
     timeout = aiohttp.ClientTimeout(READ_TIMEOUT_S)
     try:
         async with (
             aiohttp.ClientSession() as session,
-            session.get(url, headers=headers, timeout=timeout, ssl=tls() or True) as response,
+            session.get(url, headers=headers, timeout=timeout, ssl=get_tls_context() or True) as response,
         ):
             assert response.status == 200, f"Can't watch {node.name}: {response.status}"
             async for line in response.content:
@@ -128,7 +128,7 @@ async def read_change_log(node: Node, last: int) -> ChangeLog:
     raise AssertionError(f"Watch of {node.name} ended before revision {last}")
 
 
-async def read_change_logs(nodes: Sequence[Node], last: int) -> tuple[ChangeLog, list[str]]:
+async def read_change_logs(nodes: Sequence[HarnessNode], last: int) -> tuple[ChangeLog, list[str]]:
     """Return the first node's log, and as violations its inconsistencies and differences from other nodes."""
     first, *others = await asyncio.gather(*(read_change_log(node, last) for node in nodes))
     violations = first.check()[:MAX_REPORTED]
@@ -163,8 +163,8 @@ def check_history(log: ChangeLog, history: History, times: RevisionTimes) -> lis
         if not operation.has_changed_store or revision is None:
             continue
         acknowledged.add(revision)
-        changes = log.of_revision.get(revision, [])
-        if [(change.key, change.value) for change in changes] != [(key, value)] or not _same_version(
+        changes = log.by_revision.get(revision, [])
+        if [(change.key, change.value) for change in changes] != [(key, value)] or not _has_same_version(
             operation.result, changes
         ):
             violations.append(f"acknowledged {Change(revision, key, value)}, but found {changes}")
@@ -180,7 +180,7 @@ def check_history(log: ChangeLog, history: History, times: RevisionTimes) -> lis
     return violations[:MAX_REPORTED]
 
 
-def _same_version(result: Any, changes: Iterable[Change]) -> bool:
+def _has_same_version(result: Any, changes: Iterable[Change]) -> bool:
     return isinstance(result, DeleteResult) or all(
         isinstance(result, WriteResult) and result.version in (None, change.version) for change in changes
     )

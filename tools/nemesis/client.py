@@ -14,10 +14,10 @@ from typing import Any
 from urllib.parse import urlencode
 
 from raftkv.verify.history import RecordedOutcome
-from tests.support.cluster.connection import Connection, NoResponse, NotSent
+from tests.support.cluster.connection import NoResponse, RawHttpConnection, RequestNotSent
 from tools.nemesis.http_client import EXTRA_TIMEOUT_S, UNAVAILABLE, UnexpectedResponse
 from tools.nemesis.pause import pause
-from tools.nemesis.request_log import Recorder, Request
+from tools.nemesis.request_log import LoggedRequest, RequestRecorder
 
 # In reality, clients run on other machines. Here they must not slow down the nodes.
 NICENESS = 5
@@ -25,7 +25,7 @@ SWITCH_PROBABILITY = 0.05
 FAILURE_PAUSE_S = 0.05  # a stopped node refuses connections immediately
 
 
-class Client:
+class NodeSwitchingClient:
     """A client that switches to a random node occasionally, and after each failure."""
 
     def __init__(self, name: str, nodes: list[str], rng: random.Random) -> None:
@@ -33,20 +33,20 @@ class Client:
         self.name = name
         self.rng = rng
         self._nodes = nodes
-        self._connections: dict[str, Connection] = {}
+        self._connections: dict[str, RawHttpConnection] = {}
         self.node = rng.choice(nodes)
 
-    def connection(self) -> Connection:
+    def connection(self) -> RawHttpConnection:
         """Return the connection to the current node, creating it if necessary."""
         if self.node not in self._connections:
             host, port = self.node.rsplit(":", 1)
-            self._connections[self.node] = Connection(host, int(port))
+            self._connections[self.node] = RawHttpConnection(host, int(port))
         return self._connections[self.node]
 
     def switch_node(self) -> None:
         self.node = self.rng.choice(self._nodes)
 
-    async def between_requests(self, *, failed: bool, pause_s: float) -> None:
+    async def pause_between_requests(self, *, failed: bool, pause_s: float) -> None:
         """Pause, for ``pause_s`` on average, and perhaps switch to another node."""
         if failed or self.rng.random() < SWITCH_PROBABILITY:
             self.switch_node()
@@ -57,7 +57,7 @@ class Client:
             connection.close()
 
 
-class WorkloadClient(Client):
+class WorkloadClient(NodeSwitchingClient):
     """A client that records its requests.
 
     ``errors`` lists the error statuses that the workload expects, besides ``UNAVAILABLE``.
@@ -65,7 +65,7 @@ class WorkloadClient(Client):
 
     errors: tuple[int, ...] = ()
 
-    def __init__(self, name: str, nodes: list[str], rng: random.Random, record: Recorder) -> None:
+    def __init__(self, name: str, nodes: list[str], rng: random.Random, record: RequestRecorder) -> None:
         super().__init__(name, nodes, rng)
         self.record = record
 
@@ -84,7 +84,7 @@ class WorkloadClient(Client):
         params: dict[str, Any] | None = None,
         timeout_ms: int = 1_000,
         wait_ms: int = 0,
-    ) -> Request:
+    ) -> LoggedRequest:
         """Send a request once, and record it.
 
         ``wait_ms`` is how long the server may wait in addition to its timeout.
@@ -99,9 +99,9 @@ class WorkloadClient(Client):
         call_time = time.monotonic()
         try:
             response = await self.connection().request(method, target, timeout_s, headers or {}, body)
-        except (NotSent, NoResponse) as error:
-            outcome = RecordedOutcome.FAIL if isinstance(error, NotSent) else RecordedOutcome.UNKNOWN
-            request = Request(self.name, kind, call_time, math.inf, outcome, params=params)
+        except (RequestNotSent, NoResponse) as error:
+            outcome = RecordedOutcome.FAIL if isinstance(error, RequestNotSent) else RecordedOutcome.UNKNOWN
+            request = LoggedRequest(self.name, kind, call_time, math.inf, outcome, params=params)
         else:
             outcome = RecordedOutcome.OK
             if response.status in UNAVAILABLE:
@@ -115,21 +115,21 @@ class WorkloadClient(Client):
                     f"{method} {target} {body!r}: {response.status} {response.body[:300]!r}"
                 )
             return_time = time.monotonic() if outcome is not RecordedOutcome.UNKNOWN else math.inf
-            request = Request(
+            request = LoggedRequest(
                 self.name, kind, call_time, return_time, outcome, response.status, params, response.json
             )
         self.record(request)
         return request
 
 
-async def follow_members(nodes: list[str], stopping: asyncio.Event) -> None:
+async def read_member_updates(nodes: list[str], stopping: asyncio.Event) -> None:
     """Update ``nodes`` from each line of standard input, and set ``stopping`` at EOF."""
     while line := await asyncio.to_thread(sys.stdin.readline):
         nodes[:] = line.strip().split(",")
     stopping.set()
 
 
-def run_process(run: Callable[[], Coroutine[Any, Any, None]]) -> int:
+def run_client_process(run: Callable[[], Coroutine[Any, Any, None]]) -> int:
     """Run the clients, and return the exit code. Print any UnexpectedResponse to stderr, and return 1."""
     os.nice(NICENESS)
     try:
@@ -138,15 +138,15 @@ def run_process(run: Callable[[], Coroutine[Any, Any, None]]) -> int:
         unexpected, others = group.split(UnexpectedResponse)
         if others is not None or unexpected is None:
             raise
-        sys.stderr.writelines(f"{error}\n" for error in flatten(unexpected))
+        sys.stderr.writelines(f"{error}\n" for error in flatten_exceptions(unexpected))
         return 1
     return 0
 
 
-def flatten(error: Exception) -> Iterator[Exception]:
+def flatten_exceptions(error: Exception) -> Iterator[Exception]:
     """Yield the leaf exceptions of a possibly nested exception group."""
     if isinstance(error, ExceptionGroup):
         for child in error.exceptions:
-            yield from flatten(child)
+            yield from flatten_exceptions(child)
     else:
         yield error

@@ -8,21 +8,21 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
 
-from tests.support.cluster.disk_faults import strace_options
-from tests.support.cluster.harness import Node
+from tests.support.cluster.disk_faults import build_strace_options
+from tests.support.cluster.harness import HarnessNode
 from tests.support.waiting import until
 
 DETACH_DEADLINE_S = 10.0
 
 
 @asynccontextmanager
-async def fdatasync_fault(node: Node, directory: Path, injection: str) -> AsyncIterator[Path]:
+async def fdatasync_fault(node: HarnessNode, directory: Path, injection: str) -> AsyncIterator[Path]:
     """Inject a fault into the node's fdatasync calls with strace.
 
     Yields the path of strace's output, which is complete once the context exits.
     """
     output = directory / f"{node.name}.strace"
-    command = ["strace", "-f", *strace_options(injection, output), "-p", str(node.pid)]
+    command = ["strace", "-f", *build_strace_options(injection, output), "-p", str(node.pid)]
     # Not an asyncio subprocess: its own wait for the process would compete with ``terminate``.
     tracer = await asyncio.to_thread(
         subprocess.Popen, command, stdin=subprocess.DEVNULL, stderr=subprocess.DEVNULL

@@ -22,11 +22,11 @@ from raftkv.verify.history import (
     RecordedOutcome,
     WriteResult,
 )
-from tests.support.cluster.connection import Connection
-from tests.support.cluster.harness import Cluster, Node
+from tests.support.cluster.connection import RawHttpConnection
+from tests.support.cluster.harness import HarnessNode, ProcessCluster
 from tests.support.waiting import until
-from tools.nemesis.http_client import perform
-from tools.nemesis.membership import voters
+from tools.nemesis.http_client import perform_action
+from tools.nemesis.membership import fetch_voters
 from tools.nemesis.request_log import FIRST_KEY
 
 SETTLE_DEADLINE_S = 20.0
@@ -34,18 +34,18 @@ PAGE_KEYS = 500
 TIMEOUT_MS = 10_000
 MAX_REPORTED = 5
 
-Data = Mapping[bytes, Item]
+ItemsByKey = Mapping[bytes, Item]
 
 
 @dataclass(frozen=True, slots=True)
 class NodeState:
     """(revision, data) of a node, from a stale and a linearizable listing."""
 
-    stale: tuple[int, Data]
-    linearizable: tuple[int, Data]
+    stale: tuple[int, ItemsByKey]
+    linearizable: tuple[int, ItemsByKey]
 
 
-async def read_final_state(groups: Sequence[Cluster]) -> tuple[Data, History, list[str]]:
+async def read_final_state(groups: Sequence[ProcessCluster]) -> tuple[ItemsByKey, History, list[str]]:
     """Wait until the nodes of each group have applied the same entries, then read and compare their data.
 
     Returns:
@@ -55,7 +55,7 @@ async def read_final_state(groups: Sequence[Cluster]) -> tuple[Data, History, li
     nodes = [node for group in groups for node in group.nodes]
     try:
         for group in groups:
-            await _until_equal(group)
+            await _wait_until_converged(group)
         async with asyncio.timeout(SETTLE_DEADLINE_S):
             states, operations = await _read_states(nodes)
     except (AssertionError, TimeoutError) as error:
@@ -69,7 +69,7 @@ async def read_final_state(groups: Sequence[Cluster]) -> tuple[Data, History, li
     return states[nodes[0].name].linearizable[1], operations, [*violations, *compare_states(states)]
 
 
-async def _until_equal(cluster: Cluster) -> None:
+async def _wait_until_converged(cluster: ProcessCluster) -> None:
     """Wait until all nodes have applied the same entries. Raise AssertionError on timeout."""
 
     async def has_converged() -> bool:
@@ -82,10 +82,10 @@ async def _until_equal(cluster: Cluster) -> None:
     await until(has_converged, "all nodes have applied the same entries", SETTLE_DEADLINE_S)
 
 
-async def check_members(cluster: Cluster) -> list[str]:
+async def check_members(cluster: ProcessCluster) -> list[str]:
     """Check that every node reports exactly the cluster's nodes as voters, and return the violations."""
     expected = sorted(node.name for node in cluster.nodes)
-    voters_by_node = {node.name: await voters(cluster, node) for node in cluster.nodes}
+    voters_by_node = {node.name: await fetch_voters(cluster, node) for node in cluster.nodes}
     return [
         f"{name} has the members {members}, not {expected}"
         for name, members in voters_by_node.items()
@@ -93,7 +93,7 @@ async def check_members(cluster: Cluster) -> list[str]:
     ]
 
 
-async def _read_states(nodes: Sequence[Node]) -> tuple[dict[str, NodeState], History]:
+async def _read_states(nodes: Sequence[HarnessNode]) -> tuple[dict[str, NodeState], History]:
     history: History = []
     states: dict[str, NodeState] = {}
     for node in nodes:
@@ -102,7 +102,7 @@ async def _read_states(nodes: Sequence[Node]) -> tuple[dict[str, NodeState], His
     return states, history
 
 
-async def _list_all(node: Node, history: History, *, stale: bool) -> tuple[int, Data]:
+async def _list_all(node: HarnessNode, history: History, *, stale: bool) -> tuple[int, ItemsByKey]:
     """List all keys on ``node``, and return the revision and the data.
 
     Listings of the single-key workload's keys are appended to ``history``.
@@ -110,7 +110,7 @@ async def _list_all(node: Node, history: History, *, stale: bool) -> tuple[int, 
     Raises:
         AssertionError: A listing failed.
     """
-    connection = Connection(node.host, node.port)
+    connection = RawHttpConnection(node.host, node.port)
     items: dict[bytes, Item] = {}
     revision = 0
     for first, end in ((b"", FIRST_KEY.encode()), (FIRST_KEY.encode(), None)):
@@ -118,7 +118,7 @@ async def _list_all(node: Node, history: History, *, stale: bool) -> tuple[int, 
         more = True
         while more:
             action = List(start, end, PAGE_KEYS, stale=stale)
-            operation = await perform(connection, f"final-{node.name}", action, TIMEOUT_MS)
+            operation = await perform_action(connection, f"final-{node.name}", action, TIMEOUT_MS)
             if end is not None:
                 history.append(operation)
             result = operation.result
@@ -150,7 +150,7 @@ def compare_states(states: Mapping[str, NodeState]) -> list[str]:
     return violations
 
 
-def find_lost_writes(history: History, data: Data) -> list[str]:
+def find_lost_writes(history: History, data: ItemsByKey) -> list[str]:
     """Return a violation for each key whose last acknowledged write is missing from ``data``.
 
     A later write with an unknown outcome may have overwritten it, which is not a violation.
@@ -170,14 +170,14 @@ def find_lost_writes(history: History, data: Data) -> list[str]:
     for key, (revision, operation) in sorted(last_writes.items()):
         item = data.get(key)
         overwritten = unknown_counts[key] and (item is None or (item.mod_revision or 0) > revision)
-        if not _is_result(item, revision, operation) and not overwritten:
+        if not _matches_write(item, revision, operation) and not overwritten:
             violations.append(
                 f"{key!r}: acknowledged {operation.action} at revision {revision}, but found {item}"
             )
     return violations
 
 
-def _is_result(item: Item | None, revision: int, operation: Operation) -> bool:
+def _matches_write(item: Item | None, revision: int, operation: Operation) -> bool:
     if isinstance(operation.result, DeleteResult):
         return item is None
     assert isinstance(operation.action, Put)

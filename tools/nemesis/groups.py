@@ -20,23 +20,23 @@ import aiohttp
 
 from raftkv.launcher import kill_all
 from raftkv.state_machine.store.ring import shard_of_key
-from tests.support.cluster.harness import Cluster, Node
+from tests.support.cluster.harness import HarnessNode, ProcessCluster
 from tests.support.waiting import until
 from tools.nemesis.fault_log import FaultLog
 from tools.nemesis.hosts import Host
 from tools.nemesis.http_client import EXTRA_TIMEOUT_S, UNAVAILABLE
-from tools.nemesis.membership import CHANGE_DEADLINE_S, Membership
+from tools.nemesis.membership import CHANGE_DEADLINE_S, ClusterMembers
 from tools.nemesis.nemesis import Nemesis
-from tools.nemesis.network import Network, both_ways
+from tools.nemesis.network import Network, bidirectional_pairs
 from tools.nemesis.pause import pause
-from tools.nemesis.plan import GROUP_FAULTS, Fault, Kind
+from tools.nemesis.plan import GROUP_FAULTS, Fault, FaultKind
 from tools.nemesis.single_key import draw_key
 from tools.nemesis.workloads import BUSY_KEYS
 
 # a fault moves the shards of this many single keys, and of as many other workloads' keys
 MOVED_KEYS = 3
-ONE_WAY = 0.4  # probability that two groups are partitioned in one direction only
-ABORT = 0.3  # probability that a move is aborted
+ONE_WAY_PROBABILITY = 0.4  # probability that two groups are partitioned in one direction only
+ABORT_PROBABILITY = 0.3  # probability that a move is aborted
 NOT_FOUND = 404
 CONFLICT = 409
 REQUEST_TIMEOUT_S = 3.0
@@ -46,20 +46,20 @@ FAULT_LOG = "faults.log"
 
 
 @dataclass(slots=True, eq=False)
-class Group:
+class NodeGroup:
     """A group of nodes, with its hosts and its nemesis."""
 
     name: str
     hosts: list[Host]
-    cluster: Cluster
+    cluster: ProcessCluster
     nemesis: Nemesis
     # whether the group is part of the store, so that clients use its nodes
     has_joined: bool = False
     # number of faults in progress
-    faults: int = 0
+    active_faults: int = 0
 
 
-class Groups:
+class StoreUnderTest:
     def __init__(
         self,
         hosts: Sequence[Sequence[Host]],
@@ -69,7 +69,7 @@ class Groups:
         *,
         seed: int,
         small_disks: Sequence[Host],
-        make_members: Callable[[Sequence[Host], str], Membership],
+        make_members: Callable[[Sequence[Host], str], ClusterMembers],
     ) -> None:
         """Create a store with no groups.
 
@@ -80,9 +80,9 @@ class Groups:
         """
         self.log = FaultLog(directory / FAULT_LOG)
         self._directory = directory
-        self.groups: list[Group] = []  # the home cluster first
-        self.members: list[Node] = []  # of all groups
-        self._memberships: list[Membership] = []  # including removed groups
+        self.groups: list[NodeGroup] = []  # the home cluster first
+        self.members: list[HarnessNode] = []  # of all groups
+        self._memberships: list[ClusterMembers] = []  # including removed groups
         self.on_change: Callable[[], None] = lambda: None  # called when ``members`` has changed
         self.injected: Counter[str] = Counter()  # by kind
         self.skipped: Counter[str] = Counter()
@@ -93,11 +93,11 @@ class Groups:
         self._session = session
         self._make_members = make_members
         self._rng = random.Random(seed)
-        self._changing = asyncio.Lock()
-        self._started = 0
+        self._change_lock = asyncio.Lock()
+        self._started_count = 0
 
     @property
-    def clusters(self) -> list[Cluster]:
+    def clusters(self) -> list[ProcessCluster]:
         """The groups' clusters, starting with the home cluster."""
         return [group.cluster for group in self.groups]
 
@@ -115,37 +115,37 @@ class Groups:
         """Inject a group fault, or pass any other fault to ``Nemesis.inject`` in a random group."""
         if fault.kind not in GROUP_FAULTS:
             group = self._rng.choice([group for group in self.groups if group.has_joined])
-            group.faults += 1
+            group.active_faults += 1
             try:
                 return await group.nemesis.inject(fault)
             finally:
-                group.faults -= 1
+                group.active_faults -= 1
         self.log.write(f"begin {fault.kind}")
         match fault.kind:
-            case Kind.MOVE_SHARD:
+            case FaultKind.MOVE_SHARD:
                 affected = await self._move_shards(fault)
-            case Kind.ISOLATE_GROUP | Kind.CUT_GROUPS:
+            case FaultKind.ISOLATE_GROUP | FaultKind.CUT_GROUPS:
                 affected = await self._partition(fault)
-            case Kind.ADD_GROUP:
-                async with self._changing:
-                    added = await self.add()
+            case FaultKind.ADD_GROUP:
+                async with self._change_lock:
+                    added = await self.add_group()
                     await pause(fault.duration_s)
-                    affected = f"{added}, and removed {await self._remove()}"
+                    affected = f"{added}, and removed {await self._remove_oldest_group()}"
             case _:
-                async with self._changing:
-                    affected = await self._remove()
+                async with self._change_lock:
+                    affected = await self._remove_oldest_group()
                     await pause(fault.duration_s)
-                    affected += f", and added {await self.add()}"
+                    affected += f", and added {await self.add_group()}"
         self.injected[fault.kind] += 1
         self.log.write(f"end {fault.kind} {affected}")
         return affected
 
     async def _partition(self, fault: Fault) -> str:
         isolated, *others = self._rng.sample(self.groups, len(self.groups))
-        if fault.kind is Kind.CUT_GROUPS:
+        if fault.kind is FaultKind.CUT_GROUPS:
             del others[1:]
-        pairs = both_ways(isolated.hosts, [host for other in others for host in other.hosts])
-        is_one_way = fault.kind is Kind.CUT_GROUPS and fault.severity < ONE_WAY
+        pairs = bidirectional_pairs(isolated.hosts, [host for other in others for host in other.hosts])
+        is_one_way = fault.kind is FaultKind.CUT_GROUPS and fault.severity < ONE_WAY_PROBABILITY
         if is_one_way:
             pairs = [(source, target) for source, target in pairs if source in isolated.hosts]
         self._network.block(pairs, reset=fault.resets)
@@ -155,19 +155,19 @@ class Groups:
 
     # -- groups --------------------------------------------------------------------------------------------
 
-    def start(self) -> Group:
+    def start_group(self) -> NodeGroup:
         """Start the nodes of a new group, which doesn't belong to the store yet."""
         assert self._hosts, "no hosts are free, because a group wasn't removed"
-        self._started += 1
-        name = f"g{self._started}"
+        self._started_count += 1
+        name = f"g{self._started_count}"
         hosts = self._hosts.pop(0)
         membership = self._make_members(hosts, f"{name}-n")
-        cluster = Cluster(membership.members, self._session, self._directory)
+        cluster = ProcessCluster(membership.members, self._session, self._directory)
         nemesis = Nemesis(cluster, membership, self._network, self._small_disks, self.log)
         nemesis.injected = self.injected
         nemesis.skipped = self.skipped
         nemesis.violations = self.violations
-        group = Group(name, list(hosts), cluster, nemesis)
+        group = NodeGroup(name, list(hosts), cluster, nemesis)
         nemesis.other_hosts = lambda: [
             host for other in self.groups if other is not group for host in other.hosts
         ]
@@ -175,45 +175,47 @@ class Groups:
             nemesis.start(node)
         self.groups.append(group)
         self._memberships.append(membership)
-        membership.on_change = self._note_members
+        membership.on_change = self._update_members
         return group
 
-    def join(self, group: Group) -> None:
+    def mark_joined(self, group: NodeGroup) -> None:
         """Make the group's nodes available to clients."""
         group.has_joined = True
-        self._note_members()
+        self._update_members()
 
     @property
-    def all_nodes(self) -> list[Node]:
+    def all_nodes(self) -> list[HarnessNode]:
         """All nodes, including former members and the nodes of removed groups."""
         return [node for membership in self._memberships for node in membership.all_nodes]
 
-    def _note_members(self) -> None:
+    def _update_members(self) -> None:
         self.members[:] = [node for group in self.groups if group.has_joined for node in group.cluster.nodes]
         self.on_change()
 
-    async def add(self) -> str:
+    async def add_group(self) -> str:
         """Start a group, and move its share of the shards there. Return its name."""
-        group = self.start()
+        group = self.start_group()
         await group.cluster.leader(deadline_s=CHANGE_DEADLINE_S)
         urls = [node.url for node in group.cluster.nodes]
         await self._request("POST", "/v1/groups", {"name": group.name, "urls": urls})
-        self.join(group)
+        self.mark_joined(group)
         await self._request("POST", "/v1/moves")
-        await self.until_settled()
+        await self.wait_until_settled()
         return group.name
 
-    async def _remove(self) -> str:
+    async def _remove_oldest_group(self) -> str:
         """Remove the oldest group other than the home cluster, and destroy its nodes. Return its name."""
         group = self.groups[1]
         await self._request("DELETE", f"/v1/groups/{group.name}")
-        await self.until_settled(without=group.name)
+        await self.wait_until_settled(without=group.name)
         self.groups.remove(group)
-        self._note_members()
-        await until(lambda: not group.faults, f"the faults of {group.name} are over", CHANGE_DEADLINE_S)
+        self._update_members()
+        await until(
+            lambda: not group.active_faults, f"the faults of {group.name} are over", CHANGE_DEADLINE_S
+        )
         kill_all(group.cluster.nodes)
         for node in group.cluster.nodes:
-            Membership.erase_disk(node)
+            ClusterMembers.erase_disk(node)
         self._hosts.append(group.hosts)
         return group.name
 
@@ -228,14 +230,14 @@ class Groups:
             # If the group is being removed, the shard stays.
             target_group = self._rng.choice([group.name for group in self.groups if group.has_joined])
             await self._request("PUT", f"/v1/moves/{shard}", {"to": target_group})
-        if fault.severity < ABORT:
+        if fault.severity < ABORT_PROBABILITY:
             for shard in shards:
                 await self._request("DELETE", f"/v1/moves/{shard}")
         await pause(fault.duration_s)
-        await self.until_settled()
+        await self.wait_until_settled()
         return ",".join(map(str, sorted(shards)))
 
-    async def until_settled(self, without: str = "") -> None:
+    async def wait_until_settled(self, without: str = "") -> None:
         """Wait until all nodes of the home cluster report that no shard is moving.
 
         If ``without`` names a group, also wait for its removal. Raises AssertionError on timeout.

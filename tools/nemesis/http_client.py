@@ -31,7 +31,7 @@ from raftkv.verify.history import (
     Result,
     WriteResult,
 )
-from tests.support.cluster.connection import Connection, NoResponse, NotSent, Response
+from tests.support.cluster.connection import NoResponse, RawHttpConnection, RawResponse, RequestNotSent
 
 # The client's timeout is longer than the server's, which should respond first.
 EXTRA_TIMEOUT_S = 1.0
@@ -43,8 +43,8 @@ class UnexpectedResponse(Exception):
     """The API doesn't define this response."""
 
 
-async def perform(
-    connection: Connection,
+async def perform_action(
+    connection: RawHttpConnection,
     client: str,
     action: Action,
     timeout_ms: int,
@@ -54,13 +54,13 @@ async def perform(
 
     ``consistency`` holds extra query parameters for a read. Raises UnexpectedResponse.
     """
-    method, path, query, headers, body = _request(action)
+    method, path, query, headers, body = _build_request(action)
     target = f"{path}?{urlencode({**query, **(consistency or {}), 'timeout': f'{timeout_ms}ms'})}"
     call = time.monotonic()
     try:
         timeout_s = timeout_ms / 1000 + EXTRA_TIMEOUT_S
         response = await connection.request(method, target, timeout_s, headers, body)
-    except NotSent:
+    except RequestNotSent:
         return Operation(client, action, call, time.monotonic(), RecordedOutcome.FAIL)
     except NoResponse:
         return Operation(client, action, call, math.inf, RecordedOutcome.UNKNOWN)
@@ -70,17 +70,17 @@ async def perform(
             RecordedOutcome.FAIL if response.json["outcome"] == "not_applied" else RecordedOutcome.UNKNOWN
         )
         return Operation(client, action, call, end if outcome is RecordedOutcome.FAIL else math.inf, outcome)
-    return Operation(client, action, call, end, RecordedOutcome.OK, _result(action, response))
+    return Operation(client, action, call, end, RecordedOutcome.OK, _parse_result(action, response))
 
 
-def _request(action: Action) -> tuple[str, str, dict[str, str], dict[str, str], bytes]:
+def _build_request(action: Action) -> tuple[str, str, dict[str, str], dict[str, str], bytes]:
     """Return the method, path, query, headers and body for ``action``."""
     stale = {"consistency": "stale"} if isinstance(action, Get | List) and action.stale else {}
     match action:
         case Put(key, value, condition):
-            return "PUT", kv_path(key), {}, _conditions(condition), value
+            return "PUT", kv_path(key), {}, _build_condition_headers(condition), value
         case Delete(key, condition):
-            return "DELETE", kv_path(key), {}, _conditions(condition), b""
+            return "DELETE", kv_path(key), {}, _build_condition_headers(condition), b""
         case Get(key):
             return "GET", kv_path(key), stale, {}, b""
         case List(start, end, limit, reverse):
@@ -93,7 +93,7 @@ def kv_path(key: str | bytes) -> str:
     return f"/v1/kv/{quote(key, safe='')}"
 
 
-def _conditions(condition: Condition | None) -> dict[str, str]:
+def _build_condition_headers(condition: Condition | None) -> dict[str, str]:
     if condition is None:
         return {}
     tags = ", ".join(f'"{revision}"' for revision in condition.revisions)
@@ -108,7 +108,7 @@ def _conditions(condition: Condition | None) -> dict[str, str]:
             return {"If-None-Match": tags}
 
 
-def _result(action: Action, response: Response) -> Result:
+def _parse_result(action: Action, response: RawResponse) -> Result:
     status = response.status
     headers = response.headers
     match action:
@@ -131,12 +131,12 @@ def _result(action: Action, response: Response) -> Result:
             return ReadResult(None, response.json["revision"])
         case List() if status == 200:
             body = response.json
-            items = tuple(_item(item) for item in body["items"])
+            items = tuple(_parse_item(item) for item in body["items"])
             return ListResult(items, body["cursor"] is not None, body["revision"])
     raise UnexpectedResponse(f"{action}: {status} {response.body[:300]!r}")
 
 
-def _item(item: dict[str, Any]) -> tuple[bytes, Item]:
+def _parse_item(item: dict[str, Any]) -> tuple[bytes, Item]:
     return item["key"].encode(), Item(
         item["value"].encode(), item["create_revision"], item["mod_revision"], item["version"]
     )

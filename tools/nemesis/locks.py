@@ -21,9 +21,9 @@ from typing import Any
 from raftkv.verify.history import RecordedOutcome
 from tools.nemesis.change_log import ChangeLog
 from tools.nemesis.client import WorkloadClient
-from tools.nemesis.final_state import Data
+from tools.nemesis.final_state import ItemsByKey
 from tools.nemesis.pause import pause
-from tools.nemesis.request_log import PREFIX, Request, RevisionTimes, select
+from tools.nemesis.request_log import PREFIX, LoggedRequest, RevisionTimes, select_requests
 
 LOCKS = ("one", "two")
 FENCED_KEYS = f"{PREFIX}fence/"
@@ -31,8 +31,8 @@ TTL_MS = 1_000
 WAIT_MS = 1_500
 MAX_ATTEMPTS = 6
 # Probabilities.
-NO_RELEASE = 0.15
-LONG_PAUSE = 0.15
+NO_RELEASE_PROBABILITY = 0.15
+LONG_PAUSE_PROBABILITY = 0.15
 
 
 class LockClient(WorkloadClient):
@@ -47,14 +47,14 @@ class LockClient(WorkloadClient):
                 grant = acquired.response
                 params = {**acquired.params, "lease": grant["lease"], "token": grant["fencing_token"]}
                 await self._use_lock(params)
-            await self.between_requests(failed=not acquired.ok, pause_s=0.03)
+            await self.pause_between_requests(failed=not acquired.ok, pause_s=0.03)
         self.close()
 
-    async def _acquire_with_ttl(self, lock: str) -> Request:
+    async def _acquire_with_ttl(self, lock: str) -> LoggedRequest:
         wait_ms = self.rng.choice((0, WAIT_MS, WAIT_MS))
         return await self._acquire({"ttl": f"{TTL_MS}ms"}, wait_ms, {"lock": lock, "ttl_ms": TTL_MS})
 
-    async def _acquire_with_lease(self, lock: str) -> Request:
+    async def _acquire_with_lease(self, lock: str) -> LoggedRequest:
         """Grant a lease and acquire the lock, waiting in short requests to renew the lease in between."""
         params: dict[str, Any] = {"lock": lock, "ttl_ms": TTL_MS}
         grant = {"ttl": f"{TTL_MS}ms", "key": lock}
@@ -72,7 +72,7 @@ class LockClient(WorkloadClient):
             request = await self.send("renew", "POST", f"/v1/leases/{lease}/keepalive", params=params)
         return replace(request, outcome=RecordedOutcome.FAIL)
 
-    async def _acquire(self, document: dict[str, Any], wait_ms: int, params: dict[str, Any]) -> Request:
+    async def _acquire(self, document: dict[str, Any], wait_ms: int, params: dict[str, Any]) -> LoggedRequest:
         """Send an acquire request. With an existing lease, ``params["renewed"]`` is its last renewal."""
         path = f"/v1/locks/{params['lock']}"
         query = {"wait": f"{wait_ms}ms"}
@@ -85,17 +85,17 @@ class LockClient(WorkloadClient):
             renewed = await self.send("renew lock", "POST", f"/v1/leases/{lease}/keepalive", params=params)
             if not renewed.ok:
                 break
-            await self.send("fenced write", "POST", "/v1/txn", fenced_write(params), params=params)
+            await self.send("fenced write", "POST", "/v1/txn", build_fenced_write(params), params=params)
             await pause(self.rng.uniform(0, TTL_MS / 3_000))
-        if self.rng.random() < LONG_PAUSE:  # the lock expires, and the client doesn't notice
+        if self.rng.random() < LONG_PAUSE_PROBABILITY:  # the lock expires, and the client doesn't notice
             await pause(TTL_MS / 1000 * self.rng.uniform(1.0, 2.0))
-            await self.send("fenced write", "POST", "/v1/txn", fenced_write(params), params=params)
-        if self.rng.random() >= NO_RELEASE:
+            await self.send("fenced write", "POST", "/v1/txn", build_fenced_write(params), params=params)
+        if self.rng.random() >= NO_RELEASE_PROBABILITY:
             query = {"fencing_token": str(token)} if self.rng.random() < 0.5 else {"lease": str(lease)}
             await self.send("release", "DELETE", f"/v1/locks/{params['lock']}", query=query, params=params)
 
 
-def fenced_write(params: dict[str, Any]) -> dict[str, Any]:
+def build_fenced_write(params: dict[str, Any]) -> dict[str, Any]:
     """Build a transaction that writes the token, unless the key holds a larger token."""
     key = f"{FENCED_KEYS}{params['lock']}"
     value = f"{params['token']:012}"
@@ -109,7 +109,7 @@ def fenced_write(params: dict[str, Any]) -> dict[str, Any]:
 
 
 @dataclass(frozen=True, slots=True, order=True)
-class Hold:
+class HoldInterval:
     """An interval during which ``client`` certainly holds the lock."""
 
     start: float
@@ -121,14 +121,14 @@ class Hold:
         return f"{self.client} with token {self.token} (from {self.start:.3f} to {self.end:.3f})"
 
 
-def holds_by_lock(requests: Sequence[Request]) -> dict[str, list[Hold]]:
+def holds_by_lock(requests: Sequence[LoggedRequest]) -> dict[str, list[HoldInterval]]:
     """Return each lock's hold intervals, sorted by start time."""
     released = {
         (release.params["lock"], release.params["token"]): release.call
-        for release in select(requests, "release")
+        for release in select_requests(requests, "release")
     }
-    holds: defaultdict[str, list[Hold]] = defaultdict(list)
-    for request in select(requests, "acquire", "renew lock"):
+    holds: defaultdict[str, list[HoldInterval]] = defaultdict(list)
+    for request in select_requests(requests, "acquire", "renew lock"):
         if not request.ok:
             continue
         if request.kind == "acquire":
@@ -140,21 +140,21 @@ def holds_by_lock(requests: Sequence[Request]) -> dict[str, list[Hold]]:
         expires = renewed + request.params["ttl_ms"] / 1000
         end = min(expires, released.get((request.params["lock"], token), expires))
         if request.end < end:
-            holds[request.params["lock"]].append(Hold(request.end, end, token, request.client))
+            holds[request.params["lock"]].append(HoldInterval(request.end, end, token, request.client))
     return {lock: sorted(intervals) for lock, intervals in holds.items()}
 
 
-def check_responses(requests: Sequence[Request], data: Data) -> list[str]:
+def check_responses(requests: Sequence[LoggedRequest], data: ItemsByKey) -> list[str]:
     """Return the violations that are detectable without the change log."""
     violations: list[str] = []
     holds = holds_by_lock(requests)
     owners: dict[tuple[str, int], str] = {}
-    for request in select(requests, "acquire"):
+    for request in select_requests(requests, "acquire"):
         lock = request.params["lock"]
         token = request.response.get("fencing_token", 0)
         if request.ok and owners.setdefault((lock, token), request.client) != request.client:
             violations.append(f"token {token} of lock {lock} was granted twice")
-    written = [request for request in select(requests, "fenced write") if request.ok]
+    written = [request for request in select_requests(requests, "fenced write") if request.ok]
     for lock in LOCKS:
         violations += _check_holds(lock, holds.get(lock, []))
         writes = [request for request in written if request.params["lock"] == lock]
@@ -162,10 +162,10 @@ def check_responses(requests: Sequence[Request], data: Data) -> list[str]:
     return violations
 
 
-def check(requests: Sequence[Request], log: ChangeLog, times: RevisionTimes) -> list[str]:
+def check(requests: Sequence[LoggedRequest], log: ChangeLog, times: RevisionTimes) -> list[str]:
     """Return the discrepancies between the requests and the change log."""
     violations: list[str] = []
-    for request in select(requests, "fenced write"):
+    for request in select_requests(requests, "fenced write"):
         if request.ok and not request.response["succeeded"]:
             violations += _check_logged(request, log)
     for lock in LOCKS:
@@ -173,8 +173,8 @@ def check(requests: Sequence[Request], log: ChangeLog, times: RevisionTimes) -> 
     return violations
 
 
-def _check_holds(lock: str, holds: Sequence[Hold]) -> Iterator[str]:
-    last: Hold | None = None
+def _check_holds(lock: str, holds: Sequence[HoldInterval]) -> Iterator[str]:
+    last: HoldInterval | None = None
     for hold in holds:
         if last is not None and hold.token != last.token:
             if hold.start < last.end:
@@ -185,7 +185,9 @@ def _check_holds(lock: str, holds: Sequence[Hold]) -> Iterator[str]:
             last = hold
 
 
-def _check_writes(lock: str, writes: Sequence[Request], holds: Sequence[Hold], data: Data) -> Iterator[str]:
+def _check_writes(
+    lock: str, writes: Sequence[LoggedRequest], holds: Sequence[HoldInterval], data: ItemsByKey
+) -> Iterator[str]:
     accepted = [request for request in writes if not request.response["succeeded"]]
     tokens = RevisionTimes((request.end, request.params["token"]) for request in accepted)
     for request in writes:
@@ -201,26 +203,26 @@ def _check_writes(lock: str, writes: Sequence[Request], holds: Sequence[Hold], d
         yield f"lock {lock}: the write with token {highest} is lost: found {final}"
 
 
-def _check_logged(request: Request, log: ChangeLog) -> Iterator[str]:
+def _check_logged(request: LoggedRequest, log: ChangeLog) -> Iterator[str]:
     token = request.params["token"]
     lock = request.params["lock"]
-    logged = [(change.key, change.value) for change in log.of_revision.get(request.revision or 0, [])]
+    logged = [(change.key, change.value) for change in log.by_revision.get(request.revision or 0, [])]
     if logged != [(f"{FENCED_KEYS}{lock}", f"{token:012}")]:
         yield f"a write with token {token} was acknowledged at {request.revision}, but found {logged}"
 
 
 def _check_fenced_key(lock: str, log: ChangeLog) -> Iterator[str]:
     highest = ""
-    for change in log.of_key.get(f"{FENCED_KEYS}{lock}", []):
+    for change in log.by_key.get(f"{FENCED_KEYS}{lock}", []):
         value = change.value or ""
         if value < highest:
             yield f"lock {lock}: revision {change.revision} was written with token {value}, after {highest}"
         highest = max(highest, value)
 
 
-def count(requests: Sequence[Request]) -> Counter[str]:
-    acquired = [request for request in select(requests, "acquire") if request.ok]
-    written = [request for request in select(requests, "fenced write") if request.ok]
+def count(requests: Sequence[LoggedRequest]) -> Counter[str]:
+    acquired = [request for request in select_requests(requests, "acquire") if request.ok]
+    written = [request for request in select_requests(requests, "fenced write") if request.ok]
     return Counter(
         {
             "locks acquired": len(acquired),

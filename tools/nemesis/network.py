@@ -26,11 +26,11 @@ from tools.nemesis.plan import Capability
 DROP = "DROP"
 RESET = "REJECT --reject-with tcp-reset"
 
-Pair = tuple[Host, Host]
+HostPair = tuple[Host, Host]
 """(source, target)"""
 
 
-def both_ways(some: Iterable[Host], others: Iterable[Host]) -> list[Pair]:
+def bidirectional_pairs(some: Iterable[Host], others: Iterable[Host]) -> list[HostPair]:
     """Return all ordered pairs between two sets of hosts, in both directions."""
     pairs = [(host, other) for host in some for other in others if host is not other]
     return [*pairs, *((other, host) for host, other in pairs)]
@@ -41,19 +41,19 @@ class Network(Protocol):
 
     capabilities: frozenset[Capability]
 
-    def block(self, pairs: Sequence[Pair], *, reset: bool) -> None:
+    def block(self, pairs: Sequence[HostPair], *, reset: bool) -> None:
         """Block traffic. With ``reset``, reset and refuse connections instead of silently dropping data."""
         ...
 
-    def unblock(self, pairs: Sequence[Pair]) -> None:
+    def unblock(self, pairs: Sequence[HostPair]) -> None:
         """Undo one ``block`` of the same pairs."""
         ...
 
-    def slow(self, pairs: Sequence[Pair], delay_s: float, bytes_per_s: float) -> None:
+    def slow(self, pairs: Sequence[HostPair], delay_s: float, bytes_per_s: float) -> None:
         """Delay all data, and limit the bandwidth."""
         ...
 
-    def restore_speed(self, pairs: Sequence[Pair]) -> None:
+    def restore_speed(self, pairs: Sequence[HostPair]) -> None:
         """Undo ``slow``."""
         ...
 
@@ -72,18 +72,18 @@ class RelayNetwork:
         self._sources = {f"127.0.7.{number}": host for number, host in enumerate(hosts, 1)}
         self._relays = {(a.name, b.name): TcpRelay(a, b) for a in hosts for b in hosts if a is not b}
         self._blocks: Counter[tuple[str, str]] = Counter()
-        self._entrances: list[asyncio.Server] = []
+        self._listeners: list[asyncio.Server] = []
 
     async def open(self) -> None:
         """Start the listeners, and set the hosts' peer addresses and launchers."""
         ports = reserve_ports(len(self._hosts))
         for (source_ip, host), port in zip(self._sources.items(), ports, strict=True):
-            self._entrances.append(await asyncio.start_server(partial(self._accept, host), host.ip, port))
+            self._listeners.append(await asyncio.start_server(partial(self._accept, host), host.ip, port))
             host.peer_address = f"{host.ip}:{port}"
             host.launcher = ("tools.nemesis.source_address", source_ip)
 
     async def close(self) -> None:
-        for listener in self._entrances:
+        for listener in self._listeners:
             listener.close()
         for relay in self._relays.values():
             await relay.close()
@@ -95,7 +95,7 @@ class RelayNetwork:
             return
         await self._relays[source.name, target.name].forward(reader, writer)
 
-    def block(self, pairs: Sequence[Pair], *, reset: bool) -> None:
+    def block(self, pairs: Sequence[HostPair], *, reset: bool) -> None:
         for source, target in pairs:
             self._blocks[source.name, target.name] += 1
             relay = self._relays[source.name, target.name]
@@ -105,20 +105,20 @@ class RelayNetwork:
             else:
                 relay.block()
 
-    def unblock(self, pairs: Sequence[Pair]) -> None:
+    def unblock(self, pairs: Sequence[HostPair]) -> None:
         for source, target in pairs:
             names = source.name, target.name
             self._blocks[names] -= 1
             if not self._blocks[names]:
                 self._relays[names].heal()
 
-    def slow(self, pairs: Sequence[Pair], delay_s: float, bytes_per_s: float) -> None:
+    def slow(self, pairs: Sequence[HostPair], delay_s: float, bytes_per_s: float) -> None:
         for source, target in pairs:
             relay = self._relays[source.name, target.name]
             relay.delay_s = delay_s
             relay.bytes_per_s = bytes_per_s
 
-    def restore_speed(self, pairs: Sequence[Pair]) -> None:
+    def restore_speed(self, pairs: Sequence[HostPair]) -> None:
         self.slow(pairs, 0.0, math.inf)
 
 
@@ -145,7 +145,7 @@ class NamespaceNetwork:
         """Prepare the network. ``prefix`` is a short prefix for all namespace names."""
         self._prefix = prefix
         self._hosts = list(hosts)
-        self._verdicts: defaultdict[Pair, list[str]] = defaultdict(list)  # one for each fault
+        self._verdicts: defaultdict[HostPair, list[str]] = defaultdict(list)  # one for each fault
         # 10.x.y.0/24, with x and y from the process id, so that simultaneous runs don't collide.
         self._subnet = f"10.{200 + os.getpid() // 250 % 50}.{os.getpid() % 250}"
 
@@ -186,12 +186,12 @@ class NamespaceNetwork:
         for name in (*map(self._namespace, self._hosts), self._bridge):
             _run(f"ip netns del {name}", check=False)
 
-    def block(self, pairs: Sequence[Pair], *, reset: bool) -> None:
+    def block(self, pairs: Sequence[HostPair], *, reset: bool) -> None:
         for pair in pairs:
             self._verdicts[pair].append(RESET if reset else DROP)
         self._write_rules({target for _, target in pairs})
 
-    def unblock(self, pairs: Sequence[Pair]) -> None:
+    def unblock(self, pairs: Sequence[HostPair]) -> None:
         """Remove one rule per pair. It doesn't matter whether a drop or a reset rule remains."""
         for pair in pairs:
             self._verdicts[pair].pop()
@@ -210,10 +210,10 @@ class NamespaceNetwork:
                 text=f"*filter\n{rules}COMMIT\n",
             )
 
-    def slow(self, pairs: Sequence[Pair], delay_s: float, bytes_per_s: float) -> None:
+    def slow(self, pairs: Sequence[HostPair], delay_s: float, bytes_per_s: float) -> None:
         raise NotImplementedError("namespaces can't be slow")
 
-    def restore_speed(self, pairs: Sequence[Pair]) -> None:
+    def restore_speed(self, pairs: Sequence[HostPair]) -> None:
         pass
 
 
@@ -227,7 +227,7 @@ async def namespace_network(prefix: str, hosts: Sequence[Host]) -> AsyncIterator
         network.remove()
 
 
-def why_no_namespaces() -> str | None:
+def namespace_skip_reason() -> str | None:
     """Try to create a namespace with iptables rules. Return why it fails, or None."""
     for tool in ("ip", "iptables"):
         if shutil.which(tool) is None:

@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from enum import StrEnum
 
 
-class Kind(StrEnum):
+class FaultKind(StrEnum):
     KILL = "kill"  # kill -9, and a restart
     KILL_ALL = "kill-all"
     RESTART_STORM = "restart-storm"  # kill -9 and restart in quick succession
@@ -59,50 +59,64 @@ class Capability(StrEnum):
     CLIENT_PORTS = "client ports"  # block client ports too, which groups use to reach each other
 
 
-REQUIRED = {
-    Kind.SLOW_LINKS: Capability.SLOW_LINKS,
-    Kind.SLOW_DISK: Capability.STRACE,
-    Kind.HUNG_DISK: Capability.STRACE,
-    Kind.BAD_DISK: Capability.STRACE,
-    Kind.FULL_DISK: Capability.MOUNT,
-    Kind.ISOLATE_GROUP: Capability.CLIENT_PORTS,
-    Kind.CUT_GROUPS: Capability.CLIENT_PORTS,
+REQUIRED_CAPABILITY = {
+    FaultKind.SLOW_LINKS: Capability.SLOW_LINKS,
+    FaultKind.SLOW_DISK: Capability.STRACE,
+    FaultKind.HUNG_DISK: Capability.STRACE,
+    FaultKind.BAD_DISK: Capability.STRACE,
+    FaultKind.FULL_DISK: Capability.MOUNT,
+    FaultKind.ISOLATE_GROUP: Capability.CLIENT_PORTS,
+    FaultKind.CUT_GROUPS: Capability.CLIENT_PORTS,
 }
 NETWORK_FAULTS = frozenset(
     {
-        Kind.ISOLATE,
-        Kind.SPLIT,
-        Kind.BRIDGE,
-        Kind.MUTE,
-        Kind.DEAF,
-        Kind.CUT_PAIR,
-        Kind.ONE_WAY,
-        Kind.SLOW_LINKS,
+        FaultKind.ISOLATE,
+        FaultKind.SPLIT,
+        FaultKind.BRIDGE,
+        FaultKind.MUTE,
+        FaultKind.DEAF,
+        FaultKind.CUT_PAIR,
+        FaultKind.ONE_WAY,
+        FaultKind.SLOW_LINKS,
     }
 )
-MEMBERSHIP_FAULTS = frozenset({Kind.ADD_MEMBER, Kind.REMOVE_MEMBER, Kind.REPLACE_MEMBER, Kind.OLD_COPY})
-CLIENT_FAULTS = frozenset({Kind.LEAK, Kind.COSTLY})
+MEMBERSHIP_FAULTS = frozenset(
+    {FaultKind.ADD_MEMBER, FaultKind.REMOVE_MEMBER, FaultKind.REPLACE_MEMBER, FaultKind.OLD_COPY}
+)
+CLIENT_FAULTS = frozenset({FaultKind.LEAK, FaultKind.COSTLY})
 GROUP_FAULTS = frozenset(
-    {Kind.MOVE_SHARD, Kind.ADD_GROUP, Kind.REMOVE_GROUP, Kind.ISOLATE_GROUP, Kind.CUT_GROUPS}
+    {
+        FaultKind.MOVE_SHARD,
+        FaultKind.ADD_GROUP,
+        FaultKind.REMOVE_GROUP,
+        FaultKind.ISOLATE_GROUP,
+        FaultKind.CUT_GROUPS,
+    }
 )
 """Only in rounds with several groups."""
-ONE_GROUP = frozenset(Kind) - GROUP_FAULTS
+SINGLE_GROUP_FAULTS = frozenset(FaultKind) - GROUP_FAULTS
 # Number of copies of each kind in the deck. The default is 1.
-COPIES = {Kind.KILL: 2, Kind.PAUSE: 2, Kind.ISOLATE: 2, Kind.MOVE_SHARD: 3, Kind.ISOLATE_GROUP: 2}
+DECK_COPIES = {
+    FaultKind.KILL: 2,
+    FaultKind.PAUSE: 2,
+    FaultKind.ISOLATE: 2,
+    FaultKind.MOVE_SHARD: 3,
+    FaultKind.ISOLATE_GROUP: 2,
+}
 MIN_BRIDGE_NODES = 5  # with three nodes, it would be the same as CUT_PAIR
 # With three nodes, a window has at most one such fault. After two, no majority would have disk space, and the
 # cluster would discard its history of changes. The checks need that history.
-LOSS_OF_SPACE = frozenset({Kind.FULL_DISK, Kind.REMOVE_MEMBER})
+DISK_SPACE_FAULTS = frozenset({FaultKind.FULL_DISK, FaultKind.REMOVE_MEMBER})
 
 WINDOW_S = (10.0, 18.0)
 GAP_S = (2.0, 5.0)
 DURATION_S = (0.5, 4.0)
-CALM_S = (1.0, 2.5)
+QUIET_PERIOD_S = (1.0, 2.5)
 
 
 @dataclass(frozen=True, slots=True)
 class Fault:
-    kind: Kind
+    kind: FaultKind
     start_s: float  # since the start of its window
     duration_s: float
     ranks: tuple[int, ...]  # distinct; for SPLIT and BRIDGE, one of the two groups
@@ -115,44 +129,48 @@ class Fault:
 
 
 @dataclass(frozen=True, slots=True)
-class Window:
+class FaultWindow:
     faults: tuple[Fault, ...]
     duration_s: float
-    calm_s: float
+    quiet_period_s: float
 
 
-class Planner:
+class FaultPlanner:
     """Generates the fault schedule round by round. The same seed and calls give the same windows."""
 
-    def __init__(self, seed: int, kinds: Collection[Kind] = ONE_GROUP) -> None:
+    def __init__(self, seed: int, kinds: Collection[FaultKind] = SINGLE_GROUP_FAULTS) -> None:
         """Create a planner that draws only from ``kinds``."""
         self._rng = random.Random(seed)
         self._kinds = frozenset(kinds)
-        self._deck: list[Kind] = []
+        self._deck: list[FaultKind] = []
 
-    def round(self, nodes: int, seconds: float, capabilities: Collection[Capability]) -> list[Window]:
+    def plan_round(
+        self, nodes: int, seconds: float, capabilities: Collection[Capability]
+    ) -> list[FaultWindow]:
         """Plan windows that last ``seconds`` in total, for a cluster of size ``nodes``."""
         windows = []
         remaining_s = seconds
         while remaining_s > 0:
             duration_s = min(remaining_s, self._rng.uniform(*WINDOW_S))
-            faults = tuple(self._faults(nodes, duration_s, capabilities))
-            windows.append(Window(faults, duration_s, self._rng.uniform(*CALM_S)))
-            remaining_s -= duration_s + windows[-1].calm_s
+            faults = tuple(self._draw_faults(nodes, duration_s, capabilities))
+            windows.append(FaultWindow(faults, duration_s, self._rng.uniform(*QUIET_PERIOD_S)))
+            remaining_s -= duration_s + windows[-1].quiet_period_s
         return windows
 
-    def _faults(self, nodes: int, window_s: float, capabilities: Collection[Capability]) -> Iterator[Fault]:
+    def _draw_faults(
+        self, nodes: int, window_s: float, capabilities: Collection[Capability]
+    ) -> Iterator[Fault]:
         rng = self._rng
         start_s = rng.uniform(0.2, 1.0)
-        excluded = {kind for kind, needed in REQUIRED.items() if needed not in capabilities}
+        excluded = {kind for kind, needed in REQUIRED_CAPABILITY.items() if needed not in capabilities}
         if nodes < MIN_BRIDGE_NODES:
-            excluded.add(Kind.BRIDGE)
+            excluded.add(FaultKind.BRIDGE)
         while start_s < window_s:
             kind = self._draw_kind(self._kinds - excluded)
             if kind is None:
                 return
-            if nodes <= 3 and kind in LOSS_OF_SPACE:
-                excluded |= LOSS_OF_SPACE
+            if nodes <= 3 and kind in DISK_SPACE_FAULTS:
+                excluded |= DISK_SPACE_FAULTS
             yield Fault(
                 kind,
                 start_s,
@@ -163,29 +181,31 @@ class Planner:
             )
             start_s += rng.uniform(*GAP_S)
 
-    def _draw_kind(self, possible: Set[Kind]) -> Kind | None:
+    def _draw_kind(self, possible: Set[FaultKind]) -> FaultKind | None:
         """Pop the deck's first possible kind, leaving the rest. Return None if no kind is possible."""
         if not possible:
             return None
         if possible.isdisjoint(self._deck):
-            self._deck = [kind for kind in Kind if kind in self._kinds for _ in range(COPIES.get(kind, 1))]
+            self._deck = [
+                kind for kind in FaultKind if kind in self._kinds for _ in range(DECK_COPIES.get(kind, 1))
+            ]
             self._rng.shuffle(self._deck)
         drawn = next(kind for kind in self._deck if kind in possible)
         self._deck.remove(drawn)
         return drawn
 
-    def _draw_ranks(self, kind: Kind, nodes: int) -> tuple[int, ...]:
+    def _draw_ranks(self, kind: FaultKind, nodes: int) -> tuple[int, ...]:
         rng = self._rng
         match kind:
-            case Kind.KILL_ALL | Kind.ROLLING_RESTART:
+            case FaultKind.KILL_ALL | FaultKind.ROLLING_RESTART:
                 count = nodes
-            case Kind.RESTART_STORM:
+            case FaultKind.RESTART_STORM:
                 count = rng.randint(2, nodes)
-            case Kind.PAUSE_MAJORITY:
+            case FaultKind.PAUSE_MAJORITY:
                 count = nodes // 2 + 1
-            case Kind.SPLIT | Kind.BRIDGE:
+            case FaultKind.SPLIT | FaultKind.BRIDGE:
                 count = nodes // 2
-            case Kind.CUT_PAIR | Kind.ONE_WAY:
+            case FaultKind.CUT_PAIR | FaultKind.ONE_WAY:
                 count = 2
             case _:
                 count = 1

@@ -43,7 +43,7 @@ MUTANT_NAMES = {
 }
 
 
-def _done() -> asyncio.Future[None]:
+def _completed_future() -> asyncio.Future[None]:
     future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
     future.set_result(None)
     return future
@@ -54,7 +54,7 @@ def reads_without_readindex() -> Iterator[None]:
     """Make every node serve linearizable reads from its local state."""
 
     def barrier(self: Driver, deadline: float, *, by_lease: bool = False) -> asyncio.Future[None]:
-        return _done()
+        return _completed_future()
 
     with mock.patch.object(Driver, "read_barrier", barrier):
         yield
@@ -112,7 +112,7 @@ def reads_without_vote() -> Iterator[None]:
         node = self._replica.node
         if node.node_id in node.membership.all_voters:
             return barrier(self, deadline, by_lease=by_lease)
-        return _done()
+        return _completed_future()
 
     with mock.patch.object(Driver, "read_barrier", patched_barrier):
         yield
@@ -126,7 +126,7 @@ def lease_reads_without_lease() -> Iterator[None]:
     def patched_barrier(self: Driver, deadline: float, *, by_lease: bool = False) -> asyncio.Future[None]:
         if not by_lease:
             return barrier(self, deadline)
-        return _done()
+        return _completed_future()
 
     with mock.patch.object(Driver, "read_barrier", patched_barrier):
         yield
@@ -195,7 +195,7 @@ BUGS = {
 NAMES = (*BUGS, *MUTANT_NAMES)
 
 
-def planted(name: str) -> AbstractContextManager[object]:
+def plant_bug(name: str) -> AbstractContextManager[object]:
     """Plant a bug while the context is active. Raises KeyError."""
     if name in BUGS:
         return BUGS[name]()
@@ -203,5 +203,5 @@ def planted(name: str) -> AbstractContextManager[object]:
 
 
 if __name__ == "__main__":
-    with planted(sys.argv.pop(1)):
+    with plant_bug(sys.argv.pop(1)):
         command_line()

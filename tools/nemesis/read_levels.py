@@ -20,9 +20,9 @@ from dataclasses import dataclass
 
 from raftkv.verify.history import Get, Operation, Put, RecordedOutcome
 from tools.nemesis.change_log import ChangeLog
-from tools.nemesis.client import Client
-from tools.nemesis.http_client import perform
-from tools.nemesis.request_log import Recorder, Request, RevisionTimes, select
+from tools.nemesis.client import NodeSwitchingClient
+from tools.nemesis.http_client import perform_action
+from tools.nemesis.request_log import LoggedRequest, RequestRecorder, RevisionTimes, select_requests
 from tools.nemesis.single_key import draw_key
 
 PAUSE_S = 0.02
@@ -35,7 +35,7 @@ STAY_PROBABILITY = 0.7
 
 
 @dataclass(frozen=True, slots=True)
-class Level:
+class ReadLevel:
     name: str
     stale: bool
     max_staleness_ms: int | None = None
@@ -51,37 +51,37 @@ class Level:
         }
 
 
-def draw_level(rng: random.Random) -> Level:
+def draw_level(rng: random.Random) -> ReadLevel:
     match rng.randrange(8):
         case 0 | 1:
-            return Level("lease", stale=False, by_lease=True)
+            return ReadLevel("lease", stale=False, by_lease=True)
         case 2 | 3:
-            return Level("bounded", stale=True, max_staleness_ms=rng.choice(MAX_STALENESS_MS))
+            return ReadLevel("bounded", stale=True, max_staleness_ms=rng.choice(MAX_STALENESS_MS))
         case 4:
-            return Level("stale", stale=True)
+            return ReadLevel("stale", stale=True)
         case 5 | 6:
-            return Level("session", stale=True, session=True)
+            return ReadLevel("session", stale=True, session=True)
         case _:
-            return Level("session", stale=False, by_lease=rng.random() < 0.5, session=True)
+            return ReadLevel("session", stale=False, by_lease=rng.random() < 0.5, session=True)
 
 
 @dataclass(slots=True)
-class Session:
+class SharedSession:
     """Session state shared by all clients of this workload."""
 
     highest_revision: int = 0
 
 
-class LevelClient(Client):
+class LevelClient(NodeSwitchingClient):
     def __init__(
         self,
         name: str,
         nodes: list[str],
         rng: random.Random,
-        record: Recorder,
+        record: RequestRecorder,
         *,
         record_operation: Callable[[Operation], None],
-        session: Session,
+        session: SharedSession,
     ) -> None:
         super().__init__(name, nodes, rng)
         self._record = record
@@ -98,47 +98,47 @@ class LevelClient(Client):
                 operation = await self._read(key, draw_level(self.rng))
             self._session.highest_revision = max(self._session.highest_revision, operation.revision or 0)
             failed = operation.outcome is not RecordedOutcome.OK and self.rng.random() >= STAY_PROBABILITY
-            await self.between_requests(failed=failed, pause_s=PAUSE_S)
+            await self.pause_between_requests(failed=failed, pause_s=PAUSE_S)
         self.close()
 
     async def _write(self, key: bytes) -> Operation:
         self._writes += 1
         action = Put(key, f"{self.name}-{self._writes}".encode())
-        operation = await perform(self.connection(), self.name, action, WRITE_TIMEOUT_MS)
-        return self._recorded("write", operation, {})
+        operation = await perform_action(self.connection(), self.name, action, WRITE_TIMEOUT_MS)
+        return self._record_result("write", operation, {})
 
-    async def _read(self, key: bytes, level: Level) -> Operation:
+    async def _read(self, key: bytes, level: ReadLevel) -> Operation:
         min_revision = self._session.highest_revision
         action = Get(key, stale=level.stale)
         query = level.query(min_revision)
-        operation = await perform(self.connection(), self.name, action, READ_TIMEOUT_MS, query)
+        operation = await perform_action(self.connection(), self.name, action, READ_TIMEOUT_MS, query)
         params: dict[str, object] = {"linearizable": not level.stale}
         if level.max_staleness_ms is not None:
             params["max_staleness_ms"] = level.max_staleness_ms
         if level.session:
             params["min_revision"] = min_revision
-        return self._recorded(level.name, operation, params)
+        return self._record_result(level.name, operation, params)
 
-    def _recorded(self, kind: str, operation: Operation, params: dict[str, object]) -> Operation:
+    def _record_result(self, kind: str, operation: Operation, params: dict[str, object]) -> Operation:
         self._record_operation(operation)
         # A node restart forces a new connection, so the connection number identifies the process.
-        params["connection"] = f"connection {self.connection().opened} of {self.name} to {self.node}"
+        params["connection"] = f"connection {self.connection().connect_count} of {self.name} to {self.node}"
         call = operation.call
         end = operation.end
         outcome = operation.outcome
         response = {"revision": operation.revision}
-        self._record(Request(self.name, kind, call, end, outcome, params=params, response=response))
+        self._record(LoggedRequest(self.name, kind, call, end, outcome, params=params, response=response))
         return operation
 
 
 # -- checker -----------------------------------------------------------------------------------------------
 
 
-def check(requests: Sequence[Request], log: ChangeLog, times: RevisionTimes) -> list[str]:
+def check(requests: Sequence[LoggedRequest], log: ChangeLog, times: RevisionTimes) -> list[str]:
     """Return a violation for each request whose revision is older than its level allows."""
     violations = []
     last: dict[str, int] = {}  # highest revision by connection
-    operations = select(requests, "write", "lease", "bounded", "stale", "session")
+    operations = select_requests(requests, "write", "lease", "bounded", "stale", "session")
     for request in sorted(operations, key=lambda request: request.call):
         revision = request.revision
         if revision is None:
@@ -167,10 +167,12 @@ def check(requests: Sequence[Request], log: ChangeLog, times: RevisionTimes) -> 
     return violations
 
 
-def count(requests: Sequence[Request]) -> Counter[str]:
+def count(requests: Sequence[LoggedRequest]) -> Counter[str]:
     return Counter(
         {
-            f"{kind} reads": sum(request.outcome is RecordedOutcome.OK for request in select(requests, kind))
+            f"{kind} reads": sum(
+                request.outcome is RecordedOutcome.OK for request in select_requests(requests, kind)
+            )
             for kind in ("lease", "bounded", "stale", "session")
         }
     )

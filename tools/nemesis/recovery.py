@@ -13,9 +13,9 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from raftkv.verify.history import Get, History, Put, RecordedOutcome
-from tests.support.cluster.connection import Connection, NoResponse, NotSent
-from tests.support.cluster.harness import Node
-from tools.nemesis.http_client import perform
+from tests.support.cluster.connection import NoResponse, RawHttpConnection, RequestNotSent
+from tests.support.cluster.harness import HarnessNode
+from tools.nemesis.http_client import perform_action
 from tools.nemesis.pause import pause
 
 MAX_RECOVERY_S = 5.0
@@ -25,7 +25,7 @@ POLL_S = 0.02
 
 
 @dataclass(frozen=True, slots=True)
-class Recovery:
+class RecoveryTimes:
     """Recovery times in seconds. The tuples have one value per node."""
 
     # from the repair until the first node responded
@@ -45,7 +45,7 @@ class Recovery:
         return f"first {self.cluster_s:.2f} s; {nodes}"
 
 
-def recovery_of(groups: Sequence[Mapping[str, tuple[float, float]]]) -> Recovery:
+def compute_recovery_times(groups: Sequence[Mapping[str, tuple[float, float]]]) -> RecoveryTimes:
     """Compute recovery times from each node's (serving, responded) times, in seconds since the repair."""
     majority_s = max(sorted(group.values())[len(group) // 2][0] for group in groups)
     names = [name for group in groups for name in group]
@@ -54,32 +54,32 @@ def recovery_of(groups: Sequence[Mapping[str, tuple[float, float]]]) -> Recovery
         max(0.0, responded - max(served, majority_s))
         for served, responded in zip(served_s, responded_s, strict=True)
     )
-    return Recovery(min(responded_s), tuple(served_s), responses_s, tuple(names))
+    return RecoveryTimes(min(responded_s), tuple(served_s), responses_s, tuple(names))
 
 
-async def measure_recovery(groups: Sequence[Sequence[Node]], history: History) -> Recovery:
+async def measure_recovery(groups: Sequence[Sequence[HarnessNode]], history: History) -> RecoveryTimes:
     """Probe all nodes, adding the operations to ``history``. Call this once all faults are repaired."""
     nodes = [node for group in groups for node in group]
     times = dict(zip(nodes, await asyncio.gather(*(_probe(node, history) for node in nodes)), strict=True))
-    return recovery_of([{node.name: times[node] for node in group} for group in groups])
+    return compute_recovery_times([{node.name: times[node] for node in group} for group in groups])
 
 
-async def _probe(node: Node, history: History) -> tuple[float, float]:
+async def _probe(node: HarnessNode, history: History) -> tuple[float, float]:
     """Return the seconds until the node was serving and until it responded, capped by the timeouts."""
     started = time.monotonic()
-    connection = Connection(node.host, node.port)
+    connection = RawHttpConnection(node.host, node.port)
     while time.monotonic() < started + TIMEOUT_S:
         try:
             await connection.request("GET", "/livez", REQUEST_TIMEOUT_MS / 1000, {})
             break
-        except (NotSent, NoResponse):
+        except (RequestNotSent, NoResponse):
             await pause(POLL_S)
     served = time.monotonic()
     key = b"node/" + node.name.encode()
     for action_type in (Put, Get):
         while time.monotonic() < served + TIMEOUT_S:
             action = Get(key) if action_type is Get else Put(key, b"%d" % time.monotonic_ns())
-            operation = await perform(connection, f"probe-{node.name}", action, REQUEST_TIMEOUT_MS)
+            operation = await perform_action(connection, f"probe-{node.name}", action, REQUEST_TIMEOUT_MS)
             history.append(operation)
             if operation.outcome is RecordedOutcome.OK:
                 break

@@ -9,13 +9,13 @@ from dataclasses import dataclass, field, fields
 from typing import Any
 
 from raftkv.verify.history import Action, ConditionNotMet, Get, List, Operation
-from tools.nemesis.recovery import Recovery
+from tools.nemesis.recovery import RecoveryTimes
 
 OUTCOMES = ("ok", "rejected", "fail", "unknown")
 
 
 @dataclass(slots=True)
-class Report:
+class NemesisReport:
     """The results of a round, or the sum of several."""
 
     rounds: int = 1
@@ -24,13 +24,13 @@ class Report:
     skipped: Counter[str] = field(default_factory=Counter)  # by kind: the targets were busy
     workloads: Counter[str] = field(default_factory=Counter)  # see workloads.py
     membership: Counter[str] = field(default_factory=Counter)  # responses to change requests
-    recoveries: list[Recovery] = field(default_factory=list)
+    recoveries: list[RecoveryTimes] = field(default_factory=list)
     loads: list[float] = field(default_factory=list)  # load averages after the repairs
     seconds: float = 0.0
     verify_s: float = 0.0
     violations: list[str] = field(default_factory=list)
 
-    def add(self, other: Report) -> None:
+    def add(self, other: NemesisReport) -> None:
         for report_field in fields(self):
             setattr(
                 self, report_field.name, getattr(self, report_field.name) + getattr(other, report_field.name)
@@ -41,7 +41,7 @@ class Report:
         """Operations per second."""
         return self.operations.total() / self.seconds if self.seconds else 0.0
 
-    def table(self, not_tested: Sequence[str]) -> str:
+    def format_table(self, not_tested: Sequence[str]) -> str:
         kinds = sorted({kind for kind, _ in self.operations})
         lines = [f"{'operations':<16}" + "".join(f"{outcome:>10}" for outcome in OUTCOMES)]
         rows = {kind: [self.operations[kind, outcome] for outcome in OUTCOMES] for kind in kinds}
@@ -51,9 +51,9 @@ class Report:
         for kind in sorted(self.faults.keys() | self.skipped.keys()):
             lines.append(f"  {kind:<18}{self.faults[kind]:>10}{self.skipped[kind]:>10}")
         lines.append(f"  {'total':<18}{self.faults.total():>10}{self.skipped.total():>10}")
-        lines += _section("workloads", self.workloads)
-        lines += _section("membership change requests", self.membership)
-        cluster_s, node_s, start_s = self._slowest()
+        lines += _format_section("workloads", self.workloads)
+        lines += _format_section("membership change requests", self.membership)
+        cluster_s, node_s, start_s = self._slowest_times()
         lines += [
             "",
             f"{self.rounds} rounds, {self.seconds:,.0f} s, {self.rate:.0f} operations per second",
@@ -67,14 +67,14 @@ class Report:
         ]
         return "\n".join(lines)
 
-    def _slowest(self) -> tuple[float, ...]:
+    def _slowest_times(self) -> tuple[float, ...]:
         """Return the maximum cluster recovery, node recovery and process startup times, in seconds."""
         rows = [(r.cluster_s, max(r.responses_s), max(r.starts_s)) for r in self.recoveries]
         return tuple(max(times) for times in zip(*rows, strict=True)) or (0.0, 0.0, 0.0)
 
     def to_json(self) -> dict[str, Any]:
         """Return the report as a JSON document, with times in seconds."""
-        cluster_s, node_s, start_s = self._slowest()
+        cluster_s, node_s, start_s = self._slowest_times()
         operations: dict[str, dict[str, int]] = {}
         for (kind, outcome), count in sorted(self.operations.items()):
             operations.setdefault(kind, {})[outcome] = count
@@ -98,12 +98,12 @@ class Report:
         }
 
 
-def _section(title: str, counts: Mapping[str, int]) -> list[str]:
+def _format_section(title: str, counts: Mapping[str, int]) -> list[str]:
     rows = [f"  {name:<28}{count:>10,}" for name, count in sorted(counts.items())]
     return ["", title, *rows] if rows else []
 
 
-def kind_of(action: Action) -> str:
+def classify_action(action: Action) -> str:
     """Return the action's row label in the operations table."""
     name = type(action).__name__.lower()
     match action:
@@ -114,5 +114,5 @@ def kind_of(action: Action) -> str:
     return name if getattr(action, "condition", None) is None else f"{name} if"
 
 
-def outcome_of(operation: Operation) -> str:
+def classify_outcome(operation: Operation) -> str:
     return "rejected" if isinstance(operation.result, ConditionNotMet) else operation.outcome.value

@@ -21,7 +21,7 @@ FIRST_KEY = "partitions/"  # keys of single-key operations sort before it, and a
 
 
 @dataclass(frozen=True, slots=True)
-class Request:
+class LoggedRequest:
     """A logged request. ``params`` holds details for the checker, and ``response`` is the JSON body."""
 
     client: str
@@ -48,21 +48,23 @@ class Request:
         return str(self.response.get("code", ""))
 
 
-Recorder = Callable[[Request], None]
+RequestRecorder = Callable[[LoggedRequest], None]
 
 
-def to_json(request: Request) -> str:
+def to_json(request: LoggedRequest) -> str:
     """Serialize the request as a JSON line, including the newline."""
     return json.dumps(asdict(request)) + "\n"
 
 
-def read_requests(path: Path) -> list[Request]:
+def read_requests(path: Path) -> list[LoggedRequest]:
     with path.open(encoding="utf-8") as lines:
         documents = (json.loads(line) for line in lines)
-        return [Request(**{**fields, "outcome": RecordedOutcome(fields["outcome"])}) for fields in documents]
+        return [
+            LoggedRequest(**{**fields, "outcome": RecordedOutcome(fields["outcome"])}) for fields in documents
+        ]
 
 
-def select(requests: Sequence[Request], *kinds: str) -> list[Request]:
+def select_requests(requests: Sequence[LoggedRequest], *kinds: str) -> list[LoggedRequest]:
     return [request for request in requests if request.kind in kinds]
 
 
@@ -89,7 +91,7 @@ class RevisionTimes:
 
 
 def seen_revisions(
-    operations: Iterable[Operation], requests: Iterable[Request]
+    operations: Iterable[Operation], requests: Iterable[LoggedRequest]
 ) -> Iterator[tuple[float, int]]:
     """Yield (response time, revision) pairs for ``RevisionTimes``."""
     for operation in operations:

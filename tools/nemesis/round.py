@@ -1,6 +1,6 @@
 """One round: start a store and its clients, inject the planned faults, and check the results.
 
-Each problem is added to ``Report.violations``, and the round continues, so that its history is complete. All
+Each problem is added to ``NemesisReport.violations``, and the round continues, so that its history is complete. All
 processes, mounts and network namespaces are removed at the end.
 """
 
@@ -24,34 +24,34 @@ from raftkv.launcher import kill_all
 from raftkv.verify import report as pictures
 from raftkv.verify import write_history
 from raftkv.verify.history import History, ListResult, Operation
-from tests.support.cluster.access import TOKEN_VARIABLE, tls
+from tests.support.cluster.access import TOKEN_VARIABLE, get_tls_context
 from tests.support.cluster.disk_faults import mount_tmpfs, unmount
-from tests.support.cluster.harness import Cluster
+from tests.support.cluster.harness import ProcessCluster
 from tests.support.waiting import DEADLINE_S
 from tools.nemesis import access, bank, leases, workloads
 from tools.nemesis.bad_clients import MAX_CONNECTIONS
-from tools.nemesis.certificates import Certificates
+from tools.nemesis.certificates import RoundCredentials
 from tools.nemesis.change_log import ChangeLog, check_history, read_change_logs
-from tools.nemesis.final_state import Data, find_lost_writes, read_final_state
-from tools.nemesis.groups import Groups
+from tools.nemesis.final_state import ItemsByKey, find_lost_writes, read_final_state
+from tools.nemesis.groups import StoreUnderTest
 from tools.nemesis.hosts import Host, make_hosts
 from tools.nemesis.http_client import kv_path
-from tools.nemesis.membership import Membership
+from tools.nemesis.membership import ClusterMembers
 from tools.nemesis.network import Network, namespace_network, relay_network
 from tools.nemesis.pause import pause
-from tools.nemesis.plan import Capability, Fault, Window
+from tools.nemesis.plan import Capability, Fault, FaultWindow
 from tools.nemesis.recovery import MAX_RECOVERY_S, measure_recovery
-from tools.nemesis.report import Report, kind_of, outcome_of
+from tools.nemesis.report import NemesisReport, classify_action, classify_outcome
 from tools.nemesis.request_log import PREFIX, RevisionTimes, read_requests, seen_revisions
 
 SINGLE_KEY_PROCESSES = 2
 # guards against hangs. Clients have a low priority, so a busy machine delays them
 STOP_DEADLINE_S = 60.0
 SMALL_DISK = "96m"
-REQUESTS = "requests.jsonl"
+REQUESTS_FILE = "requests.jsonl"
 FINAL_KEY = f"{PREFIX}the-end"
 # Small segments and frequent snapshots, so that a node that was down for a while needs a snapshot.
-OPTIONS = (
+NODE_OPTIONS = (
     *("--segment-bytes", str(256 << 10)),
     *("--snapshot-bytes", str(256 << 10), "--snapshot-margin-bytes", str(16 << 10)),
     *("--history-changes", "100000"),  # retains the whole round, which is read at the end
@@ -66,14 +66,14 @@ DATA = "data: "
 UNAVAILABLE = "unavailable at the end: "
 CLIENT_VIOLATIONS = (HISTORY, DATA, UNAVAILABLE, *(f"{name}: " for name in workloads.WORKLOADS))
 
-Print = Callable[[str], None]
+LinePrinter = Callable[[str], None]
 
 # Values for the nodes' --consensus option, assigned round-robin.
 CONSENSUS = {"raft": ("raft",), "paxos": ("paxos",), "mixed": ("paxos", "raft")}
 
 
 @dataclass(frozen=True, slots=True)
-class Settings:
+class RoundSettings:
     """A round's settings. ``directory`` must exist on a real disk. ``bug`` is one of ``planted.NAMES``."""
 
     directory: Path
@@ -90,18 +90,20 @@ class Settings:
     secure: bool = False  # with users, TLS, and certificates that are replaced after each window
 
 
-async def run_round(settings: Settings, windows: Sequence[Window], print_line: Print) -> Report:
-    report = Report()
+async def run_round(
+    settings: RoundSettings, windows: Sequence[FaultWindow], print_line: LinePrinter
+) -> NemesisReport:
+    report = NemesisReport()
     probes: History = []
     directory = settings.directory
-    async with _store(settings) as (store, certificates):
-        store.join(store.start())
+    async with _open_store(settings) as (store, certificates):
+        store.mark_joined(store.start_group())
         home = store.clusters[0]
         requests = [await bank.create_accounts(home)]
         tokens = await access.create_users(home) if settings.secure else {}
         while len(store.groups) < settings.groups:
-            await store.add()
-        processes = client_processes(settings, tokens)
+            await store.add_group()
+        processes = plan_client_processes(settings, tokens)
         started = time.monotonic()
         async with running_clients(processes, store, report):
             for window in windows:
@@ -117,8 +119,10 @@ async def run_round(settings: Settings, windows: Sequence[Window], print_line: P
     report.skipped = store.skipped
     report.membership = store.membership_responses
     history = [*read_histories(process.history for process in processes), *probes, *listings]
-    requests += read_requests(directory / REQUESTS)
-    report.operations.update((kind_of(operation.action), outcome_of(operation)) for operation in history)
+    requests += read_requests(directory / REQUESTS_FILE)
+    report.operations.update(
+        (classify_action(operation.action), classify_outcome(operation)) for operation in history
+    )
     report.workloads = workloads.count(requests)
     with (directory / "history.jsonl").open("w", encoding="utf-8") as file:
         file.writelines(write_history(history))
@@ -152,7 +156,9 @@ def _without_revision(operation: Operation) -> Operation:
     )
 
 
-async def _read_results(groups: Sequence[Cluster]) -> tuple[Data, History, ChangeLog | None, list[str]]:
+async def _read_results(
+    groups: Sequence[ProcessCluster],
+) -> tuple[ItemsByKey, History, ChangeLog | None, list[str]]:
     """Wait for all leases to expire, then read the nodes' data and the change log.
 
     Return the data, the operations that read it, the change log, and any violations. The data is empty, or
@@ -160,7 +166,7 @@ async def _read_results(groups: Sequence[Cluster]) -> tuple[Data, History, Chang
     """
     home = groups[0]
     try:
-        await leases.all_expired(home)
+        await leases.wait_until_all_expired(home)
         path = f"{kv_path(FINAL_KEY)}?timeout=10s"
         last_revision = (await home.request("PUT", home.nodes[0], path)).body["revision"]
     except (AssertionError, aiohttp.ClientError, TimeoutError, KeyError) as error:
@@ -175,7 +181,9 @@ async def _read_results(groups: Sequence[Cluster]) -> tuple[Data, History, Chang
     return data, operations, log, [*violations, *(f"{DATA}{line}" for line in differences)]
 
 
-async def run_window(window: Window, store: Groups, report: Report, probes: History) -> str:
+async def run_window(
+    window: FaultWindow, store: StoreUnderTest, report: NemesisReport, probes: History
+) -> str:
     """Inject and repair all faults, measure the recovery, and pause. Return a summary."""
     started = time.monotonic()
     injected: list[str] = []
@@ -204,7 +212,7 @@ async def run_window(window: Window, store: Groups, report: Report, probes: Hist
         report.violations.append(
             f"recovery took longer than {MAX_RECOVERY_S:g} s: {recovery}; load average {load:.1f}"
         )
-    await pause(window.calm_s)
+    await pause(window.quiet_period_s)
     return (
         f"  {', '.join(injected)}; recovered after {recovery.cluster_s:.2f} s,"
         f" all running nodes after {max(recovery.responses_s):.2f} s"
@@ -212,7 +220,9 @@ async def run_window(window: Window, store: Groups, report: Report, probes: Hist
 
 
 @asynccontextmanager
-async def _store(settings: Settings) -> AsyncIterator[tuple[Groups, Certificates | None]]:
+async def _open_store(
+    settings: RoundSettings,
+) -> AsyncIterator[tuple[StoreUnderTest, RoundCredentials | None]]:
     """Create the hosts and the network, and yield an empty store with its certificates. Start no nodes."""
     directory = settings.directory
     # A group has a spare host, and a sharded store has spare hosts for another group.
@@ -220,7 +230,7 @@ async def _store(settings: Settings) -> AsyncIterator[tuple[Groups, Certificates
     hosts = make_hosts(directory, size * (settings.groups + 1 if settings.groups > 1 else 1))
     slots = [hosts[first : first + size] for first in range(0, len(hosts), size)]
     module = ("raftkv",) if settings.bug is None else ("tools.nemesis.planted", settings.bug)
-    options = (*OPTIONS, "--leader-lease", f"{settings.lease_ms}ms")
+    options = (*NODE_OPTIONS, "--leader-lease", f"{settings.lease_ms}ms")
     async with AsyncExitStack() as stack:
         # Two small disks per group, because one host is usually unused, and members move between hosts.
         can_mount = Capability.MOUNT in settings.capabilities
@@ -234,18 +244,18 @@ async def _store(settings: Settings) -> AsyncIterator[tuple[Groups, Certificates
             network = await stack.enter_async_context(namespace_network(f"nm{os.getpid()}", hosts))
         else:
             network = await stack.enter_async_context(relay_network(hosts))
-        certificates = stack.enter_context(Certificates(directory, hosts)) if settings.secure else None
+        certificates = stack.enter_context(RoundCredentials(directory, hosts)) if settings.secure else None
 
-        def make_members(hosts: Sequence[Host], prefix: str) -> Membership:
-            members = Membership(directory, hosts, options, CONSENSUS[settings.consensus], prefix)
+        def make_members(hosts: Sequence[Host], prefix: str) -> ClusterMembers:
+            members = ClusterMembers(directory, hosts, options, CONSENSUS[settings.consensus], prefix)
             members.certificates = certificates
             members.create_cluster(settings.nodes, module)
             return members
 
-        connector = aiohttp.TCPConnector(limit=0, ssl=tls() or True)
+        connector = aiohttp.TCPConnector(limit=0, ssl=get_tls_context() or True)
         session = aiohttp.ClientSession(connector=connector, timeout=aiohttp.ClientTimeout(DEADLINE_S))
         await stack.enter_async_context(session)
-        store = Groups(
+        store = StoreUnderTest(
             slots,
             network,
             session,
@@ -270,7 +280,7 @@ class ClientProcess:
         return self.history.with_suffix(".err")
 
 
-def client_processes(settings: Settings, tokens: Mapping[str, str]) -> list[ClientProcess]:
+def plan_client_processes(settings: RoundSettings, tokens: Mapping[str, str]) -> list[ClientProcess]:
     """Describe the client processes to start. In a secured store, ``tokens`` maps users to tokens."""
     directory = settings.directory
     seed = str(settings.seed)
@@ -286,7 +296,7 @@ def client_processes(settings: Settings, tokens: Mapping[str, str]) -> list[Clie
         )
         for number in range(SINGLE_KEY_PROCESSES)
     ]
-    options = {"--seed": seed, "--requests": str(directory / REQUESTS), "--groups": str(settings.groups)}
+    options = {"--seed": seed, "--requests": str(directory / REQUESTS_FILE), "--groups": str(settings.groups)}
     if tokens:
         options |= {"--admin-token": os.environ[TOKEN_VARIABLE], "--guest-token": tokens[access.GUEST]}
     return [
@@ -297,7 +307,7 @@ def client_processes(settings: Settings, tokens: Mapping[str, str]) -> list[Clie
 
 @asynccontextmanager
 async def running_clients(
-    clients: Sequence[ClientProcess], store: Groups, report: Report
+    clients: Sequence[ClientProcess], store: StoreUnderTest, report: NemesisReport
 ) -> AsyncIterator[None]:
     """Run client processes, and notify them of membership changes. At the end, let them finish."""
     with ExitStack() as stack:
@@ -331,7 +341,7 @@ async def running_clients(
                 process_group=0,
             )
             processes.append(process)
-            stack.callback(_kill, process)
+            stack.callback(_kill_process_group, process)
         store.on_change = notify
         yield
         store.on_change = lambda: None
@@ -344,7 +354,7 @@ async def running_clients(
                 report.violations.append(f"{client.module} exited with {code}: {output[-1000:]}")
 
 
-def _kill(process: asyncio.subprocess.Process) -> None:
+def _kill_process_group(process: asyncio.subprocess.Process) -> None:
     """Kill the process and its children."""
     if process.returncode is None:
         os.killpg(process.pid, signal.SIGKILL)

@@ -34,17 +34,17 @@ from raftkv.verify.history import (
     RecordedOutcome,
     WriteResult,
 )
-from tools.nemesis.client import Client, follow_members, run_process
-from tools.nemesis.http_client import perform
+from tools.nemesis.client import NodeSwitchingClient, read_member_updates, run_client_process
+from tools.nemesis.http_client import perform_action
 from tools.nemesis.request_log import FIRST_KEY
 
 EPOCH_S = 15.0
 EPOCH_KEYS = 8
-LASTING_KEYS = 3
+PERMANENT_KEYS = 3
 TIMEOUTS_MS = (400, 1_000, 2_000)
 
 
-class SingleKeyClient(Client):
+class SingleKeyClient(NodeSwitchingClient):
     def __init__(self, name: str, nodes: list[str], rng: random.Random, pause_s: float) -> None:
         super().__init__(name, nodes, rng)
         self._pause_s = pause_s
@@ -56,10 +56,10 @@ class SingleKeyClient(Client):
         while not stopping.is_set():
             action = self.draw_action(time.monotonic())
             timeout_ms = self.rng.choice(TIMEOUTS_MS)
-            operation = await perform(self.connection(), self.name, action, timeout_ms)
+            operation = await perform_action(self.connection(), self.name, action, timeout_ms)
             history.writelines(write_history([operation]))
-            self._learn(operation)
-            await self.between_requests(
+            self._update_mod_revision(operation)
+            await self.pause_between_requests(
                 failed=operation.outcome is not RecordedOutcome.OK, pause_s=self._pause_s
             )
         self.close()
@@ -98,7 +98,7 @@ class SingleKeyClient(Client):
             return Condition(ConditionKind.REVISION_NOT_IN, (revision,))
         return Condition(ConditionKind.ABSENT if draw < 0.9 else ConditionKind.EXISTS)
 
-    def _learn(self, operation: Operation) -> None:
+    def _update_mod_revision(self, operation: Operation) -> None:
         key = operation.key
         if key is None or operation.outcome is not RecordedOutcome.OK or operation.is_stale_read:
             return
@@ -113,7 +113,7 @@ class SingleKeyClient(Client):
 
 def draw_key(rng: random.Random, now_s: float) -> bytes:
     if rng.random() < 0.1:
-        return b"lasting/%d" % rng.randrange(LASTING_KEYS)
+        return b"lasting/%d" % rng.randrange(PERMANENT_KEYS)
     return b"epoch/%06d/%d" % (now_s // EPOCH_S, rng.randrange(EPOCH_KEYS))
 
 
@@ -127,7 +127,7 @@ async def run(options: argparse.Namespace) -> None:
                 rng = random.Random(f"{options.seed} {name}")
                 client = SingleKeyClient(name, nodes, rng, options.pause_ms / 1000)
                 group.create_task(client.run(stopping, history))
-            await follow_members(nodes, stopping)
+            await read_member_updates(nodes, stopping)
 
 
 def main() -> int:
@@ -141,7 +141,7 @@ def main() -> int:
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--pause-ms", type=float, default=15.0, help="average pause between requests")
     options = parser.parse_args()
-    return run_process(lambda: run(options))
+    return run_client_process(lambda: run(options))
 
 
 if __name__ == "__main__":

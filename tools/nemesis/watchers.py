@@ -20,12 +20,12 @@ from typing import Any
 import aiohttp
 
 from raftkv.verify.history import RecordedOutcome
-from tests.support.cluster.access import credentials, tls, url_of
+from tests.support.cluster.access import build_node_url, get_auth_headers, get_tls_context
 from tools.nemesis.change_log import Change, ChangeLog
-from tools.nemesis.client import FAILURE_PAUSE_S, Client
+from tools.nemesis.client import FAILURE_PAUSE_S, NodeSwitchingClient
 from tools.nemesis.http_client import UNAVAILABLE, UnexpectedResponse
 from tools.nemesis.pause import pause
-from tools.nemesis.request_log import PREFIX, Recorder, Request, RevisionTimes, select
+from tools.nemesis.request_log import PREFIX, LoggedRequest, RequestRecorder, RevisionTimes, select_requests
 
 READ_TIMEOUT_S = 2.5
 WATCH_S = (0.5, 12.0)  # range of a stream's duration before the watcher reconnects
@@ -36,8 +36,8 @@ Event = tuple[str, str, dict[str, Any]]
 
 
 @dataclass(frozen=True, slots=True)
-class Range:
-    """Keys with ``start`` <= key < ``end`` (None for no limit). Every range must contain ``LAST``."""
+class WatchedRange:
+    """Keys with ``start`` <= key < ``end`` (None for no limit). Every range must contain ``SENTINEL_KEY``."""
 
     query: Mapping[str, str]
     start: str
@@ -47,19 +47,23 @@ class Range:
         return self.start <= key and (self.end is None or key < self.end)
 
 
-LAST = f"{PREFIX}last"  # written after all other keys: a watcher that receives it has received everything
+SENTINEL_KEY = (
+    f"{PREFIX}last"  # written after all other keys: a watcher that receives it has received everything
+)
 RANGES = {
-    "all": Range({"prefix": ""}, "", None),
-    "workloads": Range({"prefix": PREFIX, "prev": "true"}, PREFIX, "w0"),
-    "lasting": Range({"start": "lasting/"}, "lasting/", None),
-    "locks": Range(
-        {"start": f"{PREFIX}fence/", "end": f"{LAST}\x01", "prev": "true"}, f"{PREFIX}fence/", f"{LAST}\x01"
+    "all": WatchedRange({"prefix": ""}, "", None),
+    "workloads": WatchedRange({"prefix": PREFIX, "prev": "true"}, PREFIX, "w0"),
+    "lasting": WatchedRange({"start": "lasting/"}, "lasting/", None),
+    "locks": WatchedRange(
+        {"start": f"{PREFIX}fence/", "end": f"{SENTINEL_KEY}\x01", "prev": "true"},
+        f"{PREFIX}fence/",
+        f"{SENTINEL_KEY}\x01",
     ),
 }
 
 
-class Watcher(Client):
-    def __init__(self, name: str, nodes: list[str], rng: random.Random, record: Recorder) -> None:
+class Watcher(NodeSwitchingClient):
+    def __init__(self, name: str, nodes: list[str], rng: random.Random, record: RequestRecorder) -> None:
         """Create a watcher. ``name`` must end with a dot and a key of ``RANGES``."""
         super().__init__(name, nodes, rng)
         self._range = RANGES[name.rpartition(".")[2]]
@@ -69,7 +73,7 @@ class Watcher(Client):
         self._complete = False
 
     async def run(self) -> None:
-        """Watch until ``LAST`` is written."""
+        """Watch until ``SENTINEL_KEY`` is written."""
         async with aiohttp.ClientSession() as session:
             while not self._complete:
                 self._streams += 1
@@ -83,7 +87,7 @@ class Watcher(Client):
     async def _watch(self, session: aiohttp.ClientSession) -> None:
         """Read one stream to its end."""
         query = {**self._range.query}
-        headers = credentials()
+        headers = get_auth_headers()
         if self._last_event_id is None:
             query["from"] = "1"
         else:
@@ -94,9 +98,9 @@ class Watcher(Client):
         if ndjson:
             headers["Accept"] = "application/x-ndjson"
         timeout = aiohttp.ClientTimeout(sock_connect=CONNECT_TIMEOUT_S, sock_read=READ_TIMEOUT_S)
-        url = f"{url_of(self.node)}/v1/watch"
+        url = f"{build_node_url(self.node)}/v1/watch"
         async with session.get(
-            url, params=query, headers=headers, timeout=timeout, ssl=tls() or True
+            url, params=query, headers=headers, timeout=timeout, ssl=get_tls_context() or True
         ) as response:
             params = {"after": self._last_event_id, "node": self.node}
             self._record("open", status=response.status, params=params)
@@ -110,7 +114,7 @@ class Watcher(Client):
             async for kind, event_id, data in events:
                 self._record("event", response={**data, "event": kind, "id": event_id})
                 self._last_event_id = event_id
-                self._complete = self._complete or data.get("key") == LAST
+                self._complete = self._complete or data.get("key") == SENTINEL_KEY
                 if self._complete or "end" in data:
                     return
 
@@ -118,7 +122,7 @@ class Watcher(Client):
         now = time.monotonic()
         params = {"stream": self._streams, **(params or {})}
         self._record_request(
-            Request(self.name, kind, now, now, RecordedOutcome.OK, status, params, response or {})
+            LoggedRequest(self.name, kind, now, now, RecordedOutcome.OK, status, params, response or {})
         )
 
 
@@ -146,19 +150,19 @@ async def read_sse(content: aiohttp.StreamReader) -> AsyncIterator[Event]:
 # -- checker -----------------------------------------------------------------------------------------------
 
 
-def check(requests: Sequence[Request], log: ChangeLog, times: RevisionTimes) -> list[str]:
+def check(requests: Sequence[LoggedRequest], log: ChangeLog, times: RevisionTimes) -> list[str]:
     """Return the first violation of each watcher."""
-    events: defaultdict[str, list[Request]] = defaultdict(list)
-    for request in select(requests, "event"):
+    events: defaultdict[str, list[LoggedRequest]] = defaultdict(list)
+    for request in select_requests(requests, "event"):
         events[request.client].append(request)
     violations = []
-    for name in sorted({request.client for request in select(requests, "open")}):
+    for name in sorted({request.client for request in select_requests(requests, "open")}):
         violation = _check_events(events[name], RANGES[name.rpartition(".")[2]], log)
         violations += [f"{name}: {violation}"] if violation else []
     return violations
 
 
-def _check_events(events: Sequence[Request], watched: Range, log: ChangeLog) -> str | None:
+def _check_events(events: Sequence[LoggedRequest], watched: WatchedRange, log: ChangeLog) -> str | None:
     """Compare a watcher's events, in order, with the changes of its range."""
     changes = [change for change in log.changes if change.key in watched]
     ids = _event_ids(changes)
@@ -177,7 +181,7 @@ def _check_events(events: Sequence[Request], watched: Range, log: ChangeLog) -> 
         if kind == "progress":
             if received < len(changes) and changes[received].revision <= data["revision"]:
                 return f"progress event for {data['revision']}, but {changes[received]} wasn't sent"
-            if _id_order(event_id) < _id_order(last_id):
+            if _event_id_sort_key(event_id) < _event_id_sort_key(last_id):
                 return f"progress {event_id} follows {last_id}"
         elif kind not in ("put", "delete"):
             return f"unexpected event {data}"
@@ -188,13 +192,13 @@ def _check_events(events: Sequence[Request], watched: Range, log: ChangeLog) -> 
                 return f"received {change} after {last_id}, expected {expected}"
             if event_id != ids[received]:
                 return f"{change} has the id {event_id}, not {ids[received]}"
-            previous = log.at(change.key, change.revision - 1)
-            if "prev" in watched.query and not _is_previous(data["prev"], previous):
+            previous = log.get_at_revision(change.key, change.revision - 1)
+            if "prev" in watched.query and not _matches_previous(data["prev"], previous):
                 return f"{change} has the previous value {data['prev']}, expected {previous}"
             received += 1
         last_id = event_id
-    # ``LAST`` is written again if there was no response. A watcher stops at the first write.
-    last = min((change.revision for change in log.of_key.get(LAST, [])), default=log.last_revision)
+    # ``SENTINEL_KEY`` is written again if there was no response. A watcher stops at the first write.
+    last = min((change.revision for change in log.by_key.get(SENTINEL_KEY, [])), default=log.last_revision)
     if received < len(changes) and changes[received].revision <= last:
         return f"the last event was {last_id}, but {changes[received]} follows"
     return None
@@ -214,26 +218,28 @@ def _event_ids(changes: Sequence[Change]) -> list[str]:
     return ids
 
 
-def _id_order(event_id: str) -> tuple[int, int]:
+def _event_id_sort_key(event_id: str) -> tuple[int, int]:
     """Return the sort key for an event id."""
     revision, point, k = event_id.partition(".")
     return int(revision), int(k) if point else 1 << 62
 
 
-def _is_previous(returned: dict[str, Any] | None, change: Change | None) -> bool:
+def _matches_previous(returned: dict[str, Any] | None, change: Change | None) -> bool:
     if returned is None or change is None:
         return returned is None and change is None
     return (returned["value"], returned["mod_revision"]) == (change.value, change.revision)
 
 
-def count(requests: Sequence[Request]) -> Counter[str]:
+def count(requests: Sequence[LoggedRequest]) -> Counter[str]:
     last_node: dict[str, str] = {}
     resumed = 0
-    for request in select(requests, "open"):
+    for request in select_requests(requests, "open"):
         if request.status != 200:
             continue
         node = request.params["node"]
         resumed += last_node.get(request.client, node) != node and request.params["after"] is not None
         last_node[request.client] = node
-    events = sum(request.response["event"] in ("put", "delete") for request in select(requests, "event"))
+    events = sum(
+        request.response["event"] in ("put", "delete") for request in select_requests(requests, "event")
+    )
     return Counter({"watches resumed on another node": resumed, "events received": events})

@@ -4,9 +4,9 @@ These are access, bank, leases, locks, partitions, shared clients, watches and c
 two compare revisions, so they need a single-group store.
 
 ``python -m tools.nemesis.workloads --nodes HOST:PORT,... --requests FILE --history FILE ...``. Standard input
-works as in ``single_key``. When the input ends, ``watchers.LAST`` is written, and the watchers continue until
+works as in ``single_key``. When the input ends, ``watchers.SENTINEL_KEY`` is written, and the watchers continue until
 they receive it. ``check_responses`` and ``check`` check the requests afterwards, and ``missing_coverage``
-verifies that everything in ``REQUIRED`` has happened.
+verifies that everything in ``REQUIRED_COVERAGE`` has happened.
 """
 
 from __future__ import annotations
@@ -24,19 +24,25 @@ from raftkv.verify import write_history
 from raftkv.verify.history import Operation
 from tools.nemesis import access, bank, leases, locks, partitions, read_levels, shared_clients, watchers
 from tools.nemesis.change_log import ChangeLog
-from tools.nemesis.client import WorkloadClient, follow_members, run_process
-from tools.nemesis.final_state import Data
+from tools.nemesis.client import WorkloadClient, read_member_updates, run_client_process
+from tools.nemesis.final_state import ItemsByKey
 from tools.nemesis.http_client import kv_path
-from tools.nemesis.request_log import Request, RevisionTimes, to_json
+from tools.nemesis.request_log import LoggedRequest, RevisionTimes, to_json
 
 WATCHERS_DEADLINE_S = 10.0
 LEVEL_CLIENTS = 4
 MAX_REPORTED = 5
 
 # Workloads that are checked against their responses and the final data.
-ANY_STORE = {"access": access, "bank": bank, "leases": leases, "locks": locks, "partitions": partitions}
+RESPONSE_CHECKERS = {
+    "access": access,
+    "bank": bank,
+    "leases": leases,
+    "locks": locks,
+    "partitions": partitions,
+}
 # Workloads that are checked against the change log, which only a single-group store has.
-ONE_GROUP = {
+CHANGE_LOG_CHECKERS = {
     "bank": bank,
     "leases": leases,
     "locks": locks,
@@ -44,8 +50,8 @@ ONE_GROUP = {
     "levels": read_levels,
     "watches": watchers,
 }
-WORKLOADS = ANY_STORE | ONE_GROUP
-REQUIRED = (
+WORKLOADS = RESPONSE_CHECKERS | CHANGE_LOG_CHECKERS
+REQUIRED_COVERAGE = (
     "transactions succeeded",
     "transactions not succeeded",
     "transactions retried",
@@ -66,7 +72,7 @@ REQUIRED = (
     "calls of tasks over a socket",
     "calls of threads over a socket",
 )
-REQUIRED_OF_ONE_GROUP = (
+SINGLE_GROUP_COVERAGE = (
     "events received",
     "watches resumed on another node",
     "lease reads",
@@ -78,13 +84,13 @@ REQUIRED_OF_ONE_GROUP = (
 BUSY_KEYS = (bank.KEYS, partitions.FENCED_KEYS, *locks.LOCKS, *shared_clients.PREFIXES.values())
 
 
-class LastKeyWriter(WorkloadClient):
-    """Writes ``watchers.LAST`` at the end."""
+class SentinelKeyWriter(WorkloadClient):
+    """Writes ``watchers.SENTINEL_KEY`` at the end."""
 
     async def run(self, stopping: asyncio.Event) -> None:
         await stopping.wait()
-        while not (await self.send("last", "PUT", kv_path(watchers.LAST), {})).ok:
-            await self.between_requests(failed=True, pause_s=0.0)
+        while not (await self.send("last", "PUT", kv_path(watchers.SENTINEL_KEY), {})).ok:
+            await self.pause_between_requests(failed=True, pause_s=0.0)
         self.close()
 
 
@@ -96,7 +102,7 @@ async def run(options: argparse.Namespace) -> None:
         options.history.open("w", encoding="utf-8") as history,
     ):
 
-        def record(request: Request) -> None:
+        def record(request: LoggedRequest) -> None:
             requests.write(to_json(request))
 
         def record_operation(operation: Operation) -> None:
@@ -118,9 +124,9 @@ async def run(options: argparse.Namespace) -> None:
         ]
         if options.admin_token:
             clients += [
-                make_client(access.Intruder, "a client without credentials", ""),
-                make_client(access.Intruder, "a client without permission", options.guest_token),
-                make_client(access.FormerWorker, "a client with a revoked token", options.admin_token),
+                make_client(access.UnauthorizedClient, "a client without credentials", ""),
+                make_client(access.UnauthorizedClient, "a client without permission", options.guest_token),
+                make_client(access.RevokedTokenClient, "a client with a revoked token", options.admin_token),
             ]
         last_key_written = asyncio.Event()
         async with asyncio.TaskGroup() as watcher_tasks:
@@ -138,7 +144,7 @@ async def run(options: argparse.Namespace) -> None:
                 client_tasks.create_task(
                     shared_clients.run(nodes, make_rng("shared"), record, record_operation, stopping)
                 )
-                session = read_levels.Session()
+                session = read_levels.SharedSession()
                 for number in range(0 if is_sharded else LEVEL_CLIENTS):
                     name = f"LevelClient.{number}"
                     reader = read_levels.LevelClient(
@@ -150,8 +156,8 @@ async def run(options: argparse.Namespace) -> None:
                         session=session,
                     )
                     client_tasks.create_task(reader.run(stopping))
-                await follow_members(nodes, stopping)
-            await make_client(LastKeyWriter, "last").run(stopping)
+                await read_member_updates(nodes, stopping)
+            await make_client(SentinelKeyWriter, "last").run(stopping)
             last_key_written.set()
 
 
@@ -165,17 +171,21 @@ async def run_watcher(watcher: watchers.Watcher, last_key_written: asyncio.Event
     last_key_task.cancel()
 
 
-def check_responses(requests: Sequence[Request], data: Data) -> list[str]:
+def check_responses(requests: Sequence[LoggedRequest], data: ItemsByKey) -> list[str]:
     """Return violations, prefixed with the workload's name. ``data`` is the store's final content."""
-    return _named({name: workload.check_responses(requests, data) for name, workload in ANY_STORE.items()})
+    return _prefix_with_workload(
+        {name: workload.check_responses(requests, data) for name, workload in RESPONSE_CHECKERS.items()}
+    )
 
 
-def check(requests: Sequence[Request], log: ChangeLog, times: RevisionTimes) -> list[str]:
+def check(requests: Sequence[LoggedRequest], log: ChangeLog, times: RevisionTimes) -> list[str]:
     """Return the additional violations that the change log reveals."""
-    return _named({name: workload.check(requests, log, times) for name, workload in ONE_GROUP.items()})
+    return _prefix_with_workload(
+        {name: workload.check(requests, log, times) for name, workload in CHANGE_LOG_CHECKERS.items()}
+    )
 
 
-def _named(violations: Mapping[str, Sequence[str]]) -> list[str]:
+def _prefix_with_workload(violations: Mapping[str, Sequence[str]]) -> list[str]:
     return [
         f"{name}: {violation}"
         for name, messages in violations.items()
@@ -183,7 +193,7 @@ def _named(violations: Mapping[str, Sequence[str]]) -> list[str]:
     ]
 
 
-def count(requests: Sequence[Request]) -> Counter[str]:
+def count(requests: Sequence[LoggedRequest]) -> Counter[str]:
     """Return the coverage counters of all workloads."""
     counts: Counter[str] = Counter()
     for workload in (*WORKLOADS.values(), shared_clients):
@@ -193,7 +203,7 @@ def count(requests: Sequence[Request]) -> Counter[str]:
 
 def missing_coverage(counts: Counter[str], *, is_sharded: bool) -> list[str]:
     """Return a violation for everything that is required, but never happened in a run."""
-    required = REQUIRED + (() if is_sharded else REQUIRED_OF_ONE_GROUP)
+    required = REQUIRED_COVERAGE + (() if is_sharded else SINGLE_GROUP_COVERAGE)
     return [f"not covered: {event}" for event in required if not counts[event]]
 
 
@@ -209,7 +219,7 @@ def main() -> int:
     parser.add_argument("--admin-token", default="", help="admin token, if the store is secured")
     parser.add_argument("--guest-token", default="", help="guest user's token, if the store is secured")
     options = parser.parse_args()
-    return run_process(lambda: run(options))
+    return run_client_process(lambda: run(options))
 
 
 if __name__ == "__main__":

@@ -22,30 +22,30 @@ from tools.shared_client.store import PREFIX
 MAX_ATTEMPTS = 3
 
 # Without faults, the longest that a job may stay claimed by a worker that isn't running it.
-LONGEST_DELAY_S = 10.0
+MAX_JOB_DELAY_S = 10.0
 
 # Upper bound on the nodes' clock error.
 _CLOCK_ERROR_S = 0.02
 
-_JOB = re.compile(r"queues/\{\w+\}/jobs/(?P<due>\d{17})-(?P<id>\w+)-[\d.]+(?P<claim>/claim)?")
-_OTHER = re.compile(
+_JOB_KEY_PATTERN = re.compile(r"queues/\{\w+\}/jobs/(?P<due>\d{17})-(?P<id>\w+)-[\d.]+(?P<claim>/claim)?")
+_OTHER_KEY_PATTERN = re.compile(
     r"(?:queues/|app/)\{(?P<queue>\w+)\}/(?P<kind>ids|dead|errors|failures|put|done|paused)/?(?P<id>\w*)"
 )
 
 
 @dataclass(slots=True)
-class Delivery:
+class ModelDelivery:
     """A claim in the store, and what its worker has done with it."""
 
     token: int
-    at_s: float
+    claimed_at_s: float
 
     # Higher-priority jobs that this claim skipped: job id -> when the job started waiting.
-    passed: dict[str, float]
+    skipped_jobs: dict[str, float]
     has_arrived: bool = False
 
     # Whether the worker has requested an acknowledgement, and whether that includes a write.
-    is_finished: bool = False
+    is_ack_requested: bool = False
     writes: bool = False
 
     # The error text that the worker reported, if any, and whether it also called ``give_up``.
@@ -54,7 +54,7 @@ class Delivery:
 
 
 @dataclass(slots=True)
-class Job:
+class ModelJob:
     """A job that a producer has tried to put, and its current state."""
 
     queue: str
@@ -69,12 +69,12 @@ class Job:
     may_be_cancelled: bool = False
 
     is_added: bool = False
-    waits_since_s: float = inf
-    deliveries: list[Delivery] = field(default_factory=list)
-    running: Delivery | None = None
+    waiting_since_s: float = inf
+    deliveries: list[ModelDelivery] = field(default_factory=list)
+    running: ModelDelivery | None = None
 
     # "acknowledged", "dead" or "cancelled" once the job has left its queue; empty until then.
-    end: str = ""
+    final_state: str = ""
 
     def key(self, kind: str) -> str:
         """Return the key that is written along with the job's "put" or "done" step."""
@@ -89,7 +89,7 @@ class QueueModel:
     """Tracks the state of every job, and raises ``InvariantViolation`` when a guarantee is broken."""
 
     def __init__(self, world: SimWorld) -> None:
-        self.jobs: dict[str, Job] = {}
+        self.jobs: dict[str, ModelJob] = {}
         self.paused: set[str] = set()
         self._world = world
 
@@ -98,36 +98,36 @@ class QueueModel:
         return self._world.now_ms / 1000
 
     @property
-    def unfinished(self) -> list[Job]:
-        return [job for job in self.jobs.values() if job.is_added and not job.end]
+    def unfinished(self) -> list[ModelJob]:
+        return [job for job in self.jobs.values() if job.is_added and not job.final_state]
 
     # -- store changes -------------------------------------------------------------------------------------
 
-    def note_changes(self, changes: list[Change]) -> None:
+    def record_changes(self, changes: list[Change]) -> None:
         for revision, revision_changes in groupby(changes, lambda change: change[0]):
             # Job id -> key kind -> new value, or None if the key was deleted.
             by_job: dict[str, dict[str, bytes | None]] = {}
             for _, key, _, row in revision_changes:
                 value = None if row is None else unpack_item(row).value
-                if match := _JOB.fullmatch(key.decode("latin-1")):
+                if match := _JOB_KEY_PATTERN.fullmatch(key.decode("latin-1")):
                     if match["claim"]:
                         by_job.setdefault(match["id"], {})["claim"] = value
                     elif row is not None:
                         by_job.setdefault(match["id"], {})["due"] = match["due"].encode()
-                elif match := _OTHER.fullmatch(key.decode("latin-1")):
+                elif match := _OTHER_KEY_PATTERN.fullmatch(key.decode("latin-1")):
                     if match["kind"] == "paused":
                         (self.paused.discard if row is None else self.paused.add)(match["queue"])
                     else:
                         by_job.setdefault(match["id"], {})[match["kind"]] = value
             for job_id, changed in by_job.items():
-                self._note_change(self.jobs[job_id], revision, changed)
+                self._record_job_change(self.jobs[job_id], revision, changed)
 
-    def _note_change(self, job: Job, revision: int, changed: dict[str, bytes | None]) -> None:
+    def _record_job_change(self, job: ModelJob, revision: int, changed: dict[str, bytes | None]) -> None:
         """Check and record one transaction's changes to ``job``."""
-        if job.end == "dead" and job.may_be_cancelled and changed == {"dead": None, "errors": None}:
-            job.end = "cancelled"
+        if job.final_state == "dead" and job.may_be_cancelled and changed == {"dead": None, "errors": None}:
+            job.final_state = "cancelled"
             return
-        job.require(not job.end, f"was {job.end}, but comes back with {sorted(changed)}")
+        job.require(not job.final_state, f"was {job.final_state}, but comes back with {sorted(changed)}")
         is_new = not job.is_added
         has_left = changed.get("ids", b"") is None
         job.require(("put" in changed) == (is_new and job.writes), "isn't added together with its write")
@@ -139,21 +139,21 @@ class QueueModel:
         if record := changed.get("failures") or changed.get("errors"):
             self._check_failure(job, json.loads(record))
         if has_left:
-            self._note_end(job, changed)
+            self._record_final_state(job, changed)
         elif changed.get("claim") is not None:
-            self._note_claim(job, revision)
+            self._record_claim(job, revision)
         elif is_new or "claim" in changed:
             due_s = int(changed.get("due") or 0) / 1e6 - EPOCH_MS / 1000
             job.running = None
-            job.waits_since_s = max(self.now_s, due_s + _CLOCK_ERROR_S)
+            job.waiting_since_s = max(self.now_s, due_s + _CLOCK_ERROR_S)
 
-    def _check_failure(self, job: Job, record: dict[str, str]) -> None:
+    def _check_failure(self, job: ModelJob, record: dict[str, str]) -> None:
         job.require(job.running, "gets an error while it doesn't run")
         if job.running is not None and job.running.error:
             job.require(job.running.error in record["error"], f"has the error of another attempt: {record}")
             job.require(record.get("worker"), "has failed without the name of its worker")
 
-    def _note_claim(self, job: Job, token: int) -> None:
+    def _record_claim(self, job: ModelJob, token: int) -> None:
         now_s = self.now_s
         last_token = job.deliveries[-1].token if job.deliveries else 0
         self._world.trace(f"the job {job.id} of {job.queue} is claimed at revision {token}")
@@ -163,39 +163,39 @@ class QueueModel:
         early_s = job.not_before_s - now_s
         job.require(early_s < _CLOCK_ERROR_S, f"is delivered {early_s:.3f} s before it is due")
         waiting_jobs = [
-            other for other in self.unfinished if other.queue == job.queue and other.waits_since_s < now_s
+            other for other in self.unfinished if other.queue == job.queue and other.waiting_since_s < now_s
         ]
-        skipped = {other.id: other.waits_since_s for other in waiting_jobs if other.priority > job.priority}
-        has_overtaken = any(other.waits_since_s < job.waits_since_s for other in waiting_jobs)
+        skipped = {other.id: other.waiting_since_s for other in waiting_jobs if other.priority > job.priority}
+        has_overtaken = any(other.waiting_since_s < job.waiting_since_s for other in waiting_jobs)
         self._world.probes["job overtakes an older one"] += has_overtaken
-        job.running = Delivery(token, now_s, skipped)
-        job.waits_since_s = inf
+        job.running = ModelDelivery(token, now_s, skipped)
+        job.waiting_since_s = inf
         job.deliveries.append(job.running)
 
-    def _note_end(self, job: Job, changed: dict[str, bytes | None]) -> None:
+    def _record_final_state(self, job: ModelJob, changed: dict[str, bytes | None]) -> None:
         delivery = job.running
         written = changed.get("done")
         if "dead" in changed:
-            job.end = "dead"
+            job.final_state = "dead"
             job.require(changed["dead"] == job.value, "has another value as a dead letter")
             is_last = len(job.deliveries) >= MAX_ATTEMPTS or (delivery is not None and delivery.gives_up)
             job.require(is_last, "is given up before its last attempt")
-        elif delivery is not None and delivery.is_finished and delivery.writes == (written is not None):
-            job.end = "acknowledged"
+        elif delivery is not None and delivery.is_ack_requested and delivery.writes == (written is not None):
+            job.final_state = "acknowledged"
             job.require(written in (None, b"%d" % delivery.token), "has the write of another delivery")
         else:
-            job.end = "cancelled"
+            job.final_state = "cancelled"
             job.require(job.may_be_cancelled and written is None, "is removed, but not by its worker")
         job.running = None
-        job.waits_since_s = inf
-        self._world.probes[f"job {job.end}"] += 1
+        job.waiting_since_s = inf
+        self._world.probes[f"job {job.final_state}"] += 1
         self._world.probes["job never reached its worker"] += any(
             not attempt.has_arrived for attempt in job.deliveries
         )
 
     # -- client observations -------------------------------------------------------------------------------
 
-    def note_arrival(self, received: AsyncJob, requested_s: float) -> tuple[Job, Delivery]:
+    def record_arrival(self, received: AsyncJob, requested_s: float) -> tuple[ModelJob, ModelDelivery]:
         """Check and record a delivery that a worker received, and requested at ``requested_s`` or later."""
         job = self.jobs[received.id]
         delivery = next((claim for claim in job.deliveries if claim.token == received.fencing_token), None)
@@ -204,19 +204,19 @@ class QueueModel:
         job.require(not delivery.has_arrived, "arrives twice with one fencing token")
         job.require((received.value, received.priority) == (job.value, job.priority), "has changed")
         job.require(0 < received.attempt <= len(job.deliveries), f"arrives as the attempt {received.attempt}")
-        skipped = [other for other, since_s in delivery.passed.items() if since_s < requested_s]
+        skipped = [other for other, since_s in delivery.skipped_jobs.items() if since_s < requested_s]
         job.require(not skipped, f"is delivered before {skipped}, which have a higher priority")
         delivery.has_arrived = True
         return job, delivery
 
-    def note_delay(self, job: Job, failed: Delivery, until_s: float) -> None:
+    def record_retry_delay(self, job: ModelJob, failed: ModelDelivery, until_s: float) -> None:
         """Record that the store confirmed a delayed retry of ``job``, and check that none came early."""
-        retry_times = [delivery.at_s for delivery in job.deliveries if delivery.token > failed.token]
+        retry_times = [delivery.claimed_at_s for delivery in job.deliveries if delivery.token > failed.token]
         job.require(min(retry_times, default=inf) > until_s - _CLOCK_ERROR_S, "is retried too early")
         job.not_before_s = max(job.not_before_s, until_s)
 
-    def check_running(self, healthy_since_s: float) -> None:
+    def check_no_stuck_jobs(self, healthy_since_s: float) -> None:
         """Check that no job is stuck with a worker. Running a job takes less than a second."""
         for job in self.unfinished:
-            since_s = inf if job.running is None else max(job.running.at_s, healthy_since_s)
-            job.require(self.now_s - since_s <= LONGEST_DELAY_S, "stays with a worker that doesn't run it")
+            since_s = inf if job.running is None else max(job.running.claimed_at_s, healthy_since_s)
+            job.require(self.now_s - since_s <= MAX_JOB_DELAY_S, "stays with a worker that doesn't run it")

@@ -22,9 +22,9 @@ from raftkv.sim.history.plan import HistoryPlan
 from raftkv.sim.report import SimulationReport, run_and_report
 from raftkv.sim.world.internals import disable_coroutine_finalizers
 from raftkv.sim.world.sockets import ProxyConfig, SocketFaultRates
-from tools.shared_client.queue_model import LONGEST_DELAY_S, QueueModel
-from tools.shared_client.queue_users import QUEUES, Producer, WorkerProcess
-from tools.shared_client.store import PREFIX, StoreRun
+from tools.shared_client.queue_clients import QUEUES, Producer, WorkerProcess
+from tools.shared_client.queue_model import MAX_JOB_DELAY_S, QueueModel
+from tools.shared_client.store import PREFIX, RealClientSimulation
 
 PROBES = (
     "job acknowledged",
@@ -56,14 +56,14 @@ _WORKERS = {
     "w3": (tuple(QUEUES), 3),
     "w4": (tuple(QUEUES), 0),
 }
-_LONGEST_PAUSE_MS = 4_000.0
+_MAX_PAUSE_MS = 4_000.0
 
 # Time limit for all jobs to finish after the faults. A job that kills its workers takes one TTL per attempt.
-_DRAINING_S = 90.0
+_DRAIN_TIMEOUT_S = 90.0
 _POLL_S = 0.25
 
 # A put timeout that is long enough to fail over from a hung node.
-_PATIENCE_S = 30.0
+_PUT_TIMEOUT_S = 30.0
 
 # Number of races, and the maximum delay between the put and the pause, which is about the commit latency.
 _RACES = 6
@@ -75,10 +75,10 @@ _SETTLING_S = 5.0
 
 def play(seed: int) -> SimulationReport:
     """Run the simulation for one seed."""
-    return run_and_report(QueueRun(seed))
+    return run_and_report(QueueSimulation(seed))
 
 
-class QueueRun(StoreRun):
+class QueueSimulation(RealClientSimulation):
     prefixes = (PREFIX, "queues/")
 
     def __init__(self, seed: int) -> None:
@@ -94,7 +94,7 @@ class QueueRun(StoreRun):
         super().__init__(seed, plan)
         self._queues = QueueModel(self.world)
         self._workers: list[WorkerProcess] = []
-        self._observe(self._queues.note_changes)
+        self._set_change_observer(self._queues.record_changes)
 
     def play(self) -> None:
         # The workers must not handle the signals of the real process.
@@ -109,7 +109,9 @@ class QueueRun(StoreRun):
     async def run_scenario(self) -> None:
         if self.plan.adds_second_group:
             await self.operators.add_second_group()
-        token = str((await self._until_served(self._create_token)).token) if self.is_secured else ""
+        token = (
+            str((await self._retry_while_unavailable(self._create_token)).token) if self.is_secured else ""
+        )
 
         # In one of five seeds, the workers have no WebSockets.
         if self.seed % 5 == 4:
@@ -127,9 +129,9 @@ class QueueRun(StoreRun):
         self._heal_groups()
         await self._drain(client)
         await self._race_with_pauses(producer)
-        await self._hang_a_node(producer, client)
+        await self._check_delivery_with_hung_node(producer, client)
         await self._drain(client)
-        await self._until_served(partial(self._check_rest, client))
+        await self._retry_while_unavailable(partial(self._check_remaining_keys, client))
         await client.close()
 
     # -- the faults ----------------------------------------------------------------------------------------
@@ -142,30 +144,35 @@ class QueueRun(StoreRun):
         tasks: list[asyncio.Task[None]] = []
         pause_task = None
         for _ in range(_BURSTS):
-            steps = [*[producer.put] * _PUTS, producer.cancel, self._strike, self._disturb]
-            tasks += [start_task(_after(random.expovariate(1 / 0.1), step)) for step in steps]
+            steps = [
+                *[producer.put] * _PUTS,
+                producer.cancel,
+                self._interrupt_busy_node,
+                self._inject_process_fault,
+            ]
+            tasks += [start_task(_run_after(random.expovariate(1 / 0.1), step)) for step in steps]
 
             # The model assumes that only one operator pauses queues.
             if (pause_task is None or pause_task.done()) and random.random() < 0.5:
                 pause = partial(producer.pause, random.choice(tuple(QUEUES)), random.uniform(0, 1))
-                tasks.append(pause_task := start_task(_after(random.expovariate(1 / 0.1), pause)))
+                tasks.append(pause_task := start_task(_run_after(random.expovariate(1 / 0.1), pause)))
             await asyncio.sleep(_BURST_S)
         mover.cancel()
         await asyncio.wait(tasks)
 
-    async def _disturb(self) -> None:
+    async def _inject_process_fault(self) -> None:
         """Kill, gracefully stop or pause a random worker, or make a node hang."""
         random = self.world.random
         draw = self.world.random.random()
         worker = random.choice(self._workers)
-        duration_ms = random.uniform(0, _LONGEST_PAUSE_MS)
+        duration_ms = random.uniform(0, _MAX_PAUSE_MS)
         if draw < 0.15:
             self.world.call_later(0.0, worker.kill)
         elif draw < 0.4:
-            worker.deploy()
+            worker.stop_gracefully()
         elif draw < 0.6:
             worker.pause(duration_ms)
-        elif draw < 0.8 and (servers := list(self._calls_at_nodes())):
+        elif draw < 0.8 and (servers := list(self._count_calls_by_node())):
             server = random.choice(servers)
             server.pause()
             self.world.call_later(duration_ms, server.resume)
@@ -181,38 +188,38 @@ class QueueRun(StoreRun):
         while model.unfinished:
             # A call that has failed may still pause a queue.
             for name in sorted(model.paused):
-                await self._until_served(client.queue(name).resume)
-            model.check_running(started_s)
+                await self._retry_while_unavailable(client.queue(name).resume)
+            model.check_no_stuck_jobs(started_s)
             for job in model.unfinished:
-                job.require(model.now_s < started_s + _DRAINING_S, "never ends")
+                job.require(model.now_s < started_s + _DRAIN_TIMEOUT_S, "never ends")
             await asyncio.sleep(_POLL_S)
 
     async def _race_with_pauses(self, producer: Producer) -> None:
         """Pause a queue just as its workers claim a new job. Random pauses would rarely hit this race."""
         random = self.world.random
         for name in random.choices(tuple(QUEUES), k=_RACES):
-            put_task = asyncio.create_task(producer.put_now(name, _PATIENCE_S))
-            await _after(random.uniform(0, _RACE_S), partial(producer.pause, name, _RACE_S))
+            put_task = asyncio.create_task(producer.put_now(name, _PUT_TIMEOUT_S))
+            await _run_after(random.uniform(0, _RACE_S), partial(producer.pause, name, _RACE_S))
             await put_task
             await asyncio.sleep(_POLL_S)
 
-    async def _hang_a_node(self, producer: Producer, client: AsyncClient) -> None:
+    async def _check_delivery_with_hung_node(self, producer: Producer, client: AsyncClient) -> None:
         """Put a job while a node hangs, possibly with waiting workers. The other two must deliver it."""
         model = self._queues
         random = self.world.random
         await asyncio.sleep(_SETTLING_S)
         name = random.choice(tuple(QUEUES))
-        group = self._group_of(f"{{{name}}}".encode())
+        group = self._find_group_for_key(f"{{{name}}}".encode())
         if len(group.servers) == 1:
             return
-        await self._until_served(client.queue(name).resume)
+        await self._retry_while_unavailable(client.queue(name).resume)
         hung_server = random.choice(list(group.servers.values()))
         hung_server.pause()
-        job = await producer.put_now(name, _PATIENCE_S)
+        job = await producer.put_now(name, _PUT_TIMEOUT_S)
         put_s = model.now_s
         while not any(delivery.has_arrived for delivery in job.deliveries):
             job.require(
-                model.now_s <= put_s + LONGEST_DELAY_S, f"is delayed by {hung_server.name}, which hangs"
+                model.now_s <= put_s + MAX_JOB_DELAY_S, f"is delayed by {hung_server.name}, which hangs"
             )
             await asyncio.sleep(_POLL_S)
         self.world.probes["job delivered while a node hangs"] += 1
@@ -224,10 +231,12 @@ class QueueRun(StoreRun):
         # A put that has timed out may still be applied.
         await asyncio.sleep(_BURST_S)
 
-    async def _check_rest(self, client: AsyncClient) -> None:
+    async def _check_remaining_keys(self, client: AsyncClient) -> None:
         """Check that only the dead letters remain."""
         for name in QUEUES:
-            dead = [job.id for job in self._queues.jobs.values() if (job.queue, job.end) == (name, "dead")]
+            dead = [
+                job.id for job in self._queues.jobs.values() if (job.queue, job.final_state) == (name, "dead")
+            ]
             prefix = f"queues/{{{name}}}/"
             keys = {item.key.removeprefix(prefix) for item in (await client.page(prefix=prefix)).items}
             keys = {key for key in keys if not key.startswith("workers/")}
@@ -240,6 +249,6 @@ class QueueRun(StoreRun):
                 raise InvariantViolation(f"the queue {name} has {stats}, and the dead jobs {dead}")
 
 
-async def _after(delay_s: float, step: Callable[[], Awaitable[None]]) -> None:
+async def _run_after(delay_s: float, step: Callable[[], Awaitable[None]]) -> None:
     await asyncio.sleep(delay_s)
     await step()

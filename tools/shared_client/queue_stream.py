@@ -14,24 +14,24 @@ from raftkv.sim.history.plan import HistoryPlan
 from raftkv.sim.report import SimulationReport, run_and_report
 from raftkv.state_machine.commands.operations import CLAIM_SUFFIX
 from raftkv.state_machine.store.history import Change
-from tools.shared_client.store import ROOT_TOKEN, StoreRun
+from tools.shared_client.store import ROOT_TOKEN, RealClientSimulation
 from tools.shared_client.transport import SimClient
 
 _BURST_JOBS = 200
 _SINGLE_JOBS = 8
 _IDLE_S = 0.3
-_PATIENCE_S = 30.0
+_TIMEOUT_S = 30.0
 
 # A much larger put would be applied in slices, which the checks of these runs don't support.
 _JOBS_PER_PUT = 20
 
 
-def stream_jobs(seed: int) -> SimulationReport:
+def simulate_job_stream(seed: int) -> SimulationReport:
     """Run the simulation for one seed."""
-    return run_and_report(_StreamRun(seed))
+    return run_and_report(_JobStreamSimulation(seed))
 
 
-class _StreamRun(StoreRun):
+class _JobStreamSimulation(RealClientSimulation):
     def __init__(self, seed: int) -> None:
         super().__init__(seed, HistoryPlan(archive_limits_bytes=(0, 0, 0)))
 
@@ -40,9 +40,9 @@ class _StreamRun(StoreRun):
         queues = list[AsyncQueue]()
         async with AsyncExitStack() as stack:
             for url in self.groups[0].urls:
-                client = SimClient(self.world.probes, [url], token=token, learn=False, timeout=_PATIENCE_S)
+                client = SimClient(self.world.probes, [url], token=token, learn=False, timeout=_TIMEOUT_S)
                 queues.append((await stack.enter_async_context(client)).queue("mail"))
-                await self._until_served(queues[-1].stats)
+                await self._retry_while_unavailable(queues[-1].stats)
             await self._check_entries(self.world.random.choice(queues))
             await self._check_order(queues)
 
@@ -57,7 +57,7 @@ class _StreamRun(StoreRun):
             add_entries.update(entry for key in keys if b"/ids/" in key)
             claim_entries.update(entry for key in keys if key.endswith(CLAIM_SUFFIX))
 
-        self._observe(record_entry)
+        self._set_change_observer(record_entry)
         for _ in range(_SINGLE_JOBS):
             get_task = asyncio.create_task(queue.get())
             await asyncio.sleep(_IDLE_S)

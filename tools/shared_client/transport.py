@@ -21,7 +21,7 @@ from raftkv.client.requests import BufferedResponse, Request
 from raftkv.client.runtime.event_loop import EventLoopRuntime
 from raftkv.client.runtime.interface import Runtime
 
-ANSWERED = "call answered on a WebSocket"
+RESPONSE_PROBE = "call answered on a WebSocket"
 
 
 class SimClient(AsyncClient):
@@ -69,11 +69,13 @@ class _ObservedCall:
     def close(self) -> None:
         if not self._is_closed:
             self._is_closed = True
-            self._probes.update(_probes_of(self._request, self._call.result))
+            self._probes.update(_probes_for_result(self._request, self._call.result))
         self._call.close()
 
 
-def _probes_of(request: Request, result: BufferedResponse | RequestNotSent | NoResponse | None) -> list[str]:
+def _probes_for_result(
+    request: Request, result: BufferedResponse | RequestNotSent | NoResponse | None
+) -> list[str]:
     kind = "lock wait" if request.is_long_poll else "write" if request.accepts_idempotency_key else "read"
     if result is None:
         return [f"{kind} cancelled on a WebSocket"]
@@ -81,7 +83,7 @@ def _probes_of(request: Request, result: BufferedResponse | RequestNotSent | NoR
         return ["call handed back to REST"]
     if not isinstance(result, BufferedResponse):
         return [f"{kind} lost with its WebSocket"]
-    probes = [ANSWERED, f"{kind} answered on a WebSocket"]
+    probes = [RESPONSE_PROBE, f"{kind} answered on a WebSocket"]
     if result.status == HTTPStatus.UNAUTHORIZED:
         probes.append("revoked token refused on a WebSocket")
     if result.status == HTTPStatus.FORBIDDEN:

@@ -41,11 +41,11 @@ UNAVAILABLE = (
 # retries.
 _VALUE_TO_READ = b"v" * (MAX_STORED_RESULT_BYTES // 3)
 _TIMEOUTS_S = (0.02, 0.15, 0.5, 2.0, 5.0, 5.0)
-_CANCELLED = 0.1  # fraction of the calls
+_CANCEL_PROBABILITY = 0.1  # fraction of the calls
 _CANCEL_AFTER_S = 0.005  # on average
 
 
-class SharedClient:
+class SharedClientWorkload:
     """The workload of one client. Each task calls ``step`` repeatedly.
 
     ``client`` must have the methods of ``AsyncClient``.
@@ -79,7 +79,7 @@ class SharedClient:
         self._mod_revisions: dict[bytes, int] = {}
 
         # The values that increments have returned.
-        self._counted: set[int] = set()
+        self._seen_counter_values: set[int] = set()
 
         # Number of increments that were applied, or may still be.
         self._increments = 0
@@ -111,28 +111,28 @@ class SharedClient:
         """Check that each increment was applied once. Safe to retry after ``RaftkvError``."""
         item = await self.client.get(self._counter_key)
         total = int(item.value) if item else 0
-        minimum = max(self._counted, default=0)
+        minimum = max(self._seen_counter_values, default=0)
         if not minimum <= total <= self._increments:
             raise InvariantViolation(f"{self.name} has counted {total}, not {minimum} to {self._increments}")
 
     async def _increment(self) -> None:
         reads = [operations.Get(self._read_key)] * self._random.randint(0, 2)
         txn = operations.Txn(then=(operations.Increment(self._counter_key), *reads))
-        before = max(self._counted, default=0)
+        before = max(self._seen_counter_values, default=0)
         self._increments += 1
         outcome, result = await self._call(lambda timeout_s: self.client.commit(txn, timeout=timeout_s))
         self._increments -= outcome is RecordedOutcome.FAIL
         if result is None:
             return
         counter, *items = result.results
-        if counter.value in self._counted or not before < counter.value <= self._increments:
+        if counter.value in self._seen_counter_values or not before < counter.value <= self._increments:
             raise InvariantViolation(
                 f"an increment of {self.name} returns {counter.value}, but the counter was at least {before},"
                 f" at most {self._increments} increments were applied, and each returns another value"
             )
         if [item.value for item in items] != [_VALUE_TO_READ] * len(reads):
             raise InvariantViolation(f"a transaction of {self.name} reads {items}")
-        self._counted.add(counter.value)
+        self._seen_counter_values.add(counter.value)
 
     async def _perform(self, action: Action) -> None:
         started_s = self._now()
@@ -169,7 +169,9 @@ class SharedClient:
         """Make a call with a random timeout, and sometimes cancel it."""
         random = self._random
         result = None
-        cancel_after_s = random.expovariate(1 / _CANCEL_AFTER_S) if random.random() < _CANCELLED else None
+        cancel_after_s = (
+            random.expovariate(1 / _CANCEL_AFTER_S) if random.random() < _CANCEL_PROBABILITY else None
+        )
         try:
             async with asyncio.timeout(cancel_after_s) as cancellation:
                 result = await call(random.choice(_TIMEOUTS_S))

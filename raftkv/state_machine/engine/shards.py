@@ -119,7 +119,7 @@ def compute_next_shard_state(
     source to SERVING. Two groups therefore never serve the same shard.
 
     Every move has a higher epoch than the previous one, so delayed, duplicated and reordered steps are safe.
-    ``tests/unit/state_machine/test_sharding.py`` tries every order.
+    ``tests/unit/state_machine/test_shard_move_model.py`` tries every order.
     """
     is_same_move = epoch == shard_state.epoch
     is_newer_move = epoch > shard_state.epoch

@@ -19,14 +19,14 @@ from click.testing import CliRunner
 
 from raftkv.cli import main
 from raftkv.launcher import PEER_PORT_OFFSET, kill_all, reserve_ports
-from tests.support.cluster.harness import Node
+from tests.support.cluster.harness import HarnessNode
 from tests.support.waiting import DEADLINE_S, block_until
 
 ROOT_TOKEN = "0123456789abcdef" * 4
 NO_RESPONSE = 0
 
 
-class Answer(NamedTuple):
+class JsonResponse(NamedTuple):
     """A decoded JSON response. ``status`` is the HTTP status, or ``NO_RESPONSE``."""
 
     status: int
@@ -37,7 +37,9 @@ class Answer(NamedTuple):
         return self.status in (NO_RESPONSE, 503, 504)
 
 
-def send(node: Node, token: str, method: str, target: str, document: object = None) -> Answer:
+def send_request(
+    node: HarnessNode, token: str, method: str, target: str, document: object = None
+) -> JsonResponse:
     """Send a request without retrying. An empty ``token`` sends no credentials."""
     headers = {"Accept": "application/json"} | ({"Authorization": f"Bearer {token}"} if token else {})
     body = b"" if document is None else json.dumps(document).encode()
@@ -45,14 +47,14 @@ def send(node: Node, token: str, method: str, target: str, document: object = No
         with closing(http.client.HTTPConnection(node.host, node.port, timeout=DEADLINE_S)) as connection:
             connection.request(method, target, body, headers)
             response = connection.getresponse()
-            return Answer(response.status, json.loads(response.read()))
+            return JsonResponse(response.status, json.loads(response.read()))
     except ConnectionRefusedError:
-        return Answer(NO_RESPONSE, {"outcome": "not_applied"})
+        return JsonResponse(NO_RESPONSE, {"outcome": "not_applied"})
     except (OSError, http.client.HTTPException) as error:
-        return Answer(NO_RESPONSE, {"outcome": "unknown", "detail": repr(error)})
+        return JsonResponse(NO_RESPONSE, {"outcome": "unknown", "detail": repr(error)})
 
 
-def until_no(find_problem: Callable[[], object]) -> None:
+def wait_until_resolved(find_problem: Callable[[], object]) -> None:
     """Poll until ``find_problem`` returns a falsy value. On timeout, fail with the last problem."""
     problems: list[object] = []
 
@@ -72,7 +74,7 @@ class Machines:
         self.story: list[str] = []
         self.directory = Path(tempfile.mkdtemp(dir=parent))
         self._program = tuple(program)
-        self._nodes: list[Node] = []
+        self._nodes: list[HarnessNode] = []
         self._numbers = count(1)
         self._token_file = self.directory / "root.token"
         self._token_file.write_text(ROOT_TOKEN)
@@ -83,7 +85,7 @@ class Machines:
         if not keep_files:
             shutil.rmtree(self.directory)
 
-    def tell(self, line: str) -> None:
+    def narrate(self, line: str) -> None:
         self.story.append(line.replace(f"{self.directory}/", ""))
 
     def unexpected_output(self) -> list[str]:
@@ -91,46 +93,46 @@ class Machines:
 
     # -- nodes ---------------------------------------------------------------------------------------------
 
-    def plan(self, group: str, port: int = 0) -> Node:
+    def define_node(self, group: str, port: int = 0) -> HarnessNode:
         """Define a node with an empty data directory, without starting it. Port 0 reserves a new port."""
         port = port or reserve_ports(1)[0]
         data_dir = self.directory / f"{group}-{next(self._numbers)}"
         options = ("--root-token-file", str(self._token_file))
-        node = Node("n1", port, port + PEER_PORT_OFFSET, data_dir, options=options, group=group)
+        node = HarnessNode("n1", port, port + PEER_PORT_OFFSET, data_dir, options=options, group=group)
         node.cluster = f"n1={node.peer_address}"
         node.program = self._program
         self._nodes.append(node)
         return node
 
-    def start(self, *nodes: Node) -> None:
+    def start(self, *nodes: HarnessNode) -> None:
         """Start the nodes, and wait until each has elected itself."""
         for node in nodes:
-            self.tell(f"raftkv serve --data-dir {node.data_dir} --listen {node.host}:{node.port} &")
+            self.narrate(f"raftkv serve --data-dir {node.data_dir} --listen {node.host}:{node.port} &")
             node.start()
         for node in nodes:
 
-            def find_problem(node: Node = node) -> object:
+            def find_problem(node: HarnessNode = node) -> object:
                 assert node.alive, f"{node.data_dir.name} has exited: {node.log_tail(5)}"
-                status = send(node, ROOT_TOKEN, "GET", "/v1/status")
+                status = send_request(node, ROOT_TOKEN, "GET", "/v1/status")
                 return status.body.get("role") != "leader" and f"{node.url} doesn't lead: {status}"
 
-            until_no(find_problem)
+            wait_until_resolved(find_problem)
 
-    def kill(self, *nodes: Node) -> None:
+    def kill(self, *nodes: HarnessNode) -> None:
         for node in nodes:
-            self.tell(f"kill -9 {node.data_dir.name}")
+            self.narrate(f"kill -9 {node.data_dir.name}")
         kill_all(nodes)
 
     # -- commands ------------------------------------------------------------------------------------------
 
-    def run(self, *arguments: object, at: Node | None = None, is_refused: bool = False) -> Any:
+    def run(self, *arguments: object, at: HarnessNode | None = None, is_refused: bool = False) -> Any:
         """Run ``raftkv``, and return its parsed JSON output.
 
         The command connects to the node ``at`` as the administrator. With ``is_refused``, it must exit with 1
         instead of 0.
         """
         argv = [*map(str, arguments), *(() if at is None else ("--endpoints", at.url))]
-        self.tell(f"raftkv {' '.join(argv)}{'  # must be refused' if is_refused else ''}")
+        self.narrate(f"raftkv {' '.join(argv)}{'  # must be refused' if is_refused else ''}")
         if at is not None:
             argv += ["--token-file", str(self._token_file), "--timeout", f"{DEADLINE_S / 2:g}s"]
         result = CliRunner().invoke(main, [*argv, "--output", "json"], catch_exceptions=False)

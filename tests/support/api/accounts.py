@@ -15,15 +15,15 @@ from tests.support.state_machine.encoded import encode_txn
 
 ROOT_TOKEN = "0123456789abcdef0123456789abcdef"
 PASSWORD = "correct horse"
-HASHED = "scrypt$2$1$1$" + "$".join(
+PASSWORD_HASH = "scrypt$2$1$1$" + "$".join(
     b64encode(part).decode() for part in (b"salt", _scrypt(PASSWORD, b"salt", 2, 1, 1))
 )
-ON_K = (b"k", b"k\0")
+KEY_K_RANGE = (b"k", b"k\0")
 ROLES: dict[str, list[Permission]] = {
     "state": [],  # may only see the cluster state
-    "reader": [Permission(frozenset({Action.READ}), *ON_K)],
-    "writer": [Permission(frozenset({Action.WRITE}), *ON_K)],
-    "watcher": [Permission(frozenset({Action.READ, Action.WATCH}), *ON_K)],
+    "reader": [Permission(frozenset({Action.READ}), *KEY_K_RANGE)],
+    "writer": [Permission(frozenset({Action.WRITE}), *KEY_K_RANGE)],
+    "watcher": [Permission(frozenset({Action.READ, Action.WATCH}), *KEY_K_RANGE)],
     "elsewhere": [Permission(frozenset({Action.READ, Action.WRITE, Action.WATCH}), b"other/", b"other0")],
     "everywhere": [Permission(frozenset({Action.READ, Action.WRITE, Action.WATCH}))],
     "admin": [Permission(frozenset({Action.ADMIN}))],
@@ -31,7 +31,7 @@ ROLES: dict[str, list[Permission]] = {
 
 
 @dataclass
-class Accounts:
+class AccountHeaders:
     """Authentication headers by user. Each user has the role of the same name; "none" has no role."""
 
     headers: dict[str, list[tuple[str, str]]]
@@ -46,18 +46,18 @@ def basic(user: str, password: str) -> list[tuple[str, str]]:
     return [("Authorization", f"Basic {b64encode(f'{user}:{password}'.encode()).decode()}")]
 
 
-def create_accounts(node: RestNode) -> Accounts:
-    return node.run(_create(node))
+def create_accounts(node: RestNode) -> AccountHeaders:
+    return node.run(_create_accounts(node))
 
 
-async def _create(node: RestNode) -> Accounts:
+async def _create_accounts(node: RestNode) -> AccountHeaders:
     accounts = node.service.database.accounts
     tokens = {"root": ROOT_TOKEN}
     for name, permissions in ROLES.items():
         await accounts.put_role(name, permissions, deadline=inf)
     for name in (*ROLES, "none", "former"):
         roles = [name] if name in ROLES else []
-        await accounts.put_user(name, roles=roles, password_hash=HASHED, deadline=inf)
+        await accounts.put_user(name, roles=roles, password_hash=PASSWORD_HASH, deadline=inf)
         _, tokens[name] = await accounts.create_token(name, ttl_s=None, description="", deadline=inf)
     token, deleted = await accounts.create_token("admin", ttl_s=None, description="", deadline=inf)
     await accounts.delete_token(token.id, deadline=inf)
@@ -70,7 +70,7 @@ async def _create(node: RestNode) -> Accounts:
         encode_txn([], [encode(_make_put_operation(TOKEN_PREFIX, token.id, fields))], [])
     )
     other_secret = tokens["reader"].rpartition("~")[2]
-    return Accounts(
+    return AccountHeaders(
         {name: bearer(token) for name, token in tokens.items()},
         {
             "nothing": [],

@@ -23,7 +23,7 @@ HANDSHAKE = {
 }
 
 
-class Socket(Connection):
+class RawCallSocket(Connection):
     """An open WebSocket. ``credentials`` are handshake headers. Use ``protocol`` to send arbitrary frames."""
 
     def __init__(self, node: RestNode, credentials: Headers = ()) -> None:
@@ -34,7 +34,7 @@ class Socket(Connection):
         self._numbers = count(1)
         self._frames: deque[Any] = deque()
         self._replies: dict[int, Reply] = {}
-        self.max_calls = msgspec.msgpack.decode(self.frame().data, type=ServerHello).max_calls
+        self.max_calls = msgspec.msgpack.decode(self.read_frame().data, type=ServerHello).max_calls
 
     def flush(self) -> None:
         """Send the frames queued in ``protocol``."""
@@ -44,31 +44,31 @@ class Socket(Connection):
         self.protocol.send_binary(msgspec.msgpack.encode(message))
         self.flush()
 
-    def begin(self, method: str, target: str, headers: Headers = (), body: bytes | None = None) -> int:
+    def start_call(self, method: str, target: str, headers: Headers = (), body: bytes | None = None) -> int:
         """Send a call, and return its number."""
         number = next(self._numbers)
         self.send_message([(number, method, target, dict(headers), body or b"")])
         return number
 
-    def begin_many(self, times: int, method: str, target: str, body: bytes = b"") -> list[int]:
+    def start_calls(self, times: int, method: str, target: str, body: bytes = b"") -> list[int]:
         """Send identical calls in one message, and return their numbers."""
         numbers = [next(self._numbers) for _ in range(times)]
         self.send_message([(number, method, target, {}, body) for number in numbers])
         return numbers
 
     def call(self, method: str, target: str, headers: Headers = (), body: bytes | None = None) -> Reply:
-        return self.answer(self.begin(method, target, headers, body))
+        return self.read_call_response(self.start_call(method, target, headers, body))
 
-    def answer(self, number: int) -> Reply:
+    def read_call_response(self, number: int) -> Reply:
         while number not in self._replies:
-            frame = self.frame()
+            frame = self.read_frame()
             assert frame.opcode is Opcode.BINARY, frame
             for response in msgspec.msgpack.decode(frame.data, type=list[CallResponse]):
                 assert response.number not in self._replies
                 self._replies[response.number] = Reply(response.status, response.headers, response.body)
         return self._replies.pop(number)
 
-    def frame(self) -> Frame:
+    def read_frame(self) -> Frame:
         """Return the next frame. Raise ``EOFError`` if the node has closed the connection."""
         while not self._frames:
             data = self._file.read1()
@@ -79,10 +79,10 @@ class Socket(Connection):
         frame: Frame = self._frames.popleft()
         return frame
 
-    def closing(self) -> tuple[int, str] | None:
+    def wait_for_close(self) -> tuple[int, str] | None:
         """Wait until the node closes the connection. Return the close frame's code and reason, if any."""
         with suppress(EOFError, ConnectionResetError):
             while True:
-                self.frame()
+                self.read_frame()
         close = self.protocol.close_rcvd
         return None if close is None else (close.code, close.reason)

@@ -58,7 +58,7 @@ class Connection:
         self._file.close()
         self._socket.close()
 
-    def end(self) -> None:
+    def half_close(self) -> None:
         """Close the sending side of the connection. Responses can still arrive."""
         with suppress(OSError):  # the server closed the connection first
             self._socket.shutdown(socket.SHUT_WR)
@@ -69,10 +69,10 @@ class Connection:
     def request(
         self, method: str, target: str | bytes, headers: Headers = (), body: bytes | None = None
     ) -> Reply:
-        self.send(request_bytes(method, target, headers, body))
-        return self.reply(method)
+        self.send(encode_http_request(method, target, headers, body))
+        return self.read_response(method)
 
-    def reply(self, method: str = "GET") -> Reply:
+    def read_response(self, method: str = "GET") -> Reply:
         """Read the next response. The request's ``method`` matters because HEAD responses have no body."""
         line = self._file.readline()
         # the version matches the request's
@@ -89,7 +89,7 @@ class Connection:
         assert len(body) == length, "the connection broke within an answer"
         return Reply(status, headers, body)
 
-    def lines(self) -> list[bytes]:
+    def read_lines(self) -> list[bytes]:
         """Read all lines until the server closes the connection."""
         return self._file.readlines()
 
@@ -102,7 +102,9 @@ class Connection:
 
 
 @contextmanager
-def streamed(node: RestNode, target: str, headers: Headers = ()) -> Iterator[http.client.HTTPResponse]:
+def open_streaming_response(
+    node: RestNode, target: str, headers: Headers = ()
+) -> Iterator[http.client.HTTPResponse]:
     """Send a GET, and yield the response with its body still unread."""
     with closing(http.client.HTTPConnection("127.0.0.1", node.port)) as connection:
         connection.sock = node.loop.connect(node.port)
@@ -111,7 +113,7 @@ def streamed(node: RestNode, target: str, headers: Headers = ()) -> Iterator[htt
             yield response
 
 
-def request_bytes(
+def encode_http_request(
     method: str, target: str | bytes, headers: Headers = (), body: bytes | None = None
 ) -> bytes:
     raw_target = target.encode() if isinstance(target, str) else target
@@ -123,7 +125,7 @@ def request_bytes(
     return b"\r\n".join(lines) + b"\r\n\r\n" + (body or b"")
 
 
-def chunked(*chunks: bytes) -> bytes:
+def encode_chunked(*chunks: bytes) -> bytes:
     return b"".join(b"%x\r\n%s\r\n" % (len(chunk), chunk) for chunk in (*chunks, b""))
 
 

@@ -12,7 +12,7 @@ import pytest
 from raftkv.database.sharding.mover import ShardMover
 from raftkv.server.sharding.group_transport import HttpGroupTransport
 from raftkv.state_machine.store.ring import shard_of_key
-from tests.support.api.client import Connection, Reply, request_bytes
+from tests.support.api.client import Connection, Reply, encode_http_request
 from tests.support.api.node import LIMITS, RestNode
 from tests.support.loop_thread import LoopThread
 from tests.support.virtual_time import MemoryLoop
@@ -23,18 +23,18 @@ SHARD = shard_of_key(KEY.encode())
 
 
 @dataclass
-class Sent:
+class InFlightRequest:
     """A request whose response hasn't been read yet."""
 
     connection: Connection
     method: str
 
-    def reply(self) -> Reply:
+    def read_response(self) -> Reply:
         with self.connection:
-            return self.connection.reply(self.method)
+            return self.connection.read_response(self.method)
 
 
-class Groups:
+class GroupPair:
     """Two groups: ``home`` is g1, and ``other`` is g2. Requests are sent with ``headers``.
 
     ``audit_logs`` and ``archives`` are directories. If ``is_joined`` is false, the two stay separate
@@ -54,13 +54,13 @@ class Groups:
         self._audit_logs = audit_logs
         self._archives = archives
         self.headers = [] if root_token is None else [("Authorization", f"Bearer {root_token}")]
-        self.home, self.other = (self._node(name, root_token) for name in ("0" * 16, "1" * 16))
+        self.home, self.other = (self._create_node(name, root_token) for name in ("0" * 16, "1" * 16))
         if is_joined:
-            response = self.ask(self.home, "POST", "/v1/groups", {"name": "g2", "urls": [self.other.url]})
+            response = self.request(self.home, "POST", "/v1/groups", {"name": "g2", "urls": [self.other.url]})
             assert response.status == 200, response
             self.settle()
 
-    def _node(self, cluster_id: str, root_token: str | None) -> RestNode:
+    def _create_node(self, cluster_id: str, root_token: str | None) -> RestNode:
         node = RestNode(
             self._loop,
             replace(LIMITS, request_timeout_ms=20_000, max_request_bytes=1 << 20),
@@ -89,21 +89,21 @@ class Groups:
 
     def move(self, to: str) -> None:
         """Move the shard of ``KEY`` to a group."""
-        assert self.ask(self.home, "PUT", f"/v1/moves/{SHARD}", {"to": to}).status == 200
+        assert self.request(self.home, "PUT", f"/v1/moves/{SHARD}", {"to": to}).status == 200
         self.settle()
 
-    def send(self, node: RestNode, method: str, path: str, body: Any = None) -> Sent:
+    def send(self, node: RestNode, method: str, path: str, body: Any = None) -> InFlightRequest:
         """Send a request on a new connection. A ``body`` that isn't bytes is sent as JSON."""
         data = body if isinstance(body, bytes) or body is None else json.dumps(body).encode()
         headers = self.headers if isinstance(body, bytes) else [*self.headers, *JSON]
         connection = Connection(node)
-        connection.send(request_bytes(method, path, headers, data))
-        return Sent(connection, method)
+        connection.send(encode_http_request(method, path, headers, data))
+        return InFlightRequest(connection, method)
 
-    def ask(self, node: RestNode, method: str, path: str, body: Any = None) -> Reply:
-        return self.send(node, method, path, body).reply()
+    def request(self, node: RestNode, method: str, path: str, body: Any = None) -> Reply:
+        return self.send(node, method, path, body).read_response()
 
-    def as_forwarded(self) -> list[tuple[str, str]]:
+    def forwarding_headers(self) -> list[tuple[str, str]]:
         """Return the headers that ``home`` adds when forwarding to ``other``, without any proof."""
         sender, receiver = (str(node.service.database.sharding.identity) for node in (self.home, self.other))
         return [("Raftkv-Forwarded", "10.0.0.7"), ("Raftkv-Sender", sender), ("Raftkv-Receiver", receiver)]

@@ -10,7 +10,7 @@ from tests.support.api.node import FakeService
 
 
 @dataclass
-class Behind(FakeService):
+class LaggingService(FakeService):
     """A service that applies the commands in ``missed`` only at the next read barrier or proposal."""
 
     missed: list[bytes] = field(default_factory=list)

@@ -18,7 +18,7 @@ PATHS = (
         ["/v1/kv", "/v1/kv/", "/v1/kv/k", "/v1/txn", "/v1/batch", "/v1/compact", "/livez", "/readyz"]
     )
 )
-NAMES = st.sampled_from(
+QUERY_NAMES = st.sampled_from(
     [
         "prefix",
         "start",
@@ -49,10 +49,12 @@ QUERY_VALUES = (
     | PATH_TEXT
     | st.binary(max_size=4).map(quote)
 )
-QUERIES = st.lists(st.builds("{}={}".format, NAMES, QUERY_VALUES), max_size=3).map("&".join)
-TAGS = st.sampled_from(["*", '"1"', 'W/"2"', '"1", "2"', "", '"', ",", "x", '"a,"', '"99999999999999999999"'])
+QUERIES = st.lists(st.builds("{}={}".format, QUERY_NAMES, QUERY_VALUES), max_size=3).map("&".join)
+ETAGS = st.sampled_from(
+    ["*", '"1"', 'W/"2"', '"1", "2"', "", '"', ",", "x", '"a,"', '"99999999999999999999"']
+)
 HEADERS = st.lists(
-    st.tuples(st.sampled_from(["If-Match", "If-None-Match"]), TAGS)
+    st.tuples(st.sampled_from(["If-Match", "If-None-Match"]), ETAGS)
     | st.tuples(st.just("Accept"), st.sampled_from(["application/json", "application/msgpack", "*/*", ""]))
     | st.tuples(st.just("Idempotency-Key"), st.sampled_from(["", "a", "b" * 300]))
     | st.tuples(
@@ -66,7 +68,7 @@ HEADERS = st.lists(
 BODIES = st.none() | st.binary(max_size=40) | st.just(b"v" * 5000)
 
 
-def check(reply: Reply) -> None:
+def check_response_invariants(reply: Reply) -> None:
     assert reply.status < 500, reply.body
     if reply.is_from_aiohttp:
         assert reply.status == 400

@@ -75,7 +75,7 @@ def warnings_with(fields: dict[str, Any]) -> dict[str, str]:
     return build_bootstrap_warnings(status["node"], fields.get("waiting_for", {})) | collect_warnings(status)
 
 
-def scraped(node: RestNode, client: Connection, **status: Any) -> dict[tuple[str, ...], float]:
+def scrape_leader_metrics(node: RestNode, client: Connection, **status: Any) -> dict[tuple[str, ...], float]:
     """Scrape a leader's metrics. Each key is a sample name followed by label values, sorted by label name."""
     node.service.status_report = LEADER_STATUS | status
     reply = client.request("GET", "/metrics")

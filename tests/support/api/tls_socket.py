@@ -12,7 +12,7 @@ class TlsSocket(io.RawIOBase):
     """A TLS wrapper with the subset of socket methods that tests use."""
 
     def __init__(self, raw_socket: socket.socket, context: ssl.SSLContext, host: str = "127.0.0.1") -> None:
-        self._below = raw_socket
+        self._raw_socket = raw_socket
         self._incoming = ssl.MemoryBIO()
         self._outgoing = ssl.MemoryBIO()
         self.tls = context.wrap_bio(self._incoming, self._outgoing, server_hostname=host)
@@ -26,11 +26,11 @@ class TlsSocket(io.RawIOBase):
 
     def _flush(self) -> None:
         if self._outgoing.pending:
-            self._below.sendall(self._outgoing.read())
+            self._raw_socket.sendall(self._outgoing.read())
 
     def _receive(self) -> None:
         self._flush()
-        data = self._below.recv(65_536)
+        data = self._raw_socket.recv(65_536)
         if data:
             self._incoming.write(data)
         else:
@@ -66,5 +66,5 @@ class TlsSocket(io.RawIOBase):
         return io.BufferedReader(self)
 
     def close(self) -> None:
-        self._below.close()
+        self._raw_socket.close()
         super().close()

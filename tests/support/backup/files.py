@@ -15,29 +15,29 @@ from raftkv.server.bootstrap.discovery import open_http_discovery
 from raftkv.state_machine.engine.machine import KvMachine
 from raftkv.storage.disk import OsFileSystem
 from raftkv.storage.snapshot import SnapshotEncoder
-from tests.support.api.node import BACKED_UP, OWNER
+from tests.support.api.node import BACKUP_META, OWNER
 from tests.support.virtual_time import MemoryLoop
 
 CLUSTER = "n1=127.0.0.1:9001,n2=127.0.0.1:9002,n3=127.0.0.1:9003"
-KEYS = 3_000
+SAMPLE_KEY_COUNT = 3_000
 
 
-def content(machine: KvMachine) -> bytes:
+def encode_backup(machine: KvMachine) -> bytes:
     """Return a backup of ``machine``."""
-    encoder = SnapshotEncoder(OWNER, BACKED_UP)
+    encoder = SnapshotEncoder(OWNER, BACKUP_META)
     parts = [encoder.encode_header(b"")]
     parts += [encoder.encode_chunk(chunk) for chunk in machine.export() if chunk]
     return b"".join([*parts, encoder.encode_trailer()])
 
 
-def sample(keys: int = KEYS) -> KvMachine:
+def make_sample_machine(keys: int = SAMPLE_KEY_COUNT) -> KvMachine:
     machine = KvMachine()
     for number in range(keys):
         machine.store.put(b"k%06d" % number, bytes(100), None)
     return machine
 
 
-def tar_file(directory: Path, **parts: bytes) -> Path:
+def write_tar_backup(directory: Path, **parts: bytes) -> Path:
     """Write a tar backup file that contains ``parts``, which are keyed by group name."""
     path = directory / "packed.snap"
     with tarfile.open(path, "w") as tar:
@@ -47,7 +47,7 @@ def tar_file(directory: Path, **parts: bytes) -> Path:
     return path
 
 
-def started(directory: Path, node: str = "n1") -> startup.StartupState:
+def load_restored_state(directory: Path, node: str = "n1") -> startup.StartupState:
     """Load the startup state of ``node`` as its cluster's only initial member, and close the WAL."""
     unused_address = Address("127.0.0.1", 1)
     files = OsFileSystem()
@@ -62,7 +62,7 @@ def started(directory: Path, node: str = "n1") -> startup.StartupState:
     return state
 
 
-def failing_with(error_number: int) -> Callable[..., NoReturn]:
+def make_failing_syscall(error_number: int) -> Callable[..., NoReturn]:
     """Return a fake system call that always fails with this ``errno``, as if it were unsupported."""
 
     def call(*_: object, **__: object) -> NoReturn:

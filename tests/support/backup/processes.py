@@ -8,11 +8,11 @@ import sys
 from pathlib import Path
 from typing import Any
 
-from tests.support.cluster.harness import Cluster, Node
+from tests.support.cluster.harness import HarnessNode, ProcessCluster
 from tests.support.waiting import DEADLINE_S
 
 
-async def raftkv(*arguments: object) -> dict[str, Any]:
+async def run_raftkv_json(*arguments: object) -> dict[str, Any]:
     """Run a command that must succeed. Return its JSON output."""
     command = (sys.executable, "-m", "raftkv", *map(str, arguments), "--output", "json")
     process = await asyncio.create_subprocess_exec(
@@ -24,11 +24,11 @@ async def raftkv(*arguments: object) -> dict[str, Any]:
     return document
 
 
-async def backup(cluster: Cluster, path: Path) -> dict[str, Any]:
+async def back_up_cluster(cluster: ProcessCluster, path: Path) -> dict[str, Any]:
     endpoints = ",".join(node.url for node in cluster.nodes)
-    return await raftkv("backup", path, "--endpoints", endpoints, "--timeout", f"{DEADLINE_S}s")
+    return await run_raftkv_json("backup", path, "--endpoints", endpoints, "--timeout", f"{DEADLINE_S}s")
 
 
-async def restore(path: Path, node: Node, *options: object) -> dict[str, Any]:
+async def restore_node(path: Path, node: HarnessNode, *options: object) -> dict[str, Any]:
     node_options = ("--data-dir", node.data_dir, "--id", node.name, "--cluster", node.cluster)
-    return await raftkv("restore", path, *node_options, *options)
+    return await run_raftkv_json("restore", path, *node_options, *options)

@@ -37,10 +37,10 @@ HOUR_MS = 3_600_000
 HOME_ID = "1" * 16
 
 
-class Cluster(KvMachine):
+class FakeClusterSource(KvMachine):
     """A state machine that logs the batches it applies. Implements ``copier.ClusterSource``."""
 
-    def __init__(self, world: World, cluster_id: str) -> None:
+    def __init__(self, world: BackupWorld, cluster_id: str) -> None:
         super().__init__()
         self.id = cluster_id
         self.log = Log()
@@ -74,34 +74,34 @@ class Cluster(KvMachine):
         yield io.BytesIO(b"".join(BackupStream(OwningNode(self.id, NodeId("n1")), meta, self.export())))
 
 
-class World:
+class BackupWorld:
     def __init__(self) -> None:
         self.now_ms = START_MS
         self.store = MemoryStore()
         self.bucket = BackupBucket("there", self.store)
-        self.home = Cluster(self, HOME_ID)
+        self.home = FakeClusterSource(self, HOME_ID)
         self.warnings: list[str] = []
 
-    def chain(self, cluster_id: str = HOME_ID) -> BackupChain:
+    def load_chain(self, cluster_id: str = HOME_ID) -> BackupChain:
         return group_into_chains(self.bucket.list_object_sizes()).get(
             cluster_id, BackupChain(HOME_ID, cluster_id)
         )
 
-    def copier(
-        self, cluster: Cluster | None = None, every_s: float = 1e9, *, copies: bool = True
+    def create_copier(
+        self, cluster: FakeClusterSource | None = None, every_s: float = 1e9, *, copies: bool = True
     ) -> ClusterCopier:
         """Create a copier. If ``copies`` is true, run it until it has caught up."""
         cluster = cluster or self.home
         copier = ClusterCopier(
             self.bucket,
-            self.chain(cluster.id),
+            self.load_chain(cluster.id),
             cluster,
             snapshot_interval_s=every_s,
             warn=self.warnings.append,
             clock=lambda: self.now_ms / 1000,
         )
         if copies:
-            copy(copier)
+            copy_pending(copier)
         return copier
 
     def write(self, value: int, after_ms: int = 100) -> int:
@@ -110,7 +110,7 @@ class World:
         self.home.execute(encode_put(b"k", b"%d" % value))
         return self.now_ms - 1
 
-    def restored(self, moment_ms: int | None) -> dict[str, KvMachine]:
+    def restore_machines(self, moment_ms: int | None) -> dict[str, KvMachine]:
         """Restore to a point in time, and return the state machines by group name."""
         target_time = (
             None if moment_ms is None else datetime.fromtimestamp(0, UTC) + timedelta(0, 0, 0, moment_ms)
@@ -124,11 +124,11 @@ class World:
         return machines
 
     def value_at(self, moment_ms: int | None) -> int | None:
-        item = self.restored(moment_ms)[""].store.get(b"k")
+        item = self.restore_machines(moment_ms)[""].store.get(b"k")
         return None if item is None else int(item.value)
 
 
-def copy(*copiers: ClusterCopier) -> None:
+def copy_pending(*copiers: ClusterCopier) -> None:
     """Copy all new entries, and take any snapshots that are due."""
     for copier in copiers:
         for _ in range(2):  # the second pass detects that a snapshot has finished
@@ -137,22 +137,24 @@ def copy(*copiers: ClusterCopier) -> None:
             block_until(lambda: not copier.is_taking_snapshot)  # noqa: B023
 
 
-def refusal(world: World, moment_ms: int | None) -> str:
+def expect_restore_error(world: BackupWorld, moment_ms: int | None) -> str:
     with pytest.raises(BackupError) as raised:
-        world.restored(moment_ms)
+        world.restore_machines(moment_ms)
     return str(raised.value)
 
 
-def advised_ms(message: str) -> int:
+def parse_suggested_time_ms(message: str) -> int:
     (text,) = re.findall(r"The last moment before it that can be restored is (\S+Z)", message)
     return round(datetime.fromisoformat(text).timestamp() * 1000)
 
 
-def written(world: World, count: int, *, apart_ms: int = 1000, every_s: float = 1e9) -> list[int]:
+def write_segments(
+    world: BackupWorld, count: int, *, apart_ms: int = 1000, every_s: float = 1e9
+) -> list[int]:
     """Write the values ``range(count)``, one per segment, and return the time of each write."""
-    copier = world.copier(every_s=every_s)
+    copier = world.create_copier(every_s=every_s)
     times = []
     for value in range(count):
         times.append(world.write(value, apart_ms))
-        copy(copier)
+        copy_pending(copier)
     return times

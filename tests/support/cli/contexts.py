@@ -9,13 +9,13 @@ import click
 from raftkv.cli import main
 
 
-def commands(command: click.Command, context: click.Context) -> Iterator[click.Context]:
+def walk_contexts(command: click.Command, context: click.Context) -> Iterator[click.Context]:
     yield context
     if isinstance(command, click.Group):
         for name in command.list_commands(context):
             child = command.get_command(context, name)
             assert child is not None
-            yield from commands(child, click.Context(child, info_name=name, parent=context))
+            yield from walk_contexts(child, click.Context(child, info_name=name, parent=context))
 
 
-ALL = list(commands(main, click.Context(main, info_name="raftkv")))
+ALL_CONTEXTS = list(walk_contexts(main, click.Context(main, info_name="raftkv")))

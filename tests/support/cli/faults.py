@@ -15,11 +15,11 @@ from tests.support.api.node import RestNode
 DEAD_URL = "http://127.0.0.1:1"
 OTHER_DEAD_URL = "http://127.0.0.1:2"
 
-CUT = "closes the connection instead of executing the request"
-CUT_LATE = "closes the connection after executing the request"
-HALF = "closes the connection within the response"
+CLOSE_BEFORE_EXECUTING = "closes the connection instead of executing the request"
+CLOSE_AFTER_EXECUTING = "closes the connection after executing the request"
+TRUNCATE_RESPONSE = "closes the connection within the response"
 HANG = "never responds"
-HASTY = "passes on only the headers, and closes the connection after the response"
+FORWARD_HEADERS_ONLY = "passes on only the headers, and closes the connection after the response"
 GARBAGE = b"SSH-2.0-OpenSSH_9.2\r\n"
 
 Fault = str | bytes | Exception | None
@@ -27,15 +27,17 @@ Fault = str | bytes | Exception | None
 node's service raises."""
 
 
-def page(status: int, body: bytes, *, missing_bytes: int = 0) -> bytes:
+def build_proxy_response(status: int, body: bytes, *, missing_bytes: int = 0) -> bytes:
     """Build a raw response from a server that isn't a node, such as a proxy."""
     head = f"HTTP/1.1 {status} -\r\nConnection: close\r\nContent-Length: {len(body) + missing_bytes}\r\n\r\n"
     return head.encode() + body
 
 
-def answer(document: object) -> bytes:
+def build_node_response(document: object) -> bytes:
     """Build a raw successful response from a node."""
-    return page(200, json.dumps(document).encode()).replace(b"\r\n", b"\r\nRaftkv-Cluster:\r\n", 1)
+    return build_proxy_response(200, json.dumps(document).encode()).replace(
+        b"\r\n", b"\r\nRaftkv-Cluster:\r\n", 1
+    )
 
 
 class FaultyNode:
@@ -72,9 +74,13 @@ class FaultyNode:
         with closing(writer), suppress(ConnectionError, asyncio.IncompleteReadError):
             head = await reader.readuntil(b"\r\n\r\n")
             length = re.search(rb"(?i)\ncontent-length: (\d+)", head)
-            body = await reader.readexactly(int(length[1])) if length and self.fault != HASTY else b""
+            body = (
+                await reader.readexactly(int(length[1]))
+                if length and self.fault != FORWARD_HEADERS_ONLY
+                else b""
+            )
             if self.passes_reads and head.startswith(b"GET "):
-                writer.write(await self._response(head, body))
+                writer.write(await self._forward_request(head, body))
                 return
             self.requests.append(head.partition(b" HTTP/")[0].decode())
             self.bodies += [body] if body else []
@@ -82,12 +88,12 @@ class FaultyNode:
                 await reader.read()
             elif isinstance(self.fault, bytes):
                 writer.write(self.fault)
-            elif self.fault != CUT:
-                response = await self._response(head, body)
-                if self.fault != CUT_LATE:
-                    writer.write(response[:-1] if self.fault == HALF else response)
+            elif self.fault != CLOSE_BEFORE_EXECUTING:
+                response = await self._forward_request(head, body)
+                if self.fault != CLOSE_AFTER_EXECUTING:
+                    writer.write(response[:-1] if self.fault == TRUNCATE_RESPONSE else response)
 
-    async def _response(self, head: bytes, body: bytes) -> bytes:
+    async def _forward_request(self, head: bytes, body: bytes) -> bytes:
         """Forward a request to the node with ``Connection: close``, and return the response."""
         head = re.sub(rb"(?i)\r\nconnection:[^\r]*", b"", head)
         reader, writer = await asyncio.open_connection("127.0.0.1", self.node.port)

@@ -29,18 +29,18 @@ from raftkv.client.sync.runner import CoroutineRunner
 from tests.support.virtual_time import MemoryLoop, advance
 
 
-class _Runtime(EventLoopRuntime):
+class _InMemoryRuntime(EventLoopRuntime):
     is_rejecting_calls = False
 
     def ensure_task_started(self, task: object) -> None:
         """Do nothing, because the event loop starts its tasks automatically."""
 
 
-def block_on(loop: MemoryLoop, patch: pytest.MonkeyPatch) -> None:
+def patch_blocking_client(loop: MemoryLoop, patch: pytest.MonkeyPatch) -> None:
     """Make ``Client``, ``time.sleep`` and ``time.monotonic`` use ``loop``. CLI threads run inline."""
 
     def create_runner(runner: Any) -> None:
-        runner.runtime = _Runtime()
+        runner.runtime = _InMemoryRuntime()
         runner.transport = PerLoopTransport()
         runner.run = loop.run
 
@@ -55,7 +55,7 @@ def block_on(loop: MemoryLoop, patch: pytest.MonkeyPatch) -> None:
     patch.setattr("raftkv.cli.coordination.supervision.start_orphan_reaper", lambda: None)
 
 
-def schedule_on(loop: MemoryLoop, patch: pytest.MonkeyPatch) -> None:
+def patch_client_schedule(loop: MemoryLoop, patch: pytest.MonkeyPatch) -> None:
     """Make ``Client.schedule`` call its function outside ``loop``, so that the function can block."""
 
     def schedule(
@@ -83,7 +83,7 @@ def schedule_on(loop: MemoryLoop, patch: pytest.MonkeyPatch) -> None:
 
 
 @dataclass
-class FakeGroup:
+class FakeProcessGroup:
     """A fake of a COMMAND's process group and its watchdog.
 
     The group leader is a task whose result is the exit code. SIGTERM kills it unless ``ignores`` is set. With
@@ -95,12 +95,12 @@ class FakeGroup:
     work: asyncio.Task[int | None]
     ttl_s: float
     until_s: float
-    ignores: bool
+    ignores_sigterm: bool
     has_worker: bool
     stdin: bytes | None
     # (target, signal, elapsed seconds)
     signals: list[tuple[str, str, float]] = field(default_factory=list)
-    began_s: float = field(default_factory=lambda: time.monotonic())  # noqa: PLW0108 - it is patched later
+    started_s: float = field(default_factory=lambda: time.monotonic())  # noqa: PLW0108 - it is patched later
     stopped_at_s: float | None = None
     killed_by: int = 0
     is_lost: bool = False
@@ -132,8 +132,10 @@ class FakeGroup:
     def signal_group_leader(self, number: int, target: str = "first") -> None:
         is_alive = not (self.killed_by or self.work.done())
         if number != signal.SIGCONT and (is_alive or self.has_worker):
-            self.signals.append((target, signal.Signals(number).name, round(time.monotonic() - self.began_s)))
-        if is_alive and (number == signal.SIGKILL or (number == signal.SIGTERM and not self.ignores)):
+            self.signals.append(
+                (target, signal.Signals(number).name, round(time.monotonic() - self.started_s))
+            )
+        if is_alive and (number == signal.SIGKILL or (number == signal.SIGTERM and not self.ignores_sigterm)):
             self.killed_by = number
             self.stopped_at_s = time.monotonic()
             self.work.cancel()
@@ -143,7 +145,7 @@ class FakeGroup:
         self.has_worker &= number != signal.SIGKILL
 
 
-class FakeChildren(list[FakeGroup]):
+class FakeChildren(list[FakeProcessGroup]):
     """The process groups spawned so far. Each runs ``program``, regardless of its arguments."""
 
     def __init__(self, loop: MemoryLoop, patch: pytest.MonkeyPatch) -> None:
@@ -151,7 +153,7 @@ class FakeChildren(list[FakeGroup]):
         self.ignores_sigterm = self.have_workers = False
         self._loop = loop
         self._handlers: dict[int, Any] = {}
-        patch.setattr("raftkv.cli.coordination.child.spawn_process_group", self._started)
+        patch.setattr("raftkv.cli.coordination.child.spawn_process_group", self._spawn)
         patch.setattr(signal, "signal", self._handlers.__setitem__)
         patch.setattr(signal, "getsignal", lambda number: self._handlers.get(number, signal.SIG_DFL))
 
@@ -160,19 +162,19 @@ class FakeChildren(list[FakeGroup]):
         self._handlers[number](number, None)
 
     @contextmanager
-    def _started(
+    def _spawn(
         self,
         command: tuple[str, ...],
         variables: Mapping[str, str],
         grace_s: float,
         lease: tuple[float, float] | None,
         stdin: IO[bytes] | None,
-    ) -> Iterator[FakeGroup]:
+    ) -> Iterator[FakeProcessGroup]:
         work = self._loop.create_task(self.program())
         ttl_s, until_s = lease or (0, inf)
         stdin_data = stdin and stdin.read()
         self.append(
-            FakeGroup(
+            FakeProcessGroup(
                 command, variables, work, ttl_s, until_s, self.ignores_sigterm, self.have_workers, stdin_data
             )
         )

@@ -22,18 +22,18 @@ from tests.support.waiting import DEADLINE_S
 ROOT = Path(__file__).resolve().parents[3]
 
 
-class Local:
+class LocalClusterProcess:
     """A running ``raftkv local`` process, whose ports start at ``first``."""
 
     def __init__(self, process: subprocess.Popen[str], first: int) -> None:
         self.process = process
-        self.first = first
+        self.first_port = first
         assert process.stdout is not None
         assert process.stderr is not None
         self.stdout = process.stdout
         self.stderr = process.stderr
 
-    def introduction(self) -> str:
+    def read_banner(self) -> str:
         lines = []
         for line in self.stdout:
             lines.append(line)
@@ -41,7 +41,7 @@ class Local:
                 return "".join(lines)
         raise AssertionError(f"it ended: {self.finish()}")
 
-    def pids(self, introduction: str) -> dict[str, int]:
+    def parse_pids(self, introduction: str) -> dict[str, int]:
         rows = re.findall(r"^(n\d)\s+\w+\s+\S+\s+\d+\s+(\d+)", introduction, re.MULTILINE)
         return {name: int(pid) for name, pid in rows}
 
@@ -51,7 +51,9 @@ class Local:
 
 
 @contextmanager
-def running(directory: Path, *arguments: str, **environment: str) -> Iterator[Local]:
+def running_local_cluster(
+    directory: Path, *arguments: str, **environment: str
+) -> Iterator[LocalClusterProcess]:
     # The second group's ports start ten above the first group's.
     first_port = launcher.reserve_ports(13 if "--groups" in arguments else 3)[0]
     with subprocess.Popen(
@@ -65,7 +67,7 @@ def running(directory: Path, *arguments: str, **environment: str) -> Iterator[Lo
         process_group=0,
     ) as process:
         try:
-            yield Local(process, first_port)
+            yield LocalClusterProcess(process, first_port)
         finally:
             process.terminate()
             process.communicate(timeout=DEADLINE_S)

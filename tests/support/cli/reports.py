@@ -7,7 +7,7 @@ from typing import Any
 NODES = ("n1", "n2", "n3")
 
 
-def report(
+def make_status_report(
     node: str, role: str, term: int, leader: str | None, commit: int = 10, **more: Any
 ) -> dict[str, Any]:
     links = {other: {"connected": True} for other in NODES if other != node}
@@ -15,11 +15,11 @@ def report(
     return {"node": node, "role": role, "term": term, "leader": leader, **indexes, "links": links, **more}
 
 
-def member(node: str, role: str, **more: Any) -> dict[str, Any]:
+def make_member_row(node: str, role: str, **more: Any) -> dict[str, Any]:
     row = {"id": node, "address": f"{node}:9001", "role": role, "match_index": 7, "lag": 0, "healthy": True}
     return {**row, **more}
 
 
-def members(*rows: dict[str, Any]) -> dict[str, Any]:
+def make_member_list(*rows: dict[str, Any]) -> dict[str, Any]:
     leader = next((row["id"] for row in rows if row["role"] == "leader"), None)
     return {"members": list(rows), "leader": leader}

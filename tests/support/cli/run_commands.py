@@ -19,12 +19,14 @@ from tests.support.waiting import DEADLINE_S
 RAFTKV = (sys.executable, "-m", "raftkv")
 
 
-def variables(endpoints: str) -> dict[str, str]:
+def build_cli_environment(endpoints: str) -> dict[str, str]:
     return {"RAFTKV_ENDPOINTS": endpoints, "RAFTKV_TIMEOUT": f"{DEADLINE_S:g}s"}
 
 
 def run_at(endpoints: str, *arguments: str, stdin: str | bytes | None = None) -> Result:
-    return CliRunner().invoke(main, arguments, env=variables(endpoints), input=stdin, catch_exceptions=False)
+    return CliRunner().invoke(
+        main, arguments, env=build_cli_environment(endpoints), input=stdin, catch_exceptions=False
+    )
 
 
 def run(node: RestNode, *arguments: str, stdin: str | bytes | None = None) -> Result:
@@ -33,7 +35,7 @@ def run(node: RestNode, *arguments: str, stdin: str | bytes | None = None) -> Re
 
 
 @contextmanager
-def started(
+def spawn_cli(
     node: RestNode, *arguments: str, program: Sequence[str] = RAFTKV, stdin: int = subprocess.DEVNULL
 ) -> Iterator[subprocess.Popen[bytes]]:
     """Start a command like ``run``, but in a subprocess without a terminal. Kill it on leaving the block."""
@@ -42,7 +44,7 @@ def started(
         stdin=stdin,
         stdout=subprocess.PIPE,
         stderr=subprocess.PIPE,
-        env=os.environ | variables(f"{DEAD_URL},{node.url}"),
+        env=os.environ | build_cli_environment(f"{DEAD_URL},{node.url}"),
         start_new_session=True,
     ) as process:
         try:
@@ -52,7 +54,7 @@ def started(
                 os.killpg(process.pid, signal.SIGKILL)
 
 
-def says(process: subprocess.Popen[bytes]) -> bytes:
+def read_output_line(process: subprocess.Popen[bytes]) -> bytes:
     """Read the next line of stdout, or all of stderr if the process has exited."""
     assert process.stdout is not None
     assert process.stderr is not None

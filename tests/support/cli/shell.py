@@ -9,13 +9,13 @@ from click.testing import CliRunner, Result
 from raftkv import Client
 from raftkv.cli import main
 from tests.support.api.accounts import ROOT_TOKEN
-from tests.support.api.history import Store
+from tests.support.api.history import HistoryStore
 
 
-class Shell:
+class CliShell:
     """A command runner that authenticates with ``token``, which is initially the root token."""
 
-    def __init__(self, store: Store) -> None:
+    def __init__(self, store: HistoryStore) -> None:
         self.store = store
         self.url = store.nodes[-1].url
         self.token = ROOT_TOKEN
@@ -33,6 +33,6 @@ class Shell:
         return Client(self.url, token=ROOT_TOKEN, learn=False)
 
 
-def suggested(result: Result) -> str:
+def extract_suggested_command(result: Result) -> str:
     """Return the command that the output suggests, without the leading ``raftkv``."""
     return next(line for line in result.output.splitlines() if line.startswith("  raftkv "))[9:]

@@ -10,10 +10,10 @@ import pytest
 
 from raftkv import AsyncClient, Permission
 from tests.support.api.node import RestNode
-from tests.support.client.node import ROOMY_LIMITS, passing_time
+from tests.support.client.node import REALISTIC_LIMITS, running_cluster_clock
 from tests.support.virtual_time import MemoryLoop
 
-ROOT = "0123456789abcdef0123"
+ROOT_TOKEN = "0123456789abcdef0123"
 
 
 class Account:
@@ -25,12 +25,12 @@ class Account:
         self.file = file
         self._token_id = ""
 
-    async def renew(self) -> None:
+    async def renew_token(self) -> None:
         created = await self.admin.tokens.create("shop")
         self._token_id = created.id
         self.file.write_text(created.token)
 
-    async def expire(self) -> None:
+    async def revoke_token(self) -> None:
         await self.admin.tokens.delete(self._token_id)
 
     async def allow(self, actions: Sequence[Any] = ("read", "write", "watch"), prefix: str = "") -> None:
@@ -43,12 +43,12 @@ class Account:
 @pytest.fixture
 async def account(loop: MemoryLoop, tmp_path: Path) -> AsyncIterator[Account]:
     async with (
-        RestNode(loop, ROOMY_LIMITS, root_token=ROOT) as node,
-        passing_time(node.service),
-        AsyncClient(node.url, token=ROOT, learn=False) as admin,
+        RestNode(loop, REALISTIC_LIMITS, root_token=ROOT_TOKEN) as node,
+        running_cluster_clock(node.service),
+        AsyncClient(node.url, token=ROOT_TOKEN, learn=False) as admin,
     ):
         account = Account(node, admin, tmp_path / "token")
         await account.allow()
         await admin.users.set("shop", roles=["shop"])
-        await account.renew()
+        await account.renew_token()
         yield account

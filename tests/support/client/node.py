@@ -11,13 +11,13 @@ from tests.support.api.node import LIMITS, FakeService
 from tests.support.state_machine.encoded import encode_tick
 from tests.support.virtual_time import advance
 
-ROOMY_LIMITS = replace(LIMITS, max_key_bytes=1024, max_value_bytes=1 << 20, max_request_bytes=4 << 20)
+REALISTIC_LIMITS = replace(LIMITS, max_key_bytes=1024, max_value_bytes=1 << 20, max_request_bytes=4 << 20)
 
 _TICK_MS = 50
 
 
 @asynccontextmanager
-async def passing_time(service: FakeService) -> AsyncIterator[None]:
+async def running_cluster_clock(service: FakeService) -> AsyncIterator[None]:
     """Advance cluster time with the event loop's clock, so that leases expire."""
 
     async def tick() -> None:

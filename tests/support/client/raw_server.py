@@ -10,7 +10,7 @@ from tests.support.virtual_time import settle
 
 
 @asynccontextmanager
-async def server(
+async def serve_raw_bytes(
     *chunks: bytes, reads: bool = True, hangs: bool = False
 ) -> AsyncGenerator[tuple[str, list[bytes]]]:
     """Run a server that sends ``chunks`` and then closes the connection, unless ``hangs`` is true.

@@ -1,4 +1,4 @@
-"""Helpers that format server-sent events for a ``Stub``, and read them through a watch."""
+"""Helpers that format server-sent events for a ``StubNode``, and read them through a watch."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from raftkv import AsyncClient, Event
 from tests.support.waiting import DEADLINE_S
 
 
-def sent(event_id: str | None, revision: int, key: str, kind: str = "put", **more: Any) -> str:
+def format_change_event(event_id: str | None, revision: int, key: str, kind: str = "put", **more: Any) -> str:
     data = {"revision": revision, "key": key, **more}
     if kind == "put":
         data |= {"value": "v", "create_revision": 1, "mod_revision": revision, "version": 1}
@@ -19,11 +19,11 @@ def sent(event_id: str | None, revision: int, key: str, kind: str = "put", **mor
     return f"{head}event: {kind}\ndata: {msgspec.json.encode(data).decode()}\n\n"
 
 
-def progress(revision: int) -> str:
+def format_progress_event(revision: int) -> str:
     return f'id: {revision}\nevent: progress\ndata: {{"revision": {revision}}}\n\n'
 
 
-async def read(client: AsyncClient, count: int, **arguments: Any) -> list[Event]:
+async def read_watch_events(client: AsyncClient, count: int, **arguments: Any) -> list[Event]:
     events = []
     async with asyncio.timeout(DEADLINE_S), client.watch(**arguments) as watch:
         async for event in watch:

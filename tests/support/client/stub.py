@@ -16,7 +16,7 @@ from tests.support.virtual_time import advance, settle
 
 
 @dataclass(frozen=True)
-class Answer:
+class StubResponse:
     document: Mapping[str, Any]
     status: int = 200
     content_type: str = "application/json"
@@ -25,7 +25,7 @@ class Answer:
 
 
 @dataclass(frozen=True)
-class Stream:
+class StubStream:
     """A stream of server-sent events. The connection then breaks if ``ends`` is true, or else stays open."""
 
     text: str
@@ -33,32 +33,32 @@ class Stream:
 
 
 @dataclass(frozen=True)
-class Slow:
+class SlowResponse:
     """A response delayed by ``head_s`` of virtual time, whose body arrives in ten chunks over ``body_s``."""
 
-    answer: Answer
+    response: StubResponse
     head_s: float = 0.0
     body_s: float = 0.0
 
 
-LOST = "lost"  # the connection closes without a response
+CONNECTION_LOST = "lost"  # the connection closes without a response
 HANGS = "hangs"  # no response until the client disconnects
 
-Step = Answer | Slow | Stream | str
+ScriptStep = StubResponse | SlowResponse | StubStream | str
 
 
-def foreign(status: int) -> Answer:
+def make_proxy_response(status: int) -> StubResponse:
     """Build a response from a proxy or another server. Its body is JSON, like a node's."""
-    return Answer({}, status, is_from_node=False)
+    return StubResponse({}, status, is_from_node=False)
 
 
-def problem(status: int, code: str, outcome: str = "not_applied", **extra: Any) -> Answer:
+def make_problem(status: int, code: str, outcome: str = "not_applied", **extra: Any) -> StubResponse:
     document = {"status": status, "code": code, "detail": f"it is {code}", "outcome": outcome, **extra}
-    return Answer(document, status, "application/problem+json")
+    return StubResponse(document, status, "application/problem+json")
 
 
 @dataclass(frozen=True)
-class Request:
+class RecordedRequest:
     method: str
     path: str
     query: Mapping[str, str]
@@ -67,25 +67,25 @@ class Request:
 
 
 @dataclass
-class Stub:
+class StubNode:
     """A node that responds with the steps of ``script`` in order, and then repeats the last step.
 
     ``/v1/cluster`` and ``/v1/shards`` bypass the script. If ``cluster`` is set, the stub rejects requests for
     other clusters, as real nodes do.
     """
 
-    script: list[Step] = field(default_factory=list)
+    script: list[ScriptStep] = field(default_factory=list)
     members: list[str] = field(default_factory=list)
     leader: str = ""
     shards: Mapping[str, Any] = field(default_factory=dict)
     is_node: bool = True  # if false, discovery responses lack the Raftkv-Cluster header
     lists_shards: bool = True  # if false, the script handles /v1/shards
-    requests: list[Request] = field(default_factory=list)
-    asked: list[str] = field(default_factory=list)  # paths of the discovery requests
+    requests: list[RecordedRequest] = field(default_factory=list)
+    discovery_paths: list[str] = field(default_factory=list)  # paths of the discovery requests
     _runner: web.ServerRunner | None = None
     url: str = ""
     cluster: str = ""
-    previous: Sequence[str] = ()  # IDs of this cluster's predecessors
+    previous_cluster_ids: Sequence[str] = ()  # IDs of this cluster's predecessors
 
     async def __aenter__(self) -> Self:
         self._runner = web.ServerRunner(web.Server(self._handle), shutdown_timeout=0.1)
@@ -106,34 +106,34 @@ class Stub:
 
     async def _handle(self, request: web.BaseRequest) -> web.StreamResponse:
         if request.path == "/v1/cluster" or (request.path == "/v1/shards" and self.lists_shards):
-            self.asked.append(request.path)
+            self.discovery_paths.append(request.path)
             members = {"members": [{"url": url} for url in self.members], "leader_url": self.leader or None}
             return web.Response(
                 body=msgspec.json.encode(members if request.path == "/v1/cluster" else self.shards),
                 headers={"Raftkv-Cluster": ""} if self.is_node else {},
             )
         if request.headers.get("Raftkv-Cluster", self.cluster) != self.cluster:
-            details = {"cluster_id": self.cluster, "previous_cluster_ids": self.previous}
-            return self._response(problem(421, "wrong_cluster", **details))
+            details = {"cluster_id": self.cluster, "previous_cluster_ids": self.previous_cluster_ids}
+            return self._build_response(make_problem(421, "wrong_cluster", **details))
         body = await request.read()
         self.requests.append(
-            Request(request.method, request.path, dict(request.query), dict(request.headers), body)
+            RecordedRequest(request.method, request.path, dict(request.query), dict(request.headers), body)
         )
         step = self.script.pop(0) if len(self.script) > 1 else self.script[0]
         match step:
-            case Answer():
-                return self._response(step)
-            case Slow():
-                return await _slowly(request, step)
-            case Stream(text, ends):
-                return await _streamed(request, text, ends, {"Raftkv-Cluster": self.cluster})
+            case StubResponse():
+                return self._build_response(step)
+            case SlowResponse():
+                return await _respond_slowly(request, step)
+            case StubStream(text, ends):
+                return await _stream_events(request, text, ends, {"Raftkv-Cluster": self.cluster})
             case "hangs":
                 await asyncio.Event().wait()
         assert request.transport is not None
         request.transport.abort()
         return web.Response()
 
-    def _response(self, response: Answer) -> web.Response:
+    def _build_response(self, response: StubResponse) -> web.Response:
         headers = {"Content-Type": response.content_type, **response.headers}
         if response.is_from_node:
             headers["Raftkv-Cluster"] = self.cluster or headers.get("Raftkv-Cluster", "")
@@ -142,12 +142,13 @@ class Stub:
         )
 
 
-async def _slowly(request: web.BaseRequest, slow: Slow) -> web.StreamResponse:
+async def _respond_slowly(request: web.BaseRequest, slow: SlowResponse) -> web.StreamResponse:
     await advance(slow.head_s * 1000)
     response = web.StreamResponse(
-        status=slow.answer.status, headers={"Content-Type": slow.answer.content_type, "Raftkv-Cluster": ""}
+        status=slow.response.status,
+        headers={"Content-Type": slow.response.content_type, "Raftkv-Cluster": ""},
     )
-    body = msgspec.json.encode(slow.answer.document)
+    body = msgspec.json.encode(slow.response.document)
     with suppress(ConnectionError):
         await response.prepare(request)
         for index in range(10):
@@ -157,7 +158,7 @@ async def _slowly(request: web.BaseRequest, slow: Slow) -> web.StreamResponse:
     return response
 
 
-async def _streamed(
+async def _stream_events(
     request: web.BaseRequest, text: str, ends: bool, headers: Mapping[str, str]
 ) -> web.StreamResponse:
     response = web.StreamResponse(headers={"Content-Type": "text/event-stream", **headers})

@@ -15,20 +15,20 @@ from raftkv.client.requests import Request
 from raftkv.client.runtime.event_loop import EventLoopRuntime
 from raftkv.client.sync.runner import CoroutineRunner
 
-Exchange = Callable[[Request, str, float], Awaitable[tuple[int, Mapping[str, str], bytes]]]
+FetchFunction = Callable[[Request, str, float], Awaitable[tuple[int, Mapping[str, str], bytes]]]
 
 
-def on_aiohttp(tls: TlsContextProvider = ssl.create_default_context) -> HttpSession:
+def create_aiohttp_session(tls: TlsContextProvider = ssl.create_default_context) -> HttpSession:
     return HttpSession(EventLoopRuntime(), AiohttpTransport(), tls)
 
 
 @asynccontextmanager
-async def kept_open(
+async def open_transport(
     *, blocks: bool, tls: TlsContextProvider = ssl.create_default_context
-) -> AsyncIterator[Exchange]:
+) -> AsyncIterator[FetchFunction]:
     """Yield a function that sends requests over one transport, each from a thread if ``blocks`` is true."""
     if not blocks:
-        async_session = on_aiohttp(tls)
+        async_session = create_aiohttp_session(tls)
         try:
             yield async_session.fetch
         finally:
@@ -40,11 +40,13 @@ async def kept_open(
         yield lambda *arguments: loop.run_in_executor(threads, runner.run, session.fetch(*arguments))
 
 
-async def with_asyncio(request: Request, url: str, timeout_s: float) -> tuple[int, Mapping[str, str], bytes]:
-    async with kept_open(blocks=False) as exchange:
+async def fetch_async(request: Request, url: str, timeout_s: float) -> tuple[int, Mapping[str, str], bytes]:
+    async with open_transport(blocks=False) as exchange:
         return await exchange(request, url, timeout_s)
 
 
-async def blocking(request: Request, url: str, timeout_s: float) -> tuple[int, Mapping[str, str], bytes]:
-    async with kept_open(blocks=True) as exchange:
+async def fetch_blocking(
+    request: Request, url: str, timeout_s: float
+) -> tuple[int, Mapping[str, str], bytes]:
+    async with open_transport(blocks=True) as exchange:
         return await exchange(request, url, timeout_s)

@@ -15,23 +15,23 @@ CA_VARIABLE = "RAFTKV_TEST_CA"
 TOKEN_VARIABLE = "RAFTKV_TEST_TOKEN"
 
 
-def tls() -> ssl.SSLContext | None:
+def get_tls_context() -> ssl.SSLContext | None:
     """Return the client TLS context, or None if TLS is disabled."""
     ca = os.environ.get(CA_VARIABLE)
-    return None if not ca else _context(ca, Path(ca).stat().st_mtime_ns)
+    return None if not ca else _load_tls_context(ca, Path(ca).stat().st_mtime_ns)
 
 
 @cache
-def _context(ca: str, mtime_ns: int) -> ssl.SSLContext:
+def _load_tls_context(ca: str, mtime_ns: int) -> ssl.SSLContext:
     return ssl.create_default_context(cafile=ca)
 
 
-def credentials() -> dict[str, str]:
+def get_auth_headers() -> dict[str, str]:
     """Return the authorization header, or no headers if no token is set."""
     token = os.environ.get(TOKEN_VARIABLE)
     return {"Authorization": f"Bearer {token}"} if token else {}
 
 
-def url_of(address: str) -> str:
+def build_node_url(address: str) -> str:
     """Return the URL for a HOST:PORT address."""
-    return f"{'http' if tls() is None else 'https'}://{address}"
+    return f"{'http' if get_tls_context() is None else 'https'}://{address}"

@@ -22,7 +22,7 @@ from raftkv.storage import disk
 from raftkv.storage.snapshot import SnapshotWriter
 
 
-def plant(owner: object, name: str, switch: Path, fault: Callable[[Path], None]) -> None:
+def inject_fault(owner: object, name: str, switch: Path, fault: Callable[[Path], None]) -> None:
     original = getattr(owner, name)
 
     def faulty(*arguments: Any, **options: Any) -> Any:
@@ -42,7 +42,7 @@ def hang(switch: Path) -> None:
         time.sleep(0.05)
 
 
-def lack_space(_switch: Path) -> None:
+def raise_enospc(_switch: Path) -> None:
     raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
 
@@ -54,11 +54,11 @@ def skip_minutes(switch: Path) -> None:
 
 if __name__ == "__main__":
     switches = Path(sys.argv.pop(1))
-    plant(Driver, "read_barrier", switches / "reads-fail", fail)
-    plant(ShardAdmin, "report_to_home_cluster", switches / "task-fails", fail)
-    plant(disk, "_fdatasync", switches / "disk-hangs", hang)
-    plant(SnapshotWriter, "append", switches / "snapshots-hang", hang)
+    inject_fault(Driver, "read_barrier", switches / "reads-fail", fail)
+    inject_fault(ShardAdmin, "report_to_home_cluster", switches / "task-fails", fail)
+    inject_fault(disk, "_fdatasync", switches / "disk-hangs", hang)
+    inject_fault(SnapshotWriter, "append", switches / "snapshots-hang", hang)
     if sys.argv[1] == "backup":
-        plant(BackupDirectory, "create_file", switches / "destination-is-full", lack_space)
+        inject_fault(BackupDirectory, "create_file", switches / "destination-is-full", raise_enospc)
         skip_minutes(switches / "minutes-pass")
     main()

@@ -9,10 +9,10 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any
 
-from tests.support.cluster.access import credentials, tls
+from tests.support.cluster.access import get_auth_headers, get_tls_context
 
 
-class NotSent(Exception):
+class RequestNotSent(Exception):
     """No part of the request was sent: the connection failed."""
 
 
@@ -21,7 +21,7 @@ class NoResponse(Exception):
 
 
 @dataclass(slots=True)
-class Response:
+class RawResponse:
     status: int
     headers: Mapping[str, str]  # lower-case names
     body: bytes
@@ -33,12 +33,12 @@ class Response:
 
 
 @dataclass(slots=True)
-class Connection:
+class RawHttpConnection:
     """A connection that opens lazily, and reopens when needed."""
 
     host: str
     port: int
-    opened: int = field(default=0, init=False)  # connection count; identifies the node's process
+    connect_count: int = field(default=0, init=False)  # connection count; identifies the node's process
     _streams: tuple[asyncio.StreamReader, asyncio.StreamWriter] | None = field(default=None, init=False)
 
     @property
@@ -47,21 +47,23 @@ class Connection:
 
     async def request(
         self, method: str, target: str, timeout_s: float, headers: Mapping[str, str], body: bytes = b""
-    ) -> Response:
+    ) -> RawResponse:
         """Send a request, omitting headers with empty values. Raises NotSent or NoResponse."""
         was_sent = False
         try:
             async with asyncio.timeout(timeout_s):
                 reader, writer = await self.open()
                 lines = [f"{method} {target} HTTP/1.1", f"Host: {self.host}:{self.port}"]
-                lines += [f"{name}: {value}" for name, value in {**credentials(), **headers}.items() if value]
+                lines += [
+                    f"{name}: {value}" for name, value in {**get_auth_headers(), **headers}.items() if value
+                ]
                 lines += [f"Content-Length: {len(body)}", "", ""]
                 was_sent = True
                 writer.write("\r\n".join(lines).encode() + body)
                 response = await _read_response(reader)
         except (OSError, EOFError, TimeoutError, ValueError) as error:
             self.close()
-            raise (NoResponse if was_sent else NotSent)(repr(error)) from error
+            raise (NoResponse if was_sent else RequestNotSent)(repr(error)) from error
         except asyncio.CancelledError:
             self.close()
             raise
@@ -74,8 +76,8 @@ class Connection:
         if not self.is_open:
             self.close()
         if self._streams is None:
-            self._streams = await asyncio.open_connection(self.host, self.port, ssl=tls())
-            self.opened += 1
+            self._streams = await asyncio.open_connection(self.host, self.port, ssl=get_tls_context())
+            self.connect_count += 1
         return self._streams
 
     def close(self) -> None:
@@ -85,9 +87,9 @@ class Connection:
             self._streams = None
 
 
-async def _read_response(reader: asyncio.StreamReader) -> Response:
+async def _read_response(reader: asyncio.StreamReader) -> RawResponse:
     head = (await reader.readuntil(b"\r\n\r\n")).decode("latin-1").split("\r\n")
     pairs = (line.partition(":") for line in head[1:] if line)
     headers = {name.lower(): value.strip() for name, _, value in pairs}
     body = await reader.readexactly(int(headers.get("content-length", "0")))
-    return Response(int(head[0].split()[1]), headers, body)
+    return RawResponse(int(head[0].split()[1]), headers, body)

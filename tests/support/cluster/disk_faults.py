@@ -13,7 +13,7 @@ import sys
 from pathlib import Path
 
 
-def why_no_strace(directory: Path, *, attach: bool = False) -> str | None:
+def probe_strace_failure(directory: Path, *, attach: bool = False) -> str | None:
     """Try to make an fdatasync fail. If ``attach`` is true, also try to attach to a running process."""
     if shutil.which("strace") is None:
         return "strace is not installed (apt install strace)"
@@ -21,18 +21,18 @@ def why_no_strace(directory: Path, *, attach: bool = False) -> str | None:
         return "this system has no fdatasync"
     script = "import os, sys\nfd = os.open(sys.argv[1], os.O_RDWR | os.O_CREAT)\n"
     script += "try: os.fdatasync(fd)\nexcept OSError: sys.exit(42)"
-    command = ["strace", "-f", "--seccomp-bpf", *strace_options("error=EIO", Path(os.devnull))]
+    command = ["strace", "-f", "--seccomp-bpf", *build_strace_options("error=EIO", Path(os.devnull))]
     result = subprocess.run(
         [*command, sys.executable, "-c", script, str(directory / "probe")], capture_output=True, check=False
     )
     if result.returncode != 42:
         return f"strace can't inject faults: {result.stderr.decode()[:200]}"
-    if attach and (reason := _why_no_attach()):
+    if attach and (reason := _probe_attach_failure()):
         return f"strace can't attach to a running process: {reason}"
     return None
 
 
-def _why_no_attach() -> str | None:
+def _probe_attach_failure() -> str | None:
     with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as target:
         tracer = subprocess.Popen(
             ["strace", "-f", "-o", os.devnull, "-p", str(target.pid)], stderr=subprocess.PIPE
@@ -46,7 +46,7 @@ def _why_no_attach() -> str | None:
     return None if "attached" in output else output
 
 
-def strace_options(fault: str, output: Path) -> list[str]:
+def build_strace_options(fault: str, output: Path) -> list[str]:
     """Return options that inject ``fault`` (see strace's --inject) into fdatasync and trace to ``output``."""
     return ["-qq", "-o", str(output), "-e", "trace=fdatasync", "-e", f"inject=fdatasync:{fault}"]
 

@@ -9,13 +9,13 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.cluster.disk_faults import mount_tmpfs, strace_options, unmount, why_no_strace
-from tests.support.cluster.harness import Node
+from tests.support.cluster.disk_faults import build_strace_options, mount_tmpfs, probe_strace_failure, unmount
+from tests.support.cluster.harness import HarnessNode
 
-FILLER = "other-data"
+FILLER_FILE = "other-data"
 
 
-def limit_file_size(node: Node, more_bytes: int) -> Callable[[], None]:
+def limit_file_size(node: HarnessNode, more_bytes: int) -> Callable[[], None]:
     """Limit the size of a running node's files to that of its largest log file plus ``more_bytes``.
 
     Returns a function that lifts the limit.
@@ -47,30 +47,30 @@ def small_filesystem(directory: Path, size: str) -> Iterator[None]:
         unmount(directory)
 
 
-def fill(directory: Path) -> None:
-    """Write to ``FILLER`` until the filesystem is full."""
-    with (directory / FILLER).open("ab", buffering=0) as file:
+def fill_filesystem(directory: Path) -> None:
+    """Write to ``FILLER_FILE`` until the filesystem is full."""
+    with (directory / FILLER_FILE).open("ab", buffering=0) as file:
         for size in (1 << 20, 4096, 1):
             with suppress(OSError):
                 while True:
                     file.write(bytes(size))
 
 
-def strace(directory: Path, fault: str) -> list[str]:
-    """Return a command prefix for ``Node.start`` that injects ``fault`` into the node's fdatasync calls.
+def build_strace_prefix(directory: Path, fault: str) -> list[str]:
+    """Return a command prefix for ``HarnessNode.start`` that injects ``fault`` into the node's fdatasync calls.
 
     strace counts calls per thread. Startup makes three: for the log, the manifest and the identity file. Only
     the disk thread reaches higher counts.
     """
-    if reason := why_no_strace(directory):
+    if reason := probe_strace_failure(directory):
         pytest.skip(f"NOT TESTED: {reason}")
     # -D: the tracer is the grandchild, so the started process is the node itself.
-    command = ["strace", "-D", "-f", *strace_options(fault, directory / "strace.out")]
+    command = ["strace", "-D", "-f", *build_strace_options(fault, directory / "strace.out")]
     # With --seccomp-bpf, a node starts a second faster, but strace can't inject signals.
     return command if fault.startswith("signal=") else [*command, "--seccomp-bpf"]
 
 
-def damage_log(node: Node, data: bytes) -> None:
+def corrupt_wal(node: HarnessNode, data: bytes) -> None:
     """Flip a bit in the first byte of ``data`` in the node's newest WAL segment."""
     with max(node.data_dir.glob("wal-*.log")).open("r+b") as log:
         log.seek(log.read().index(data))

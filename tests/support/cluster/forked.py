@@ -30,7 +30,7 @@ class ForkedNode(subprocess.Popen[bytes]):
         # Don't call Popen.__init__, which would run a program.
         self.args = ["raftkv", "serve", *arguments]
         self._process = _context.Process(
-            target=_run, args=(self.args, dict(os.environ), log_path, main), daemon=True
+            target=_run_child, args=(self.args, dict(os.environ), log_path, main), daemon=True
         )
         self._process.start()
         assert self._process.pid is not None
@@ -53,7 +53,7 @@ class ForkedNode(subprocess.Popen[bytes]):
             os.kill(self.pid, sig)
 
 
-def forked_command(arguments: Sequence[str], log_path: Path) -> ForkedNode:
+def fork_command(arguments: Sequence[str], log_path: Path) -> ForkedNode:
     """Start any ``raftkv`` command in a forked process."""
     return ForkedNode([], log_path, partial(_run_command, arguments))
 
@@ -64,7 +64,7 @@ def _run_command(arguments: Sequence[str]) -> None:
     cli.main(arguments, "raftkv")
 
 
-def _run(
+def _run_child(
     arguments: list[str], environment: Mapping[str, str], log_path: Path, main: Callable[[], None] | None
 ) -> None:
     """Set up the forked process's session, environment and standard streams, and run its entry point."""

@@ -1,7 +1,7 @@
 """Clusters of real processes, with real disks, HTTP and signals.
 
 - Tests see a node from outside: its responses, its exit code and its log.
-- Nothing waits for a fixed time. ``Cluster.until`` shows the logs if its condition never holds.
+- Nothing waits for a fixed time. ``ProcessCluster.until`` shows the logs if its condition never holds.
 - All processes are killed at the end of a test. A traceback in a node's log fails the test.
 """
 
@@ -20,7 +20,7 @@ from urllib.parse import quote
 import aiohttp
 
 from raftkv.launcher import PROGRAM, NodeProcess, kill_all
-from tests.support.cluster.access import credentials
+from tests.support.cluster.access import get_auth_headers
 from tests.support.cluster.forked import ForkedNode
 from tests.support.waiting import DEADLINE_S, until
 
@@ -31,7 +31,7 @@ ERROR_PREFIX = "Error: "  # printed by a node that fails to start or hits a fata
 
 
 @dataclass(frozen=True, slots=True)
-class Reply:
+class NodeResponse:
     """An HTTP response. ``body`` is the parsed JSON document, or ``{}`` if there is none."""
 
     status: int
@@ -40,7 +40,7 @@ class Reply:
     body: dict[str, Any]
 
 
-class Node(NodeProcess):
+class HarnessNode(NodeProcess):
     """A node, with access to its log."""
 
     is_forked = True  # starts faster, see ``ForkedNode``
@@ -57,7 +57,7 @@ class Node(NodeProcess):
         else:
             self.process = ForkedNode(self.arguments, self.log_path)
 
-    async def exit_code(self, deadline_s: float = DEADLINE_S) -> int:
+    async def wait_for_exit(self, deadline_s: float = DEADLINE_S) -> int:
         """Wait until the process exits. A negative code is the signal that killed it."""
         process = self.process
         assert process is not None
@@ -68,7 +68,7 @@ class Node(NodeProcess):
     async def terminate(self) -> None:
         """Send SIGTERM, and assert that the node exits with code 0."""
         self.signal(signal.SIGTERM)
-        code = await self.exit_code()
+        code = await self.wait_for_exit()
         assert code == 0, f"{self.name} exited with {code}"
 
     def log_lines(self) -> list[str]:
@@ -85,7 +85,7 @@ class Node(NodeProcess):
         events = (json.loads(line) for line in lines if line.startswith("{"))
         return [event for event in events if event["event"].startswith(prefix)]
 
-    def starts_registered(self) -> int:
+    def count_registrations(self) -> int:
         """Count the incarnations that registered with the cluster, according to the node's log."""
         return len(self.events("Connected to the cluster"))
 
@@ -104,32 +104,34 @@ class Node(NodeProcess):
 
 
 @dataclass(slots=True)
-class Cluster:
+class ProcessCluster:
     """Nodes, sorted by name, and a session for requests to them."""
 
-    nodes: list[Node]
+    nodes: list[HarnessNode]
     session: aiohttp.ClientSession
     directory: Path
 
-    def others(self, *excluded: Node) -> list[Node]:
+    def others(self, *excluded: HarnessNode) -> list[HarnessNode]:
         return [node for node in self.nodes if node not in excluded]
 
-    async def request(self, method: str, node: Node, path: str, **arguments: Any) -> Reply:
+    async def request(self, method: str, node: HarnessNode, path: str, **arguments: Any) -> NodeResponse:
         """Send a request without retries."""
         # Without "close", aiohttp retries a PUT if a reused connection is broken.
-        headers = {"Connection": "close", **credentials(), **arguments.pop("headers", {})}
+        headers = {"Connection": "close", **get_auth_headers(), **arguments.pop("headers", {})}
         async with self.session.request(method, node.url + path, headers=headers, **arguments) as response:
             raw = await response.read()
             is_json = response.content_type.endswith("json")
-            return Reply(response.status, response.headers, raw, json.loads(raw) if is_json and raw else {})
+            return NodeResponse(
+                response.status, response.headers, raw, json.loads(raw) if is_json and raw else {}
+            )
 
-    async def put(self, node: Node, key: str, value: str, query: str = "") -> Reply:
+    async def put(self, node: HarnessNode, key: str, value: str, query: str = "") -> NodeResponse:
         return await self.request("PUT", node, f"/v1/kv/{key}{query}", data=value.encode())
 
-    async def get(self, node: Node, key: str, query: str = "") -> Reply:
+    async def get(self, node: HarnessNode, key: str, query: str = "") -> NodeResponse:
         return await self.request("GET", node, f"/v1/kv/{key}{query}")
 
-    async def status(self, node: Node) -> dict[str, Any] | None:
+    async def status(self, node: HarnessNode) -> dict[str, Any] | None:
         """Return the node's ``/v1/status``, or None if the request fails."""
         try:
             reply = await self.request("GET", node, "/v1/status", timeout=aiohttp.ClientTimeout(2))
@@ -137,15 +139,17 @@ class Cluster:
             return None
         return reply.body if reply.status == 200 else None
 
-    async def running_status(self, node: Node) -> dict[str, Any]:
+    async def require_status(self, node: HarnessNode) -> dict[str, Any]:
         """Return the node's ``/v1/status``, asserting that the request succeeds."""
         reply = await self.request("GET", node, "/v1/status")
         assert reply.status == 200, reply
         return reply.body
 
-    async def leader(self, among: Sequence[Node] | None = None, deadline_s: float = DEADLINE_S) -> Node:
+    async def leader(
+        self, among: Sequence[HarnessNode] | None = None, deadline_s: float = DEADLINE_S
+    ) -> HarnessNode:
         """Wait until ``among`` (default: all running nodes) agree on a leader, and return it."""
-        leaders: list[Node] = []
+        leaders: list[HarnessNode] = []
 
         async def agree_on_leader() -> bool:
             nodes = [node for node in self.nodes if node.alive] if among is None else among
@@ -156,7 +160,7 @@ class Cluster:
         await self.until(agree_on_leader, "the nodes agree on a leader", deadline_s)
         return leaders[0]
 
-    async def until_serving(self, node: Node, deadline_s: float = DEADLINE_S) -> None:
+    async def until_serving(self, node: HarnessNode, deadline_s: float = DEADLINE_S) -> None:
         """Wait until ``node`` responds (with or without a leader), or exits."""
 
         async def responds_or_exited() -> bool:
@@ -164,9 +168,9 @@ class Cluster:
 
         await self.until(responds_or_exited, f"{node.name} responds or exits", deadline_s)
 
-    async def caught_up(self, node: Node, deadline_s: float = DEADLINE_S) -> None:
+    async def until_caught_up(self, node: HarnessNode, deadline_s: float = DEADLINE_S) -> None:
         """Wait until ``node`` has applied every entry that is currently committed."""
-        target = (await self.running_status(await self.leader()))["commit_index"]
+        target = (await self.require_status(await self.leader()))["commit_index"]
 
         async def has_caught_up() -> bool:
             status = await self.status(node)
@@ -174,7 +178,7 @@ class Cluster:
 
         await self.until(has_caught_up, f"{node.name} applied entry {target}", deadline_s)
 
-    async def logged(self, node: Node, prefix: str, times: int = 1) -> list[dict[str, Any]]:
+    async def until_logged(self, node: HarnessNode, prefix: str, times: int = 1) -> list[dict[str, Any]]:
         """Wait for ``times`` matching events, and return all matches. The log can lag behind responses."""
         await self.until(lambda: len(node.events(prefix)) >= times, f"{node.name} logs {prefix!r}")
         return node.events(prefix)
@@ -189,7 +193,7 @@ class Cluster:
             tails = [f"--- {node.name}\n" + "\n".join(node.log_lines()[-12:]) for node in self.nodes]
             raise AssertionError("\n".join([str(error), *tails])) from None
 
-    async def items(self, node: Node, prefix: str) -> dict[str, dict[str, Any]]:
+    async def items(self, node: HarnessNode, prefix: str) -> dict[str, dict[str, Any]]:
         """Read all keys under ``prefix`` linearizably through ``node``, and return the JSON items by key."""
         items: dict[str, dict[str, Any]] = {}
         cursor: str | None = ""
@@ -203,19 +207,19 @@ class Cluster:
 
 
 @asynccontextmanager
-async def running(
+async def launch_cluster(
     directory: Path, size: int = 3, *, options: Sequence[str] = (), start: bool = True
-) -> AsyncIterator[Cluster]:
+) -> AsyncIterator[ProcessCluster]:
     """Start a cluster, with ``options`` added to each node's arguments, and wait for a leader.
 
     If ``start`` is false, the test starts the nodes itself.
     """
-    nodes = Node.plan_cluster(directory, size, options=options)
+    nodes = HarnessNode.plan_cluster(directory, size, options=options)
     connector = aiohttp.TCPConnector(limit=0)
     async with aiohttp.ClientSession(
         connector=connector, timeout=aiohttp.ClientTimeout(DEADLINE_S)
     ) as session:
-        cluster = Cluster(nodes, session, directory)
+        cluster = ProcessCluster(nodes, session, directory)
         try:
             if start:
                 for node in nodes:

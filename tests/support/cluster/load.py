@@ -21,22 +21,22 @@ from typing import Any, Self
 
 import aiohttp
 
-from tests.support.cluster.connection import Connection, NoResponse, NotSent
-from tests.support.cluster.harness import Cluster, Node
+from tests.support.cluster.connection import NoResponse, RawHttpConnection, RequestNotSent
+from tests.support.cluster.harness import HarnessNode, ProcessCluster
 from tests.support.waiting import DEADLINE_S, until
 
-Put = Callable[[aiohttp.ClientSession, str, str, bytes], Awaitable[tuple[str, str]]]
+PutFunction = Callable[[aiohttp.ClientSession, str, str, bytes], Awaitable[tuple[str, str]]]
 """(session, node's URL, new key, value) -> (outcome, error). The outcome is the name of a field of
-``Writes``.
+``WriteOutcomes``.
 """
 
 
 async def raftkv_put(session: aiohttp.ClientSession, url: str, key: str, value: bytes) -> tuple[str, str]:
     async with session.put(f"{url}/v1/kv/{key}", data=value) as reply:
-        return outcome_of(reply.status, await reply.text())
+        return classify_put_response(reply.status, await reply.text())
 
 
-def outcome_of(status: int, text: str) -> tuple[str, str]:
+def classify_put_response(status: int, text: str) -> tuple[str, str]:
     """Return (outcome, error) for the response to a PUT of a new key."""
     if status == 201:
         return "acknowledged", ""
@@ -44,7 +44,7 @@ def outcome_of(status: int, text: str) -> tuple[str, str]:
 
 
 @dataclass(slots=True)
-class Writes:
+class WriteOutcomes:
     """Written keys, grouped by outcome. Each maps to its value if acknowledged, otherwise to the error."""
 
     acknowledged: dict[str, str] = field(default_factory=dict)
@@ -56,8 +56,8 @@ class Writes:
     def failures(self) -> dict[str, str]:
         return self.not_applied | self.unknown | self.duplicated
 
-    def violations(self, data: Mapping[str, Mapping[str, Any]]) -> list[str]:
-        """Describe the mismatches between the outcomes and a cluster's data (see ``Cluster.items``)."""
+    def find_violations(self, data: Mapping[str, Mapping[str, Any]]) -> list[str]:
+        """Describe the mismatches between the outcomes and a cluster's data (see ``ProcessCluster.items``)."""
         known = self.acknowledged.keys() | self.failures.keys()
         violations = {
             "lost": [key for key in self.acknowledged if key not in data],
@@ -70,14 +70,14 @@ class Writes:
             f"{len(keys)} keys {kind}: {', '.join(keys[:3])}" for kind, keys in violations.items() if keys
         ]
 
-    async def check(self, cluster: Cluster, node: Node, prefix: str) -> None:
+    async def check(self, cluster: ProcessCluster, node: HarnessNode, prefix: str) -> None:
         """Assert that a linearizable listing of ``prefix`` through ``node`` matches the outcomes."""
-        violations = self.violations(await cluster.items(node, prefix))
+        violations = self.find_violations(await cluster.items(node, prefix))
         assert not violations, f"{node.name}: {'; '.join(violations)}"
 
 
 @dataclass(frozen=True, slots=True)
-class Ack:
+class AcknowledgedWrite:
     """Times of an acknowledged write, from ``time.perf_counter``."""
 
     sent_at: float
@@ -94,8 +94,8 @@ class _Writers:
     # A closed-loop client pauses this long after each write. Only tests in virtual time need that.
     pause_s = 0.0
 
-    def __init__(self, nodes: Sequence[Node], prefix: str, writes: Writes) -> None:
-        self.acks: list[Ack] = []
+    def __init__(self, nodes: Sequence[HarnessNode], prefix: str, writes: WriteOutcomes) -> None:
+        self.acks: list[AcknowledgedWrite] = []
         self.writes = writes
         self._nodes = list(nodes)
         self._prefix = prefix
@@ -120,16 +120,18 @@ class _Writers:
         """Send no further writes."""
         self._stopping = True
 
-    def _record(self, node: Node, key: str, value: str, result: tuple[str, str], sent_at: float) -> None:
+    def _record(
+        self, node: HarnessNode, key: str, value: str, result: tuple[str, str], sent_at: float
+    ) -> None:
         outcome, error = result
         if outcome == "acknowledged":
             self.writes.acknowledged[key] = value
-            self.acks.append(Ack(sent_at, perf_counter()))
+            self.acks.append(AcknowledgedWrite(sent_at, perf_counter()))
         else:
             getattr(self.writes, outcome)[key] = f"{node.name}: {error}"
 
 
-class Load(_Writers):
+class WriteLoad(_Writers):
     """A closed-loop or open-loop write load.
 
     Args:
@@ -139,14 +141,14 @@ class Load(_Writers):
 
     def __init__(
         self,
-        nodes: Sequence[Node],
+        nodes: Sequence[HarnessNode],
         prefix: str,
         *,
-        writes: Writes,
+        writes: WriteOutcomes,
         writers: int = 8,
         per_s: float = 0.0,
         value_bytes: int = 64,
-        put: Put = raftkv_put,
+        put: PutFunction = raftkv_put,
         timeout_s: float = DEADLINE_S,
     ) -> None:
         super().__init__(nodes, prefix, writes)
@@ -187,15 +189,17 @@ class Load(_Writers):
 
         def has_enough_acks() -> bool:
             if all(task.done() for task in self._tasks):
-                raise AssertionError(f"All writers have stopped: {self._last_failures()}")
+                raise AssertionError(f"All writers have stopped: {self._format_last_failures()}")
             return sum(ack.sent_at >= since for ack in self.acks) >= count
 
-        await until(has_enough_acks, f"{count} writes are acknowledged; {self._last_failures()}", deadline_s)
+        await until(
+            has_enough_acks, f"{count} writes are acknowledged; {self._format_last_failures()}", deadline_s
+        )
 
-    def _last_failures(self) -> str:
+    def _format_last_failures(self) -> str:
         return f"last failures: {list(self.writes.failures.items())[-3:]}"
 
-    async def _closed_loop(self, node: Node, writer: int) -> None:
+    async def _closed_loop(self, node: HarnessNode, writer: int) -> None:
         for number in itertools.count(1):
             if self._stopping or not await self._write(node, f"{self._prefix}{writer:02}/{number:06}"):
                 return
@@ -210,7 +214,7 @@ class Load(_Writers):
             self._start(self._write(node, f"{self._prefix}{number:07}"))
             await asyncio.sleep(started_at + number / self._per_s - perf_counter())
 
-    async def _write(self, node: Node, key: str) -> bool:
+    async def _write(self, node: HarnessNode, key: str) -> bool:
         """Write a key, record the outcome, and return whether the node is still up."""
         value = key + self._filler
         sent_at = perf_counter()
@@ -231,7 +235,9 @@ class ReconnectingLoad(_Writers):
     with ``Connection: close``. An error after sending counts as a failed request.
     """
 
-    def __init__(self, nodes: Sequence[Node], prefix: str, *, writes: Writes, writers: int = 4) -> None:
+    def __init__(
+        self, nodes: Sequence[HarnessNode], prefix: str, *, writes: WriteOutcomes, writers: int = 4
+    ) -> None:
         super().__init__(nodes, prefix, writes)
         self.reconnects = 0
         self._acknowledged = [0] * writers
@@ -263,8 +269,8 @@ class ReconnectingLoad(_Writers):
             sent_at = perf_counter()
             try:
                 response = await connection.request("PUT", f"/v1/kv/{key}", DEADLINE_S, {}, key.encode())
-                result = outcome_of(response.status, response.body.decode())
-            except (NotSent, NoResponse) as error:
+                result = classify_put_response(response.status, response.body.decode())
+            except (RequestNotSent, NoResponse) as error:
                 result = "unknown", repr(error)
             self._record(node, key, key, result, sent_at)
             self._acknowledged[writer] += result[0] == "acknowledged"
@@ -272,13 +278,13 @@ class ReconnectingLoad(_Writers):
                 await asyncio.sleep(self.pause_s)
         connection.close()
 
-    async def _connect(self, nodes: Iterator[Node]) -> tuple[Node, Connection]:
+    async def _connect(self, nodes: Iterator[HarnessNode]) -> tuple[HarnessNode, RawHttpConnection]:
         """Connect to the next node that accepts a connection."""
-        accepted: list[tuple[Node, Connection]] = []
+        accepted: list[tuple[HarnessNode, RawHttpConnection]] = []
 
         async def try_connect() -> bool:
             for node in itertools.islice(nodes, len(self._nodes)):
-                connection = Connection(node.host, node.port)
+                connection = RawHttpConnection(node.host, node.port)
                 with suppress(OSError):
                     await connection.open()
                     accepted.append((node, connection))

@@ -27,7 +27,7 @@ from raftkv.errors import FatalNodeError
 from raftkv.server import process
 from raftkv.sim.world.internals import get_running_loop_or_none
 from raftkv.sim.world.loop import VirtualLoop
-from tests.support.virtual_time import MemoryLoop, Server
+from tests.support.virtual_time import MemoryLoop, MemoryServer
 
 
 class MemoryProcess(VirtualLoop):
@@ -38,15 +38,15 @@ class MemoryProcess(VirtualLoop):
     ) -> None:
         super().__init__(host.world, host.name)
         self.returncode: int | None = None
-        self.has_ended = False
+        self.has_exited = False
         self._host = host
         self._log_path = log_path
-        self._config = _config_of(arguments)
+        self._config = _parse_config(arguments)
         self._signal_handlers: dict[int, Callable[[], object]] = {}
-        self._earlier = [other for other in started if other._config.data_dir == self._config.data_dir]
-        self._at_kill = self._config.data_dir.with_suffix(f".killed-{len(started)}")
+        self._predecessors = [other for other in started if other._config.data_dir == self._config.data_dir]
+        self._data_copy_at_kill = self._config.data_dir.with_suffix(f".killed-{len(started)}")
         self._main = self.create_task(self._serve())
-        self._main.add_done_callback(self._end)
+        self._main.add_done_callback(self._on_exit)
         started.append(self)
 
     # -- for the harness -----------------------------------------------------------------------------------
@@ -55,7 +55,7 @@ class MemoryProcess(VirtualLoop):
         return self.returncode
 
     def wait(self, timeout: float) -> None:
-        assert self.returncode is not None, "This can't block: use exit_code"
+        assert self.returncode is not None, "This can't block: use wait_for_exit"
 
     def send_signal(self, number: int) -> None:
         if self.returncode is not None:
@@ -77,14 +77,14 @@ class MemoryProcess(VirtualLoop):
             del sockets.listeners[port]
         sockets.reset_connections(self)
         if self._config.data_dir.exists():
-            shutil.copytree(self._config.data_dir, self._at_kill)
+            shutil.copytree(self._config.data_dir, self._data_copy_at_kill)
         self.resume()
         self._main.cancel()
 
     # -- the process ---------------------------------------------------------------------------------------
 
     async def _serve(self) -> None:
-        while not all(other.has_ended for other in self._earlier):  # noqa: ASYNC110 - they have other loops
+        while not all(other.has_exited for other in self._predecessors):  # noqa: ASYNC110 - they have other loops
             await asyncio.sleep(0)
         try:
             await process._serve(self._config)
@@ -92,12 +92,12 @@ class MemoryProcess(VirtualLoop):
             self.print(f"Error: {error}")
             self.returncode = self.returncode or error.exit_code
 
-    def _end(self, main: asyncio.Task[None]) -> None:
-        self.has_ended = True
+    def _on_exit(self, main: asyncio.Task[None]) -> None:
+        self.has_exited = True
         self._host.sockets.reset_connections(self)
-        if self._at_kill.exists():
+        if self._data_copy_at_kill.exists():
             shutil.rmtree(self._config.data_dir)
-            self._at_kill.rename(self._config.data_dir)
+            self._data_copy_at_kill.rename(self._config.data_dir)
         if self.returncode is None:
             self.returncode = 0
             main.result()
@@ -113,7 +113,7 @@ class MemoryProcess(VirtualLoop):
         self._signal_handlers[sig] = partial(callback, *args)
 
     def default_exception_handler(self, context: dict[str, Any]) -> None:
-        self._host.complaints.append(context)
+        self._host.unhandled_errors.append(context)
 
     def call_exception_handler(self, context: dict[str, Any]) -> None:
         if self.returncode != -signal.SIGKILL:
@@ -128,20 +128,20 @@ class MemoryProcess(VirtualLoop):
 
     async def create_server(  # type: ignore[override]
         self, protocol_factory: Callable[[], Any], host: str, port: int
-    ) -> Server:
+    ) -> MemoryServer:
         server = await self._host.create_server(protocol_factory, host, port)
         self._host.sockets.listeners[str(port)] = self, protocol_factory
         return server
 
 
-def _config_of(arguments: Sequence[str]) -> Config:
+def _parse_config(arguments: Sequence[str]) -> Config:
     with patch.object(process, "serve") as serve, patch("raftkv.base.logs.configure_logging"):
         cli.main(["serve", *arguments], standalone_mode=False)
     config: Config = serve.call_args.args[0]
     return config
 
 
-def _log(logger: object, level: str, event: EventDict) -> EventDict:
+def _write_process_log(logger: object, level: str, event: EventDict) -> EventDict:
     """Write an event to the log of the currently running ``MemoryProcess``."""
     if isinstance(running_loop := get_running_loop_or_none(), MemoryProcess) and level != "debug":
         traceback = {"exception": repr(event["exc_info"])} if event.get("exc_info") else {}
@@ -157,9 +157,9 @@ def processes_in_memory(loop: MemoryLoop, monkeypatch: pytest.MonkeyPatch) -> It
     monkeypatch.setattr(process, "gc", Mock(callbacks=[]))
     # Otherwise, each second of virtual time would have thousands of writes.
     monkeypatch.setattr("tests.support.cluster.load._Writers.pause_s", 0.05)
-    with redirect_logs(_log):
+    with redirect_logs(_write_process_log):
         yield
-        loop.run_until(lambda: all(node.has_ended for node in started), within_s=60)
+        loop.run_until(lambda: all(node.has_exited for node in started), within_s=60)
         loop.skip(0.01)
     for node in started:
         node.close()

@@ -24,7 +24,7 @@ _FIRING = 'ALERTS{alertstate="firing", alertname!~"RaftkvSlowDisk|RaftkvOverload
 Samples = dict[str, float]
 
 
-class Target(Protocol):
+class ScrapeTarget(Protocol):
     """A process that serves metrics: a node, or a continuous backup."""
 
     @property
@@ -34,7 +34,7 @@ class Target(Protocol):
     def url(self) -> str: ...
 
 
-async def scrape(target: Target, headers: Mapping[str, str]) -> Samples:
+async def scrape(target: ScrapeTarget, headers: Mapping[str, str]) -> Samples:
     """Return the target's metrics and ``up``. Like Prometheus, this counts any error as down."""
     try:
         async with aiohttp.request("GET", f"{target.url}/metrics", headers=headers) as response:
@@ -47,10 +47,10 @@ async def scrape(target: Target, headers: Mapping[str, str]) -> Samples:
 
 
 @dataclass
-class Prometheus:
+class FakePrometheus:
     """Recorded scrapes and expected alerts, verified by ``check``. ``jobs`` maps targets to scrape jobs."""
 
-    jobs: dict[Target, str]
+    jobs: dict[ScrapeTarget, str]
     headers: Mapping[str, str] = field(default_factory=dict)
     interval_s: int = 15
     scrapes: list[Samples] = field(default_factory=list)
@@ -69,10 +69,12 @@ class Prometheus:
         """Advance time with all samples unchanged."""
         self.scrapes += [self.scrapes[-1]] * (60 * minutes // self.interval_s)
 
-    def repeat(self, minutes: int) -> None:
+    def extrapolate(self, minutes: int) -> None:
         """Advance time with the counters growing at the same rate as between the last two scrapes."""
         before, after = self.scrapes[-2:]
-        steps = {series: value - before.get(series, 0) for series, value in after.items() if _counts(series)}
+        steps = {
+            series: value - before.get(series, 0) for series, value in after.items() if _is_counter(series)
+        }
         for times in range(1, 60 * minutes // self.interval_s + 1):
             self.scrapes.append(after | {name: after[name] + times * step for name, step in steps.items()})
 
@@ -97,7 +99,7 @@ class Prometheus:
         rules = RULES.read_text()
         interval = f"{self.interval_s}s"
         used = sorted(name for name in set[str]().union(*self.scrapes) if name.partition("{")[0] in rules)
-        series = [{"series": name, "values": self._values(name)} for name in used]
+        series = [{"series": name, "values": self._format_series(name)} for name in used]
         test = {"interval": interval, "input_series": series, "promql_expr_test": self._expected}
         path = directory / "scrapes.json"
         path.write_text(
@@ -108,7 +110,7 @@ class Prometheus:
         )
         assert result.returncode == 0, result.stdout + result.stderr
 
-    def _values(self, series: str) -> str:
+    def _format_series(self, series: str) -> str:
         """Return a series in the notation of ``promtool``. Prometheus marks it as stale when it vanishes."""
         return " ".join(
             f"{now[series]:f}" if series in now else "stale" if series in before else "_"
@@ -116,5 +118,5 @@ class Prometheus:
         )
 
 
-def _counts(series: str) -> bool:
+def _is_counter(series: str) -> bool:
     return series.partition("{")[0].endswith(("_total", "_count", "_sum", "_bucket"))

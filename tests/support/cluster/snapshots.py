@@ -4,19 +4,26 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from tests.support.cluster.harness import Cluster, Node
-from tests.support.cluster.load import Load, Writes
+from tests.support.cluster.harness import HarnessNode, ProcessCluster
+from tests.support.cluster.load import WriteLoad, WriteOutcomes
 
-OFTEN = ("--segment-bytes", "16384", "--snapshot-bytes", "100000", "--snapshot-margin-bytes", "20000")
+FREQUENT_SNAPSHOT_OPTIONS = (
+    "--segment-bytes",
+    "16384",
+    "--snapshot-bytes",
+    "100000",
+    "--snapshot-margin-bytes",
+    "20000",
+)
 
 
-async def write_beyond(
-    cluster: Cluster, stopped: Sequence[Node], writes: Writes, prefix: str, values: int
+async def write_until_compacted(
+    cluster: ProcessCluster, stopped: Sequence[HarnessNode], writes: WriteOutcomes, prefix: str, values: int
 ) -> None:
     """Write until the running nodes have compacted their logs past the ``stopped`` nodes' last entry."""
     running_nodes = cluster.others(*stopped)
-    before = await cluster.running_status(await cluster.leader(running_nodes))
-    async with Load(running_nodes, prefix, writes=writes, writers=12, value_bytes=1_000) as load:
+    before = await cluster.require_status(await cluster.leader(running_nodes))
+    async with WriteLoad(running_nodes, prefix, writes=writes, writers=12, value_bytes=1_000) as load:
         await load.until_acknowledged(values)
 
         async def is_compacted() -> bool:

@@ -30,18 +30,18 @@ from raftkv.consensus.types import (
     NodeId,
     Term,
 )
-from tests.support.consensus.members import check_one_at_a_time, check_step
+from tests.support.consensus.members import check_membership_transition, check_single_pending_change
 
-Disks = Mapping[NodeId, Sequence[Entry]]
+DurableLogs = Mapping[NodeId, Sequence[Entry]]
 """The durable log entries of each server."""
 
 
-class Checks:
+class InvariantChecker:
     """The invariant checks for one cluster, and the history that they need."""
 
     def __init__(self, initial: Membership) -> None:
         self.membership = initial  # the latest committed membership
-        self.halves: tuple[tuple[NodeId, ...], ...] = initial.voter_sets  # as of the latest commit
+        self.voter_sets: tuple[tuple[NodeId, ...], ...] = initial.voter_sets  # as of the latest commit
         self.leaders: dict[Term, NodeId] = {}
         self.committed: list[Entry] = []  # entries committed by any node, from index 1
         self.commit_terms: list[Term] = []  # the committing node's term, for each of those entries
@@ -49,17 +49,17 @@ class Checks:
         self.votes: dict[tuple[Term, NodeId], NodeId] = {}  # every vote ever sent
         self.read_floors: dict[int, int] = {}  # global commit index when each read was requested
         self.granted: set[int] = set()
-        self._in_force: dict[NodeId, Membership] = {}  # at the end of each node's last turn
+        self._active_memberships: dict[NodeId, Membership] = {}  # at the end of each node's last turn
         self._commits: dict[NodeId, Index] = {}  # commit index in each node's current incarnation
         self._tails: dict[NodeId, tuple[int, int]] = {}  # (last index, last term) at the last check
 
-    def forget(self, node_id: NodeId) -> None:
+    def node_restarted(self, node_id: NodeId) -> None:
         """Discard the state of a restarting node, whose commit index is volatile and may go back."""
         self._commits.pop(node_id, None)
-        self._in_force.pop(node_id, None)
+        self._active_memberships.pop(node_id, None)
         self._tails.pop(node_id, None)
 
-    def read_asked(self, read_id: int) -> None:
+    def read_requested(self, read_id: int) -> None:
         self.read_floors[read_id] = len(self.committed)
 
     def read_granted(self, grant: ReadGrant) -> None:
@@ -74,7 +74,7 @@ class Checks:
     def entry_applied(self, entry: Entry) -> None:
         check_state_machine_safety(self.applied, entry)
 
-    def turn_ended(self, node: ConsensusNode, others: Collection[ConsensusNode], disks: Disks) -> None:
+    def turn_ended(self, node: ConsensusNode, others: Collection[ConsensusNode], disks: DurableLogs) -> None:
         """Check every invariant that one node's turn could have violated."""
         if isinstance(node.role, Leader):
             check_election_safety(self.leaders, node.node_id, node.current_term)
@@ -94,13 +94,13 @@ class Checks:
             for other in others:
                 if other is not node:
                     check_log_matching(node.log, other.log)
-        self._commit_moved(node, disks)
-        self._in_force[node.node_id] = node.membership
+        self._check_commit_index(node, disks)
+        self._active_memberships[node.node_id] = node.membership
         if tail_changed:
             entries = node.log.slice(Index(node.log.boundary.index + 1), 1 << 62)
-            check_one_at_a_time(node.node_id, entries, len(self.committed))
+            check_single_pending_change(node.node_id, entries, len(self.committed))
 
-    def leases_hold(self, nodes: Collection[ConsensusNode], remaining_ms: Mapping[NodeId, float]) -> None:
+    def check_leases(self, nodes: Collection[ConsensusNode], remaining_ms: Mapping[NodeId, float]) -> None:
         """Check that no node holds a lease while a later term has a leader.
 
         ``remaining_ms`` is each node's remaining lease time, according to its local clock.
@@ -113,7 +113,7 @@ class Checks:
                     f"{remaining_ms[node.node_id]} ms, and term {leader_term} has a leader"
                 )
 
-    def _commit_moved(self, node: ConsensusNode, disks: Disks) -> None:
+    def _check_commit_index(self, node: ConsensusNode, disks: DurableLogs) -> None:
         old_commit = self._commits.get(node.node_id, Index(0))
         new_commit = node.commit_index
         check_commit_monotonic(node.node_id, old_commit, new_commit)
@@ -127,34 +127,34 @@ class Checks:
                 self.committed.append(entry)
                 self.commit_terms.append(node.current_term)
                 # Use the previous turn's membership: a commit may activate the next one in the same turn.
-                self.halves = self._in_force.get(node.node_id, node.membership).voter_sets
+                self.voter_sets = self._active_memberships.get(node.node_id, node.membership).voter_sets
                 if entry.kind is EntryKind.CONFIG:
                     before = self.membership
                     self.membership = decode_membership(entry.data)
-                    check_step(before, self.membership)
+                    check_membership_transition(before, self.membership)
             elif self.committed[entry.index - 1] != entry:
                 raise InvariantViolation(
                     f"{node.node_id} commits {entry}, {self.committed[entry.index - 1]} was"
                 )
         self.disk_changed(disks)
 
-    def disk_changed(self, disks: Disks) -> None:
+    def disk_changed(self, disks: DurableLogs) -> None:
         """Check that the last committed entry is still durable on a quorum, despite any overwrites.
 
         That requires a majority of each voter set in the membership under which it was committed.
         """
-        for voters in self.halves if self.committed else ():
+        for voters in self.voter_sets if self.committed else ():
             check_durability(self.committed[-1], [disks[voter] for voter in voters])
 
-    def message_left(self, envelope: Envelope, hard_state: HardState, durable: list[Entry]) -> None:
+    def message_sent(self, envelope: Envelope, hard_state: HardState, durable: list[Entry]) -> None:
         """Check that a message sent without waiting for the disk promises only durable state."""
         match envelope.message:
             case AppendEntriesReply() | RequestVote() | RequestVoteReply(granted=True):
-                self.promise_left(envelope, hard_state, durable)
+                self.promise_sent(envelope, hard_state, durable)
             case _:
                 pass
 
-    def promise_left(self, promise: Envelope, hard_state: HardState, durable: list[Entry]) -> None:
+    def promise_sent(self, promise: Envelope, hard_state: HardState, durable: list[Entry]) -> None:
         """Check that a promise is backed by its sender's durable state at the time it is sent."""
         message = promise.message
         sender = promise.sender
@@ -166,16 +166,16 @@ class Checks:
                 if message.match_index > len(durable):
                     raise InvariantViolation(f"{sender} acknowledges {message.match_index} of {len(durable)}")
             case RequestVote():
-                self._voted(term, sender, sender, hard_state)
+                self._check_vote(term, sender, sender, hard_state)
                 log = Log(durable)
                 if (log.last_index, log.last_term) != (message.last_log_index, message.last_log_term):
                     raise InvariantViolation(f"{sender} stands with a log that its disk doesn't have")
             case RequestVoteReply():
-                self._voted(term, sender, promise.receiver, hard_state)
+                self._check_vote(term, sender, promise.receiver, hard_state)
             case _:
                 raise InvariantViolation(f"{message} is not a promise")
 
-    def _voted(self, term: Term, voter: NodeId, candidate: NodeId, hard_state: HardState) -> None:
+    def _check_vote(self, term: Term, voter: NodeId, candidate: NodeId, hard_state: HardState) -> None:
         if hard_state != HardState(term, candidate):
             raise InvariantViolation(f"{voter} votes for {candidate} in {term}, its disk says {hard_state}")
         first_vote = self.votes.setdefault((term, voter), candidate)

@@ -30,7 +30,7 @@ def entries(*terms: int, first: int = 1) -> list[Entry]:
 
 
 @dataclass
-class Disk:
+class FakeDisk:
     """One server's durable state and its pending writes, oldest first.
 
     A snapshot is represented by the list of entries that it covers. The log always starts at index 1: if it
@@ -45,7 +45,7 @@ class Disk:
         default_factory=deque
     )
 
-    def complete(self) -> None:
+    def complete_write(self) -> None:
         """Make the oldest write durable."""
         write, _, _ = self.queue.popleft()
         if write is not None:
@@ -71,9 +71,9 @@ class Disk:
 
     @property
     def boundary(self) -> SnapshotMeta:
-        return boundary_of(self.snapshot)
+        return make_snapshot_meta(self.snapshot)
 
 
-def boundary_of(covered: Sequence[Entry]) -> SnapshotMeta:
+def make_snapshot_meta(covered: Sequence[Entry]) -> SnapshotMeta:
     """Return the metadata of a snapshot that covers these entries."""
     return SnapshotMeta(covered[-1].index, covered[-1].term, covered[-1].time_ms) if covered else NO_SNAPSHOT

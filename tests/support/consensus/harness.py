@@ -30,20 +30,20 @@ from raftkv.consensus.types import (
     StorageWrite,
     Term,
 )
-from tests.support.consensus.checks import Checks
-from tests.support.consensus.disk import Disk, boundary_of, entries, entry
-from tests.support.consensus.members import membership_in
-from tests.support.consensus.servers import Server, Stream
+from tests.support.consensus.checks import InvariantChecker
+from tests.support.consensus.disk import FakeDisk, entries, entry, make_snapshot_meta
+from tests.support.consensus.members import find_latest_membership
+from tests.support.consensus.servers import ConsensusServer, SnapshotTransfer
 
-__all__ = ["Cluster", "Disk", "Link", "Server", "Stream", "entries", "entry"]
+__all__ = ["ConsensusCluster", "ConsensusServer", "FakeDisk", "Link", "SnapshotTransfer", "entries", "entry"]
 
 Link = tuple[str, str]
 
 
-Observer = Callable[[Server, Ready], None]
+Observer = Callable[[ConsensusServer, Ready], None]
 
 
-class Cluster:
+class ConsensusCluster:
     """A cluster that the test drives step by step.
 
     Args:
@@ -72,28 +72,28 @@ class Cluster:
         self.uniform = uniform or (lambda name: seeded_uniform)
         self.paxos = paxos
         self.now_ms = 0.0
-        self.rates: dict[str, float] = {}  # clock rates by node; the default is 1
+        self.clock_rates: dict[str, float] = {}  # clock rates by node; the default is 1
         self.links: dict[Link, deque[Envelope]] = {}
-        self.streams: list[Stream] = []
+        self.streams: list[SnapshotTransfer] = []
         self.cuts: set[Link] = set()
-        self.checks = Checks(self.membership)
-        self._changes = 0
-        self.observe: Observer = lambda server, ready: None
+        self.checks = InvariantChecker(self.membership)
+        self._last_change_id = 0
+        self.on_ready: Observer = lambda server, ready: None
         self.on_send: Callable[[Envelope], None] = lambda envelope: None
-        self.on_stream: Callable[[Stream], None] = lambda stream: None
-        self.on_write: Callable[[Server, StorageWrite], None] = lambda server, write: None
-        self.servers: dict[str, Server] = {}
+        self.on_stream: Callable[[SnapshotTransfer], None] = lambda stream: None
+        self.on_write: Callable[[ConsensusServer, StorageWrite], None] = lambda server, write: None
+        self.servers: dict[str, ConsensusServer] = {}
         for name in self.membership.voters:
             log = list((logs or {}).get(name, []))
             term = log[-1].term if log else Term(0)
             hard_state = (hard_states or {}).get(name, HardState(term, None))
-            self.servers[name] = Server(name, Disk(hard_state, log), membership=self.membership)
+            self.servers[name] = ConsensusServer(name, FakeDisk(hard_state, log), membership=self.membership)
             self.restart(name)
 
     def join(self, name: str) -> None:
         """Start a server with an empty membership, which waits to be added to the cluster."""
         node_id = NodeId(name)
-        self.servers[name] = Server(node_id, Disk())
+        self.servers[name] = ConsensusServer(node_id, FakeDisk())
         self.restart(name)
 
     # -- inspection ----------------------------------------------------------------------------------------
@@ -104,22 +104,22 @@ class Cluster:
         return node
 
     def clock_ms(self, name: str) -> float:
-        return self.now_ms * self.rates.get(name, 1.0)
+        return self.now_ms * self.clock_rates.get(name, 1.0)
 
     def due_ms(self, name: str) -> float:
         """Return when the node's next tick is due, on the scale of ``now_ms``."""
-        rate = self.rates.get(name, 1.0)
+        rate = self.clock_rates.get(name, 1.0)
         due_ms = self.node(name).tick_due_at_ms
         return due_ms if rate == 1.0 else due_ms / rate + 1e-6  # NB: rounding must not make it early
 
     @property
-    def living(self) -> list[Server]:
+    def live_servers(self) -> list[ConsensusServer]:
         return [server for server in self.servers.values() if server.node is not None]
 
     @property
     def leaders(self) -> list[str]:
         """The nodes that consider themselves leader, ordered by term."""
-        leaders = [s for s in self.living if s.node and isinstance(s.node.role, Leader)]
+        leaders = [s for s in self.live_servers if s.node and isinstance(s.node.role, Leader)]
         return [s.node_id for s in sorted(leaders, key=lambda s: s.node.current_term if s.node else 0)]
 
     def in_flight(self, sender: str | None = None, receiver: str | None = None) -> list[Envelope]:
@@ -132,28 +132,30 @@ class Cluster:
 
     # -- a turn --------------------------------------------------------------------------------------------
 
-    def turn(self, server: Server) -> None:
+    def turn(self, server: ConsensusServer) -> None:
         """Process the node's output according to the ``Ready`` contract."""
         node = server.node
         disk = server.disk
         assert node is not None
         while True:
             ready = node.take_ready()
-            self.observe(server, ready)
+            self.on_ready(server, ready)
             for envelope in ready.messages:
-                self.checks.message_left(envelope, server.disk.hard_state, server.disk.log)
+                self.checks.message_sent(envelope, server.disk.hard_state, server.disk.log)
                 self.send(envelope)
             if ready.write is not None or (ready.messages_after_persist and disk.queue):
                 disk.queue.append((ready.write, ready.messages_after_persist, ready.write_id))
             else:
-                self._release(server, ready.messages_after_persist)
+                self._send_promises(server, ready.messages_after_persist)
             if ready.installed_snapshot is not None:
                 # NB: the disk may hold a newer snapshot, whose sender lost leadership during the transfer.
                 covered = server.disk.snapshot[: ready.installed_snapshot.index]
-                assert boundary_of(covered) == ready.installed_snapshot, "installed before it was durable"
+                assert make_snapshot_meta(covered) == ready.installed_snapshot, (
+                    "installed before it was durable"
+                )
                 server.applied[:] = covered
             for receiver in ready.snapshot_targets:
-                self._stream(server, receiver)
+                self._start_snapshot_transfer(server, receiver)
             for committed in ready.committed:
                 assert committed.index == len(server.applied) + 1, "applied out of order"
                 server.applied.append(committed)
@@ -162,44 +164,44 @@ class Cluster:
                 self.checks.read_granted(grant)
                 server.grants.append(grant)
             server.replies += ready.change_replies
-            self._check(server)
+            self._check_invariants(server)
             if disk.queue and not disk.slow:
-                self._complete(server)
+                self._persist_oldest_write(server)
             elif not node.has_more_entries_to_apply:
                 return
 
-    def _check(self, server: Server) -> None:
+    def _check_invariants(self, server: ConsensusServer) -> None:
         assert server.node is not None
-        nodes = [live.node for live in self.living if live.node]
-        self.checks.turn_ended(server.node, nodes, self._durable())
+        nodes = [live.node for live in self.live_servers if live.node]
+        self.checks.turn_ended(server.node, nodes, self._get_durable_logs())
         if isinstance(server.node.role, Leader):
             leases = {
                 node.node_id: node.leader_lease_expires_at_ms - self.clock_ms(node.node_id) for node in nodes
             }
-            self.checks.leases_hold(nodes, leases)
+            self.checks.check_leases(nodes, leases)
 
-    def _durable(self) -> dict[NodeId, list[Entry]]:
+    def _get_durable_logs(self) -> dict[NodeId, list[Entry]]:
         return {server.node_id: server.disk.entries for server in self.servers.values()}
 
-    def _release(self, server: Server, promises: tuple[Envelope, ...]) -> None:
+    def _send_promises(self, server: ConsensusServer, promises: tuple[Envelope, ...]) -> None:
         for promise in promises:
-            self.checks.promise_left(promise, server.disk.hard_state, server.disk.log)
+            self.checks.promise_sent(promise, server.disk.hard_state, server.disk.log)
             self.send(promise)
 
-    def _complete(self, server: Server) -> None:
+    def _persist_oldest_write(self, server: ConsensusServer) -> None:
         write, promises, write_id = server.disk.queue[0]
         if write is not None:
             self.on_write(server, write)
-        server.disk.complete()
-        self.checks.disk_changed(self._durable())
-        self._release(server, promises)
+        server.disk.complete_write()
+        self.checks.disk_changed(self._get_durable_logs())
+        self._send_promises(server, promises)
         if write is not None and server.node is not None:
             server.node.on_persisted(write_id)
 
     def complete_write(self, name: str) -> None:
         """Make the oldest pending write of a slow disk durable."""
         server = self.servers[name]
-        self._complete(server)
+        self._persist_oldest_write(server)
         self.turn(server)
 
     # -- snapshots -----------------------------------------------------------------------------------------
@@ -211,23 +213,23 @@ class Cluster:
         meta = server.disk.boundary
         membership = self.node(name).membership_at(meta.index)
         if any(applied.kind is EntryKind.CONFIG for applied in server.applied):
-            assert membership == membership_in(server.applied, self.membership)
+            assert membership == find_latest_membership(server.applied, self.membership)
         server.membership = membership
         self.node(name).compact(Index(max(0, meta.index - keep)))
         self.turn(server)
         return meta
 
-    def _stream(self, server: Server, receiver: NodeId) -> None:
+    def _start_snapshot_transfer(self, server: ConsensusServer, receiver: NodeId) -> None:
         meta = server.disk.boundary
         node = self.node(server.node_id)
         assert meta.index >= node.log.boundary.index, "the log begins after what the snapshot covers"
         message = InstallSnapshot(meta, server.membership)
         envelope = Envelope(server.node_id, receiver, node.current_term, message)
-        stream = Stream(envelope, list(server.disk.snapshot))
+        stream = SnapshotTransfer(envelope, list(server.disk.snapshot))
         self.streams.append(stream)
         self.on_stream(stream)
 
-    def finish(self, stream: Stream, *, arrives: bool = True) -> None:
+    def finish_snapshot_transfer(self, stream: SnapshotTransfer, *, arrives: bool = True) -> None:
         """End a snapshot transfer. The snapshot is lost unless ``arrives`` is true."""
         self.streams.remove(stream)
         sender = self.servers[stream.envelope.sender]
@@ -287,7 +289,7 @@ class Cluster:
     def advance(self, ms: float) -> None:
         """Advance time, then tick every live node once."""
         self.now_ms += ms
-        for server in self.living:
+        for server in self.live_servers:
             self.tick(server.node_id)
 
     def campaign(self, name: str) -> None:
@@ -300,12 +302,12 @@ class Cluster:
         server = self.servers[name]
         server.node = None
         for _ in range(min(written, len(server.disk.queue))):
-            server.disk.complete()
+            server.disk.complete_write()
         server.disk.queue.clear()
         server.applied = []
         server.grants = []
-        self.checks.forget(server.node_id)
-        self.checks.disk_changed(self._durable())
+        self.checks.node_restarted(server.node_id)
+        self.checks.disk_changed(self._get_durable_logs())
 
     def restart(self, name: str) -> None:
         server = self.servers[name]
@@ -331,23 +333,23 @@ class Cluster:
         return accepted
 
     def read(self, name: str, read_id: int, *, by_lease: bool = False) -> bool:
-        self.checks.read_asked(read_id)
+        self.checks.read_requested(read_id)
         if by_lease:
             self.node(name).set_time(self.clock_ms(name))
         accepted = self.node(name).request_read_index(read_id, by_lease=by_lease)
         self.turn(self.servers[name])
         return accepted
 
-    def transfer(self, name: str, target: str | None) -> str:
+    def transfer_leadership(self, name: str, target: str | None) -> str:
         """Request a leadership transfer. Return the rejection reason, which is empty if accepted."""
         reason = self.node(name).transfer_leadership(None if target is None else NodeId(target))
         self.turn(self.servers[name])
         return reason
 
-    def change(self, name: str, change: MembershipChange, *, force: bool = False) -> bool:
+    def change_members(self, name: str, change: MembershipChange, *, force: bool = False) -> bool:
         """Request a membership change at ``name``. The reply is appended to that server's ``replies``."""
-        self._changes += 1
-        accepted = self.node(name).change_members(self._changes, change, force=force)
+        self._last_change_id += 1
+        accepted = self.node(name).change_members(self._last_change_id, change, force=force)
         self.turn(self.servers[name])
         return accepted
 
@@ -372,16 +374,16 @@ class Cluster:
         """Run for ``ms`` with a working network, or until ``until`` holds. Return whether it holds."""
         end = self.now_ms + ms
         while not until():
-            due = min((self.due_ms(server.node_id) for server in self.living), default=float("inf"))
+            due = min((self.due_ms(server.node_id) for server in self.live_servers), default=float("inf"))
             busy = any(queue and link not in self.cuts for link, queue in self.links.items())
             next_ms = max(self.now_ms, min(due, self.now_ms + latency_ms if busy else due))
             if next_ms > end:
                 return until()
             self.now_ms = next_ms
-            for server in self.living:
+            for server in self.live_servers:
                 self.tick(server.node_id)
             for stream in list(self.streams):
-                self.finish(stream)
+                self.finish_snapshot_transfer(stream)
             for link in sorted(self.links):
                 for _ in range(len(self.links[link]) if link not in self.cuts else 0):
                     self.deliver(link)

@@ -8,13 +8,13 @@ from raftkv.consensus.membership import decode_membership
 from raftkv.consensus.types import Entry, EntryKind, InvariantViolation, Membership, NodeId
 
 
-def membership_in(log: Iterable[Entry], before: Membership) -> Membership:
+def find_latest_membership(log: Iterable[Entry], before: Membership) -> Membership:
     """Return the membership in effect at the end of ``log``, given the initial membership ``before``."""
     config_entries = [entry for entry in log if entry.kind is EntryKind.CONFIG]
     return decode_membership(config_entries[-1].data) if config_entries else before
 
 
-def membership_text(membership: Membership) -> str:
+def format_membership(membership: Membership) -> str:
     """Format a membership, followed by its addresses.
 
     - ``{n1 n2 n3}``: voters.
@@ -31,14 +31,14 @@ def membership_text(membership: Membership) -> str:
     return "{" + " ".join(words) + "}" + "".join(addresses)
 
 
-def check_one_at_a_time(node: NodeId, log: Sequence[Entry], committed: int) -> None:
+def check_single_pending_change(node: NodeId, log: Sequence[Entry], committed: int) -> None:
     """Check that the log has at most one uncommitted membership change."""
     pending = [entry.index for entry in log if entry.kind is EntryKind.CONFIG and entry.index > committed]
     if len(pending) > 1:
         raise InvariantViolation(f"{node} has changes of members at {pending}; only {committed} is committed")
 
 
-def check_step(before: Membership, after: Membership) -> None:
+def check_membership_transition(before: Membership, after: Membership) -> None:
     """Check that ``after`` may follow ``before``.
 
     Voters only change by entering a joint membership, whose outgoing voters are the previous voters. A joint
@@ -51,4 +51,4 @@ def check_step(before: Membership, after: Membership) -> None:
     else:
         is_valid = after.voters == before.voters
     if not is_valid:
-        raise InvariantViolation(f"{membership_text(after)} follows on {membership_text(before)}")
+        raise InvariantViolation(f"{format_membership(after)} follows on {format_membership(before)}")

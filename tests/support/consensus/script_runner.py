@@ -60,54 +60,54 @@ from raftkv.consensus.types import (
     StorageWrite,
     UpdateAddress,
 )
-from tests.support.consensus.harness import Cluster, Link, Server, Stream, entries
-from tests.support.consensus.members import membership_text
+from tests.support.consensus.harness import ConsensusCluster, ConsensusServer, Link, SnapshotTransfer, entries
+from tests.support.consensus.members import format_membership
 from tests.support.consensus.text import (
-    entries_text,
-    entry_text,
-    envelope_text,
-    progress_text,
-    role_text,
-    verdict_text,
-    write_text,
+    format_change_reply,
+    format_entries,
+    format_entry,
+    format_envelope,
+    format_progress,
+    format_role,
+    format_write,
 )
 
 
-def rendered(script: str) -> str:
+def render_script(script: str) -> str:
     """Run the script, and return it with the expected output replaced by the actual output."""
     lines = script.splitlines()
     start = next(i for i, line in enumerate(lines) if line.startswith(">"))
     out = lines[:start]
-    runner = Player()
+    runner = ScriptRunner()
     for line in lines[start:]:
         if line.startswith("#"):
             out += ["", line]
         if line.startswith(">"):
-            out += [line, *runner.play(line[1:].strip())]
+            out += [line, *runner.run_command(line[1:].strip())]
     return "\n".join(out) + "\n"
 
 
-def _chance(name: str) -> Callable[[float, float], float]:
+def _make_fixed_uniform(name: str) -> Callable[[float, float], float]:
     """Return a deterministic ``uniform``: n1 gets the lower bound, n2 1/30 of the range more, and so on."""
     share = (int(name[1:]) - 1) / 30
     return lambda low, high: low + share * (high - low)
 
 
-class Player:
+class ScriptRunner:
     """Executes script commands on a cluster and collects their output."""
 
     def __init__(self) -> None:
-        self._cluster: Cluster | None = None
+        self._cluster: ConsensusCluster | None = None
         self._lines: list[str] = []
         self._roles: dict[str, str] = {}
         self._copies: dict[str, list[Envelope]] = {}
 
     @property
-    def cluster(self) -> Cluster:
+    def cluster(self) -> ConsensusCluster:
         assert self._cluster is not None, "a script begins with `cluster`"
         return self._cluster
 
-    def play(self, line: str) -> list[str]:
+    def run_command(self, line: str) -> list[str]:
         self._lines = []
         verb, *arguments = line.split()
         action: Callable[..., None] | None = getattr(self, f"_do_{verb}", None)
@@ -118,13 +118,13 @@ class Player:
 
     # -- observers -----------------------------------------------------------------------------------------
 
-    def _sent(self, envelope: Envelope) -> None:
+    def _on_send(self, envelope: Envelope) -> None:
         lost = " (lost)" if (envelope.sender, envelope.receiver) in self.cluster.cuts else ""
-        self._lines.append(envelope_text(envelope) + lost)
+        self._lines.append(format_envelope(envelope) + lost)
 
-    def _ready(self, server: Server, ready: Ready) -> None:
+    def _on_ready(self, server: ConsensusServer, ready: Ready) -> None:
         assert server.node is not None
-        role = role_text(server.node)
+        role = format_role(server.node)
         if self._roles.get(server.node_id) != role:
             self._roles[server.node_id] = role
             self._lines.append(role)
@@ -132,23 +132,23 @@ class Player:
             meta = ready.installed_snapshot
             self._lines.append(f"{server.node_id} installs the snapshot {meta.index}@{meta.term}")
         if ready.write is not None:
-            self._lines.append(f"{server.node_id} writes {write_text(ready.write)}")
+            self._lines.append(f"{server.node_id} writes {format_write(ready.write)}")
         if ready.committed:
-            self._lines.append(f"{server.node_id} applies {entries_text(ready.committed)}")
+            self._lines.append(f"{server.node_id} applies {format_entries(ready.committed)}")
         for change_reply in ready.change_replies:
-            self._lines.append(f"{server.node_id}'s client hears: {verdict_text(change_reply.reply)}")
+            self._lines.append(f"{server.node_id}'s client hears: {format_change_reply(change_reply.reply)}")
         for rejection in ready.transfer_rejections:
             self._lines.append(f"{server.node_id}'s client hears: {rejection.reason}")
         self._lines += [
             f"{server.node_id} may read {grant.read_id} at {grant.index}" for grant in ready.read_grants
         ]
 
-    def _streams(self, stream: Stream) -> None:
-        self._lines.append(f"{envelope_text(stream.envelope)} is on its way")
+    def _on_stream(self, stream: SnapshotTransfer) -> None:
+        self._lines.append(f"{format_envelope(stream.envelope)} is on its way")
 
-    def _wrote(self, server: Server, write: StorageWrite) -> None:
+    def _on_write(self, server: ConsensusServer, write: StorageWrite) -> None:
         if server.disk.slow:
-            self._lines.append(f"{server.node_id} wrote {write_text(write)}")
+            self._lines.append(f"{server.node_id} wrote {format_write(write)}")
 
     # -- commands ------------------------------------------------------------------------------------------
 
@@ -168,12 +168,14 @@ class Player:
         limit_names = {field.name for field in dataclasses.fields(RaftLimits)}
         limits = RaftLimits(**{name: value for name, value in numbers.items() if name in limit_names})
         timing = RaftTiming(**{name: value for name, value in numbers.items() if name not in limit_names})
-        self._cluster = Cluster(names, uniform=_chance, limits=limits, timing=timing, logs=logs, paxos=paxos)
-        self._cluster.observe = self._ready
-        self._cluster.on_send = self._sent
-        self._cluster.on_write = self._wrote
-        self._cluster.on_stream = self._streams
-        self._roles = {name: role_text(self._cluster.node(name)) for name in names}
+        self._cluster = ConsensusCluster(
+            names, uniform=_make_fixed_uniform, limits=limits, timing=timing, logs=logs, paxos=paxos
+        )
+        self._cluster.on_ready = self._on_ready
+        self._cluster.on_send = self._on_send
+        self._cluster.on_write = self._on_write
+        self._cluster.on_stream = self._on_stream
+        self._roles = {name: format_role(self._cluster.node(name)) for name in names}
 
     def _do_elect(self, name: str) -> None:
         self.cluster.elect(name)
@@ -184,14 +186,14 @@ class Player:
 
     def _do_wait(self, ms: str, *names: str) -> None:
         self.cluster.now_ms += float(ms)
-        for name in names or [server.node_id for server in self.cluster.living]:
+        for name in names or [server.node_id for server in self.cluster.live_servers]:
             self.cluster.tick(name)
 
     def _do_run(self, ms: str) -> None:
         self.cluster.run(float(ms))
         self._lines = [line for line in self._lines if line in self._roles.values()]
 
-    def _links(self, patterns: list[str]) -> Iterator[Link]:
+    def _match_links(self, patterns: list[str]) -> Iterator[Link]:
         """Yield the non-empty links that match one of ``patterns``. An empty list matches every link."""
         wanted = [pattern.split("→") for pattern in patterns] or [["*", "*"]]
         for link, queue in sorted(self.cluster.links.items()):
@@ -207,7 +209,7 @@ class Player:
             position = patterns.index("first")
             limit = int(patterns[position + 1])
             patterns = patterns[:position]
-        for link, count in [(link, len(self.cluster.links[link])) for link in self._links(patterns)]:
+        for link, count in [(link, len(self.cluster.links[link])) for link in self._match_links(patterns)]:
             for _ in range(count if limit is None else min(limit, count)):
                 if link not in self.cluster.cuts:
                     self.cluster.deliver(link)
@@ -216,14 +218,14 @@ class Player:
         self.cluster.settle()
 
     def _do_drop(self, *patterns: str) -> None:
-        for link in list(self._links(list(patterns))):
-            self._lines += [f"{envelope_text(envelope)} (lost)" for envelope in self.cluster.links[link]]
+        for link in list(self._match_links(list(patterns))):
+            self._lines += [f"{format_envelope(envelope)} (lost)" for envelope in self.cluster.links[link]]
             self.cluster.links[link].clear()
 
     def _do_copy(self, link: str, name: str) -> None:
         source, target = link.split("→")
         self._copies[name] = list(self.cluster.links[(source, target)])
-        self._lines += [envelope_text(envelope) for envelope in self._copies[name]]
+        self._lines += [format_envelope(envelope) for envelope in self._copies[name]]
 
     def _do_replay(self, name: str) -> None:
         for envelope in self._copies[name]:
@@ -257,7 +259,7 @@ class Player:
             self._lines.append("refused")
 
     def _do_clock(self, name: str, percent: str) -> None:
-        self.cluster.rates[name] = int(percent) / 100
+        self.cluster.clock_rates[name] = int(percent) / 100
         self.cluster.restart(name)
 
     def _do_read(self, name: str, read_id: str, *words: str) -> None:
@@ -265,7 +267,7 @@ class Player:
             self._lines.append("refused")
 
     def _do_transfer(self, name: str, target: str = "") -> None:
-        if reason := self.cluster.transfer(name, target or None):
+        if reason := self.cluster.transfer_leadership(name, target or None):
             self._lines.append(f"rejected: {reason}")
 
     def _do_avoid(self, name: str, *reason: str) -> None:
@@ -274,28 +276,28 @@ class Player:
     def _do_join(self, name: str) -> None:
         self.cluster.join(name)
 
-    def _change(self, name: str, change: MembershipChange, *words: str) -> None:
-        if not self.cluster.change(name, change, force="force" in words):
+    def _change_members(self, name: str, change: MembershipChange, *words: str) -> None:
+        if not self.cluster.change_members(name, change, force="force" in words):
             self._lines.append("refused")
 
     def _do_add(self, name: str, node: str, *words: str) -> None:
         replaces = NodeId(words[words.index("for") + 1]) if "for" in words else None
         change = AddLearner(NodeId(node), f"{node}:1", "promote" in words, replaces)
-        self._change(name, change, *words)
+        self._change_members(name, change, *words)
 
     def _do_promote(self, name: str, node: str, *words: str) -> None:
-        self._change(name, PromoteLearner(NodeId(node)), *words)
+        self._change_members(name, PromoteLearner(NodeId(node)), *words)
 
     def _do_remove(self, name: str, node: str, *words: str) -> None:
-        self._change(name, RemoveMember(NodeId(node)), *words)
+        self._change_members(name, RemoveMember(NodeId(node)), *words)
 
     def _do_move(self, name: str, node: str, address: str, *words: str) -> None:
-        self._change(name, UpdateAddress(NodeId(node), address), *words)
+        self._change_members(name, UpdateAddress(NodeId(node), address), *words)
 
     def _do_members(self) -> None:
         for server in self.cluster.servers.values():
             if server.node is not None:
-                self._lines.append(f"{server.node_id} {membership_text(server.node.membership)}")
+                self._lines.append(f"{server.node_id} {format_membership(server.node.membership)}")
 
     def _do_lost(self, name: str, peer: str) -> None:
         self.cluster.peer_lost(name, peer)
@@ -304,15 +306,15 @@ class Player:
         meta = self.cluster.snapshot(name, int(keep))
         self._lines.insert(0, f"{name} has a snapshot {meta.index}@{meta.term}")
 
-    def _stream(self, link: str) -> Stream:
+    def _find_snapshot_transfer(self, link: str) -> SnapshotTransfer:
         ends = tuple(link.split("→"))
         return next(s for s in self.cluster.streams if (s.envelope.sender, s.envelope.receiver) == ends)
 
     def _do_arrive(self, link: str) -> None:
-        self.cluster.finish(self._stream(link))
+        self.cluster.finish_snapshot_transfer(self._find_snapshot_transfer(link))
 
     def _do_fail(self, link: str) -> None:
-        self.cluster.finish(self._stream(link), arrives=False)
+        self.cluster.finish_snapshot_transfer(self._find_snapshot_transfer(link), arrives=False)
 
     def _do_crash(self, name: str, written: str = "0") -> None:
         self.cluster.crash(name, int(written))
@@ -324,7 +326,7 @@ class Player:
 
     def _do_status(self) -> None:
         for server in self.cluster.servers.values():
-            self._lines.append(role_text(server.node) if server.node else f"{server.node_id} is down")
+            self._lines.append(format_role(server.node) if server.node else f"{server.node_id} is down")
 
     def _do_logs(self) -> None:
         for server in self.cluster.servers.values():
@@ -332,11 +334,11 @@ class Player:
                 self._lines.append(f"{server.node_id} is down")
                 continue
             log = server.node.log
-            texts = [entry_text(entry) for entry in log.slice(Index(log.boundary.index + 1), 1 << 62)]
+            texts = [format_entry(entry) for entry in log.slice(Index(log.boundary.index + 1), 1 << 62)]
             texts.insert(server.node.commit_index - log.boundary.index, "|")
             if log.boundary.index:
                 texts.insert(0, f"({log.boundary.index}@{log.boundary.term})")
             self._lines.append(f"{server.node_id}: {' '.join(texts)}")
 
     def _do_progress(self, name: str) -> None:
-        self._lines += progress_text(self.cluster.node(name))
+        self._lines += format_progress(self.cluster.node(name))

@@ -7,11 +7,11 @@ from dataclasses import dataclass, field
 from raftkv.consensus import ConsensusNode, Envelope
 from raftkv.consensus.ready import MembershipReplyWithTerm, ReadGrant
 from raftkv.consensus.types import NO_MEMBERS, Entry, Membership, NodeId
-from tests.support.consensus.disk import Disk
+from tests.support.consensus.disk import FakeDisk
 
 
 @dataclass(frozen=True)
-class Stream:
+class SnapshotTransfer:
     """A snapshot transfer in progress."""
 
     envelope: Envelope  # delivered to the receiver when the transfer completes
@@ -19,11 +19,11 @@ class Stream:
 
 
 @dataclass
-class Server:
+class ConsensusServer:
     """One server. Its disk survives a crash; its node and applied entries don't."""
 
     node_id: NodeId
-    disk: Disk
+    disk: FakeDisk
     node: ConsensusNode | None = None
     applied: list[Entry] = field(default_factory=list)
     grants: list[ReadGrant] = field(default_factory=list)

@@ -37,44 +37,46 @@ from raftkv.consensus.messages import (
 )
 from raftkv.consensus.roles import Candidate, Follower, Leader, PreCandidate
 from raftkv.consensus.types import Entry, EntryKind, StorageWrite
-from tests.support.consensus.members import membership_text
+from tests.support.consensus.members import format_membership
 
 
-def entries_text(entries: Iterable[Entry]) -> str:
+def format_entries(entries: Iterable[Entry]) -> str:
     """Format entries as ``[5@3 6@3:x]``: index, term and data, if any."""
-    return "[" + " ".join(map(entry_text, entries)) + "]"
+    return "[" + " ".join(map(format_entry, entries)) + "]"
 
 
-def entry_text(entry: Entry) -> str:
+def format_entry(entry: Entry) -> str:
     data = f":{entry.data.decode()}" if entry.data else ""
     if entry.kind is EntryKind.CONFIG:
-        data = f":{membership_text(decode_membership(entry.data))}"
+        data = f":{format_membership(decode_membership(entry.data))}"
     return f"{entry.index}@{entry.term}{data}"
 
 
-def envelope_text(envelope: Envelope) -> str:
-    return f"{envelope.sender}@{envelope.term} → {envelope.receiver} {message_text(envelope.message)}"
+def format_envelope(envelope: Envelope) -> str:
+    return f"{envelope.sender}@{envelope.term} → {envelope.receiver} {format_message(envelope.message)}"
 
 
-def message_text(message: Message) -> str:
+def format_message(message: Message) -> str:
     name = type(message).__name__
     match message:
         case PreVote():
             last = f"last={message.last_log_index}@{message.last_log_term}"
-            return f"{name} next={message.next_term} {last}{_commit(message)}"
+            return f"{name} next={message.next_term} {last}{_format_commit(message)}"
         case PreVoteReply():
-            return f"{name} next={message.next_term} {_verdict(message.granted)}"
+            return f"{name} next={message.next_term} {_format_vote(message.granted)}"
         case RequestVote():
             transfer = " transfer" if message.transfer else ""
-            return f"{name} last={message.last_log_index}@{message.last_log_term}{_commit(message)}{transfer}"
+            return f"{name} last={message.last_log_index}@{message.last_log_term}{_format_commit(message)}{transfer}"
         case RequestVoteReply():
             if isinstance(message, Promise) and message.entries:
                 prev = f"prev={message.prev_log_index}@{message.prev_log_term}"
-                return f"{name} {_verdict(message.granted)} {prev} entries={entries_text(message.entries)}"
-            return f"{name} {_verdict(message.granted)}"
+                return (
+                    f"{name} {_format_vote(message.granted)} {prev} entries={format_entries(message.entries)}"
+                )
+            return f"{name} {_format_vote(message.granted)}"
         case AppendEntries():
             prev = f"prev={message.prev_log_index}@{message.prev_log_term}"
-            return f"{name} {prev} entries={entries_text(message.entries)} commit={message.leader_commit}"
+            return f"{name} {prev} entries={format_entries(message.entries)} commit={message.leader_commit}"
         case AppendEntriesReply():
             return f"{name} match={message.match_index}"
         case AppendEntriesRejection():
@@ -112,38 +114,38 @@ def message_text(message: Message) -> str:
             return f"{name} {message.context} {message.change}{' by force' if message.force else ''}"
         case ChangeMembersReply():
             index = f" index={message.index}" if message.index else ""
-            return f"{name} {message.context} {verdict_text(message)}{index}"
+            return f"{name} {message.context} {format_change_reply(message)}{index}"
         case _:
             assert_never(message)
 
 
-def verdict_text(reply: ChangeMembersReply) -> str:
+def format_change_reply(reply: ChangeMembersReply) -> str:
     return reply.status.name.lower() + (f": {reply.reason}" if reply.reason else "")
 
 
-def _commit(request: PreVote | RequestVote) -> str:
+def _format_commit(request: PreVote | RequestVote) -> str:
     """Format a Paxos candidate's commit position. Raft requests have none."""
     if isinstance(request, PaxosPreVote | Prepare):
         return f" commit={request.commit_index}@{request.commit_term}"
     return ""
 
 
-def _verdict(granted: bool) -> str:
+def _format_vote(granted: bool) -> str:
     return "granted" if granted else "refused"
 
 
-def write_text(write: StorageWrite) -> str:
+def format_write(write: StorageWrite) -> str:
     parts = []
     if write.hard_state is not None:
         parts.append(f"term={write.hard_state.current_term} vote={write.hard_state.voted_for or '-'}")
     if write.boundary is not None:
         parts.append(f"after={write.boundary.index}@{write.boundary.term}")
     if write.entries:
-        parts.append(f"entries={entries_text(write.entries)}")
+        parts.append(f"entries={format_entries(write.entries)}")
     return " ".join(parts)
 
 
-def role_text(node: ConsensusNode) -> str:
+def format_role(node: ConsensusNode) -> str:
     """Format the node's role, such as ``n1@3 leader`` or ``n2@3 follower of n1``."""
     match node.role:
         case Leader():
@@ -159,7 +161,7 @@ def role_text(node: ConsensusNode) -> str:
     return f"{node.node_id}@{node.current_term} {role}"
 
 
-def progress_text(node: ConsensusNode) -> list[str]:
+def format_progress(node: ConsensusNode) -> list[str]:
     """Format the leader's replication progress, one line per follower."""
     assert isinstance(node.role, Leader), f"{node.node_id} doesn't lead"
     return [

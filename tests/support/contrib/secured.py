@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from contextlib import closing, contextmanager
 
 from raftkv import Client, Permission
-from tests.support.api.groups import Groups
+from tests.support.api.groups import GroupPair
 from tests.support.logs import capture_logs
 from tests.support.loop_thread import LoopThread
 from tests.support.waiting import DEADLINE_S
@@ -15,12 +15,12 @@ ROOT_TOKEN = "the root token of the plug-ins' tests"
 
 
 @contextmanager
-def client_with(permission: Permission) -> Iterator[Client]:
+def restricted_client(permission: Permission) -> Iterator[Client]:
     """Yield a client that has only this permission. Each group owns half of the shards."""
     with (
         capture_logs(),
         closing(LoopThread()) as thread,
-        closing(Groups(thread, ROOT_TOKEN)) as groups,
+        closing(GroupPair(thread, ROOT_TOKEN)) as groups,
         Client(groups.home.url, token=ROOT_TOKEN, timeout=DEADLINE_S, learn=False) as root,
     ):
         root.shards.rebalance()

@@ -30,7 +30,7 @@ from raftkv.state_machine.store.locks import LOCK, SERVICE, LockId
 from raftkv.state_machine.store.store import prefix_end
 from tests.support.api.node import LIMITS
 from tests.support.state_machine.encoded import (
-    encode_batch_of,
+    encode_batch_command,
     encode_delete_range,
     encode_grant,
     encode_put,
@@ -38,28 +38,28 @@ from tests.support.state_machine.encoded import (
     encode_txn,
 )
 
-BATCH = 10_000
+BATCH_SIZE = 10_000
 LEASE_KEYS = 2_000
-COMMAND = 1_000  # puts in one command
+PUTS_PER_COMMAND = 1_000  # puts in one command
 VALUE = b"v" * 20
 LIMITS = replace(
     LIMITS, max_key_bytes=4096, max_value_bytes=1 << 20, max_request_bytes=3 << 19, request_timeout_ms=60_000
 )
-_PUT = OPERATION_COST + CHANGE_COST
+_PUT_COST = OPERATION_COST + CHANGE_COST
 # The number of puts in a transaction that barely delays other requests.
-_PUTS = (SHORT_COMMAND_COST - OPERATION_COST) // _PUT
-_LARGE_PUTS = (SHORT_COMMAND_COST - WRITE_KIB_COST * 1_550) // _PUT
-_RANGES = (SHORT_COMMAND_COST - OPERATION_COST) // (
+_MAX_PUTS = (SHORT_COMMAND_COST - OPERATION_COST) // _PUT_COST
+_MAX_LARGE_PUTS = (SHORT_COMMAND_COST - WRITE_KIB_COST * 1_550) // _PUT_COST
+_MAX_RANGES = (SHORT_COMMAND_COST - OPERATION_COST) // (
     RANGE_COST + 2 * OPERATION_COST + ROW_VISIT_COST + ROW_FETCH_COST
 )
-_DELETED = max_deletable_keys(SHORT_COMMAND_COST, with_leases=True)
+_MAX_DELETED_KEYS = max_deletable_keys(SHORT_COMMAND_COST, with_leases=True)
 # key prefix by lease ID
 _FULL_LEASES = {7: b"old/", 8: b"json/", 9: b"grpc/", 10: b"long/" + b"k" * 510}
-_LEASE_OF_LOCKS = 11
+_LOCK_LEASE = 11
 
 
 @dataclass(frozen=True)
-class Sizes:
+class StoreSizes:
     """The store's size in each dimension that affects the cost of a request."""
 
     keys: int
@@ -75,7 +75,7 @@ class Sizes:
         return b"k/%05d/%08d" % (number % self.folders, number)
 
 
-class Costly(NamedTuple):
+class ExpensiveRequest(NamedTuple):
     """An expensive request and its expected ``status``: an accidental rejection would look cheap."""
 
     name: str
@@ -85,7 +85,7 @@ class Costly(NamedTuple):
     status: int = 200
 
 
-def fill(machine: KvMachine, sizes: Sizes) -> None:
+def fill_store(machine: KvMachine, sizes: StoreSizes) -> None:
     """Create ``k/FOLDER/NUMBER``, ``big/NUMBER``, full and single-key leases, a lock queue, and services."""
     seq = 0
 
@@ -95,18 +95,18 @@ def fill(machine: KvMachine, sizes: Sizes) -> None:
         machine.apply(1_000, machine.encode_batch(BatchId("filler", 1, seq, seq), [command]))
 
     apply(bytes([0x92, 3, FEATURE_LEVEL]))
-    for start in range(0, sizes.keys, COMMAND):
-        apply(encode_puts([(sizes.key(number), VALUE) for number in range(start, start + COMMAND)]))
+    for start in range(0, sizes.keys, PUTS_PER_COMMAND):
+        apply(encode_puts([(sizes.key(number), VALUE) for number in range(start, start + PUTS_PER_COMMAND)]))
     for lease, prefix in _FULL_LEASES.items():
         apply(encode_grant(10**9, lease))
         for start in range(0, LEASE_KEYS, 100):
             keys = [b"%b%06d" % (prefix, number) for number in range(start, start + 100)]
             apply(encode_txn([], [encode_put(key, VALUE, lease=lease) for key in keys], []))
         assert machine.store.count_leased_keys(lease) == LEASE_KEYS
-    apply(encode_grant(10**9, _LEASE_OF_LOCKS))
+    apply(encode_grant(10**9, _LOCK_LEASE))
     for start in range(0, LEASE_KEYS, 100):
         keys = [LockId(LOCK, b"many/%d" % number).entry_key(b"1") for number in range(start, start + 100)]
-        apply(encode_txn([], [encode_put(key, b"", lease=_LEASE_OF_LOCKS) for key in keys], []))
+        apply(encode_txn([], [encode_put(key, b"", lease=_LOCK_LEASE) for key in keys], []))
     instance = msgspec.json.encode({"address": "a", "meta": [[]] * 140})
     for prefix, count, value in (
         (b"ttl/", sizes.leases, b""),
@@ -115,7 +115,7 @@ def fill(machine: KvMachine, sizes: Sizes) -> None:
     ):
         for start in range(0, count, 100):
             keys = [b"%b%d" % (prefix, number) for number in range(start, start + 100)]
-            apply(encode_batch_of([encode_put(key, value, ttl_ms=10**9) for key in keys]))
+            apply(encode_batch_command([encode_put(key, value, ttl_ms=10**9) for key in keys]))
     for start in range(0, DELETE_PAGE_KEYS, 100):
         apply(encode_puts([(b"longer/%4000d" % number, b"") for number in range(start, start + 100)]))
     for number in range(sizes.services):
@@ -129,39 +129,39 @@ def fill(machine: KvMachine, sizes: Sizes) -> None:
     )
 
 
-def each(sizes: Sizes, revision: int) -> Iterator[Costly]:
+def generate_rest_requests(sizes: StoreSizes, revision: int) -> Iterator[ExpensiveRequest]:
     """Yield the REST API requests in the order in which to send them. ``revision`` is the current one."""
-    for start in range(0, sizes.changes, BATCH):
-        keys = [sizes.key(number).decode() for number in range(start, start + BATCH)]
+    for start in range(0, sizes.changes, BATCH_SIZE):
+        keys = [sizes.key(number).decode() for number in range(start, start + BATCH_SIZE)]
         yield _post(
             "batch of changes", "/v1/batch", ops=[{"put": {"key": key, "value": "v"}} for key in keys]
         )
-    yield from _reads(revision)
-    key = {"key": _text(b"then")}
+    yield from _generate_reads(revision)
+    key = {"key": _to_base64(b"then")}
     put_and_range = [{"request_put": key}, {"request_range": key | {"revision": revision}}]
     yield _post("etcd's txn that writes, and reads then", "/v3/kv/txn", success=put_and_range)
-    for name, operations in _batches():
+    for name, operations in _generate_batches():
         yield _post(f"batch of {name}", "/v1/batch", ops=operations)
-    yield from _transactions(sizes)
-    yield Costly("put a large value", "PUT", "/v1/kv/large", b"v" * LIMITS.max_value_bytes, 201)
-    yield Costly("put zeros", "PUT", "/v1/kv/zeros", bytes(LIMITS.max_value_bytes), 201)
-    yield Costly("get zeros", "GET", "/v1/kv/zeros?format=json")
-    yield Costly("delete a hundred folders", "DELETE", "/v1/kv?prefix=k/003")
-    yield Costly("delete a page", "DELETE", f"/v1/kv?prefix=k/&limit={DELETE_PAGE_KEYS}")
-    first, *_, end = sorted(f"m/{number}" for number in range(BATCH))[: _DELETED + 1]
-    yield Costly("delete keys with ttls", "DELETE", f"/v1/kv?start={first}&end={end}")
-    yield Costly("delete long keys", "DELETE", f"/v1/kv?prefix=longer/&limit={DELETE_PAGE_KEYS}")
-    yield Costly("revoke", "DELETE", "/v1/leases/7")
-    yield Costly("revoke with long keys", "DELETE", "/v1/leases/10")
-    yield Costly("revoke with many locks", "DELETE", f"/v1/leases/{_LEASE_OF_LOCKS}")
+    yield from _generate_transactions(sizes)
+    yield ExpensiveRequest("put a large value", "PUT", "/v1/kv/large", b"v" * LIMITS.max_value_bytes, 201)
+    yield ExpensiveRequest("put zeros", "PUT", "/v1/kv/zeros", bytes(LIMITS.max_value_bytes), 201)
+    yield ExpensiveRequest("get zeros", "GET", "/v1/kv/zeros?format=json")
+    yield ExpensiveRequest("delete a hundred folders", "DELETE", "/v1/kv?prefix=k/003")
+    yield ExpensiveRequest("delete a page", "DELETE", f"/v1/kv?prefix=k/&limit={DELETE_PAGE_KEYS}")
+    first, *_, end = sorted(f"m/{number}" for number in range(BATCH_SIZE))[: _MAX_DELETED_KEYS + 1]
+    yield ExpensiveRequest("delete keys with ttls", "DELETE", f"/v1/kv?start={first}&end={end}")
+    yield ExpensiveRequest("delete long keys", "DELETE", f"/v1/kv?prefix=longer/&limit={DELETE_PAGE_KEYS}")
+    yield ExpensiveRequest("revoke", "DELETE", "/v1/leases/7")
+    yield ExpensiveRequest("revoke with long keys", "DELETE", "/v1/leases/10")
+    yield ExpensiveRequest("revoke with many locks", "DELETE", f"/v1/leases/{_LOCK_LEASE}")
     yield _post("try a lock", "/v1/locks/long", ttl="9m")._replace(status=409)
     yield _post("wait for a lock", "/v1/locks/long?wait=1ms", ttl="9m")._replace(status=409)
-    yield Costly("leave a queue", "DELETE", f"/v1/locks/long?lease={sizes.leases + sizes.waiters}")
+    yield ExpensiveRequest("leave a queue", "DELETE", f"/v1/locks/long?lease={sizes.leases + sizes.waiters}")
     yield _post("register again", "/v1/services/full", id="1", address="a", ttl="9m")._replace(status=201)
     yield _post("compact", "/v1/compact", revision=revision + sizes.changes)
 
 
-def _reads(revision: int) -> Iterator[Costly]:
+def _generate_reads(revision: int) -> Iterator[ExpensiveRequest]:
     paths = {
         "list large values": "kv?prefix=big/&limit=1000",
         "list keys of large values": "kv?prefix=big/&limit=1000&keys_only=true",
@@ -190,16 +190,16 @@ def _reads(revision: int) -> Iterator[Costly]:
     ):
         paths[f"list {query}"] = f"kv?prefix=k/&limit=1000&{query}"
         paths[f"list then {query}"] = f"kv?prefix=k/&limit=1000&revision={revision}&{query}"
-    return (Costly(name, "GET", f"/v1/{path}") for name, path in paths.items())
+    return (ExpensiveRequest(name, "GET", f"/v1/{path}") for name, path in paths.items())
 
 
-def _batches() -> Iterator[tuple[str, list[Any]]]:
-    yield "puts", [{"put": {"key": f"p/{number}", "value": "v"}} for number in range(BATCH)]
-    yield "gets", [{"get": {"key": f"p/{number}"}} for number in range(BATCH)]
-    yield "deletes", [{"delete": {"key": f"p/{number}"}} for number in range(BATCH)]
-    yield "increments", [{"increment": {"key": f"n/{number}"}} for number in range(BATCH)]
-    yield "ttls", [{"put": {"key": f"m/{number}", "value": "", "ttl": "9m"}} for number in range(BATCH)]
-    puts = [{"put": {"key": f"x/{number}", "value": "v"}} for number in range(_PUTS - 1)]
+def _generate_batches() -> Iterator[tuple[str, list[Any]]]:
+    yield "puts", [{"put": {"key": f"p/{number}", "value": "v"}} for number in range(BATCH_SIZE)]
+    yield "gets", [{"get": {"key": f"p/{number}"}} for number in range(BATCH_SIZE)]
+    yield "deletes", [{"delete": {"key": f"p/{number}"}} for number in range(BATCH_SIZE)]
+    yield "increments", [{"increment": {"key": f"n/{number}"}} for number in range(BATCH_SIZE)]
+    yield "ttls", [{"put": {"key": f"m/{number}", "value": "", "ttl": "9m"}} for number in range(BATCH_SIZE)]
+    puts = [{"put": {"key": f"x/{number}", "value": "v"}} for number in range(_MAX_PUTS - 1)]
     yield "transactions", [{"txn": {"then": puts}}] * 10
     yield "long values", [{"put": {"key": f"v/{number}", "value": "v" * 15_000}} for number in range(100)]
     small = [{"get": {"key": "none"}}] * 493
@@ -207,12 +207,12 @@ def _batches() -> Iterator[tuple[str, list[Any]]]:
     yield "ranges", [{"get": {"prefix": "k/", "limit": 4}}] * 500
 
 
-def _transactions(sizes: Sizes) -> Iterator[Costly]:
-    def txn(name: str, then: list[Any]) -> Costly:
+def _generate_transactions(sizes: StoreSizes) -> Iterator[ExpensiveRequest]:
+    def txn(name: str, then: list[Any]) -> ExpensiveRequest:
         return _post(f"txn of {name}", "/v1/txn", then=then)
 
     compare = {"key": "k/", "end": "k0", "target": "version", "op": ">", "value": 0}
-    yield Costly("txn of compares", "POST", "/v1/txn", msgspec.json.encode({"if": [compare] * 2}))
+    yield ExpensiveRequest("txn of compares", "POST", "/v1/txn", msgspec.json.encode({"if": [compare] * 2}))
     yield txn("reads", [{"get": {"prefix": "k/", "limit": 1_000}}] * (LIMITS.max_read_items // 1_000))
     yield txn("large reads", [{"get": {"prefix": "big/", "limit": 7}}])
 
@@ -220,75 +220,90 @@ def _transactions(sizes: Sizes) -> Iterator[Costly]:
         keys = [f"{sizes.key(number).decode()}/{size_bytes}" for number in range(count)]
         return [{"put": {"key": key, "value": "v" * size_bytes, **more}} for key in keys]
 
-    yield txn("puts", puts(_PUTS, 1))
+    yield txn("puts", puts(_MAX_PUTS, 1))
     # The new keys are far apart, so each of these has to sort a part of the store.
-    ranges = [{"get": {"prefix": f"k/{7 * number:05}/", "limit": 1}} for number in range(_RANGES)]
+    ranges = [{"get": {"prefix": f"k/{7 * number:05}/", "limit": 1}} for number in range(_MAX_RANGES)]
     yield txn("ranges", ranges)
-    yield txn("ttls", puts(_PUTS * _PUT // (_PUT + LEASE_GRANT_COST), 2, ttl="9m"))
+    yield txn("ttls", puts(_MAX_PUTS * _PUT_COST // (_PUT_COST + LEASE_GRANT_COST), 2, ttl="9m"))
     yield txn("gets", [{"get": {"key": sizes.key(n).decode()}} for n in range(LIMITS.max_txn_operations)])
     yield txn("large puts", puts(2, 780_000))
-    yield txn("many large puts", puts(_LARGE_PUTS, 1_550_000 // _LARGE_PUTS))
-    yield txn("puts and large reads", [*puts(_PUTS - 10, 3), {"get": {"prefix": "big/", "limit": 7}}])
+    yield txn("many large puts", puts(_MAX_LARGE_PUTS, 1_550_000 // _MAX_LARGE_PUTS))
+    yield txn("puts and large reads", [*puts(_MAX_PUTS - 10, 3), {"get": {"prefix": "big/", "limit": 7}}])
 
 
-def of_etcd(sizes: Sizes, transport: str) -> Iterator[Costly]:
+def generate_etcd_requests(sizes: StoreSizes, transport: str) -> Iterator[ExpensiveRequest]:
     """Yield the etcd API requests as JSON. Each ``transport`` ("json" or "grpc") changes different keys."""
 
-    def call(name: str, path: str, **fields: Any) -> Costly:
+    def call(name: str, path: str, **fields: Any) -> ExpensiveRequest:
         return _post(f"{transport}: {name}", f"/v3/{path}", **fields)
 
     def put(key: bytes, size_bytes: int) -> dict[str, str]:
-        return {"key": _text(key + transport.encode()), "value": _text(b"v" * size_bytes)}
+        return {"key": _to_base64(key + transport.encode()), "value": _to_base64(b"v" * size_bytes)}
 
     is_json = transport == "json"
-    yield call("range", "kv/range", **_prefix(b"k/000"))
-    yield call("sorted range", "kv/range", **_prefix(b"k/000"), sort_target="MOD", sort_order="DESCEND")
-    yield call("range of large values", "kv/range", **_prefix(b"big/"), limit=16)
-    yield call("range of all keys", "kv/range", **_prefix(b"k/"), limit=sizes.keys // 5, keys_only=True)
+    yield call("range", "kv/range", **_make_prefix_range(b"k/000"))
     yield call(
-        "the newest of all", "kv/range", **_prefix(b"k/"), limit=9, sort_target="MOD", sort_order="DESCEND"
+        "sorted range", "kv/range", **_make_prefix_range(b"k/000"), sort_target="MOD", sort_order="DESCEND"
     )
-    yield call("count all", "kv/range", **_prefix(b"k/"), count_only=True)
+    yield call("range of large values", "kv/range", **_make_prefix_range(b"big/"), limit=16)
+    yield call(
+        "range of all keys", "kv/range", **_make_prefix_range(b"k/"), limit=sizes.keys // 5, keys_only=True
+    )
+    yield call(
+        "the newest of all",
+        "kv/range",
+        **_make_prefix_range(b"k/"),
+        limit=9,
+        sort_target="MOD",
+        sort_order="DESCEND",
+    )
+    yield call("count all", "kv/range", **_make_prefix_range(b"k/"), count_only=True)
     yield call("put a large value", "kv/put", **put(b"large", 1_570_000))
-    gets = [{"request_range": {"key": _text(sizes.key(n))}} for n in range(LIMITS.max_txn_operations)]
+    gets = [{"request_range": {"key": _to_base64(sizes.key(n))}} for n in range(LIMITS.max_txn_operations)]
     yield call("txn of gets", "kv/txn", success=gets)
     for name, count, size_bytes in (
-        ("puts", _PUTS, 1),
-        ("large puts", _LARGE_PUTS, 1_550_000 // _LARGE_PUTS),
+        ("puts", _MAX_PUTS, 1),
+        ("large puts", _MAX_LARGE_PUTS, 1_550_000 // _MAX_LARGE_PUTS),
     ):
         puts = [{"request_put": put(b"%b/%d" % (sizes.key(n), size_bytes), size_bytes)} for n in range(count)]
         yield call(f"txn of {name}", "kv/txn", success=puts)
     rows = (SHORT_COMMAND_COST - 2 * RANGE_COST - 4 * OPERATION_COST) // (ROW_VISIT_COST + ROW_FETCH_COST)
-    range_operation = {"request_range": _prefix(b"ttl/") | {"limit": rows}}
+    range_operation = {"request_range": _make_prefix_range(b"ttl/") | {"limit": rows}}
     yield call(
         "txn that writes and reads", "kv/txn", success=[{"request_put": put(b"one", 1)}, range_operation]
     )
-    yield call("delete a prefix", "kv/deleterange", **_prefix(b"k/001%d" % is_json))
-    first, *_, end = sorted(b"ttl/%d" % n for n in range(sizes.leases))[is_json * _DELETED :][: _DELETED + 1]
-    key_range = {"key": _text(first), "range_end": _text(end)}
+    yield call("delete a prefix", "kv/deleterange", **_make_prefix_range(b"k/001%d" % is_json))
+    first, *_, end = sorted(b"ttl/%d" % n for n in range(sizes.leases))[is_json * _MAX_DELETED_KEYS :][
+        : _MAX_DELETED_KEYS + 1
+    ]
+    key_range = {"key": _to_base64(first), "range_end": _to_base64(end)}
     yield call("delete in one revision", "kv/deleterange", **key_range)
-    yield call("delete and return", "kv/deleterange", **_prefix(b"k/002%d" % is_json), prev_kv=True)
+    yield call(
+        "delete and return", "kv/deleterange", **_make_prefix_range(b"k/002%d" % is_json), prev_kv=True
+    )
     yield call("a lease", "lease/timetolive", ID=8 if is_json else 9, keys=True)
     yield call("hash", "maintenance/hashkv")
     yield call("leases", "lease/leases")
     yield call("revoke", "lease/revoke", ID=8 if is_json else 9)
 
 
-def at_the_end() -> Iterator[Costly]:
+def generate_final_requests() -> Iterator[ExpensiveRequest]:
     """Yield the requests to send last, which free a lot of memory."""
-    yield Costly("delete large values", "DELETE", "/v1/kv?prefix=big/")
-    for start in range(0, MAX_CHANGES + 2 * BATCH, BATCH):  # evict the deletion from the history
-        puts = [{"put": {"key": f"last/{number}", "value": ""}} for number in range(start, start + BATCH)]
+    yield ExpensiveRequest("delete large values", "DELETE", "/v1/kv?prefix=big/")
+    for start in range(0, MAX_CHANGES + 2 * BATCH_SIZE, BATCH_SIZE):  # evict the deletion from the history
+        puts = [
+            {"put": {"key": f"last/{number}", "value": ""}} for number in range(start, start + BATCH_SIZE)
+        ]
         yield _post("batch after deleting large values", "/v1/batch", ops=puts)
 
 
-def _post(name: str, path: str, **document: Any) -> Costly:
-    return Costly(name, "POST", path, msgspec.json.encode(document))
+def _post(name: str, path: str, **document: Any) -> ExpensiveRequest:
+    return ExpensiveRequest(name, "POST", path, msgspec.json.encode(document))
 
 
-def _prefix(prefix: bytes) -> dict[str, Any]:
-    return {"key": _text(prefix), "range_end": _text(prefix_end(prefix) or b"\0")}
+def _make_prefix_range(prefix: bytes) -> dict[str, Any]:
+    return {"key": _to_base64(prefix), "range_end": _to_base64(prefix_end(prefix) or b"\0")}
 
 
-def _text(data: bytes) -> str:
+def _to_base64(data: bytes) -> str:
     return b64encode(data).decode()

@@ -46,15 +46,15 @@ def click(page: Page, name: str) -> None:
     control.evaluate("(control) => (control.focus(), control.click())")
 
 
-def see(page: Page, text: str) -> None:
+def expect_text(page: Page, text: str) -> None:
     expect(page.locator("body")).to_contain_text(text)
 
 
-def row_of(page: Page, node: str) -> Locator:
+def find_node_row(page: Page, node: str) -> Locator:
     """Locate the node's row in the Nodes table."""
     return page.get_by_role("group", name="Nodes").locator(f"tr:has(strong:text-is('{node}'))")
 
 
-def leader_on(page: Page) -> str:
+def get_displayed_leader(page: Page) -> str:
     expect(page.locator(".node.leader")).to_have_count(1)
     return str(page.locator(".node.leader .name").text_content())

@@ -27,12 +27,12 @@ SHARD = shard_of_key(KEY)
 _MAX_ROUNDS = 2_000
 
 
-class Backup(NamedTuple):
+class GroupBackup(NamedTuple):
     chunks: list[bytes]
     clusters: list[str]  # IDs of the source cluster and its ancestors
 
 
-class Link:
+class FakeGroupChannel:
     """A connection to the cluster at an address.
 
     Before and after each call, the store's ``fails`` callback decides whether the connection is lost.
@@ -46,7 +46,7 @@ class Link:
     async def call(self, method: str, *arguments: Any, deadline: float) -> Any:
         store = self._store
         address = self._address
-        if store.fails() or address not in store.services or address in store.cut_off:
+        if store.fails() or address not in store.services or address in store.partitioned:
             raise NoQuorum("no connection")
         if self._identity and not self._identity.matches(store.services[address].database.sharding.identity):
             raise NoQuorum(f"another cluster is at {address}")
@@ -68,7 +68,7 @@ class ShardedStore:
         self.services: dict[str, FakeService] = {}
         self.admins: dict[str, ShardAdmin] = {}
         self.fails = lambda: False
-        self.cut_off: set[str] = set()  # addresses partitioned from the other groups
+        self.partitioned: set[str] = set()  # addresses partitioned from the other groups
         self._restores = 0
         for name in names:
             self.start(name, FakeService(cluster_id=f"cluster of {name}"))
@@ -85,11 +85,13 @@ class ShardedStore:
         del self.admins[address]
         return self.services.pop(address)
 
-    def backup(self, address: str) -> Backup:
+    def backup(self, address: str) -> GroupBackup:
         service = self.services[address]
-        return Backup(list(service.machine.export()), [service.cluster_id, *service.previous_cluster_ids])
+        return GroupBackup(
+            list(service.machine.export()), [service.cluster_id, *service.previous_cluster_ids]
+        )
 
-    def restore(self, address: str, backup: Backup) -> None:
+    def restore(self, address: str, backup: GroupBackup) -> None:
         """Start a new cluster from a backup."""
         machine = KvMachine()
         self._restores = self._restores + 1
@@ -103,22 +105,24 @@ class ShardedStore:
         )
 
     def connect(self, urls: Sequence[str], identity: GroupIdentity | None) -> GroupRpcChannel:
-        return Link(self, urls[0], identity)
+        return FakeGroupChannel(self, urls[0], identity)
 
     @property
     def deadline(self) -> float:
         return asyncio.get_running_loop().time() + 60
 
-    async def begin(self) -> None:
+    async def add_groups(self) -> None:
         """Add all groups to the home cluster, which initially owns all shards."""
         for name in list(self.services)[1:]:
             await self.admins[HOME_GROUP_NAME].add_group(name, [name], self.deadline)
 
-    def mover(self, home: str = HOME_GROUP_NAME) -> ShardMover:
+    def create_mover(self, home: str = HOME_GROUP_NAME) -> ShardMover:
         """Create a mover for the home cluster at address ``home``. Calls to that cluster can fail too."""
         admin = self.admins[home]
         return ShardMover(
-            lambda: admin.get_group_clients() | {HOME_GROUP_NAME: GroupClient(Link(self, home, None))},
+            lambda: (
+                admin.get_group_clients() | {HOME_GROUP_NAME: GroupClient(FakeGroupChannel(self, home, None))}
+            ),
             admin.get_table,
             admin.change_table,
         )
@@ -131,7 +135,7 @@ class ShardedStore:
 
     async def settle(self, home: str = HOME_GROUP_NAME) -> None:
         """Run the mover at address ``home`` until all pending moves are complete."""
-        mover = self.mover(home)
+        mover = self.create_mover(home)
         for _ in range(_MAX_ROUNDS):
             if not await mover.run_round():
                 return
@@ -147,7 +151,7 @@ class ShardedStore:
             if service.machine.shards is not None and service.machine.shards.served_shard_flags[shard]
         ]
 
-    def check(self) -> None:
+    def check_exclusive_ownership(self) -> None:
         serving = [
             service.machine.shards.served_shard_flags
             for service in self.services.values()
@@ -156,16 +160,16 @@ class ShardedStore:
         assert not any(sum(flags) > 1 for flags in zip(*serving, strict=True))
 
     async def get(self, key: bytes) -> Any:
-        return await self._where_served(lambda database: database.get(key, deadline=self.deadline))
+        return await self._call_owner(lambda database: database.get(key, deadline=self.deadline))
 
     async def execute(self, command: RequestCommand, *, idempotency_key: str | None = None) -> Any:
-        return await self._where_served(
+        return await self._call_owner(
             lambda database: database.execute(
                 command, deadline=self.deadline, idempotency_key=idempotency_key
             )
         )
 
-    async def _where_served(self, call: Callable[[Database], Awaitable[Any]]) -> Any:
+    async def _call_owner(self, call: Callable[[Database], Awaitable[Any]]) -> Any:
         """Run ``call`` in the group that serves it. Raise ``ShardMoved`` if no group currently does."""
         for service in self.services.values():
             try:
@@ -175,14 +179,14 @@ class ShardedStore:
         raise ShardMoved("no group serves it")
 
 
-async def move(store: ShardedStore, to: str) -> None:
+async def move_shard(store: ShardedStore, to: str) -> None:
     """Move the shard of ``KEY``."""
     await store.admins[HOME_GROUP_NAME].move_shard(SHARD, to, store.deadline)
     await store.settle()
     assert store.owners(SHARD) == [to]
 
 
-def before_each(store: ShardedStore, name: str, method: str, do: Any) -> None:
+def intercept_rpc(store: ShardedStore, name: str, method: str, do: Any) -> None:
     """Patch group ``name`` to await ``do(*arguments)`` before each RPC to ``method``."""
     handler = store.admins[name].rpc_handler
     call = handler.call

@@ -16,10 +16,10 @@ from tests.support.pages import ROOT
 from tests.support.waiting import DEADLINE_S
 
 BACKEND = "raftkv.contrib.django.tasks.TaskBackend"
-PATIENT = {"TIMEOUT": DEADLINE_S, "RATE_LIMIT_TIMEOUT": DEADLINE_S}
+LONG_TIMEOUTS = {"TIMEOUT": DEADLINE_S, "RATE_LIMIT_TIMEOUT": DEADLINE_S}
 
 
-def tasks_with(**options: object) -> dict[str, Any]:
+def make_tasks_setting(**options: object) -> dict[str, Any]:
     """Build the ``TASKS`` setting. Leases never expire during a test, which revokes them instead."""
     options = {"TTL": "1h", "BACKOFF": 0} | options
     return {"default": {"BACKEND": BACKEND, "QUEUES": ["default", "{mail} ü"], "OPTIONS": options}}
@@ -29,8 +29,8 @@ SETTINGS: dict[str, Any] = {
     "INSTALLED_APPS": ["raftkv.contrib.django"],
     "DATABASES": {"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"}},
     "LOGGING_CONFIG": None,
-    "RAFTKV": PATIENT,
-} | ({"TASKS": tasks_with()} if django.VERSION >= (6,) else {})
+    "RAFTKV": LONG_TIMEOUTS,
+} | ({"TASKS": make_tasks_setting()} if django.VERSION >= (6,) else {})
 
 
 def set_up() -> None:
@@ -40,7 +40,7 @@ def set_up() -> None:
 
 
 @contextmanager
-def managing(directory: Path, *commands: str, **more: object) -> Iterator[list[Program]]:
+def run_management_commands(directory: Path, *commands: str, **more: object) -> Iterator[list[Program]]:
     """Run each ``manage.py`` command in a subprocess, with the additional settings in ``more``."""
     lines = [f"{name} = {value!r}\n" for name, value in (SETTINGS | more).items()]
     (directory / "site_settings.py").write_text("".join(lines), encoding="utf-8")

@@ -15,55 +15,55 @@ from typing import Any, NamedTuple
 import grpc
 
 from raftkv.testing import LocalCluster
-from tests.support.etcd.grpc_client import Grpc, message_types
-from tests.support.etcd.servers import Server, etcd
+from tests.support.etcd.grpc_client import GrpcClient, get_message_types
+from tests.support.etcd.servers import GatewayClient, run_etcd
 from tests.support.waiting import DEADLINE_S
 
 Fields = dict[str, Any]
 NO_WATCH = -1
 PASSWORD = "of all users"
-_OWN_FIELDS = {"cluster_id", "member_id", "raft_term", "token", "hash_revision"}
+_IGNORED_FIELDS = {"cluster_id", "member_id", "raft_term", "token", "hash_revision"}
 
 
-class _Short(reprlib.Repr):
+class _ShortRepr(reprlib.Repr):
     def repr_bytes(self, data: bytes, level: int) -> str:
         return repr(data) if len(data) < 20 else f"{data[:10]!r}... ({len(data)} bytes)"
 
 
-_SHORT = _Short()
-_SHORT.maxlevel = 12
-_SHORT.maxdict = 20
-_SHORT.maxstring = 200
-_SHORT.maxother = 400
+_SHORT_REPR = _ShortRepr()
+_SHORT_REPR.maxlevel = 12
+_SHORT_REPR.maxdict = 20
+_SHORT_REPR.maxstring = 200
+_SHORT_REPR.maxother = 400
 
 
-class Failure(NamedTuple):
+class RpcFailure(NamedTuple):
     code: str
     text: str
 
 
-def fields_of(message: Any) -> Any:
+def extract_fields(message: Any) -> Any:
     """Convert a message to dicts and lists, omitting fields that vary between clusters or releases."""
     if not hasattr(message, "ListFields"):
         return message
     return {
-        field.name: [fields_of(item) for item in value] if field.is_repeated else fields_of(value)
+        field.name: [extract_fields(item) for item in value] if field.is_repeated else extract_fields(value)
         for field, value in message.ListFields()
-        if field.name not in _OWN_FIELDS
+        if field.name not in _IGNORED_FIELDS
     }
 
 
-def require_equal(ours: Any, theirs: Any, where: str) -> None:
+def assert_equal(ours: Any, theirs: Any, where: str) -> None:
     """Assert equality. Report only the first difference, because responses can be megabytes long."""
     if ours == theirs:
         return
     if type(ours) is type(theirs) is dict and ours.keys() == theirs.keys():
         for name in ours:
-            require_equal(ours[name], theirs[name], f"{where}.{name}")
+            assert_equal(ours[name], theirs[name], f"{where}.{name}")
     if type(ours) is type(theirs) is list and len(ours) == len(theirs):
         for index, pair in enumerate(zip(ours, theirs, strict=True)):
-            require_equal(*pair, f"{where}[{index}]")
-    raise AssertionError(f"{where}\nraftkv: {_SHORT.repr(ours)}\netcd:   {_SHORT.repr(theirs)}")
+            assert_equal(*pair, f"{where}[{index}]")
+    raise AssertionError(f"{where}\nraftkv: {_SHORT_REPR.repr(ours)}\netcd:   {_SHORT_REPR.repr(theirs)}")
 
 
 class WatchStream:
@@ -73,9 +73,9 @@ class WatchStream:
     revisions per message therefore doesn't matter, but splitting a revision without ``fragment`` does.
     """
 
-    def __init__(self, rpc: Grpc, *, is_etcd: bool = False) -> None:
+    def __init__(self, rpc: GrpcClient, *, is_etcd: bool = False) -> None:
         self._is_etcd = is_etcd
-        path, self._request, response = message_types("Watch")
+        path, self._request, response = get_message_types("Watch")
         self.received = defaultdict[int, list[Any]](list)
         self._fragments = defaultdict[int, list[Fields]](list)
         self._requests = SimpleQueue[bytes]()
@@ -120,36 +120,36 @@ class WatchStream:
             message.watch_id = NO_WATCH  # as in later releases
         watch = message.watch_id
         if message.events:
-            self._fragments[watch] += map(fields_of, message.events)
+            self._fragments[watch] += map(extract_fields, message.events)
             if not message.fragment:
                 revisions = groupby(self._fragments.pop(watch), lambda event: event["kv"]["mod_revision"])
                 self.received[watch] += [list(events) for _, events in revisions]
         elif "--max-key-bytes" in message.cancel_reason:
             return False
         elif watch != NO_WATCH or message.created:
-            self.received[watch].append(fields_of(message))
+            self.received[watch].append(extract_fields(message))
         return True
 
 
-class Side:
+class NormalizingClient:
     """A client for one of the two servers being compared."""
 
-    def __init__(self, server: Server, closing: ExitStack) -> None:
+    def __init__(self, server: GatewayClient, closing: ExitStack) -> None:
         self.server = server
-        self.rpc = Grpc(server.port)
+        self.rpc = GrpcClient(server.port)
         self.tokens: dict[str, str] = {}  # by user
         closing.enter_context(self.rpc.channel)
 
-    def of(self, user: str) -> Grpc:
+    def as_user(self, user: str) -> GrpcClient:
         self.rpc.metadata = {"token": self.tokens[user]} if user in self.tokens else {}
         return self.rpc
 
     def call(self, name: str, request: Fields, user: str = "root") -> Any:
-        """Call a method, and return the normalized response fields or a ``Failure``."""
+        """Call a method, and return the normalized response fields or a ``RpcFailure``."""
         try:
-            response = self.of("" if name == "Authenticate" else user)(name, **request)
+            response = self.as_user("" if name == "Authenticate" else user)(name, **request)
         except grpc.RpcError as error:
-            return Failure(error.code().name, error.details())
+            return RpcFailure(error.code().name, error.details())
         if name == "Authenticate":
             self.tokens[request["name"]] = response.token
         elif name == "AuthDisable":
@@ -159,10 +159,10 @@ class Side:
             response.keys.sort()
         elif name == "LeaseLeases":
             response.leases.sort(key=lambda lease: lease.ID)
-        return fields_of(response)
+        return extract_fields(response)
 
 
-class Both:
+class DifferentialHarness:
     """A raftkv node and an etcd node, with their default limits."""
 
     def __init__(self, cluster: LocalCluster, etcd_directory: Path, running: ExitStack) -> None:
@@ -173,9 +173,11 @@ class Both:
         self._connect()
 
     def _connect(self) -> None:
-        self.theirs = Side(self._running.enter_context(etcd(self._etcd_directory)), self._running)
+        self.theirs = NormalizingClient(
+            self._running.enter_context(run_etcd(self._etcd_directory)), self._running
+        )
         self._cluster.wait_ready()
-        self.ours = Side(Server(self._cluster.nodes[0].port), self._running)
+        self.ours = NormalizingClient(GatewayClient(self._cluster.nodes[0].port), self._running)
         self._streams: dict[str, tuple[WatchStream, WatchStream]] = {}  # by user
         self._running.callback(self.close_watches)
 
@@ -192,22 +194,22 @@ class Both:
 
     def call(self, name: str, request: Fields, user: str = "root") -> Fields | None:
         """Call both servers and return their common response, or None if both failed identically."""
-        print(user, name, _SHORT.repr(request))  # pytest shows the sequence after a failure
+        print(user, name, _SHORT_REPR.repr(request))  # pytest shows the sequence after a failure
         ours, theirs = (side.call(name, request, user) for side in (self.ours, self.theirs))
-        require_equal(ours, theirs, name)
-        if isinstance(ours, Failure):
+        assert_equal(ours, theirs, name)
+        if isinstance(ours, RpcFailure):
             return None
         self.revision = max(self.revision, ours.get("header", {}).get("revision", 0))
         return dict(ours)
 
     def watch(self, user: str, **request: Fields) -> None:
         """Send a request on the user's stream."""
-        print(user, "Watch", _SHORT.repr(request))
+        print(user, "Watch", _SHORT_REPR.repr(request))
         self.compare_watches()
         if user not in self._streams:
             self._streams[user] = (
-                WatchStream(self.ours.of(user)),
-                WatchStream(self.theirs.of(user), is_etcd=True),
+                WatchStream(self.ours.as_user(user)),
+                WatchStream(self.theirs.as_user(user), is_etcd=True),
             )
         for stream in self._streams[user]:
             stream.send(**request)
@@ -229,8 +231,8 @@ class Both:
                     ):
                         theirs.receive()
                     for expected in theirs.received[watch][index : index + 1]:
-                        require_equal(actual, expected, f"watch {watch} of {user}")
-            require_equal(dict(ours.received), dict(theirs.received), f"watches of {user}")
+                        assert_equal(actual, expected, f"watch {watch} of {user}")
+            assert_equal(dict(ours.received), dict(theirs.received), f"watches of {user}")
             ours.received.clear()
             theirs.received.clear()
 
@@ -241,8 +243,8 @@ class Both:
 
 
 @contextmanager
-def both_servers(directory: Path) -> Iterator[Both]:
+def run_both_servers(directory: Path) -> Iterator[DifferentialHarness]:
     cluster = LocalCluster(1, directory=directory / "raftkv")
     with cluster, ExitStack() as running:
-        yield Both(cluster, directory / "etcd", running)
+        yield DifferentialHarness(cluster, directory / "etcd", running)
         assert "Traceback" not in cluster.nodes[0].log_path.read_text(), cluster.logs()

@@ -20,19 +20,19 @@ METHODS = {
 _PHYSICAL = b"\x10\x01"  # a field that raftkv doesn't declare: etcd responds when its compaction is complete
 
 
-def message_types(name: str) -> tuple[str, Any, Any]:
+def get_message_types(name: str) -> tuple[str, Any, Any]:
     """Return the path, request class and response class of an etcd method, such as "Put"."""
     method = METHODS[name]
     return method.grpc_path, get_message_class(method.request_type), get_message_class(method.response_type)
 
 
-class Grpc:
+class GrpcClient:
     def __init__(self, port: int) -> None:
         self.channel = grpc.insecure_channel(f"127.0.0.1:{port}", [("grpc.max_receive_message_length", -1)])
         self.metadata: dict[str, str] = {}
 
     def stream(self, name: str, *requests: dict[str, Any]) -> Any:
-        path, request, response = message_types(name)
+        path, request, response = get_message_types(name)
         payloads = [
             request(**fields).SerializeToString() + _PHYSICAL * (name == "Compact") for fields in requests
         ]
@@ -45,7 +45,7 @@ class Grpc:
 
 
 @contextmanager
-def fails(code: str, text: str) -> Iterator[None]:
+def raises_rpc_error(code: str, text: str) -> Iterator[None]:
     with pytest.raises(grpc.RpcError) as caught:
         yield
     assert caught.value.code().name == code

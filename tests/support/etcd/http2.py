@@ -18,7 +18,7 @@ def new_client() -> ngh2.Connection:
     return client
 
 
-def begin_call(client: ngh2.Connection, name: str, **headers: str) -> int:
+def start_call(client: ngh2.Connection, name: str, **headers: str) -> int:
     """Send the headers for a method such as "Put", and return the stream ID."""
     head = {":method": "POST", ":scheme": "http", ":authority": "x", ":path": METHODS[name].grpc_path}
     head |= {"content-type": "application/grpc", **headers}
@@ -30,7 +30,7 @@ def open_streams(node: RestNode, name: str, count: int, data: bytes) -> Iterator
     """Yield a socket with ``count`` open calls, each of which has sent only ``data``."""
     client = new_client()
     for _ in range(count):
-        client.send_data(begin_call(client, name), data)
+        client.send_data(start_call(client, name), data)
     with node.loop.connect(node.port) as connection:
         connection.sendall(client.data_to_send())
         yield connection

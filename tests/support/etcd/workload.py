@@ -11,7 +11,7 @@ LEASES = (7, -7, (1 << 63) - 1)
 _TARGETS = ("version", "create_revision", "mod_revision", "value", "lease")
 
 
-class Workload:
+class EtcdWorkload:
     """A random request generator. The caller keeps ``revision`` equal to the store's revision."""
 
     def __init__(self, seed: int, leases: tuple[int, ...] = LEASES) -> None:
@@ -34,7 +34,7 @@ class Workload:
         _, path, make = self.random.choices(kinds, [kind[0] for kind in kinds])[0]
         return path, make()
 
-    def _some(self, chance: float, **fields: Any) -> dict[str, Any]:
+    def _sample_fields(self, chance: float, **fields: Any) -> dict[str, Any]:
         return {name: value for name, value in fields.items() if self.random.random() < chance}
 
     def _revision(self) -> int:
@@ -43,23 +43,23 @@ class Workload:
     def _value(self) -> bytes:
         return self.random.choice([b"", b"1", b"2", b"\0\xff"])
 
-    def _span(self, ends: tuple[bytes, ...] = (*KEYS, b"\0", b"\0")) -> dict[str, Any]:
+    def _key_range(self, ends: tuple[bytes, ...] = (*KEYS, b"\0", b"\0")) -> dict[str, Any]:
         return {
             "key": self.random.choice((*KEYS, b"\0")),
-            **self._some(0.6, range_end=self.random.choice(ends)),
+            **self._sample_fields(0.6, range_end=self.random.choice(ends)),
         }
 
     def _put(self) -> dict[str, Any]:
         return {
             "key": self.random.choice(KEYS),
-            **self._some(0.7, value=self._value()),
-            **self._some(0.2, lease=self.random.choice(self.leases), prev_kv=True),
-            **self._some(0.05, ignore_value=True, ignore_lease=True),
+            **self._sample_fields(0.7, value=self._value()),
+            **self._sample_fields(0.2, lease=self.random.choice(self.leases), prev_kv=True),
+            **self._sample_fields(0.05, ignore_value=True, ignore_lease=True),
         }
 
     def _delete(self) -> dict[str, Any]:
         """Build a bounded delete: etcd doesn't detect that an open-ended one overlaps a transaction's put."""
-        return self._span(KEYS) | self._some(0.5, prev_kv=True)
+        return self._key_range(KEYS) | self._sample_fields(0.5, prev_kv=True)
 
     def _range(self) -> dict[str, Any]:
         randrange = self.random.randrange
@@ -69,9 +69,11 @@ class Workload:
             for field in ("mod", "create")
         }
         return {
-            **self._span(),
-            **self._some(0.5, limit=randrange(-1, 4), sort_order=randrange(3), sort_target=randrange(5)),
-            **self._some(
+            **self._key_range(),
+            **self._sample_fields(
+                0.5, limit=randrange(-1, 4), sort_order=randrange(3), sort_target=randrange(5)
+            ),
+            **self._sample_fields(
                 0.12, revision=self._revision(), keys_only=True, count_only=True, serializable=True, **bounds
             ),
         }
@@ -87,10 +89,10 @@ class Workload:
             self.random.choice(self.leases),
         )
         return {
-            **self._span(),
+            **self._key_range(),
             "target": target,
             "result": randrange(4),
-            **self._some(0.7, **{_TARGETS[target]: operands[target]}),
+            **self._sample_fields(0.7, **{_TARGETS[target]: operands[target]}),
         }
 
     def _txn(self, depth: int = 0) -> dict[str, Any]:

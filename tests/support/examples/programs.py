@@ -20,16 +20,18 @@ import pytest
 
 from raftkv import AsyncClient, Holder
 from raftkv.launcher import reserve_ports
-from tests.support.cluster.harness import Cluster
+from tests.support.cluster.harness import ProcessCluster
 from tests.support.pages import ROOT
 from tests.support.waiting import DEADLINE_S, until
 
 EXAMPLES = Path(__file__).parents[3] / "examples"
 DJANGO_APP = EXAMPLES.parent / "tools/e2e/clients/django_app.py"
 PATH = os.pathsep.join([str(Path(sys.executable).parent), os.environ["PATH"], "/usr/sbin"])
-TROUBLE = re.compile(r"ERROR|CRITICAL|Traceback|Fatal Python error|Exception ignored|was sent SIG|Monkey")
-# Timeouts that even a busy machine won't exceed. Tests expire leases with ``Site.expire``.
-PATIENT = {
+ERROR_PATTERN = re.compile(
+    r"ERROR|CRITICAL|Traceback|Fatal Python error|Exception ignored|was sent SIG|Monkey"
+)
+# Timeouts that even a busy machine won't exceed. Tests expire_leases leases with ``ExampleSite.expire_leases``.
+TIMEOUT_REPLACEMENTS = {
     "Client()": f"Client(timeout={DEADLINE_S})",
     "ttl=5": 'ttl="1h"',
     "wait=20": 'wait="1h", ttl="1h"',
@@ -44,14 +46,14 @@ http {
 """
 
 
-def needs(program: str) -> pytest.MarkDecorator:
+def requires_program(program: str) -> pytest.MarkDecorator:
     return pytest.mark.skipif(shutil.which(program, path=PATH) is None, reason=f"{program} isn't installed")
 
 
-def patient(example: Path) -> str:
+def read_with_long_timeouts(example: Path) -> str:
     """Return the example's source with longer timeouts and TTLs."""
     text = example.read_text()
-    for original, replacement in PATIENT.items():
+    for original, replacement in TIMEOUT_REPLACEMENTS.items():
         text = text.replace(original, replacement)
     return text
 
@@ -77,19 +79,19 @@ class Program:
     def log(self) -> str:
         return self._log.read_text(errors="replace")
 
-    def find(self, pattern: str) -> list:
+    def find_in_log(self, pattern: str) -> list:
         return re.findall(pattern, self.log)
 
-    async def logs(self, pattern: str, times: int = 1) -> None:
+    async def wait_for_log(self, pattern: str, times: int = 1) -> None:
         """Wait until the log has ``times`` different matches."""
-        await until(lambda: len(set(self.find(pattern))) >= times, f"{self.command} logs {pattern!r}")
+        await until(lambda: len(set(self.find_in_log(pattern))) >= times, f"{self.command} logs {pattern!r}")
 
     async def stop(self) -> None:
         """Send SIGTERM, and check that the program exits cleanly without having logged an error."""
         self.process.terminate()
         await until(lambda: self.process.poll() is not None, f"{self.command} ends")
         assert self.process.returncode == 0
-        assert not TROUBLE.search(self.log)
+        assert not ERROR_PATTERN.search(self.log)
 
     def kill(self) -> None:
         with suppress(ProcessLookupError):
@@ -97,10 +99,10 @@ class Program:
         self.process.wait()
 
 
-class Site:
+class ExampleSite:
     """A cluster, and the programs that use it."""
 
-    def __init__(self, cluster: Cluster) -> None:
+    def __init__(self, cluster: ProcessCluster) -> None:
         self.cluster = cluster
         self.programs: list[Program] = []
         self.app_port, self._nginx_port, self.broker_port = reserve_ports(3)
@@ -108,7 +110,7 @@ class Site:
         endpoints = ",".join(node.url for node in cluster.nodes)
         self.client = AsyncClient(endpoints, timeout=DEADLINE_S)
         for example in (DJANGO_APP, *EXAMPLES.glob("*.py")):
-            (cluster.directory / example.name).write_text(patient(example))
+            (cluster.directory / example.name).write_text(read_with_long_timeouts(example))
         self._environment = {
             "PATH": PATH,
             "PYTHONPATH": f"{cluster.directory}:{ROOT}",
@@ -123,7 +125,7 @@ class Site:
         self.programs.append(Program(command, log, self._environment))
         return self.programs[-1]
 
-    async def expire(self, pid: int, *holders: Holder | None) -> None:
+    async def expire_leases(self, pid: int, *holders: Holder | None) -> None:
         """Simulate TTL expiry by revoking the leases of the ``holders`` in the dead process ``pid``."""
         for holder in holders:
             if holder is not None and b"process %d on " % pid in holder.value:
@@ -144,14 +146,14 @@ class Site:
         (directory / "site.conf").write_text(text)
         (directory / "nginx.conf").write_text(NGINX_MAIN)
         self.start(f"nginx -e stderr -p {directory} -c nginx.conf")
-        await self.serves("/raftkv/readyz")
+        await self.wait_until_serving("/raftkv/readyz")
 
     async def get(self, path: str) -> tuple[int, str]:
         """Send a GET request through nginx, and return the status and body."""
         async with self.cluster.session.get(self.url + path) as response:
             return response.status, await response.text()
 
-    async def serves(self, path: str, text: str = "") -> None:
+    async def wait_until_serving(self, path: str, text: str = "") -> None:
         async def is_serving() -> bool:
             with suppress(aiohttp.ClientConnectorError):
                 status, body = await self.get(path)
@@ -161,7 +163,7 @@ class Site:
         await until(is_serving, f"{path} has {text!r}")
 
     @asynccontextmanager
-    async def visitors(self, *paths: str) -> AsyncIterator[Counter[int]]:
+    async def generate_traffic(self, *paths: str) -> AsyncIterator[Counter[int]]:
         """Request each path in a loop, concurrently. Yield a counter of the response statuses."""
         statuses = Counter[int]()
         has_ended = False
@@ -193,4 +195,4 @@ class Site:
             node.kill()
             await wait_for_progress(f"without {node.name}")
             node.start()
-            await self.cluster.caught_up(node)
+            await self.cluster.until_caught_up(node)

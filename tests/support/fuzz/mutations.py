@@ -5,7 +5,7 @@ from __future__ import annotations
 from hypothesis import strategies as st
 
 # Edge cases for decoders: huge lengths, deep nesting, extensions, extreme values and truncated UTF-8.
-NASTY = (
+DECODER_EDGE_CASES = (
     b"\xdd\xff\xff\xff\xff",  # msgpack: an array, a map, bytes, text and an extension of 4 GiB
     b"\xdf\xff\xff\xff\xff",
     b"\xc6\xff\xff\xff\xff",
@@ -29,7 +29,7 @@ NASTY = (
 
 
 @st.composite
-def mutated(draw: st.DrawFn, sound: st.SearchStrategy[bytes], most: int = 4) -> bytes:
+def mutated_bytes(draw: st.DrawFn, sound: st.SearchStrategy[bytes], most: int = 4) -> bytes:
     """Draw valid bytes from ``sound``, and apply 1 to ``most`` mutations."""
     data = bytearray(draw(sound))
     for _ in range(draw(st.integers(1, most))):
@@ -45,7 +45,7 @@ def mutated(draw: st.DrawFn, sound: st.SearchStrategy[bytes], most: int = 4) -> 
             case 3:
                 data[end:end] = data[start:end]
             case 4:
-                data[start:end] = draw(st.sampled_from(NASTY))
+                data[start:end] = draw(st.sampled_from(DECODER_EDGE_CASES))
             case _:
                 data[start:end] = draw(st.binary(max_size=8))
     return bytes(data)

@@ -10,7 +10,7 @@ from raftkv.testing import simulate
 without_faults = simulate(replay="0:none", duration=4)
 
 
-def only(monkeypatch: pytest.MonkeyPatch, trigger: str, kind: str) -> None:
+def inject_single_fault(monkeypatch: pytest.MonkeyPatch, trigger: str, kind: str) -> None:
     """Inject a single fault of type ``kind`` per seed, at the first occurrence of ``trigger``."""
     monkeypatch.setattr(faults, "_FAULTS_BY_TRIGGER", {trigger: (kind,)})
     monkeypatch.setattr(faults, "_DEPLOY_TRIGGERS", ())

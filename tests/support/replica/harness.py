@@ -35,16 +35,16 @@ from tests.support.state_machine.encoded import encode_put
 Snapshot = tuple[SnapshotMeta, tuple[bytes, ...]]
 
 
-def feed(restorer: SnapshotRestorer, chunks: Iterable[bytes]) -> SnapshotRestorer:
+def feed_chunks(restorer: SnapshotRestorer, chunks: Iterable[bytes]) -> SnapshotRestorer:
     for chunk in chunks:
         restorer.feed(chunk)
     return restorer
 
 
-class Server:
+class ReplicaServer:
     """A replica with an in-memory disk. ``answers`` maps each ticket to its results, in order of arrival."""
 
-    def __init__(self, cluster: Cluster, name: str, membership: Membership) -> None:
+    def __init__(self, cluster: ReplicaCluster, name: str, membership: Membership) -> None:
         """Start the server with ``membership`` as its initial membership."""
         self.cluster = cluster
         self.membership = membership  # later, the membership of the latest snapshot
@@ -54,7 +54,7 @@ class Server:
         self.boundary = NO_SNAPSHOT
         self.snapshot: Snapshot = (NO_SNAPSHOT, ())
         self.incarnation = 0
-        self.answers: dict[Any, list[Any]] = {}
+        self.results: dict[Any, list[Any]] = {}
         self.alive = False
         self.stops_after_a_slice = False  # lets time pass between the slices of a large command
         self.start()
@@ -65,7 +65,7 @@ class Server:
         self.machine = KvMachine()
         meta, chunks = self.snapshot
         if chunks:
-            feed(self.machine.create_restorer(), chunks).finish()
+            feed_chunks(self.machine.create_restorer(), chunks).finish()
         node = ConsensusNode(
             self.name,
             self.membership,
@@ -84,7 +84,7 @@ class Server:
             limits=self.cluster.replica_limits,
         )
 
-    def turn(self) -> None:
+    def run_until_idle(self) -> None:
         """Run turns until the replica can make no more progress without its peers."""
         while True:
             self.replica.tick(self.cluster.now_ms)
@@ -102,7 +102,7 @@ class Server:
                 self.cluster.send(envelope)
             self.cluster.snapshots_due += [(self.name, peer) for peer in ready.snapshot_targets]
             for ticket, result in self.replica.apply(ready):
-                self.answers.setdefault(ticket, []).append(result)
+                self.results.setdefault(ticket, []).append(result)
             if ready.write is not None:
                 self.replica.node.on_persisted(ready.write_id)
             elif not self.replica.needs_another_turn or (
@@ -120,29 +120,29 @@ class Server:
         self.entries = self.entries[boundary.index - self.boundary.index :]
         self.boundary = boundary
 
-    def receive_snapshot(self, sender: Server) -> None:
-        restorer = feed(self.replica.create_snapshot_restorer(), sender.snapshot[1])
+    def receive_snapshot(self, sender: ReplicaServer) -> None:
+        restorer = feed_chunks(self.replica.create_snapshot_restorer(), sender.snapshot[1])
         self.snapshot = sender.snapshot
         self.membership = sender.membership
         term = sender.replica.node.current_term
         self.replica.install_snapshot(sender.name, term, sender.snapshot[0], sender.membership, restorer)
-        self.turn()
+        self.run_until_idle()
         sender.replica.node.on_snapshot_send_done(self.name)
 
     def put(self, key: bytes, value: bytes = b"v", *, ticket: Any = None, timeout_ms: float = 5000) -> None:
         deadline_ms = self.cluster.now_ms + timeout_ms
         self.replica.writes.propose(encode_put(key, value), key if ticket is None else ticket, deadline_ms)
 
-    def barrier(self, ticket: Any, timeout_ms: float = 5000) -> None:
+    def add_read_barrier(self, ticket: Any, timeout_ms: float = 5000) -> None:
         self.replica.add_read_barrier(ticket, self.cluster.now_ms + timeout_ms)
 
-    def answer(self, ticket: Any) -> Result | Exception | None:
+    def get_result(self, ticket: Any) -> Result | Exception | None:
         """Return the result for ``ticket``, asserting that there is exactly one."""
-        assert len(self.answers.get(ticket, [])) == 1, f"{ticket!r} got {self.answers.get(ticket)}"
-        return self.answers[ticket][0]  # type: ignore[no-any-return]
+        assert len(self.results.get(ticket, [])) == 1, f"{ticket!r} got {self.results.get(ticket)}"
+        return self.results[ticket][0]  # type: ignore[no-any-return]
 
 
-class Cluster:
+class ReplicaCluster:
     def __init__(
         self,
         size: int = 3,
@@ -157,50 +157,57 @@ class Cluster:
         self.node_limits = node_limits
         self.membership = Membership.from_voters(*(f"n{i}" for i in range(1, size + 1)))
         self.queue: deque[Envelope] = deque()
-        self.drop: set[type[Message]] = set()  # message types to drop
-        self.cut: set[str] = set()  # nodes that are partitioned from all others
+        self.dropped_types: set[type[Message]] = set()  # message types to drop
+        self.partitioned: set[str] = set()  # nodes that are partitioned from all others
         self.snapshots_due: list[tuple[NodeId, NodeId]] = []  # (sender, receiver)
-        self.servers = {name: Server(self, name, self.membership) for name in self.membership.voters}
+        self.servers = {name: ReplicaServer(self, name, self.membership) for name in self.membership.voters}
 
-    def __getitem__(self, name: str) -> Server:
+    def __getitem__(self, name: str) -> ReplicaServer:
         return self.servers[NodeId(name)]
 
-    def join(self, name: str) -> Server:
+    def join(self, name: str) -> ReplicaServer:
         """Start a server with an empty membership, ready to be added to the cluster."""
-        server = self.servers[NodeId(name)] = Server(self, name, NO_MEMBERS)
+        server = self.servers[NodeId(name)] = ReplicaServer(self, name, NO_MEMBERS)
         return server
 
     @property
-    def living(self) -> list[Server]:
+    def live_servers(self) -> list[ReplicaServer]:
         return [server for server in self.servers.values() if server.alive]
 
     @property
-    def leader(self) -> Server:
+    def leader(self) -> ReplicaServer:
         leaders = [
             server
-            for server in self.living
-            if isinstance(server.replica.node.role, Leader) and server.name not in self.cut
+            for server in self.live_servers
+            if isinstance(server.replica.node.role, Leader) and server.name not in self.partitioned
         ]
         return max(leaders, key=lambda server: server.replica.node.current_term)
 
     @property
-    def followers(self) -> list[Server]:
-        return [server for server in self.living if server is not self.leader and server.name not in self.cut]
+    def followers(self) -> list[ReplicaServer]:
+        return [
+            server
+            for server in self.live_servers
+            if server is not self.leader and server.name not in self.partitioned
+        ]
 
     def send(self, envelope: Envelope) -> None:
-        if type(envelope.message) not in self.drop and not {envelope.sender, envelope.receiver} & self.cut:
+        if (
+            type(envelope.message) not in self.dropped_types
+            and not {envelope.sender, envelope.receiver} & self.partitioned
+        ):
             self.queue.append(envelope)
 
     def settle(self) -> None:
         """Run turns and deliver messages until none is in flight, without advancing the clock."""
-        for server in self.living:
-            server.turn()
+        for server in self.live_servers:
+            server.run_until_idle()
         while self.queue:
             envelope = self.queue.popleft()
             server = self.servers[envelope.receiver]
             if server.alive:
                 server.replica.step(envelope)
-                server.turn()
+                server.run_until_idle()
 
     def advance(self, ms: float, step_ms: float = 2.0) -> None:
         end = self.now_ms + ms
@@ -208,13 +215,13 @@ class Cluster:
             self.now_ms += step_ms
             self.settle()
 
-    def elect(self) -> Server:
+    def elect(self) -> ReplicaServer:
         self.advance(1500)
         return self.leader
 
-    def kill(self, server: Server) -> None:
+    def kill(self, server: ReplicaServer) -> None:
         """Simulate ``kill -9``: break the links and drop in-flight messages, but keep the disk."""
         server.alive = False
         self.queue = deque(e for e in self.queue if server.name not in (e.sender, e.receiver))
-        for other in self.living:
+        for other in self.live_servers:
             other.replica.on_peer_lost(server.name)

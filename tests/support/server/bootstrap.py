@@ -28,18 +28,18 @@ from tests.support.storage.samples import DIRECTORY
 NAMES = ("n1", "n2", "n3")
 
 
-async def travel() -> None:
+async def simulate_latency() -> None:
     """Wait for 1 ms of network latency, during which the caller may be cancelled."""
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(0.001):
             await asyncio.Event().wait()
 
 
-class Machine:
+class SimulatedMember:
     """An initial member: its disk and, once started, its bootstrap task."""
 
     def __init__(
-        self, name: str, network: dict[str, Machine], initial_members: tuple[str, ...] = NAMES
+        self, name: str, network: dict[str, SimulatedMember], initial_members: tuple[str, ...] = NAMES
     ) -> None:
         self.name = NodeId(name)
         self.network = network
@@ -49,7 +49,7 @@ class Machine:
         self.seed = Random(name)
         self.bootstrap: ClusterBootstrap | None = None
         self.task: asyncio.Task[NodeIdentity] | None = None
-        self.begins: Callable[[], None] = lambda: None  # called before the log is initialized
+        self.before_log_init: Callable[[], None] = lambda: None  # called before the log is initialized
         self.lose_disk()
 
     def lose_disk(self) -> None:
@@ -66,13 +66,13 @@ class Machine:
             return
 
         async def create_log(initial_state: InitialClusterState) -> NodeIdentity:
-            self.begins()
+            self.before_log_init()
             return initialize_log(self.files, DIRECTORY, identity, initial_state)
 
         self.bootstrap = ClusterBootstrap(
             self.config,
             identity,
-            send_request=self.ask,
+            send_request=self.send_request,
             create_log=create_log,
             generate_id=lambda: generate_hex_id(self.files),
         )
@@ -84,15 +84,15 @@ class Machine:
             await asyncio.gather(self.task, return_exceptions=True)
         self.bootstrap = self.task = None
 
-    async def ask(self, address: str, request: bytes) -> bytes:
-        await travel()
-        response = self.network[address].answer(request)
-        await travel()
+    async def send_request(self, address: str, request: bytes) -> bytes:
+        await simulate_latency()
+        response = self.network[address].handle_request(request)
+        await simulate_latency()
         if response is None:
             raise ConnectionRefusedError("nobody listens there")
         return response
 
-    def answer(self, request: bytes) -> bytes | None:
+    def handle_request(self, request: bytes) -> bytes | None:
         if self.task is not None and not self.task.done():
             assert self.bootstrap is not None
             return self.bootstrap.handle_bootstrap_request(request)
@@ -127,6 +127,6 @@ class Machine:
         return error
 
 
-def machines(*names: str) -> list[Machine]:
-    network: dict[str, Machine] = {}
-    return [Machine(name, network, names or NAMES) for name in names or NAMES]
+def make_initial_members(*names: str) -> list[SimulatedMember]:
+    network: dict[str, SimulatedMember] = {}
+    return [SimulatedMember(name, network, names or NAMES) for name in names or NAMES]

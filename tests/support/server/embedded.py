@@ -18,7 +18,7 @@ from tests.support.certificates import node_files
 from tests.support.waiting import DEADLINE_S, until
 
 
-def configs(directory: Path, size: int, **more: Any) -> list[Config]:
+def make_configs(directory: Path, size: int, **more: Any) -> list[Config]:
     """Build the configs of a new cluster on free ports, with request timeouts that suit a busy machine."""
     ports = reserve_ports(2 * size)
     peers = {f"n{i + 1}": f"127.0.0.1:{ports[size + i]}" for i in range(size)}
@@ -35,7 +35,7 @@ def configs(directory: Path, size: int, **more: Any) -> list[Config]:
     ]
 
 
-async def put(client: AsyncClient, path: str, body: dict[str, object]) -> None:
+async def put_json(client: AsyncClient, path: str, body: dict[str, object]) -> None:
     await client._executor.call(Request("PUT", path, (), JSON_HEADERS, encode_json(body)))
 
 
@@ -44,16 +44,16 @@ async def create_token(client: AsyncClient, user: str) -> str:
     return str((await client._executor.call(request)).json()["token"])
 
 
-def role(*prefixes: str) -> dict[str, object]:
+def make_role_body(*prefixes: str) -> dict[str, object]:
     return {"permissions": [{"actions": ["read", "write"], "prefix": prefix} for prefix in prefixes]}
 
 
-OLD = "0" * 64
-NEW = "1" * 64
+OLD_ROOT_TOKEN = "0" * 64
+NEW_ROOT_TOKEN = "1" * 64
 
 
 @asynccontextmanager
-async def running(config: Config) -> AsyncIterator[Node]:
+async def running_node(config: Config) -> AsyncIterator[Node]:
     async with Node(config) as node:
         async with node.client(learn=False, timeout=DEADLINE_S) as client:
             await client.ready(timeout=DEADLINE_S)
@@ -61,14 +61,14 @@ async def running(config: Config) -> AsyncIterator[Node]:
         yield node
 
 
-def secrets_of(node: Node) -> NodeSecrets:
+def get_secrets(node: Node) -> NodeSecrets:
     return node._started_runtime._environment.secrets
 
 
-def with_token(directory: Path, size: int = 1) -> tuple[Config, Path]:
+def make_config_with_token(directory: Path, size: int = 1) -> tuple[Config, Path]:
     directory.mkdir(exist_ok=True)
-    (file := directory / "root.token").write_text(OLD)
-    return configs(directory, size, root_token_file=file)[0], file
+    (file := directory / "root.token").write_text(OLD_ROOT_TOKEN)
+    return make_configs(directory, size, root_token_file=file)[0], file
 
 
 async def add_group(other: Node, client: AsyncClient) -> None:
@@ -76,7 +76,7 @@ async def add_group(other: Node, client: AsyncClient) -> None:
     await client._executor.call(build_json_request("POST", "/v1/groups", {"name": "g2", "urls": [other.url]}))
 
 
-async def shard(other: Node, client: AsyncClient) -> None:
+async def add_group_and_rebalance(other: Node, client: AsyncClient) -> None:
     """Add ``other`` as a group, and wait until it serves some shards."""
     await add_group(other, client)
     await client._executor.call(Request("POST", "/v1/moves"))
@@ -88,17 +88,19 @@ async def shard(other: Node, client: AsyncClient) -> None:
     )
 
 
-ADVICE = "requires a client certificate"
+CLIENT_CERT_HINT = "requires a client certificate"
 
 
-def requiring(directory: Path, size: int = 1, **more: Any) -> list[Config]:
+def make_client_cert_configs(directory: Path, size: int = 1, **more: Any) -> list[Config]:
     ca, cert, key = node_files()
-    return configs(directory, size, tls_cert=cert, tls_key=key, tls_ca=ca, client_cert_auth=True, **more)
+    return make_configs(directory, size, tls_cert=cert, tls_key=key, tls_ca=ca, client_cert_auth=True, **more)
 
 
-async def status_of(client: aiohttp.ClientSession, method: str, path: str, body: bytes | None = None) -> int:
+async def fetch_status_code(
+    client: aiohttp.ClientSession, method: str, path: str, body: bytes | None = None
+) -> int:
     headers = {} if body is None else {"Content-Type": "application/json"}
     async with client.request(method, path, data=body, headers=headers) as response:
         text = await response.text()
-        assert response.status != 401 or method == "HEAD" or ADVICE in text
+        assert response.status != 401 or method == "HEAD" or CLIENT_CERT_HINT in text
         return response.status

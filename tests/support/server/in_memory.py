@@ -25,7 +25,7 @@ from raftkv.transport.acceptor import TcpAcceptor
 T = TypeVar("T")
 
 
-class MemoryWorker:
+class FakeIoThread:
     """A fake ``OsIoThread``. While it is paused, calls wait as if the disk were hung."""
 
     # Whether the current code would run on an I/O thread in production.
@@ -50,28 +50,28 @@ class MemoryWorker:
 
     def submit(self, call: Callable[[], object]) -> None:
         self.waiting.append(call)
-        self._loop.call_soon(self._work)
+        self._loop.call_soon(self._run_pending_calls)
 
     def pause(self) -> None:
         self._is_paused = True
 
     def resume(self) -> None:
         self._is_paused = False
-        self._loop.call_soon(self._work)
+        self._loop.call_soon(self._run_pending_calls)
 
     def close(self) -> None:
-        self._work()
+        self._run_pending_calls()
 
-    def _work(self) -> None:
+    def _run_pending_calls(self) -> None:
         while self.waiting and not self._is_paused:
-            MemoryWorker.is_working = True
+            FakeIoThread.is_working = True
             try:
                 self.waiting.popleft()()
             finally:
-                MemoryWorker.is_working = False
+                FakeIoThread.is_working = False
 
 
-class MemoryDisk:
+class FakeWalWriter:
     """A fake ``WalWriterThread``. Each write completes after ``fsync_s``."""
 
     fsync_s = 0.0001
@@ -84,10 +84,10 @@ class MemoryDisk:
         self._is_closed = False
 
     def write(self, write: StorageWrite, on_durable: Callable[[], None]) -> None:
-        self._put(partial(self._wal.append_and_sync, [write]), on_durable)
+        self._enqueue(partial(self._wal.append_and_sync, [write]), on_durable)
 
     def compact_through(self, index: Index, on_done: Callable[[], None]) -> None:
-        self._put(partial(self._wal.compact_through, index), on_done)
+        self._enqueue(partial(self._wal.compact_through, index), on_done)
 
     def force_discard_through(self, index: Index) -> None:
         raise AssertionError("this disk is never full")
@@ -104,12 +104,12 @@ class MemoryDisk:
             self._queue.popleft()[0]()
         self._wal.close()
 
-    def _put(self, work: Callable[[], object], on_done: Callable[[], None]) -> None:
+    def _enqueue(self, work: Callable[[], object], on_done: Callable[[], None]) -> None:
         if not self._is_closed:
             self._queue.append((work, on_done))
-            self._loop.call_later(self.fsync_s, self._complete)
+            self._loop.call_later(self.fsync_s, self._complete_next_operation)
 
-    def _complete(self) -> None:
+    def _complete_next_operation(self) -> None:
         if self._queue:
             work, on_done = self._queue.popleft()
             work()
@@ -144,9 +144,9 @@ def nodes_in_memory(monkeypatch: pytest.MonkeyPatch) -> None:
 
     monkeypatch.setattr(OsEnvironment, "__init__", with_virtual_clock)
     monkeypatch.setattr(
-        OsEnvironment, "create_log_writer", lambda _, wal, on_failure, on_fsync: MemoryDisk(wal, on_fsync)
+        OsEnvironment, "create_log_writer", lambda _, wal, on_failure, on_fsync: FakeWalWriter(wal, on_fsync)
     )
-    monkeypatch.setattr(OsEnvironment, "create_io_thread", lambda _, name: MemoryWorker())
+    monkeypatch.setattr(OsEnvironment, "create_io_thread", lambda _, name: FakeIoThread())
     monkeypatch.setattr(TcpAcceptor, "open", listen)
     monkeypatch.setattr(TcpAcceptor, "close", stop_listening)
     monkeypatch.setattr(TcpAcceptor, "port", property(lambda acceptor: servers[acceptor].port))

@@ -16,7 +16,7 @@ from raftkv.state_machine.engine.machine import KvMachine
 from tests.support.state_machine.encoded import encode_delete, encode_put
 
 
-def seen(machine: KvMachine) -> Any:
+def get_visible_state(machine: KvMachine) -> Any:
     """Return the state of ``machine`` that is visible to clients."""
     store = machine.store
     return (store.revision, store.read_page(b"", None, 1 << 30).items)
@@ -38,7 +38,7 @@ def random_command(rng: random.Random) -> bytes:
             return encode_put(key, rng.randbytes(4), rng.choice([None, "text/plain"]), condition)
 
 
-def dump(seed: int) -> str:
+def dump_random_run(seed: int) -> str:
     rng = random.Random(seed)
     machine = KvMachine()
     lines = []
@@ -46,8 +46,8 @@ def dump(seed: int) -> str:
         batch = BatchId(f"n{rng.randint(1, 5)}", rng.randint(1, 3), rng.randint(1, 60), rng.randint(1, 30))
         commands = [random_command(rng) for _ in range(rng.randrange(5))]
         lines.append(repr(machine.apply(0, machine.encode_batch(batch, commands))))
-    return "\n".join([*lines, repr(seen(machine))])
+    return "\n".join([*lines, repr(get_visible_state(machine))])
 
 
 if __name__ == "__main__":
-    print(dump(7))
+    print(dump_random_run(7))

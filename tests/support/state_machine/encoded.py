@@ -19,11 +19,11 @@ def _pack(*command: Any) -> bytes:
     return msgspec.msgpack.encode(command)
 
 
-def _nested(commands: Iterable[bytes]) -> list[msgspec.Raw]:
+def _wrap_as_raw(commands: Iterable[bytes]) -> list[msgspec.Raw]:
     return [msgspec.Raw(command) for command in commands]
 
 
-def _condition(condition: Condition | None) -> Any:
+def _condition_to_list(condition: Condition | None) -> Any:
     return None if condition is None else [condition.kind, condition.revisions]
 
 
@@ -36,11 +36,11 @@ def encode_put(
     lease: int = 0,
     ttl_ms: int = 0,
 ) -> bytes:
-    return _pack(1, key, value, content_type, _condition(condition), lease, ttl_ms)
+    return _pack(1, key, value, content_type, _condition_to_list(condition), lease, ttl_ms)
 
 
 def encode_delete(key: bytes, condition: Condition | None = None) -> bytes:
-    return _pack(2, key, _condition(condition))
+    return _pack(2, key, _condition_to_list(condition))
 
 
 def encode_level(level: int) -> bytes:
@@ -77,18 +77,18 @@ def encode_txn(compares: Sequence[Compare], then: Sequence[bytes], otherwise: Se
     compare_fields = [
         [compare.key, compare.target, compare.relation, compare.operand, compare.end] for compare in compares
     ]
-    return _pack(9, compare_fields, _nested(then), _nested(otherwise))
+    return _pack(9, compare_fields, _wrap_as_raw(then), _wrap_as_raw(otherwise))
 
 
-def encode_batch_of(commands: Sequence[bytes]) -> bytes:
-    return _pack(10, _nested(commands))
+def encode_batch_command(commands: Sequence[bytes]) -> bytes:
+    return _pack(10, _wrap_as_raw(commands))
 
 
 def encode_puts(puts: Iterable[tuple[bytes, bytes]]) -> bytes:
-    return encode_batch_of([encode_put(key, value) for key, value in puts])
+    return encode_batch_command([encode_put(key, value) for key, value in puts])
 
 
-def encode_once(key: str, fingerprint: bytes, command: bytes) -> bytes:
+def encode_idempotent(key: str, fingerprint: bytes, command: bytes) -> bytes:
     if (sequenced_key := parse_sequenced_key(key)) is not None:
         return _pack(16, *sequenced_key, fingerprint, msgspec.Raw(command))
     return _pack(11, key, fingerprint, msgspec.Raw(command))

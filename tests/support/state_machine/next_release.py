@@ -19,15 +19,15 @@ def next_release(*new: type[CommandStruct]) -> Iterator[None]:
 
     State machines that exist already keep their level, as during an upgrade.
     """
-    _support(NEXT_LEVEL)
+    _patch_feature_level(NEXT_LEVEL)
     try:
         with patch.dict(COMMAND_LEVELS, {cls.__name__: NEXT_LEVEL for cls in new}):
             yield
     finally:
-        _support(NEXT_LEVEL - 1)
+        _patch_feature_level(NEXT_LEVEL - 1)
 
 
-def _support(level: int) -> None:
+def _patch_feature_level(level: int) -> None:
     for name, module in list(sys.modules.items()):
         if name.startswith(("raftkv.", "tests.support.")) and "FEATURE_LEVEL" in vars(module):
             vars(module)["FEATURE_LEVEL"] = level

@@ -14,29 +14,29 @@ from raftkv.state_machine.engine.snapshot import VERSION
 from tests.support.state_machine.encoded import (
     encode_delete,
     encode_grant,
+    encode_idempotent,
     encode_level,
-    encode_once,
     encode_put,
 )
 
 
-def chunks_of(machine: KvMachine) -> list[bytes]:
+def export_chunks(machine: KvMachine) -> list[bytes]:
     return [chunk for chunk in machine.export() if chunk]
 
 
-def key_chunks(machine: KvMachine) -> list[bytes]:
+def export_key_chunks(machine: KvMachine) -> list[bytes]:
     """Return the trailing chunks, which hold the keys. No other chunk starts with a bytes element."""
-    return [chunk for chunk in chunks_of(machine) if isinstance(msgpack.unpackb(chunk)[0], bytes)]
+    return [chunk for chunk in export_chunks(machine) if isinstance(msgpack.unpackb(chunk)[0], bytes)]
 
 
-def restored(chunks: Iterable[bytes]) -> KvMachine:
+def restore_from_chunks(chunks: Iterable[bytes]) -> KvMachine:
     restorer = KvMachine().create_restorer()
     for chunk in chunks:
         restorer.feed(chunk)
     return restorer.finish()
 
 
-def filled(keys: int, *, seed: int = 1) -> KvMachine:
+def make_machine_with_keys(keys: int, *, seed: int = 1) -> KvMachine:
     """Build a state machine with ``keys`` 16-byte keys, put in random order. Every tenth is put twice."""
     rng = random.Random(seed)
     machine = KvMachine()
@@ -46,9 +46,9 @@ def filled(keys: int, *, seed: int = 1) -> KvMachine:
     return machine
 
 
-def sample() -> KvMachine:
+def make_machine_with_sessions() -> KvMachine:
     """Build a state machine with keys and the sessions of two nodes, one in its ninth incarnation."""
-    machine = filled(3_000)
+    machine = make_machine_with_keys(3_000)
     for node, incarnation in (("n1", 9), ("n2", 1)):
         machine.apply(
             0, machine.encode_batch(BatchId(node, incarnation, 1, 1), [encode_put(b"last", node.encode())])
@@ -56,18 +56,18 @@ def sample() -> KvMachine:
     return machine
 
 
-def newer(chunks: list[bytes]) -> list[bytes]:
+def bump_format_version(chunks: list[bytes]) -> list[bytes]:
     return [msgpack.packb([VERSION + 1, *msgpack.unpackb(chunks[0])[1:]]), *chunks[1:]]
 
 
-def advanced() -> KvMachine:
+def make_machine_with_history() -> KvMachine:
     """Build a state machine with a lease, an idempotency key, and more changes than fit in one chunk."""
     machine = KvMachine()
     commands = [
         encode_level(FEATURE_LEVEL),
         encode_grant(60_000),
         encode_put(b"leased", b"v", lease=1),
-        encode_once("payment", b"print", encode_put(b"once", b"v")),
+        encode_idempotent("payment", b"print", encode_put(b"once", b"v")),
         *[encode_put(b"%d" % number, b"v") for number in range(1_000)],
         encode_delete(b"7"),
     ]

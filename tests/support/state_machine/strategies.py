@@ -43,7 +43,7 @@ COMMANDS = (
 
 
 @contextmanager
-def unless_newer() -> Iterator[None]:
+def discard_unsupported_level() -> Iterator[None]:
     """Discard an example that happens to set an unsupported feature level, which stops the state machine."""
     try:
         yield

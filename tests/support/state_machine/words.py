@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 
-class Words:
+class WordListMachine:
     """A state machine that stores words and rejects duplicates."""
 
     def __init__(self) -> None:

@@ -9,10 +9,10 @@ from random import Random
 
 from raftkv.sim.world.files import SimFileSystem, TornWriteMode, split_into_sectors
 
-__all__ = ["FaultyFiles", "TornWriteMode", "split_into_sectors"]
+__all__ = ["FaultyFileSystem", "TornWriteMode", "split_into_sectors"]
 
 
-class FaultyFiles(SimFileSystem):
+class FaultyFileSystem(SimFileSystem):
     """A file system that fails the write ``fail_write_at`` and the sync ``fail_sync_at``.
 
     Calls are numbered from 1, and the counters reset when the process dies. -1 disables a fault.
@@ -39,9 +39,9 @@ class FaultyFiles(SimFileSystem):
         super().clear_faults()
         self.is_full = False
 
-    def copy_durable_files(self) -> FaultyFiles:
+    def copy_durable_files(self) -> FaultyFileSystem:
         """Return a copy of this file system in which all files are durable."""
-        other = FaultyFiles()
+        other = FaultyFileSystem()
         for path in self.paths:
             other.put_durable_file(path, self.read(path))
         return other
@@ -57,7 +57,7 @@ class FaultyFiles(SimFileSystem):
         return self.sync_errno if self.syncs == self.fail_sync_at else super().consume_sync_errno()
 
 
-class Room(FaultyFiles):
+class FullUntilUnlinkFileSystem(FaultyFileSystem):
     """A file system that stops being full when a file, such as a segment, is removed."""
 
     def unlink(self, path: Path) -> None:

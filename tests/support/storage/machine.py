@@ -13,14 +13,16 @@ from raftkv.storage.snapshot_files import SnapshotStore
 from raftkv.storage.startup import OpenedStorage, open_storage
 from tests.support.storage.samples import CLUSTER, DIRECTORY, NODE
 
-ONE_EACH = 600  # small enough that a batch with one large entry fills a segment
+SMALL_SEGMENT_BYTES = 600  # small enough that a batch with one large entry fills a segment
 
 
-def start(files: FileSystem, segment_bytes: int = ONE_EACH) -> OpenedStorage:
+def open_sample_storage(files: FileSystem, segment_bytes: int = SMALL_SEGMENT_BYTES) -> OpenedStorage:
     return open_storage(files, DIRECTORY, CLUSTER, NODE, segment_bytes=segment_bytes)
 
 
-def take(snapshots: SnapshotStore, meta: SnapshotMeta, entries: Sequence[Entry], extra: bytes = b"") -> None:
+def write_entry_snapshot(
+    snapshots: SnapshotStore, meta: SnapshotMeta, entries: Sequence[Entry], extra: bytes = b""
+) -> None:
     """Write a snapshot that contains ``entries``, one per chunk."""
     writer = snapshots.create_writer(meta, extra)
     for entry in entries:
@@ -28,7 +30,7 @@ def take(snapshots: SnapshotStore, meta: SnapshotMeta, entries: Sequence[Entry],
     writer.finish()
 
 
-def restored(snapshots: SnapshotStore, meta: SnapshotMeta) -> list[Entry]:
+def read_entry_snapshot(snapshots: SnapshotStore, meta: SnapshotMeta) -> list[Entry]:
     entries = []
     with snapshots.open(meta) as reader:
         for chunk in reader:
@@ -39,10 +41,10 @@ def restored(snapshots: SnapshotStore, meta: SnapshotMeta) -> list[Entry]:
     return entries
 
 
-def all_of(opened: OpenedStorage) -> list[Entry]:
+def recover_all_entries(opened: OpenedStorage) -> list[Entry]:
     """Return the state after restoring the snapshot and replaying the rest of the log."""
     log = opened.recovery.log
-    entries = [] if opened.snapshot is None else restored(opened.snapshots, opened.snapshot)
+    entries = [] if opened.snapshot is None else read_entry_snapshot(opened.snapshots, opened.snapshot)
     assert log.boundary.index <= len(entries), "a gap"
     for entry in log.entries[: len(entries) - log.boundary.index]:
         assert entry == entries[entry.index - 1], "the log contradicts the snapshot"

@@ -32,16 +32,16 @@ CLUSTER = "0123456789abcdef"
 NODE = NodeId("n1")
 
 
-def entry(index: int, data: bytes = b"value", term: int = 1) -> Entry:
+def make_entry(index: int, data: bytes = b"value", term: int = 1) -> Entry:
     return Entry(Index(index), Term(term), EntryKind.BATCH, index * 10, data)
 
 
-def position(index: int, term: int = 1) -> SnapshotMeta:
+def make_snapshot_meta(index: int, term: int = 1) -> SnapshotMeta:
     """Return the snapshot metadata that matches ``entry(index, term=term)``."""
     return SnapshotMeta(Index(index), Term(term), index * 10)
 
 
-def write(
+def make_write(
     *entries: Entry,
     term: int | None = None,
     vote: str | None = None,
@@ -65,19 +65,19 @@ def open_wal(
     return Wal.open_for_append(files, directory, owner, recovery, segment_bytes), recovery
 
 
-def segments_in(files: FileSystem, directory: Path = DIRECTORY) -> list[Path]:
+def list_segments(files: FileSystem, directory: Path = DIRECTORY) -> list[Path]:
     """List the segments, oldest first."""
     return require_consecutive_segments(directory, files.list_directory(directory))
 
 
-def written(files: FileSystem, path: Path) -> bytes:
+def read_used_bytes(files: FileSystem, path: Path) -> bytes:
     """Read an intact segment, without the unused space at its end."""
     data = files.read(path)
     *_, (last, _) = find_commit_records(data, FILE_HEADER_BYTES, decode_segment_header(data, path).salt)
     return data[: last.end]
 
 
-def apply(log: RecoveredLog, writes: Sequence[StorageWrite]) -> RecoveredLog:
+def apply_writes(log: RecoveredLog, writes: Sequence[StorageWrite]) -> RecoveredLog:
     """Return the expected state of ``log`` after ``writes``. This is the reference model of the WAL."""
     hard_state = log.hard_state
     boundary = log.boundary
@@ -94,5 +94,5 @@ def apply(log: RecoveredLog, writes: Sequence[StorageWrite]) -> RecoveredLog:
     return RecoveredLog(hard_state, boundary, entries)
 
 
-def indexes(recovered: WalRecoveryState) -> list[int]:
+def get_entry_indexes(recovered: WalRecoveryState) -> list[int]:
     return [e.index for e in recovered.log.entries]

@@ -9,19 +9,19 @@ from typing import Any
 
 from aiohttp import web
 
-from tests.support.cluster.connection import Connection
+from tests.support.cluster.connection import RawHttpConnection
 
 PORT = 8001
 Handler = Callable[[web.BaseRequest], Awaitable[web.StreamResponse]]
 
 
 @asynccontextmanager
-async def server(handler: Handler) -> AsyncIterator[Connection]:
+async def serve_fake_node(handler: Handler) -> AsyncIterator[RawHttpConnection]:
     """Run a fake node that serves requests with ``handler``, and yield a connection to it."""
     runner = web.ServerRunner(web.Server(handler))
     await runner.setup()
     await web.TCPSite(runner, "127.0.0.1", PORT).start()
-    connection = Connection("127.0.0.1", PORT)
+    connection = RawHttpConnection("127.0.0.1", PORT)
     try:
         yield connection
     finally:
@@ -29,7 +29,7 @@ async def server(handler: Handler) -> AsyncIterator[Connection]:
         await runner.cleanup()
 
 
-def respond(status: int, body: Any, headers: dict[str, str] | None = None) -> Handler:
+def respond_with(status: int, body: Any, headers: dict[str, str] | None = None) -> Handler:
     async def handler(request: web.BaseRequest) -> web.Response:
         raw = body if isinstance(body, bytes) else json.dumps(body).encode()
         return web.Response(status=status, body=raw, headers=headers)

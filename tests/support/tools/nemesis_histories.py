@@ -9,26 +9,26 @@ from typing import Any
 
 from raftkv.verify.history import Item, RecordedOutcome
 from tools.nemesis.change_log import Change, ChangeLog
-from tools.nemesis.final_state import Data
-from tools.nemesis.request_log import Request, RevisionTimes, seen_revisions
+from tools.nemesis.final_state import ItemsByKey
+from tools.nemesis.request_log import LoggedRequest, RevisionTimes, seen_revisions
 
 
-def request(kind: str, call: float, end: float, **fields: Any) -> Request:
+def make_request(kind: str, call: float, end: float, **fields: Any) -> LoggedRequest:
     """Build a request, which is successful unless ``fields`` override the outcome."""
     defaults = {"client": "c.1", "outcome": RecordedOutcome.OK, "status": 200}
-    return Request(kind=kind, call=call, end=end, **{**defaults, **fields})
+    return LoggedRequest(kind=kind, call=call, end=end, **{**defaults, **fields})
 
 
-def unknown(kind: str, call: float, **fields: Any) -> Request:
+def make_unknown_request(kind: str, call: float, **fields: Any) -> LoggedRequest:
     """Build a request that received no response."""
-    return request(kind, call, math.inf, outcome=RecordedOutcome.UNKNOWN, status=0, **fields)
+    return make_request(kind, call, math.inf, outcome=RecordedOutcome.UNKNOWN, status=0, **fields)
 
 
-def change_log(*changes: tuple[int, str, str | None] | tuple[int, str, str | None, int]) -> ChangeLog:
+def make_change_log(*changes: tuple[int, str, str | None] | tuple[int, str, str | None, int]) -> ChangeLog:
     """Build a log from (revision, key, value, optional lease), deriving create revisions and versions."""
     complete: list[Change] = []
     for revision, key, value, *lease in changes:
-        old = ChangeLog(complete).at(key, revision - 1)
+        old = ChangeLog(complete).get_at_revision(key, revision - 1)
         if value is None:
             complete.append(Change(revision, key, None))
         else:
@@ -37,9 +37,9 @@ def change_log(*changes: tuple[int, str, str | None] | tuple[int, str, str | Non
     return ChangeLog(complete)
 
 
-def final_data(log: ChangeLog) -> Data:
+def compute_final_data(log: ChangeLog) -> ItemsByKey:
     """Return the contents of the store after the last change."""
-    changes = filter(None, (log.at(key, log.last_revision) for key in log.of_key))
+    changes = filter(None, (log.get_at_revision(key, log.last_revision) for key in log.by_key))
     return {
         change.key.encode(): Item(
             (change.value or "").encode(), change.create_revision, change.revision, change.version
@@ -48,13 +48,13 @@ def final_data(log: ChangeLog) -> Data:
     }
 
 
-def all_violations(workload: ModuleType, requests: Sequence[Request], log: ChangeLog) -> list[str]:
+def find_all_violations(workload: ModuleType, requests: Sequence[LoggedRequest], log: ChangeLog) -> list[str]:
     """Run both checks of ``workload``, and return their violations."""
     return [
-        *workload.check_responses(requests, final_data(log)),
-        *workload.check(requests, log, revision_times(*requests)),
+        *workload.check_responses(requests, compute_final_data(log)),
+        *workload.check(requests, log, make_revision_times(*requests)),
     ]
 
 
-def revision_times(*requests: Request) -> RevisionTimes:
+def make_revision_times(*requests: LoggedRequest) -> RevisionTimes:
     return RevisionTimes(seen_revisions([], requests))

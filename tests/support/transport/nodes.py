@@ -23,21 +23,21 @@ from raftkv.transport.wire.frames import PROTOCOL_VERSION
 from tests.support.waiting import DEADLINE_S
 
 # Links reconnect quickly, and don't time out on a busy machine.
-QUICK = LinkLimits(
+FAST_RETRY_LIMITS = LinkLimits(
     backoff_min_ms=5,
     backoff_max_ms=40,
     connect_timeout_ms=round(1000 * DEADLINE_S),
     ping_interval_ms=round(1000 * DEADLINE_S),
 )
-NOWHERE = "127.0.0.1:1"
+UNREACHABLE_ADDRESS = "127.0.0.1:1"
 
 
-def identity(node: str, *, cluster: str = "c1", **more: Any) -> Hello:
+def make_identity(node: str, *, cluster: str = "c1", **more: Any) -> Hello:
     """Build the hello of ``node``, without a receiver."""
-    return hello(node, cluster_id=cluster, receiver="", **more)
+    return make_hello(node, cluster_id=cluster, receiver="", **more)
 
 
-def hello(node: str = "n2", **fields: Any) -> Hello:
+def make_hello(node: str = "n2", **fields: Any) -> Hello:
     """Build a valid hello to n1, with ``fields`` as overrides."""
     defaults: dict[str, Any] = {
         "version": PROTOCOL_VERSION,
@@ -52,11 +52,11 @@ def hello(node: str = "n2", **fields: Any) -> Hello:
     )
 
 
-def envelope(sender: str, receiver: str, number: int = 0, message: Message | None = None) -> Envelope:
+def make_envelope(sender: str, receiver: str, number: int = 0, message: Message | None = None) -> Envelope:
     return Envelope(NodeId(sender), NodeId(receiver), Term(1), message or HeartbeatReply(round=number))
 
 
-class Node:
+class RecordingPeer:
     """A ``PeerNetwork`` whose callbacks are recorded in order, in ``frames``, ``lost`` and ``changes``."""
 
     def __init__(
@@ -65,7 +65,7 @@ class Node:
         peers: dict[str, str],
         *,
         port: int = 0,
-        limits: LinkLimits = QUICK,
+        limits: LinkLimits = FAST_RETRY_LIMITS,
         cluster: str = "c1",
         incarnation_number: int = 1,
         hints: dict[str, str] | None = None,
@@ -75,18 +75,18 @@ class Node:
         """Create the network. Extra keyword arguments are fields of its hello."""
         self.name = NodeId(name)
         self.frames: list[Sequence[Envelope]] = []
-        self.lost: list[NodeId] = []
-        self.changes: list[tuple[str, str, bool]] = []
-        self.acknowledged = 0  # the acknowledged index that is reported for every peer
+        self.lost_peers: list[NodeId] = []
+        self.link_changes: list[tuple[str, str, bool]] = []
+        self.acknowledged_index = 0  # the acknowledged index that is reported for every peer
         self.bulk_up: list[NodeId] = []
         self.network = PeerNetwork(
-            identity(name, cluster=cluster, incarnation_number=incarnation_number, **more),
+            make_identity(name, cluster=cluster, incarnation_number=incarnation_number, **more),
             PeerCallbacks(
                 on_envelopes=self.frames.append,
-                on_peer_lost=self.lost.append,
+                on_peer_lost=self.lost_peers.append,
                 on_bulk_link_up=self.bulk_up.append,
-                on_link_change=lambda node, direction, up: self.changes.append((node, direction, up)),
-                get_acknowledged_index=lambda node: self.acknowledged,
+                on_link_change=lambda node, direction, up: self.link_changes.append((node, direction, up)),
+                get_acknowledged_index=lambda node: self.acknowledged_index,
                 get_last_index=self.last_index,
             ),
             listen_address=("127.0.0.1", port),
@@ -110,12 +110,12 @@ class Node:
     def port(self) -> int:
         return self.network.listen_address[1]
 
-    def set_peers(self, *others: Node, own_address: str = "") -> None:
+    def set_peers(self, *others: RecordingPeer, own_address: str = "") -> None:
         self.network.set_peers({other.name: other.address for other in others}, own_address)
 
     def move_peer(self, node: str, address: str) -> None:
         """Change the address of ``node``, as a membership change would."""
-        moved(self.network, node, address)
+        set_peer_address(self.network, node, address)
 
     @property
     def envelopes(self) -> list[Envelope]:
@@ -129,18 +129,18 @@ class Node:
             if isinstance(incoming.message, HeartbeatReply)
         ]
 
-    def connected(self) -> bool:
+    def is_connected(self) -> bool:
         return all(view.connected for view in self.network.get_peer_views())
 
 
-def moved(network: PeerNetwork, node: str, address: str) -> None:
+def set_peer_address(network: PeerNetwork, node: str, address: str) -> None:
     network.set_peers(
         {view.node: view.address for view in network.get_peer_views()} | {NodeId(node): address}
     )
 
 
 @asynccontextmanager
-async def running(*nodes: Node) -> AsyncIterator[None]:
+async def running_peers(*nodes: RecordingPeer) -> AsyncIterator[None]:
     """Start ``nodes``, give them each other's real ports, and close them on exit."""
     try:
         for node in nodes:
@@ -164,8 +164,10 @@ async def running(*nodes: Node) -> AsyncIterator[None]:
             await node.network.close()
 
 
-def pair(**settings: Any) -> tuple[Node, Node]:
-    return Node("n1", {"n2": NOWHERE}, **settings), Node("n2", {"n1": NOWHERE}, **settings)
+def make_peer_pair(**settings: Any) -> tuple[RecordingPeer, RecordingPeer]:
+    return RecordingPeer("n1", {"n2": UNREACHABLE_ADDRESS}, **settings), RecordingPeer(
+        "n2", {"n1": UNREACHABLE_ADDRESS}, **settings
+    )
 
 
 def free_port() -> int:
@@ -174,7 +176,7 @@ def free_port() -> int:
 
 
 @asynccontextmanager
-async def raw_link(node: Node) -> AsyncIterator[aiohttp.ClientWebSocketResponse]:
+async def raw_link(node: RecordingPeer) -> AsyncIterator[aiohttp.ClientWebSocketResponse]:
     """Open a WebSocket to ``node``'s peer port, without sending a hello."""
     async with (
         aiohttp.ClientSession() as session,
@@ -183,22 +185,22 @@ async def raw_link(node: Node) -> AsyncIterator[aiohttp.ClientWebSocketResponse]
         yield socket
 
 
-async def greeted(socket: aiohttp.ClientWebSocketResponse, **fields: Any) -> None:
+async def perform_handshake(socket: aiohttp.ClientWebSocketResponse, **fields: Any) -> None:
     """Send a hello, and wait for the response."""
-    await socket.send_bytes(encode_hello(hello(**fields)))
-    response = await received(socket)
+    await socket.send_bytes(encode_hello(make_hello(**fields)))
+    response = await receive_message(socket)
     assert response.type is aiohttp.WSMsgType.BINARY, response
 
 
-async def received(socket: aiohttp.ClientWebSocketResponse) -> aiohttp.WSMessage:
+async def receive_message(socket: aiohttp.ClientWebSocketResponse) -> aiohttp.WSMessage:
     """Receive a message within the deadline. ``receive(timeout)`` would restart its timer at every ping."""
     async with asyncio.timeout(DEADLINE_S):
         return await socket.receive()
 
 
-async def close_of(socket: aiohttp.ClientWebSocketResponse) -> tuple[int, str]:
+async def receive_close(socket: aiohttp.ClientWebSocketResponse) -> tuple[int, str]:
     """Wait for the peer to close the WebSocket, and return the close code and reason."""
-    message = await received(socket)
+    message = await receive_message(socket)
     assert message.type is aiohttp.WSMsgType.CLOSE, message
     return message.data, message.extra or ""
 
@@ -223,7 +225,7 @@ async def silent_server() -> AsyncIterator[str]:
         await server.wait_closed()
 
 
-async def talk(node: Node, data: bytes, *, eof: bool = False) -> bytes:
+async def send_raw_request(node: RecordingPeer, data: bytes, *, eof: bool = False) -> bytes:
     """Send raw ``data`` to the peer port, and return the response head, which may be incomplete."""
     reader, writer = await asyncio.open_connection("127.0.0.1", node.port)
     try:
@@ -240,13 +242,13 @@ async def talk(node: Node, data: bytes, *, eof: bool = False) -> bytes:
         writer.close()
 
 
-def listening(name: str, peers: dict[str, str] | None = None, **settings: Any) -> Node:
+def make_advertising_peer(name: str, peers: dict[str, str] | None = None, **settings: Any) -> RecordingPeer:
     """Create a node that advertises its peer address."""
     port = free_port()
-    return Node(name, peers or {}, port=port, peer_address=f"127.0.0.1:{port}", **settings)
+    return RecordingPeer(name, peers or {}, port=port, peer_address=f"127.0.0.1:{port}", **settings)
 
 
-def frame(payload: bytes) -> bytes:
+def encode_websocket_frame(payload: bytes) -> bytes:
     """Encode a binary WebSocket frame (RFC 6455, section 5.2), for tests that split the stream themselves."""
     size = len(payload)
     masking_key = bytes(4)
@@ -256,5 +258,5 @@ def frame(payload: bytes) -> bytes:
     return bytes([0x82, 0x80 | code]) + size.to_bytes(length_bytes) + masking_key + payload
 
 
-def write(socket: aiohttp.ClientWebSocketResponse, data: bytes) -> None:
+def write_raw(socket: aiohttp.ClientWebSocketResponse, data: bytes) -> None:
     socket._writer.transport.write(data)

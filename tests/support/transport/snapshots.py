@@ -15,53 +15,55 @@ from raftkv.transport.snapshot_transfer import (
     SnapshotRejected,
 )
 from raftkv.transport.wire.snapshot_stream import SnapshotOffer
-from tests.support.transport.nodes import identity
+from tests.support.transport.nodes import make_identity
 
 N1 = NodeId("n1")
 N2 = NodeId("n2")
 
 
 @dataclass
-class Receiver:
+class FakeSnapshotReceiver:
     """The receiver on n1. It records snapshots, unless it is configured to reject, skip or hang."""
 
-    refuses: SnapshotRejected | None = None
-    refuses_chunk: SnapshotRejected | None = None
-    needs: bool = True
+    offer_rejection: SnapshotRejected | None = None
+    chunk_rejection: SnapshotRejected | None = None
+    needs_snapshot: bool = True
     hangs: bool = False  # in ``finish``
     offers: list[tuple[NodeId, SnapshotOffer]] = field(default_factory=list)
     chunks: list[bytes] = field(default_factory=list)
-    ends: list[str] = field(default_factory=list)
+    outcomes: list[str] = field(default_factory=list)
 
-    def offered(self, sender: NodeId, offer: SnapshotOffer) -> IncomingSnapshot | None:
+    def on_offer(self, sender: NodeId, offer: SnapshotOffer) -> IncomingSnapshot | None:
         self.offers.append((sender, offer))
-        if self.refuses is not None:
-            raise self.refuses
-        return self if self.needs else None
+        if self.offer_rejection is not None:
+            raise self.offer_rejection
+        return self if self.needs_snapshot else None
 
     async def write_chunk(self, chunk: bytes) -> None:
-        if self.refuses_chunk is not None:
-            raise self.refuses_chunk
+        if self.chunk_rejection is not None:
+            raise self.chunk_rejection
         self.chunks.append(chunk)
 
     async def finish(self) -> None:
         if self.hangs:
             await asyncio.Event().wait()
-        self.ends.append("finished")
+        self.outcomes.append("finished")
 
     def abort(self) -> None:
-        self.ends.append("given up")
+        self.outcomes.append("given up")
 
 
 @asynccontextmanager
-async def pair(receiving: Receiver, *, cluster: str = "c1") -> AsyncIterator[tuple[PeerNetwork, str]]:
+async def snapshot_peers(
+    receiving: FakeSnapshotReceiver, *, cluster: str = "c1"
+) -> AsyncIterator[tuple[PeerNetwork, str]]:
     """Yield n2's network and the address of n1, which passes snapshots to ``receiving``.
 
     n2 is never started, so there is no link between the nodes.
     """
     receiver = PeerNetwork(
-        identity("n1"),
-        PeerCallbacks(lambda _: None, lambda _: None, receiving.offered),
+        make_identity("n1"),
+        PeerCallbacks(lambda _: None, lambda _: None, receiving.on_offer),
         listen_address=("127.0.0.1", 0),
     )
     receiver.set_peers({N2: "127.0.0.1:1"})
@@ -69,7 +71,7 @@ async def pair(receiving: Receiver, *, cluster: str = "c1") -> AsyncIterator[tup
     host, port = receiver.listen_address
     address = f"{host}:{port}"
     sender = PeerNetwork(
-        identity("n2", cluster=cluster),
+        make_identity("n2", cluster=cluster),
         PeerCallbacks(lambda _: None, lambda _: None),
         listen_address=("127.0.0.1", 0),
     )

@@ -21,13 +21,13 @@ from raftkv.verify.history import (
     Result,
     WriteResult,
 )
-from tests.support.verify.machine import Machine
 from tests.support.verify.notation import LOST, get, put
+from tests.support.verify.oracle import SequentialOracle
 
 History = list[Operation]
 
 
-def any_action(random: Random, keys: int, revision: int) -> Action:
+def generate_action(random: Random, keys: int, revision: int) -> Action:
     key = b"k%d" % random.randrange(keys)
     condition = None
     if random.random() < 0.4:
@@ -44,24 +44,24 @@ def any_action(random: Random, keys: int, revision: int) -> Action:
     return List(limit=random.randint(1, 3), reverse=random.random() < 0.5)
 
 
-def history(random: Random, size: int, *, keys: int, lost: float, overlap: float) -> History:
+def generate_history(random: Random, size: int, *, keys: int, lost: float, overlap: float) -> History:
     """Generate a linearizable history, in which operation i takes effect at time i.
 
     An operation whose response is lost may not take effect at all.
     """
-    machine = Machine()
+    machine = SequentialOracle()
     operations: History = []
     revision = 0
     for index in range(size):
-        action = any_action(random, keys, revision)
+        action = generate_action(random, keys, revision)
         call = index - random.random() * overlap
         end = index + random.random() * overlap
         if random.random() < lost:
             if random.random() < 0.6:
-                machine.do(action)
+                machine.execute(action)
             operations.append(Operation(f"c{index}", action, call, LOST, RecordedOutcome.UNKNOWN))
             continue
-        result = machine.do(action)
+        result = machine.execute(action)
         revision = result.revision or 0
         operations.append(Operation(f"c{index}", action, call, end, RecordedOutcome.OK, result))
     random.shuffle(operations)
@@ -83,7 +83,7 @@ def without_revisions(result: Result | None) -> Result | None:
     return result
 
 
-def hopeless() -> History:
+def make_intractable_history() -> History:
     """Build a history that makes a naive search try every permutation of its writes.
 
     It has 40 concurrent puts, followed by a read of a value that was never written.

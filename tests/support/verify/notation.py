@@ -27,7 +27,7 @@ LOST = math.inf  # the end time of an operation that received no response
 ABSENT = Condition(ConditionKind.ABSENT)
 
 
-def at(*revisions: int) -> Condition:
+def at_revision(*revisions: int) -> Condition:
     return Condition(ConditionKind.REVISION_IN, revisions)
 
 
@@ -83,7 +83,7 @@ def get(
     return operation(client, Get(key, stale), call, end, ReadResult(item, rev))
 
 
-def page(
+def list_page(
     client: str, spec: str, call: float, end: float, rev: int, *, limit: int = 100, more: bool = False
 ) -> Operation:
     """Build a listing of the whole key range that returned the items in ``spec``, such as ``a=1 b=2``."""

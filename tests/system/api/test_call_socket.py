@@ -17,7 +17,7 @@ from raftkv.base.socket_messages import SOCKET_PATH, CallResponse
 from raftkv.config import Address
 from raftkv.launcher import reserve_ports
 from tests.support.certificates import user_files
-from tests.support.server.embedded import put, requiring, role
+from tests.support.server.embedded import make_client_cert_configs, make_role_body, put_json
 from tests.support.waiting import DEADLINE_S
 
 encode = msgspec.msgpack.encode
@@ -28,11 +28,13 @@ decode = msgspec.msgpack.Decoder(list[CallResponse]).decode
 async def node(tmp_path: Path) -> AsyncIterator[Node]:
     (token := tmp_path / "root.token").write_text("0" * 64)
     (port,) = reserve_ports(1)
-    (config,) = requiring(tmp_path, root_token_file=token, metrics_listen=Address("127.0.0.1", port))
+    (config,) = make_client_cert_configs(
+        tmp_path, root_token_file=token, metrics_listen=Address("127.0.0.1", port)
+    )
     async with Node(config) as started, started.client(timeout=DEADLINE_S) as client:
         await client.ready(timeout=DEADLINE_S)
-        await put(client, "/v1/roles/app", role("app/"))
-        await put(client, "/v1/users/alice", {"roles": ["app"]})
+        await put_json(client, "/v1/roles/app", make_role_body("app/"))
+        await put_json(client, "/v1/users/alice", {"roles": ["app"]})
         yield started
 
 

@@ -13,12 +13,12 @@ from dataclasses import replace
 import pytest
 import uvloop
 
-from tests.support.api.client import Connection, request_bytes
+from tests.support.api.client import Connection, encode_http_request
 from tests.support.api.node import LIMITS, RestNode
 from tests.support.loop_thread import LoopThread
 from tests.support.waiting import DEADLINE_S
 
-PUT = request_bytes("PUT", "/v1/kv/a", body=b"v")
+PUT = encode_http_request("PUT", "/v1/kv/a", body=b"v")
 
 
 @pytest.fixture(params=[uvloop.new_event_loop, asyncio.SelectorEventLoop], ids=["uvloop", "asyncio"])
@@ -53,7 +53,7 @@ def test_request_in_kernel_buffer_is_served_during_shutdown(node: RestNode, idle
         await stopping
 
     node.run(stop())
-    reply = idle.reply()
+    reply = idle.read_response()
     assert (reply.status, reply.headers["connection"]) == (201, "close")
 
 
@@ -67,13 +67,13 @@ def test_request_in_kernel_buffer_saves_connection_from_idle_eviction(
         block_the_loop()
 
     node.run(send_and_evict())
-    assert idle.reply().status == 201
+    assert idle.read_response().status == 201
     assert len(node.connections) == 1
 
 
 def test_connection_reset_cancels_pending_watch(node: RestNode) -> None:
     with socket.create_connection(("127.0.0.1", node.port)) as client:
-        client.sendall(request_bytes("GET", "/v1/watch?key=a"))
+        client.sendall(encode_http_request("GET", "/v1/watch?key=a"))
         node.wait(lambda: len(node.service.hub) == 1)
         client.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
     node.wait(lambda: not len(node.service.hub))
@@ -86,7 +86,7 @@ def test_client_that_stops_reading_is_reset_and_its_memory_is_released(node: Res
         strict.store.put(b"a", bytes(16 << 20), None)
         stuck.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
         stuck.connect(("127.0.0.1", strict.port))
-        stuck.sendall(request_bytes("GET", "/v1/kv/a"))
+        stuck.sendall(encode_http_request("GET", "/v1/kv/a"))
         assert stuck.recv(1)
         strict.wait_for_no_connections()
         assert strict.budget.used_bytes == 0

@@ -8,7 +8,7 @@ from math import inf
 import pytest
 
 from tests.support.api.node import RestNode
-from tests.support.backup.files import KEYS
+from tests.support.backup.files import SAMPLE_KEY_COUNT
 from tests.support.logs import capture_logs
 from tests.support.loop_thread import LoopThread
 from tests.support.waiting import DEADLINE_S
@@ -32,7 +32,7 @@ def _quiet() -> Iterator[None]:
 def node(loop_thread: LoopThread) -> Iterator[RestNode]:
     """A node with keys."""
     node = RestNode(loop_thread)
-    for number in range(KEYS):
+    for number in range(SAMPLE_KEY_COUNT):
         node.store.put(b"k%06d" % number, bytes(100), None)
     yield node
     node.close()

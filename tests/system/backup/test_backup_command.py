@@ -14,9 +14,9 @@ from pathlib import Path
 import pytest
 
 from raftkv.base.cluster_id import CLUSTER_HEADER
-from tests.support.api.node import BACKED_UP, OWNER, RestNode
-from tests.support.backup.commands import backup, run
-from tests.support.backup.files import KEYS, content, sample
+from tests.support.api.node import BACKUP_META, OWNER, RestNode
+from tests.support.backup.commands import run_backup, run_cli
+from tests.support.backup.files import SAMPLE_KEY_COUNT, encode_backup, make_sample_machine
 from tests.support.loop_thread import LoopThread
 from tests.support.waiting import DEADLINE_S
 
@@ -24,7 +24,7 @@ from tests.support.waiting import DEADLINE_S
 DEAD_URL = "http://127.0.0.1:1"
 
 
-class Canned:
+class CannedEndpoint:
     """An endpoint that sends the same bytes after each request, and then closes the connection."""
 
     def __init__(self, loop_thread: LoopThread, response: bytes) -> None:
@@ -40,15 +40,15 @@ class Canned:
             writer.write(self._response)
 
 
-Serve = Callable[[bytes], Canned]
+Serve = Callable[[bytes], CannedEndpoint]
 
 
 @pytest.fixture
 def serve(loop_thread: LoopThread) -> Iterator[Serve]:
     with ExitStack() as stack:
 
-        def serve(response: bytes) -> Canned:
-            canned = Canned(loop_thread, response)
+        def serve(response: bytes) -> CannedEndpoint:
+            canned = CannedEndpoint(loop_thread, response)
             stack.callback(loop_thread.call, canned.server.close)
             return canned
 
@@ -68,42 +68,42 @@ def problem(status: int, code: str) -> bytes:
 
 def test_backup_writes_snapshot_to_private_file_and_prints_summary(node: RestNode, tmp_path: Path) -> None:
     path = tmp_path / "today.snap"
-    result = backup(path, endpoints=node.url)
+    result = run_backup(path, endpoints=node.url)
     size = path.stat().st_size
     summary = f"{path}: 3,000 keys at revision 3000, {size / 1024:.1f} KiB, from {node.url}\n"
     assert (result.exit_code, result.output) == (0, summary)
-    assert path.read_bytes() == content(node.service.machine)
+    assert path.read_bytes() == encode_backup(node.service.machine)
     assert path.stat().st_mode & 0o777 == 0o600, "all values are in it"
     assert list(tmp_path.iterdir()) == [path]
 
 
 def test_backup_json_output_matches_snapshot_verify(node: RestNode, tmp_path: Path) -> None:
     path = tmp_path / "today.snap"
-    saved = json.loads(backup(path, "--output", "json", endpoints=node.url).output)
-    verified = json.loads(run("snapshot", "verify", path, "--output", "json").output)
+    saved = json.loads(run_backup(path, "--output", "json", endpoints=node.url).output)
+    verified = json.loads(run_cli("snapshot", "verify", path, "--output", "json").output)
     for document in (saved, verified):
-        assert (document["keys"], document["revision"]) == (KEYS, KEYS)
-        assert (document["index"], document["term"]) == (BACKED_UP.index, BACKED_UP.term)
+        assert (document["keys"], document["revision"]) == (SAMPLE_KEY_COUNT, SAMPLE_KEY_COUNT)
+        assert (document["index"], document["term"]) == (BACKUP_META.index, BACKUP_META.term)
         assert (document["cluster_id"], document["node"]) == (OWNER.cluster_id, OWNER.node_id)
         assert document["bytes"] == path.stat().st_size
     assert saved["sha256"] == verified["sha256"]
 
 
 def test_backup_to_stdout_prints_summary_on_stderr(node: RestNode) -> None:
-    result = run("backup", "-", "--endpoints", node.url)
+    result = run_cli("backup", "-", "--endpoints", node.url)
     assert result.exit_code == 0
-    assert result.stdout_bytes == content(node.service.machine)
+    assert result.stdout_bytes == encode_backup(node.service.machine)
     assert result.stderr.startswith("standard output: 3,000 keys")
 
 
 def test_existing_file_is_overwritten_only_with_force(node: RestNode, tmp_path: Path) -> None:
     path = tmp_path / "today.snap"
     path.write_bytes(b"yesterday's")
-    result = backup(path, endpoints=node.url)
+    result = run_backup(path, endpoints=node.url)
     assert (result.exit_code, path.read_bytes()) == (1, b"yesterday's")
     assert "--force" in result.output
-    assert backup(path, "--force", endpoints=node.url).exit_code == 0
-    assert path.read_bytes() == content(node.service.machine)
+    assert run_backup(path, "--force", endpoints=node.url).exit_code == 0
+    assert path.read_bytes() == encode_backup(node.service.machine)
 
 
 def test_backup_tries_next_endpoint_on_failure_before_first_byte(
@@ -116,7 +116,7 @@ def test_backup_tries_next_endpoint_on_failure_before_first_byte(
         response(b"", missing_bytes=10),
     )
     failing = list(map(serve, failures))
-    result = backup(
+    result = run_backup(
         tmp_path / "b", endpoints=",".join([DEAD_URL, *(endpoint.url for endpoint in failing), node.url])
     )
     assert result.exit_code == 0, result.output
@@ -125,8 +125,8 @@ def test_backup_tries_next_endpoint_on_failure_before_first_byte(
 
 @pytest.mark.usefixtures("no_retries")
 def test_backup_exits_4_without_quorum_or_reachable_node(serve: Serve, tmp_path: Path) -> None:
-    assert backup(tmp_path / "b", endpoints=serve(problem(503, "no_quorum")).url).exit_code == 4
-    assert backup(tmp_path / "b", endpoints=DEAD_URL).exit_code == 4
+    assert run_backup(tmp_path / "b", endpoints=serve(problem(503, "no_quorum")).url).exit_code == 4
+    assert run_backup(tmp_path / "b", endpoints=DEAD_URL).exit_code == 4
     assert list(tmp_path.iterdir()) == []
 
 
@@ -136,10 +136,10 @@ def test_truncated_download_fails_without_failover_and_leaves_no_file(
     size_bytes: int, missing_bytes: int, serve: Serve, tmp_path: Path
 ) -> None:
     path = tmp_path / "b"
-    whole = content(sample())
+    whole = encode_backup(make_sample_machine())
     one = serve(response(whole[:size_bytes], missing_bytes=missing_bytes))
     two = serve(response(whole))
-    result = backup(path, endpoints=f"{one.url},{two.url}")
+    result = run_backup(path, endpoints=f"{one.url},{two.url}")
     assert result.exit_code == 1
     assert result.output.startswith(f"Error: {one.url}")
     assert ("No backup was made" if missing_bytes else f"{path}: damaged at byte ") in result.output
@@ -147,16 +147,16 @@ def test_truncated_download_fails_without_failover_and_leaves_no_file(
 
 
 def test_html_response_is_rejected_as_incomplete_backup(serve: Serve, tmp_path: Path) -> None:
-    result = backup(tmp_path / "b", endpoints=serve(response(b"<html>" * 1000)).url)
+    result = run_backup(tmp_path / "b", endpoints=serve(response(b"<html>" * 1000)).url)
     assert result.exit_code == 1
     assert "sent an incomplete backup" in result.output
 
 
 def test_unwritable_destination_exits_1_with_reason(node: RestNode, tmp_path: Path) -> None:
-    result = backup(tmp_path / "missing" / "b", endpoints=node.url)
+    result = run_backup(tmp_path / "missing" / "b", endpoints=node.url)
     assert (result.exit_code, result.output) == (1, f"Error: {tmp_path}/missing isn't a directory\n")
     (tmp_path / "b.tmp").mkdir()
-    result = backup(tmp_path / "b", endpoints=node.url)
+    result = run_backup(tmp_path / "b", endpoints=node.url)
     assert (result.exit_code, result.output) == (1, f"Error: {tmp_path}/b.tmp: Is a directory\n")
     assert not (tmp_path / "b").exists()
 
@@ -172,7 +172,7 @@ def test_backup_corrupted_on_disk_is_detected_and_removed(
             file.write(b"\xff")
 
     monkeypatch.setattr("raftkv.backup.download.os.fsync", fsync)
-    result = backup(tmp_path / "b", endpoints=node.url)
+    result = run_backup(tmp_path / "b", endpoints=node.url)
     assert result.exit_code == 1
     assert "can't be read back" in result.output
     assert list(tmp_path.iterdir()) == []
@@ -186,13 +186,13 @@ def test_scheduled_backup_locks_directory_and_exits_0_on_sigterm(node: RestNode,
         try:
             assert process.stdout is not None
             summary = process.stdout.readline().decode()
-            second = run(*arguments)
+            second = run_cli(*arguments)
             process.send_signal(signal.SIGTERM)
             assert process.wait(DEADLINE_S) == 0
         finally:
             process.kill()
     (path,) = directory.glob("raftkv-*")
     assert summary.startswith(f"{path}: 3,000 keys at revision 3000")
-    assert path.read_bytes() == content(node.service.machine)
+    assert path.read_bytes() == encode_backup(node.service.machine)
     assert second.exit_code == 1
     assert f"in use by another raftkv backup, process {process.pid}" in second.output

@@ -23,9 +23,9 @@ from raftkv.backup.s3 import PART_BYTES
 from raftkv.backup.schedule import next_backup_path, run_backup_schedule
 from raftkv.storage.segment import OwningNode
 from raftkv.storage.snapshot import SnapshotEncoder
-from tests.support.api.node import BACKED_UP, OWNER, RestNode
-from tests.support.backup.commands import run
-from tests.support.backup.files import CLUSTER, KEYS, failing_with, tar_file
+from tests.support.api.node import BACKUP_META, OWNER, RestNode
+from tests.support.backup.commands import run_cli
+from tests.support.backup.files import CLUSTER, SAMPLE_KEY_COUNT, make_failing_syscall, write_tar_backup
 from tests.support.s3 import BUCKET, s3_server
 from tests.support.waiting import DEADLINE_S
 
@@ -39,7 +39,7 @@ def s3(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
 @pytest.fixture(params=["directory", "directory without hard links", "s3"])
 def bucket(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> BackupBucket:
     if request.param == "directory without hard links":
-        monkeypatch.setattr(os, "link", failing_with(errno.EPERM))
+        monkeypatch.setattr(os, "link", make_failing_syscall(errno.EPERM))
     if request.param != "s3":
         return BackupBucket.from_url(str(tmp_path / "backup"), create=True)
     request.getfixturevalue("s3")
@@ -97,14 +97,17 @@ def test_s3_errors_state_cause_without_leaking_secret_key(
 @pytest.mark.usefixtures("s3")
 def test_single_backup_in_s3_is_saved_verified_and_restored(node: RestNode, tmp_path: Path) -> None:
     url = f"{BUCKET}/single/one.snap"
-    assert run("backup", url, "--endpoints", node.url).exit_code == 0
-    assert "already exists" in run("backup", url, "--endpoints", node.url).stderr
-    assert "is a directory" in run("backup", f"{BUCKET}/single", "--endpoints", node.url).stderr
-    assert "bucket doesn't exist" in run("backup", "s3://nowhere/x", "--endpoints", node.url).stderr
-    assert backup.verify(url)["keys"] == KEYS
-    assert backup.restore(url, tmp_path / "n1", node_id="n1", cluster=CLUSTER)["backup"]["keys"] == KEYS
-    assert "has no backup" in run("snapshot", "verify", f"{url}2").stderr
-    assert "with a single moment" in run("snapshot", "verify", url, "--to", "1h").stderr
+    assert run_cli("backup", url, "--endpoints", node.url).exit_code == 0
+    assert "already exists" in run_cli("backup", url, "--endpoints", node.url).stderr
+    assert "is a directory" in run_cli("backup", f"{BUCKET}/single", "--endpoints", node.url).stderr
+    assert "bucket doesn't exist" in run_cli("backup", "s3://nowhere/x", "--endpoints", node.url).stderr
+    assert backup.verify(url)["keys"] == SAMPLE_KEY_COUNT
+    assert (
+        backup.restore(url, tmp_path / "n1", node_id="n1", cluster=CLUSTER)["backup"]["keys"]
+        == SAMPLE_KEY_COUNT
+    )
+    assert "has no backup" in run_cli("snapshot", "verify", f"{url}2").stderr
+    assert "with a single moment" in run_cli("snapshot", "verify", url, "--to", "1h").stderr
 
 
 @pytest.mark.usefixtures("s3")
@@ -124,9 +127,11 @@ def test_s3_rotation_deletes_oldest_backup_but_keeps_other_clusters_backup(
     directory = parse_location(f"{BUCKET}/nightly/")
     warnings = list[str]()
     foreign = next_backup_path(directory, datetime(2026, 1, 1, tzinfo=UTC))
-    other = SnapshotEncoder(OwningNode("f" * 16, OWNER.node_id), BACKED_UP)
+    other = SnapshotEncoder(OwningNode("f" * 16, OWNER.node_id), BACKUP_META)
     with open_destination(str(foreign)) as sink:
-        sink.write(tar_file(tmp_path, g1=other.encode_header(b"") + other.encode_trailer()).read_bytes())
+        sink.write(
+            write_tar_backup(tmp_path, g1=other.encode_header(b"") + other.encode_trailer()).read_bytes()
+        )
     saved: list[str] = []
 
     def exit_when_done() -> None:

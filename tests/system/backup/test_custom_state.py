@@ -6,25 +6,25 @@ import asyncio
 from pathlib import Path
 
 from raftkv import Node
-from tests.support.backup.commands import run
-from tests.support.server.embedded import configs
-from tests.support.state_machine.words import Words
+from tests.support.backup.commands import run_cli
+from tests.support.server.embedded import make_configs
+from tests.support.state_machine.words import WordListMachine
 
 
 async def test_custom_state_is_backed_up_verified_and_restored(tmp_path: Path) -> None:
     path = tmp_path / "backup.snap"
-    (config,) = configs(tmp_path / "source", 1)
-    async with Node(config, Words()) as node:
+    (config,) = make_configs(tmp_path / "source", 1)
+    async with Node(config, WordListMachine()) as node:
         await node.propose(b"one")
-        result = await asyncio.to_thread(run, "backup", path, "--endpoints", node.url)
+        result = await asyncio.to_thread(run_cli, "backup", path, "--endpoints", node.url)
         assert result.exit_code == 0, result.output
         assert "and the custom state" in result.output
 
-    result = await asyncio.to_thread(run, "snapshot", "verify", "--restore", path)
+    result = await asyncio.to_thread(run_cli, "snapshot", "verify", "--restore", path)
     assert result.exit_code == 0, result.output
     assert "of custom state" in result.output
 
-    (config,) = configs(tmp_path / "restored", 1, restore_from=str(path))
-    async with Node(config, Words()) as node:
+    (config,) = make_configs(tmp_path / "restored", 1, restore_from=str(path))
+    async with Node(config, WordListMachine()) as node:
         await node.barrier()
         assert node.machine.words == ["one"]

@@ -10,7 +10,7 @@ from pathlib import Path
 
 from raftkv import Client, backup
 from tests.support.api.node import RestNode
-from tests.support.backup.files import KEYS, content, started
+from tests.support.backup.files import SAMPLE_KEY_COUNT, encode_backup, load_restored_state
 from tests.support.waiting import DEADLINE_S
 
 PAGE = Path(__file__).parents[3] / "docs" / "operations" / "backups.md"
@@ -25,13 +25,13 @@ def test_documented_backup_example_runs_without_cli_dependencies(node: RestNode,
         [sys.executable, "-c", prelude + program], cwd=tmp_path, capture_output=True, text=True, check=False
     )
     assert (result.returncode, result.stderr) == (0, "")
-    assert result.stdout.startswith(f"{KEYS} keys, ")
-    assert len(started(tmp_path / "copy" / "n1").machine.store) == KEYS
+    assert result.stdout.startswith(f"{SAMPLE_KEY_COUNT} keys, ")
+    assert len(load_restored_state(tmp_path / "copy" / "n1").machine.store) == SAMPLE_KEY_COUNT
 
 
 def test_save_writes_backup_to_file_object(node: RestNode) -> None:
     file = io.BytesIO()
     with Client(node.url, timeout=DEADLINE_S) as client:
         saved = backup.save(client, file)
-    assert file.getvalue() == content(node.service.machine)
-    assert (saved["file"], saved["keys"], saved["bytes"]) == (None, KEYS, file.tell())
+    assert file.getvalue() == encode_backup(node.service.machine)
+    assert (saved["file"], saved["keys"], saved["bytes"]) == (None, SAMPLE_KEY_COUNT, file.tell())

@@ -18,8 +18,8 @@ from raftkv.backup.continuous.bucket import BackupBucket
 from raftkv.backup.s3_path import S3Path
 from raftkv.backup.schedule import run_backup_schedule
 from tests.support.api.node import RestNode
-from tests.support.backup.commands import run
-from tests.support.backup.files import KEYS
+from tests.support.backup.commands import run_cli
+from tests.support.backup.files import SAMPLE_KEY_COUNT
 from tests.support.s3 import BUCKET, use_s3_at
 from tests.support.waiting import DEADLINE_S
 
@@ -27,7 +27,7 @@ CONTENT = os.urandom(2 << 20)
 OBJECT = f"{BUCKET}/one"
 
 # A server may reject a range, ignore it, or send it with status 200, as rclone does.
-WAYS_WITH_RANGES = ["", "ranges", "ranges: ignored", "ranges: status"]
+RANGE_BEHAVIORS = ["", "ranges", "ranges: ignored", "ranges: status"]
 
 
 class Server(ThreadingHTTPServer):
@@ -139,14 +139,14 @@ def server(monkeypatch: pytest.MonkeyPatch) -> Iterator[Server]:
         server.shutdown()
 
 
-@pytest.mark.parametrize("lacks", [*WAYS_WITH_RANGES, "listings", "conditions", "deletions"])
+@pytest.mark.parametrize("lacks", [*RANGE_BEHAVIORS, "listings", "conditions", "deletions"])
 def test_single_backup_needs_only_plain_s3_get_and_put(server: Server, node: RestNode, lacks: str) -> None:
     server.lacks = lacks
-    assert run("backup", OBJECT, "--endpoints", node.url).exit_code == 0
-    assert backup.verify(OBJECT)["keys"] == KEYS
+    assert run_cli("backup", OBJECT, "--endpoints", node.url).exit_code == 0
+    assert backup.verify(OBJECT)["keys"] == SAMPLE_KEY_COUNT
 
 
-@pytest.mark.parametrize("lacks", WAYS_WITH_RANGES)
+@pytest.mark.parametrize("lacks", RANGE_BEHAVIORS)
 def test_reader_seeks_to_any_offset_with_or_without_range_support(server: Server, lacks: str) -> None:
     server.lacks = lacks
     server.objects["one"] = CONTENT
@@ -162,7 +162,7 @@ def test_reader_seeks_to_any_offset_with_or_without_range_support(server: Server
         assert 1_000_000 in server.sent_from
 
 
-@pytest.mark.parametrize("lacks", WAYS_WITH_RANGES)
+@pytest.mark.parametrize("lacks", RANGE_BEHAVIORS)
 def test_interrupted_download_resumes_only_while_making_progress(server: Server, lacks: str) -> None:
     server.lacks = lacks
     server.objects["one"] = CONTENT
@@ -176,7 +176,7 @@ def test_interrupted_download_resumes_only_while_making_progress(server: Server,
         file.read()
 
 
-@pytest.mark.parametrize("lacks", WAYS_WITH_RANGES)
+@pytest.mark.parametrize("lacks", RANGE_BEHAVIORS)
 def test_download_fails_if_object_is_replaced_midway(server: Server, lacks: str) -> None:
     server.lacks = lacks
     server.objects["one"] = CONTENT
@@ -220,7 +220,7 @@ def back_up_twice(node: RestNode) -> list[str]:
     return warnings
 
 
-@pytest.mark.parametrize("lacks", [*WAYS_WITH_RANGES, "conditions"])
+@pytest.mark.parametrize("lacks", [*RANGE_BEHAVIORS, "conditions"])
 def test_backup_rotation_needs_neither_ranges_nor_conditional_writes(
     server: Server, node: RestNode, lacks: str
 ) -> None:
@@ -241,7 +241,7 @@ def test_backup_rotation_warns_if_delete_fails_or_listing_is_empty(
 
 def test_scheduled_backup_exits_1_if_listing_is_unsupported(server: Server, node: RestNode) -> None:
     server.lacks = "listings"
-    failed = run("backup", "--every", "1h", f"{BUCKET}/nightly", "--endpoints", node.url)
+    failed = run_cli("backup", "--every", "1h", f"{BUCKET}/nightly", "--endpoints", node.url)
     assert failed.exit_code == 1
     assert "can't list objects" in failed.stderr
 

@@ -13,13 +13,13 @@ from raftkv import backup
 from raftkv.server.embedding import Node
 from raftkv.state_machine.commands.commands import BatchId
 from raftkv.state_machine.commands.features import FEATURE_LEVEL
-from tests.support.backup.commands import run
-from tests.support.backup.files import content, sample
+from tests.support.backup.commands import run_cli
+from tests.support.backup.files import encode_backup, make_sample_machine
 from tests.support.state_machine.encoded import (
     encode_delete,
     encode_grant,
+    encode_idempotent,
     encode_level,
-    encode_once,
     encode_put,
 )
 from tests.support.waiting import DEADLINE_S
@@ -30,17 +30,17 @@ KEYS = 1_000  # excluding the leased key
 @pytest.fixture
 def file(tmp_path: Path) -> Path:
     path = tmp_path / "today.snap"
-    machine = sample(KEYS)
+    machine = make_sample_machine(KEYS)
     commands = [encode_level(FEATURE_LEVEL), encode_grant(60_000), encode_put(b"leased", b"v", lease=1)]
-    commands += [encode_once("token", b"print", encode_put(b"once", b"v")), encode_delete(b"k000007")]
+    commands += [encode_idempotent("token", b"print", encode_put(b"once", b"v")), encode_delete(b"k000007")]
     machine.apply(0, machine.encode_batch(BatchId("n1", 1, 1, 1), commands))
     assert len(machine.store) == KEYS + 1
-    path.write_bytes(content(machine))
+    path.write_bytes(encode_backup(machine))
     return path
 
 
 def test_trial_restore_starts_three_nodes_and_compares_all_unleased_keys(file: Path) -> None:
-    result = run("snapshot", "verify", "--restore", file, "--output", "json")
+    result = run_cli("snapshot", "verify", "--restore", file, "--output", "json")
     assert result.exit_code == 0, result.output
     restored = json.loads(result.output)["restored"]
     assert (restored["nodes"], restored["compared_keys"]) == (3, KEYS)
@@ -57,7 +57,7 @@ def test_trial_restore_fails_if_restored_keys_differ_from_backup(
             await client.put("k000001", b"changed")
 
     monkeypatch.setattr(Node, "barrier", write)
-    result = run("snapshot", "verify", "--restore", file)
+    result = run_cli("snapshot", "verify", "--restore", file)
     assert result.exit_code == 1
     assert "the keys of the restored" in result.output
 

@@ -5,11 +5,22 @@ from __future__ import annotations
 import pytest
 
 from tests.support.api.node import LoopThread, RestNode
-from tests.support.cli.faults import CUT, CUT_LATE, DEAD_URL, GARBAGE, HALF, HASTY, Fault, faulty_nodes
+from tests.support.cli.faults import (
+    CLOSE_AFTER_EXECUTING,
+    CLOSE_BEFORE_EXECUTING,
+    DEAD_URL,
+    FORWARD_HEADERS_ONLY,
+    GARBAGE,
+    TRUNCATE_RESPONSE,
+    Fault,
+    faulty_nodes,
+)
 from tests.support.cli.run_commands import run_at
 
 
-@pytest.mark.parametrize("fault", [CUT, CUT_LATE, HALF, GARBAGE], ids=str)
+@pytest.mark.parametrize(
+    "fault", [CLOSE_BEFORE_EXECUTING, CLOSE_AFTER_EXECUTING, TRUNCATE_RESPONSE, GARBAGE], ids=str
+)
 def test_broken_connection_fails_over_read_but_write_exits_3_without_retry(
     thread: LoopThread, fault: Fault
 ) -> None:
@@ -23,7 +34,7 @@ def test_broken_connection_fails_over_read_but_write_exits_3_without_retry(
 
 
 def test_body_rejected_during_upload_exits_1_with_limit_error(thread: LoopThread) -> None:
-    with faulty_nodes(thread, HASTY) as (node,):
+    with faulty_nodes(thread, FORWARD_HEADERS_ONLY) as (node,):
         result = run_at(node.url, "put", "k", "-", stdin=b"x" * (32 << 20))
     assert (result.exit_code, "over the limit" in result.stderr) == (1, True), result.stderr
 

@@ -21,10 +21,10 @@ import pytest
 
 from raftkv.cli.coordination import child
 from tests.support.api.node import RestNode
-from tests.support.cli.holders import JOB, leases_in
-from tests.support.cli.processes import children
-from tests.support.cli.run_commands import says, started, variables
-from tests.support.scale import spread, spread_rows
+from tests.support.cli.lock_holders import JOB, list_queued_leases
+from tests.support.cli.processes import list_child_pids
+from tests.support.cli.run_commands import build_cli_environment, read_output_line, spawn_cli
+from tests.support.scale import sample_case_rows, sample_cases
 from tests.support.state_machine.encoded import encode_revoke
 from tests.support.waiting import DEADLINE_S, block_until
 
@@ -32,7 +32,7 @@ TTL = "1h"
 ENDLESS_LEASE = (sys.executable, "-m", "tests.support.cli.endless_lease")
 WORKER = "while :; do sleep 0.05; done"
 SCRIPT = ("sh", "-c", f"sh -c 'echo runs; {WORKER}'; echo went on")
-STUBBORN = ("sh", "-c", f"sh -c 'trap \"\" TERM; echo runs; {WORKER}'; echo went on")
+IGNORES_SIGTERM = ("sh", "-c", f"sh -c 'trap \"\" TERM; echo runs; {WORKER}'; echo went on")
 HOLDERS = {
     "lock": ("lock", "job"),
     "election": ("election", "campaign", "job"),
@@ -40,47 +40,50 @@ HOLDERS = {
 }
 
 
-def holding(node: RestNode, holder: str, *command: str) -> AbstractContextManager[subprocess.Popen[bytes]]:
-    return started(
+def start_holder(
+    node: RestNode, holder: str, *command: str
+) -> AbstractContextManager[subprocess.Popen[bytes]]:
+    return spawn_cli(
         node, *HOLDERS[holder], "--ttl", TTL, "--grace", "300ms", "--", *command, program=ENDLESS_LEASE
     )
 
 
-def ended(process: subprocess.Popen[bytes]) -> bytes:
+def wait_for_exit(process: subprocess.Popen[bytes]) -> bytes:
     """Wait until all of the command's processes have exited, and return their remaining output."""
     return process.communicate(timeout=DEADLINE_S)[0]
 
 
 @pytest.mark.parametrize(
-    ("holder", "script"), spread_rows([*((holder, SCRIPT) for holder in HOLDERS), ("service", STUBBORN)], 3)
+    ("holder", "script"),
+    sample_case_rows([*((holder, SCRIPT) for holder in HOLDERS), ("service", IGNORES_SIGTERM)], 3),
 )
 def test_process_tree_is_terminated_when_lease_is_revoked(
     node: RestNode, holder: str, script: tuple[str, ...]
 ) -> None:
-    with holding(node, holder, *script) as process:
-        assert says(process) == b"runs\n"
+    with start_holder(node, holder, *script) as process:
+        assert read_output_line(process) == b"runs\n"
         node.run(node.service.propose(encode_revoke(1)))
-        assert ended(process) == b""
+        assert wait_for_exit(process) == b""
         assert process.returncode == 1
 
 
-@pytest.mark.parametrize("holder", spread(HOLDERS, 3))
+@pytest.mark.parametrize("holder", sample_cases(HOLDERS, 3))
 def test_process_tree_is_terminated_when_raftkv_is_killed(node: RestNode, holder: str) -> None:
-    with holding(node, holder, *STUBBORN) as process:
-        assert says(process) == b"runs\n"
+    with start_holder(node, holder, *IGNORES_SIGTERM) as process:
+        assert read_output_line(process) == b"runs\n"
         os.killpg(process.pid, signal.SIGKILL)  # raftkv's entire process group
-        assert ended(process) == b""
+        assert wait_for_exit(process) == b""
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="other systems can't do this")
 def test_process_tree_is_terminated_when_raftkv_and_watchdog_are_killed(node: RestNode) -> None:
-    with holding(node, "lock", *STUBBORN) as process:
-        assert says(process) == b"runs\n"
-        both = [process.pid, *children(process.pid, watchdogs=True)]
+    with start_holder(node, "lock", *IGNORES_SIGTERM) as process:
+        assert read_output_line(process) == b"runs\n"
+        both = [process.pid, *list_child_pids(process.pid, watchdogs=True)]
         for number in (signal.SIGSTOP, signal.SIGKILL):  # neither may react to the other's death
             for pid in both:
                 os.kill(pid, number)
-        assert ended(process) == b""
+        assert wait_for_exit(process) == b""
 
 
 SUSPENDS_ITSELF = """
@@ -97,36 +100,36 @@ with supervise_command(tuple(sys.argv[1:]), {}, grace_s=10, lease=(0.5, float("i
 def test_command_is_terminated_at_lease_deadline_while_raftkv_is_suspended(node: RestNode) -> None:
     """Another client can acquire the lock while raftkv is unable to react."""
     program = (sys.executable, "-c", SUSPENDS_ITSELF)
-    with started(node, *SCRIPT, program=program, stdin=subprocess.PIPE) as process:
-        assert says(process) == b"runs\n"
+    with spawn_cli(node, *SCRIPT, program=program, stdin=subprocess.PIPE) as process:
+        assert read_output_line(process) == b"runs\n"
         os.write(process.stdin.fileno(), b"\n")
         os.waitpid(process.pid, os.WUNTRACED)
-        block_until(lambda: not children(process.pid, watchdogs=False), "the end of the command")
+        block_until(lambda: not list_child_pids(process.pid, watchdogs=False), "the end of the command")
         process.send_signal(signal.SIGCONT)
-        assert ended(process) == b"True True\n"
+        assert wait_for_exit(process) == b"True True\n"
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT, signal.SIGHUP])
 def test_signal_terminates_process_tree_and_releases_lock(node: RestNode, number: signal.Signals) -> None:
     """A signal ends the script; its worker in the background ignores it."""
     script = ("sh", "-c", f"sh -c 'trap \"\" TERM INT HUP; echo runs; {WORKER}' & wait")
-    with holding(node, "lock", *script) as process:
-        assert says(process) == b"runs\n"
+    with start_holder(node, "lock", *script) as process:
+        assert read_output_line(process) == b"runs\n"
         process.send_signal(number)
-        assert ended(process) == b""
+        assert wait_for_exit(process) == b""
         assert process.returncode == 128 + number
-    assert leases_in(node, JOB) == []
+    assert list_queued_leases(node, JOB) == []
 
 
 def test_leftover_background_process_is_stopped_before_lock_is_released(node: RestNode) -> None:
     worker = f"trap 'echo told; read line <&3; exit' TERM; echo runs; {WORKER}"
     script = f"exec 3<&0; ({worker}) & read line; exit 5"
     line = ("lock", "job", "--ttl", TTL, "--grace", "1h", "--", "sh", "-c", script)
-    with started(node, *line, stdin=subprocess.PIPE) as process:
-        assert says(process) == b"runs\n"
+    with spawn_cli(node, *line, stdin=subprocess.PIPE) as process:
+        assert read_output_line(process) == b"runs\n"
         os.write(process.stdin.fileno(), b"\n")
-        assert (says(process), leases_in(node, JOB)) == (b"told\n", [1])
-        assert (ended(process), process.returncode, leases_in(node, JOB)) == (b"", 5, [])
+        assert (read_output_line(process), list_queued_leases(node, JOB)) == (b"told\n", [1])
+        assert (wait_for_exit(process), process.returncode, list_queued_leases(node, JOB)) == (b"", 5, [])
 
 
 def test_sigterm_is_forwarded_only_to_main_process(node: RestNode) -> None:
@@ -134,11 +137,11 @@ def test_sigterm_is_forwarded_only_to_main_process(node: RestNode) -> None:
     worker = "(echo runs; read line <&3; echo finished) &"
     script = f"exec 3<&0; trap 'echo told; wait; exit 5' TERM; {worker} wait"
     line = ("lock", "job", "--ttl", TTL, "--grace", "1h", "--", "sh", "-c", script)
-    with started(node, *line, stdin=subprocess.PIPE) as process:
-        assert says(process) == b"runs\n"
+    with spawn_cli(node, *line, stdin=subprocess.PIPE) as process:
+        assert read_output_line(process) == b"runs\n"
         process.terminate()
-        assert says(process) == b"told\n"
-        assert (ended(process), process.returncode) == (b"finished\n", 5)
+        assert read_output_line(process) == b"told\n"
+        assert (wait_for_exit(process), process.returncode) == (b"finished\n", 5)
 
 
 ADOPTS_ORPHANS = """
@@ -152,14 +155,14 @@ os.execv(sys.executable, [sys.executable, "-m", "raftkv", *sys.argv[1:]])
 def test_raftkv_reaps_adopted_orphan_processes(node: RestNode) -> None:
     """This matters when raftkv is PID 1 in a container."""
     line = ("lock", "job", "--ttl", TTL, "--", "sh", "-c", "(sleep 3600 & echo $!); read line; exit 5")
-    with started(
+    with spawn_cli(
         node, *line, program=(sys.executable, "-c", ADOPTS_ORPHANS), stdin=subprocess.PIPE
     ) as process:
-        orphan = int(says(process))
-        block_until(lambda: orphan in children(process.pid, watchdogs=False))
+        orphan = int(read_output_line(process))
+        block_until(lambda: orphan in list_child_pids(process.pid, watchdogs=False))
         os.kill(orphan, signal.SIGKILL)
         block_until(lambda: not Path(f"/proc/{orphan}").exists())
-        assert (ended(process), process.returncode) == (b"", 5)
+        assert (wait_for_exit(process), process.returncode) == (b"", 5)
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="other systems can't do this")
@@ -190,13 +193,13 @@ def test_command_killed_past_lease_deadline_is_reported_as_lease_lost() -> None:
 
 
 def test_killed_watchdog_is_replaced(node: RestNode) -> None:
-    with holding(node, "lock", *SCRIPT) as process:
-        assert says(process) == b"runs\n"
-        (first,) = children(process.pid, watchdogs=True)
+    with start_holder(node, "lock", *SCRIPT) as process:
+        assert read_output_line(process) == b"runs\n"
+        (first,) = list_child_pids(process.pid, watchdogs=True)
         os.kill(first, signal.SIGKILL)
-        block_until(lambda: children(process.pid, watchdogs=True) not in ([], [first]))
+        block_until(lambda: list_child_pids(process.pid, watchdogs=True) not in ([], [first]))
         os.killpg(process.pid, signal.SIGKILL)
-        assert ended(process) == b""
+        assert wait_for_exit(process) == b""
 
 
 # -- on a terminal -----------------------------------------------------------------------------------------
@@ -208,7 +211,7 @@ class Shell:
     def __init__(self, node: RestNode) -> None:
         self._pid, self._terminal = pty.fork()
         if self._pid == 0:
-            os.environ.update(variables(node.url), PS1="> ", TERM="dumb")
+            os.environ.update(build_cli_environment(node.url), PS1="> ", TERM="dumb")
             os.execvp("bash", ["bash", "--norc", "--noprofile", "--noediting", "-i"])
         self._said = b""
         self.type(f"stty -echo; alias raftkv='{sys.executable} -m raftkv'; echo beg''un")

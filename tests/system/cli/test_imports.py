@@ -9,9 +9,9 @@ import sys
 import pytest
 
 from tests.support.api.node import RestNode
-from tests.support.cli.run_commands import variables
+from tests.support.cli.run_commands import build_cli_environment
 
-SLOW = {
+SLOW_MODULES = {
     "aiohttp",
     "msgpack",
     "raftkv.consensus",
@@ -33,5 +33,7 @@ print(json.dumps(list(sys.modules)), file=sys.stderr)
 def test_common_commands_do_not_import_slow_modules(node: RestNode, command: str) -> None:
     node.store.put(b"k", b"v", None)
     line = [sys.executable, "-c", RUN, *command.split()]
-    result = subprocess.run(line, env=variables(node.url), capture_output=True, text=True, check=True)
-    assert SLOW & set(json.loads(result.stderr)) == set()
+    result = subprocess.run(
+        line, env=build_cli_environment(node.url), capture_output=True, text=True, check=True
+    )
+    assert SLOW_MODULES & set(json.loads(result.stderr)) == set()

@@ -33,7 +33,12 @@ except ImportError as error:
     said = str(error)
 print(json.dumps([[(each.exit_code, each.output) for each in results], raftkv.Client.__name__, said]))
 """
-NEED_IT = ("serve --id n1 --data-dir /dev/null --cluster n1=127.0.0.1:1", "local", "simulate", "compare")
+SERVER_COMMANDS = (
+    "serve --id n1 --data-dir /dev/null --cluster n1=127.0.0.1:1",
+    "local",
+    "simulate",
+    "compare",
+)
 HINT = (
     "This needs raftkv's server, which isn't installed. In a checkout of raftkv, run: pip install '.[server]'"
 )
@@ -41,11 +46,11 @@ HINT = (
 
 def test_server_commands_print_install_hint_without_server_extra() -> None:
     result = subprocess.run(
-        [sys.executable, "-c", RUN, "--version", *NEED_IT], capture_output=True, text=True, check=True
+        [sys.executable, "-c", RUN, "--version", *SERVER_COMMANDS], capture_output=True, text=True, check=True
     )
     (version, *others), client, node = json.loads(result.stdout)
     assert version[0] == 0
-    assert others == [[1, f"Error: {HINT}\n"]] * len(NEED_IT)
+    assert others == [[1, f"Error: {HINT}\n"]] * len(SERVER_COMMANDS)
     assert (client, node) == ("Client", HINT)
 
 

@@ -17,9 +17,9 @@ from click.testing import CliRunner
 from raftkv.cli import main
 from raftkv.cli.node.local import SIGNAL_DEBOUNCE_S, _handle_stop_signals
 from raftkv.launcher import reserve_ports
-from tests.support.cli.local import ROOT, running
+from tests.support.cli.local import ROOT, running_local_cluster
 from tests.support.cli.run_commands import run_at
-from tests.support.scale import spread
+from tests.support.scale import sample_cases
 from tests.support.waiting import DEADLINE_S, block_until
 
 STOPPED = "Stopped"
@@ -34,28 +34,28 @@ def alive(pid: int) -> bool:
 
 
 @pytest.mark.parametrize(
-    "number", spread([signal.SIGINT, signal.SIGTERM, signal.SIGHUP], 3), ids=lambda n: n.name
+    "number", sample_cases([signal.SIGINT, signal.SIGTERM, signal.SIGHUP], 3), ids=lambda n: n.name
 )
 def test_local_starts_three_nodes_prints_banner_and_stops_them_on_signal(
     tmp_path: Path, number: signal.Signals
 ) -> None:
-    with running(tmp_path) as local:
-        banner = local.introduction()
-        pids = local.pids(banner)
+    with running_local_cluster(tmp_path) as local:
+        banner = local.read_banner()
+        pids = local.parse_pids(banner)
         assert list(pids) == ["n1", "n2", "n3"]
-        url = f"http://127.0.0.1:{local.first}"
+        url = f"http://127.0.0.1:{local.first_port}"
         assert f"curl -X PUT --data-binary hello {url}/v1/kv/greeting\n" in banner
         program = re.search(r"^  (.+) status --watch ", banner, re.M)
         assert program is not None
         run = [*shlex.split(program[1]), "--version"]
         subprocess.run(run, env={"PATH": os.defpath}, cwd=ROOT, check=True, capture_output=True)
-        assert f"--endpoints {url},http://127.0.0.1:{local.first + 1},http" in banner
+        assert f"--endpoints {url},http://127.0.0.1:{local.first_port + 1},http" in banner
         assert re.search(
-            rf"^n1 +\w+ +{url} +{local.first + 1_000} +{pids['n1']} +raftkv-data/n1 ", banner, re.M
+            rf"^n1 +\w+ +{url} +{local.first_port + 1_000} +{pids['n1']} +raftkv-data/n1 ", banner, re.M
         )
         (leader,) = re.findall(r"^(n\d) +leader ", banner, re.M)
         assert f"kill -9 {pids[leader]} " in banner
-        dashboard_port = local.first + (2 if leader == "n2" else 1)
+        dashboard_port = local.first_port + (2 if leader == "n2" else 1)
         assert f"Dashboard: http://127.0.0.1:{dashboard_port}/ui\n" in banner
         # Like Ctrl-C, signal the whole process group. The nodes have their own groups.
         os.killpg(local.process.pid, number)
@@ -66,15 +66,15 @@ def test_local_starts_three_nodes_prints_banner_and_stops_them_on_signal(
         assert CliRunner().invoke(main, ["wal", "verify", f"{tmp_path}/raftkv-data/{name}"]).exit_code == 0
 
 
-@pytest.mark.parametrize("option", ["", *spread(["--secure", "--client-cert-auth"], 2)])
+@pytest.mark.parametrize("option", ["", *sample_cases(["--secure", "--client-cert-auth"], 2)])
 def test_example_commands_in_banner_succeed_in_shell(tmp_path: Path, option: str) -> None:
     def paste(line: str) -> str:
         environment = os.environ | {"RAFTKV_TIMEOUT": f"{DEADLINE_S:g}s"}
         return subprocess.check_output(line, shell=True, cwd=tmp_path, env=environment, text=True)
 
     options = ("--nodes", "1", *option.split())
-    with running(tmp_path, *options, RAFTKV_REQUEST_TIMEOUT="60s") as local:
-        banner = local.introduction()
+    with running_local_cluster(tmp_path, *options, RAFTKV_REQUEST_TIMEOUT="60s") as local:
+        banner = local.read_banner()
         put, get = re.findall(r"^  (curl .*)", banner, re.MULTILINE)
         paste(f"{put} -sS -f")
         assert paste(f"{get} -sS -f") == "hello"
@@ -88,12 +88,12 @@ def test_example_commands_in_banner_succeed_in_shell(tmp_path: Path, option: str
         result = CliRunner().invoke(main, ["local", "--nodes", "1", "--data-dir", f"{tmp_path}/raftkv-data"])
         assert (result.exit_code, "has a secured cluster: add --secure" in result.output) == (1, True)
     else:
-        assert exports == [f"export RAFTKV_ENDPOINTS=http://127.0.0.1:{local.first}"]
+        assert exports == [f"export RAFTKV_ENDPOINTS=http://127.0.0.1:{local.first_port}"]
 
 
 def test_killed_node_is_reported_with_usable_restart_command(tmp_path: Path) -> None:
-    with running(tmp_path) as local:
-        pids = local.pids(local.introduction())
+    with running_local_cluster(tmp_path) as local:
+        pids = local.parse_pids(local.read_banner())
         os.kill(pids["n2"], signal.SIGKILL)
         assert local.stderr.readline() == f"n2 (pid {pids['n2']}) was killed by SIGKILL.\n"
         assert local.stderr.readline() == "To restart it, run this in another terminal:\n"
@@ -106,7 +106,7 @@ def test_killed_node_is_reported_with_usable_restart_command(tmp_path: Path) -> 
             stderr=subprocess.DEVNULL,
         ) as again:
             try:
-                url = f"http://127.0.0.1:{local.first + 1}"
+                url = f"http://127.0.0.1:{local.first_port + 1}"
                 block_until(lambda: run_at(url, "health", "--ready").exit_code == 0, "n2 to join again")
             finally:
                 again.kill()
@@ -118,8 +118,8 @@ def test_killed_node_is_reported_with_usable_restart_command(tmp_path: Path) -> 
 
 
 def test_restart_is_not_suggested_for_node_that_lost_its_data(tmp_path: Path) -> None:
-    with running(tmp_path) as local:
-        pids = local.pids(local.introduction())
+    with running_local_cluster(tmp_path) as local:
+        pids = local.parse_pids(local.read_banner())
         [directory] = (path for path in tmp_path.rglob("n2") if path.is_dir())
         directory.rename(tmp_path / "moved")
         assert "ended with exit code 65" in local.stderr.readline()
@@ -132,7 +132,9 @@ def test_restart_is_not_suggested_for_node_that_lost_its_data(tmp_path: Path) ->
 
 def test_local_exits_1_with_reason_if_node_fails_to_start(tmp_path: Path) -> None:
     fail = "echo the disk is full: free some space; exit 74"
-    with running(tmp_path, NODE_SCRIPT=f'case "$*" in *"--id n2"*) {fail};; esac; exec sleep 3600') as local:
+    with running_local_cluster(
+        tmp_path, NODE_SCRIPT=f'case "$*" in *"--id n2"*) {fail};; esac; exec sleep 3600'
+    ) as local:
         code, stderr = local.finish()
         assert code == 1
         assert "n2 (pid " in stderr
@@ -142,7 +144,7 @@ def test_local_exits_1_with_reason_if_node_fails_to_start(tmp_path: Path) -> Non
 
 
 def test_local_exits_1_if_no_leader_is_elected_in_time(tmp_path: Path) -> None:
-    with running(tmp_path, START_S="0.1", NODE_SCRIPT="exec sleep 3600") as local:
+    with running_local_cluster(tmp_path, START_S="0.1", NODE_SCRIPT="exec sleep 3600") as local:
         code, stderr = local.finish()
         assert code == 1
         assert "no leader after" in stderr
@@ -150,7 +152,7 @@ def test_local_exits_1_if_no_leader_is_elected_in_time(tmp_path: Path) -> None:
 
 def test_second_sigint_kills_node_that_ignores_sigterm(tmp_path: Path) -> None:
     script = "trap 'touch told' TERM; touch runs; while :; do sleep 0.02; done"
-    with running(tmp_path, "--nodes", "1", NODE_SCRIPT=script) as local:
+    with running_local_cluster(tmp_path, "--nodes", "1", NODE_SCRIPT=script) as local:
         block_until((tmp_path / "runs").exists, "the start of the node")
         local.process.send_signal(signal.SIGINT)
         block_until((tmp_path / "told").exists, "the node's SIGTERM")
@@ -180,8 +182,8 @@ def test_repeated_signal_within_debounce_interval_does_not_force_shutdown(
 
 @pytest.mark.deep
 def test_logs_option_prints_node_logs_on_stderr_with_name_prefix(tmp_path: Path) -> None:
-    with running(tmp_path, "--logs", "--data-dir", "d") as local:
-        local.introduction()
+    with running_local_cluster(tmp_path, "--logs", "--data-dir", "d") as local:
+        local.read_banner()
         local.process.send_signal(signal.SIGTERM)
         code, stderr = local.finish()
         assert code == 0
@@ -191,8 +193,8 @@ def test_logs_option_prints_node_logs_on_stderr_with_name_prefix(tmp_path: Path)
 
 def test_second_instance_on_same_data_directory_exits_1_and_adds_no_files(tmp_path: Path) -> None:
     pid_file = tmp_path / "d" / "n1.pid"
-    with running(tmp_path, "--nodes", "1", "--data-dir", "d") as local:
-        pid = local.pids(local.introduction())["n1"]
+    with running_local_cluster(tmp_path, "--nodes", "1", "--data-dir", "d") as local:
+        pid = local.parse_pids(local.read_banner())["n1"]
         block_until(pid_file.exists)
         before = sorted(pid_file.parent.iterdir())
         second = ["local", "--nodes", "1", "--secure", "--port", str(reserve_ports(1)[0])]

@@ -14,11 +14,11 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.api.groups import Groups
+from tests.support.api.groups import GroupPair
 from tests.support.api.node import RestNode
-from tests.support.cli.contexts import ALL
-from tests.support.cli.reports import member, members, report
-from tests.support.cli.run_commands import variables
+from tests.support.cli.contexts import ALL_CONTEXTS
+from tests.support.cli.reports import make_member_list, make_member_row, make_status_report
+from tests.support.cli.run_commands import build_cli_environment
 from tests.support.loop_thread import LoopThread
 
 # The standard library first chooses its code for this platform. None stands for a missing module.
@@ -68,7 +68,7 @@ def run(setup: str, lines: Iterable[str], directory: Path, url: str = "") -> dic
     (directory / "batch.json").write_text('{"ops": [{"get": {"key": "k"}}]}')
     result = subprocess.run(
         [sys.executable, "-c", f"{setup}\n{RUN}", *lines],
-        env=variables(url),
+        env=build_cli_environment(url),
         cwd=directory,
         capture_output=True,
         text=True,
@@ -83,7 +83,7 @@ def failures(results: dict[str, tuple[int, str]]) -> dict[str, str]:
 
 
 def test_help_of_every_command_succeeds_without_unix_apis(tmp_path: Path) -> None:
-    lines = [f"{context.command_path.removeprefix('raftkv')} --help" for context in ALL]
+    lines = [f"{context.command_path.removeprefix('raftkv')} --help" for context in ALL_CONTEXTS]
     assert failures(run(WITHOUT_UNIX, lines, tmp_path)) == {}
 
 
@@ -94,9 +94,11 @@ def test_client_commands_succeed_without_unix_apis(node: RestNode, tmp_path: Pat
 def test_admin_commands_succeed_without_unix_apis(
     node: RestNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    node.service.status_report = report("n1", "leader", 3, "n1")
+    node.service.status_report = make_status_report("n1", "leader", 3, "n1")
     monkeypatch.setattr(
-        node.service, "members", lambda: members(member("n1", "leader"), member("n4", "learner"))
+        node.service,
+        "members",
+        lambda: make_member_list(make_member_row("n1", "leader"), make_member_row("n4", "learner")),
     )
     lines = ("status", "members", "member promote n4", "transfer n1")
     assert failures(run(WITHOUT_UNIX, lines, tmp_path, node.url)) == {}
@@ -109,7 +111,7 @@ def test_unix_only_commands_report_that_linux_or_macos_is_required(tmp_path: Pat
 
 
 def test_backup_succeeds_without_unix_apis_and_crc32c_extension(thread: LoopThread, tmp_path: Path) -> None:
-    with closing(Groups(thread, None)) as groups:
+    with closing(GroupPair(thread, None)) as groups:
         lines = ("put k v", "backup all.snap", "snapshot verify all.snap")
         assert failures(run(WITHOUT_UNIX + WITHOUT_COMPILED_CRC, lines, tmp_path, groups.home.url)) == {}
 

@@ -11,7 +11,7 @@ import pytest
 
 from raftkv import Client
 from tests.support.api.node import RestNode
-from tests.support.cli.run_commands import run, started
+from tests.support.cli.run_commands import run, spawn_cli
 from tests.support.waiting import DEADLINE_S
 
 WORK = ("queue", "work", "mail", "--ttl", "1h", "--max-attempts", "1")
@@ -70,7 +70,7 @@ def test_worker_runs_requeued_job_once_command_can_start(
     node: RestNode, client: Client, broken: Path
 ) -> None:
     client.queue("mail").put("hello\n")
-    with started(node, *WORK, "--", str(broken)) as worker:
+    with spawn_cli(node, *WORK, "--", str(broken)) as worker:
         assert any(b"returns to the queue: can't start" in line for line in worker.stderr)
         broken.with_name("interpreter").symlink_to("/bin/sh")
         assert worker.stdout.readline() == b"hello\n"
@@ -81,5 +81,5 @@ def test_worker_runs_requeued_job_once_command_can_start(
 def test_worker_suggests_queue_with_similar_name(node: RestNode) -> None:
     with Client(node.url, learn=False) as client:
         client.queue("django.mail").put("x")
-    with started(node, *WORK, "--until-empty", "--", "true") as worker:
+    with spawn_cli(node, *WORK, "--until-empty", "--", "true") as worker:
         assert b"Did you mean django.mail?" in worker.communicate(timeout=DEADLINE_S)[1]

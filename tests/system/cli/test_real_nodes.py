@@ -21,12 +21,12 @@ from tests.support.cli.run_commands import run_at
 from tests.support.waiting import DEADLINE_S, block_until
 
 KEYS = ["a/b", ".", "..", "a/../b", "//", "ke y", "100%", "é", "\udcff\udcfe", "?x=1", "#", "%2F"]
-PATIENT = ("--request-timeout", "60s")
+LONG_TIMEOUT_OPTIONS = ("--request-timeout", "60s")
 
 
 @pytest.fixture(scope="module")
 def single() -> Iterator[LocalCluster]:
-    with LocalCluster(1, options=PATIENT) as cluster:
+    with LocalCluster(1, options=LONG_TIMEOUT_OPTIONS) as cluster:
         yield cluster
 
 
@@ -174,7 +174,10 @@ def test_backup_snapshot_and_wal_commands_succeed_on_running_node(
 
 
 def test_cluster_survives_leader_loss_and_serves_only_stale_reads_without_quorum() -> None:
-    with LocalCluster(3, options=PATIENT) as cluster, cluster.client(timeout=DEADLINE_S) as client:
+    with (
+        LocalCluster(3, options=LONG_TIMEOUT_OPTIONS) as cluster,
+        cluster.client(timeout=DEADLINE_S) as client,
+    ):
         endpoints = cluster.endpoints
 
         def roles() -> list[str]:

@@ -9,22 +9,22 @@ from pathlib import Path
 import pytest
 
 from tests.support.api.node import RestNode
-from tests.support.cli.holders import WEB, leases_in
-from tests.support.cli.run_commands import run, says, started
+from tests.support.cli.lock_holders import WEB, list_queued_leases
+from tests.support.cli.run_commands import read_output_line, run, spawn_cli
 from tests.support.waiting import DEADLINE_S
 
 
 def test_exec_passes_keys_as_environment_and_restarts_command_on_change(node: RestNode) -> None:
     run(node, "put", "config/db/host", "a b")
-    with started(
+    with spawn_cli(
         node, "exec", "--prefix", "config/", "--", "sh", "-c", 'echo "$DB_HOST $$"; exec sleep 600'
     ) as process:
-        first, _, pid = says(process).rpartition(b" ")
+        first, _, pid = read_output_line(process).rpartition(b" ")
         assert first == b"a b"
         run(node, "put", "config/db-host", "the same name")
         assert b"keeps its variables" in process.stderr.readline()
         run(node, "delete", "config/db/host")
-        assert says(process).startswith(b"the same name ")
+        assert read_output_line(process).startswith(b"the same name ")
         assert not Path(f"/proc/{int(pid)}").exists()
         process.terminate()
         assert process.wait(DEADLINE_S) == 143
@@ -37,12 +37,12 @@ def test_exec_returns_exit_code_of_command(node: RestNode) -> None:
 
 def test_exec_still_restarts_command_on_change_after_forwarding_sighup(node: RestNode) -> None:
     script = 'trap "echo reloaded" HUP; echo "is $A"; while :; do sleep 0.05; done'
-    with started(node, "exec", "--prefix", "config/", "--", "sh", "-c", script) as process:
-        assert says(process).strip() == b"is"
+    with spawn_cli(node, "exec", "--prefix", "config/", "--", "sh", "-c", script) as process:
+        assert read_output_line(process).strip() == b"is"
         process.send_signal(signal.SIGHUP)
-        assert says(process).strip() == b"reloaded"
+        assert read_output_line(process).strip() == b"reloaded"
         run(node, "put", "config/a", "new")
-        assert says(process).strip() == b"is new"
+        assert read_output_line(process).strip() == b"is new"
 
 
 def test_exec_rejects_environment_over_size_limit(node: RestNode, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -68,6 +68,6 @@ def test_instance_is_registered_only_if_health_check_passes(
 ) -> None:
     """The interval is also each check's timeout, so only the first check runs here."""
     check = f"--check-{kind}", target.format(url=node.url, port=node.port), "--check-interval", "1h"
-    with started(node, "service", "register", "web", "host:80", "--ttl", "1h", *check) as process:
+    with spawn_cli(node, "service", "register", "web", "host:80", "--ttl", "1h", *check) as process:
         assert (b"check passes" if passes else b"check fails") in process.stderr.readline()
-        node.wait(lambda: len(leases_in(node, WEB)) == passes)
+        node.wait(lambda: len(list_queued_leases(node, WEB)) == passes)

@@ -15,8 +15,8 @@ import pytest
 
 from raftkv.state_machine.store.locks import LockId
 from tests.support.api.node import RestNode
-from tests.support.cli.holders import CRON, JOB, WEB, hold, leases_in
-from tests.support.cli.run_commands import run, says, started
+from tests.support.cli.lock_holders import CRON, JOB, WEB, acquire_as_other_client, list_queued_leases
+from tests.support.cli.run_commands import read_output_line, run, spawn_cli
 from tests.support.waiting import DEADLINE_S
 
 LOCK = ("lock", "job", "--ttl", "1h", "--")
@@ -39,7 +39,7 @@ def test_command_exit_code_is_propagated_and_lock_or_registration_is_released(
     for holder, queue in ((LOCK, JOB), (REGISTER, WEB)):
         result = run(node, *holder, *command)
         assert (result.exit_code, result.output, capfd.readouterr().err) == (code, "", said)
-        assert leases_in(node, queue) == []
+        assert list_queued_leases(node, queue) == []
 
 
 def test_lock_command_gets_fencing_token_lease_and_inherited_environment(
@@ -61,8 +61,8 @@ def test_sigterm_is_forwarded_to_command_and_lease_is_revoked(
     node: RestNode, holder: tuple[str, ...]
 ) -> None:
     script = "trap 'echo told; exit 7' TERM; echo runs; while :; do sleep 0.02; done"
-    with started(node, *holder, "sh", "-c", script) as process:
-        assert says(process) == b"runs\n"
+    with spawn_cli(node, *holder, "sh", "-c", script) as process:
+        assert read_output_line(process) == b"runs\n"
         assert len(node.service.machine.leases) == 1
         process.terminate()
         assert (process.communicate(timeout=DEADLINE_S)[0], process.returncode) == (b"told\n", 7)
@@ -73,40 +73,40 @@ def test_sigterm_is_forwarded_to_command_and_lease_is_revoked(
 def test_sigterm_while_waiting_exits_143_and_leaves_wait_queue(
     node: RestNode, waiter: tuple[str, ...], queue: LockId
 ) -> None:
-    node.run(hold(node, queue))
-    with started(node, *waiter, "true") as process:
-        node.wait(lambda: leases_in(node, queue) == [1, 2])
+    node.run(acquire_as_other_client(node, queue))
+    with spawn_cli(node, *waiter, "true") as process:
+        node.wait(lambda: list_queued_leases(node, queue) == [1, 2])
         process.terminate()
         assert process.communicate(timeout=DEADLINE_S) == (b"", b"")
         assert process.returncode == 128 + signal.SIGTERM
-    assert leases_in(node, queue) == [1]
+    assert list_queued_leases(node, queue) == [1]
 
 
 def test_sidecar_reregisters_after_lease_loss_and_deregisters_on_sigterm(node: RestNode) -> None:
     check = "--check-command", "true", "--check-interval", "1h"
-    with started(node, "service", "register", "web", "h:80", "--ttl", "3s", *check) as process:
-        node.wait(lambda: leases_in(node, WEB) == [1])
+    with spawn_cli(node, "service", "register", "web", "h:80", "--ttl", "3s", *check) as process:
+        node.wait(lambda: list_queued_leases(node, WEB) == [1])
         run(node, "lease", "revoke", "1")
-        node.wait(lambda: leases_in(node, WEB) not in ([], [1]))
+        node.wait(lambda: list_queued_leases(node, WEB) not in ([], [1]))
         process.terminate()
         assert process.wait(DEADLINE_S) == 0
-    assert leases_in(node, WEB) == []
+    assert list_queued_leases(node, WEB) == []
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 def test_interrupted_campaign_removes_given_lease_from_wait_queue(node: RestNode, number: int) -> None:
-    node.run(hold(node, CRON))
+    node.run(acquire_as_other_client(node, CRON))
     run(node, "lease", "grant", "1h", "--id", "7")
-    with started(node, "election", "campaign", "cron", "--lease", "7") as process:
-        node.wait(lambda: leases_in(node, CRON) == [1, 7])
+    with spawn_cli(node, "election", "campaign", "cron", "--lease", "7") as process:
+        node.wait(lambda: list_queued_leases(node, CRON) == [1, 7])
         process.send_signal(number)
         assert process.wait(DEADLINE_S) != 0
-    assert leases_in(node, CRON) == [1]
+    assert list_queued_leases(node, CRON) == [1]
 
 
 def test_cron_continues_after_failed_run_and_records_run_history(node: RestNode, tmp_path: Path) -> None:
     script = f"echo $RAFTKV_DUE; test -e {tmp_path}/ran && exec sleep 600; touch {tmp_path}/ran; exit 7"
-    with started(
+    with spawn_cli(
         node,
         "cron",
         "job",
@@ -122,7 +122,7 @@ def test_cron_continues_after_failed_run_and_records_run_history(node: RestNode,
         "-c",
         script,
     ) as process:
-        dues = [says(process).decode().strip() for _ in range(2)]
+        dues = [read_output_line(process).decode().strip() for _ in range(2)]
         process.terminate()
         assert process.wait(DEADLINE_S) == 0
         assert b"has failed: exit code 7" in process.stderr.read()

@@ -17,7 +17,7 @@ import pytest
 from raftkv import RaftkvError
 from raftkv.testing import LocalCluster
 from tests.support.cli.run_commands import run_at
-from tests.support.etcd.grpc_client import Grpc
+from tests.support.etcd.grpc_client import GrpcClient
 from tests.support.waiting import DEADLINE_S, block_until
 
 
@@ -68,7 +68,7 @@ def test_diagnostic_commands_report_hot_prefix_and_slow_disk(cluster: LocalClust
     assert next(iter(document("top")["prefixes"])) == "cache/pages/"
 
     # gRPC calls are counted too, and a hung node doesn't hide the other nodes' results.
-    etcd = Grpc(leader.port)
+    etcd = GrpcClient(leader.port)
     etcd.metadata["x-forwarded-for"] = "10.0.0.7"
 
     def is_counted() -> bool:

@@ -12,8 +12,8 @@ from raftkv.client.http import aiohttp_transport, urllib3_transport
 from raftkv.client.http.websocket import blocking_websockets, dispatcher, loop_websockets
 from raftkv.client.runtime import threads
 from tests.support.api.node import RestNode
-from tests.support.client.node import ROOMY_LIMITS
-from tests.support.client.transports import Exchange, blocking, with_asyncio
+from tests.support.client.node import REALISTIC_LIMITS
+from tests.support.client.transports import FetchFunction, fetch_async, fetch_blocking
 from tests.support.loop_thread import LoopThread
 from tests.support.waiting import DEADLINE_S
 
@@ -26,15 +26,15 @@ def _patient_clients(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(loop_websockets, "STALL_TIMEOUT_S", DEADLINE_S)
 
 
-@pytest.fixture(params=[with_asyncio, blocking])
-def exchange(request: pytest.FixtureRequest) -> Exchange:
+@pytest.fixture(params=[fetch_async, fetch_blocking])
+def exchange(request: pytest.FixtureRequest) -> FetchFunction:
     return request.param
 
 
 @pytest.fixture
 def node() -> Iterator[RestNode]:
     """The real REST server in a thread. Its leases never expire."""
-    with closing(LoopThread()) as thread, closing(RestNode(thread, ROOMY_LIMITS)) as node:
+    with closing(LoopThread()) as thread, closing(RestNode(thread, REALISTIC_LIMITS)) as node:
         yield node
 
 

@@ -10,7 +10,7 @@ import pytest
 
 from raftkv import Client, LockHeld, NoQuorum, NotFound, NotHolder, Permission, Role, Unauthenticated, User
 from tests.support.api.accounts import ROOT_TOKEN
-from tests.support.api.groups import Groups
+from tests.support.api.groups import GroupPair
 from tests.support.cli.faults import DEAD_URL
 from tests.support.logs import capture_logs
 from tests.support.loop_thread import LoopThread
@@ -18,13 +18,13 @@ from tests.support.waiting import DEADLINE_S
 
 
 @pytest.fixture
-def groups() -> Iterator[Groups]:
-    with capture_logs(), closing(LoopThread()) as thread, closing(Groups(thread, ROOT_TOKEN)) as groups:
+def groups() -> Iterator[GroupPair]:
+    with capture_logs(), closing(LoopThread()) as thread, closing(GroupPair(thread, ROOT_TOKEN)) as groups:
         yield groups
 
 
 @pytest.fixture
-def client(groups: Groups) -> Iterator[Client]:
+def client(groups: GroupPair) -> Iterator[Client]:
     with Client(groups.home.url, token=ROOT_TOKEN, timeout=DEADLINE_S, learn=False) as client:
         yield client
 
@@ -52,7 +52,9 @@ def test_client_creates_reads_and_deletes_users_roles_and_tokens(client: Client)
         client.users.get("shop")
 
 
-def test_client_previews_rebalance_and_starts_and_aborts_shard_move(client: Client, groups: Groups) -> None:
+def test_client_previews_rebalance_and_starts_and_aborts_shard_move(
+    client: Client, groups: GroupPair
+) -> None:
     table = client.shards.table()
     assert [(group.name, group.shards) for group in table.groups] == [("g1", 256), ("g2", 0)]
     assert (table.endpoint, table.cluster_id) == (groups.home.url, table.group("g1").cluster_id)
@@ -63,7 +65,7 @@ def test_client_previews_rebalance_and_starts_and_aborts_shard_move(client: Clie
 
 
 def test_node_status_and_health_probes_return_failures_instead_of_raising(
-    client: Client, groups: Groups
+    client: Client, groups: GroupPair
 ) -> None:
     url = groups.home.url
     assert client.nodes.status(url).report is not None
@@ -97,7 +99,7 @@ def test_results_expose_raw_response_document_even_after_pickling(client: Client
 
 
 def test_with_endpoints_reuses_credentials_to_download_other_groups_snapshot(
-    client: Client, groups: Groups
+    client: Client, groups: GroupPair
 ) -> None:
     with (
         client.with_endpoints(groups.other.url) as other,

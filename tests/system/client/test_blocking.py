@@ -15,7 +15,7 @@ import pytest
 from raftkv import Client, ConnectionState, Item, Unreachable
 from raftkv.client import requests
 from tests.support.api.node import RestNode
-from tests.support.client.stub import Answer, Stub
+from tests.support.client.stub import StubNode, StubResponse
 from tests.support.waiting import DEADLINE_S, block_until, until
 
 NOWHERE = "http://127.0.0.1:1"
@@ -139,10 +139,10 @@ async def test_raw_batch_waits_for_first_attempt_if_hedged_response_lacks_result
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("raftkv.client.http.attempts._INITIAL_HEDGE_DELAY_S", 0.01)
-    without_results = Answer(
+    without_results = StubResponse(
         {"succeeded": True, "revision": 7, "results": None, "detail": "done at revision 7"}
     )
-    async with Stub([without_results]) as second:
+    async with StubNode([without_results]) as second:
 
         async def respond_last(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
             await reader.readuntil(b"{}")

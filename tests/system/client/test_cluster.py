@@ -17,7 +17,7 @@ from tests.support.waiting import DEADLINE_S
 TASKS = 8
 
 
-async def leader_of(cluster: LocalCluster, client: AsyncClient) -> NodeProcess:
+async def find_leader(cluster: LocalCluster, client: AsyncClient) -> NodeProcess:
     return cluster.node(str((await client.cluster())["leader"]))
 
 
@@ -44,7 +44,7 @@ async def test_writes_are_applied_and_watched_exactly_once_across_leader_kill_an
                 await progressed.wait()
 
         start_revision = (await client.put("count/n", "0")).revision
-        victim = await leader_of(cluster, client)
+        victim = await find_leader(cluster, client)
         async with (
             AsyncClient(victim.url, timeout=DEADLINE_S) as other,
             client.view("count/") as view,
@@ -57,7 +57,7 @@ async def test_writes_are_applied_and_watched_exactly_once_across_leader_kill_an
             await wait_for_increments(3)
             victim.start()
             await asyncio.to_thread(cluster.wait_ready)
-            hung = await leader_of(cluster, client)
+            hung = await find_leader(cluster, client)
             hung.pause()
             await wait_for_increments(3)
             hung.resume()

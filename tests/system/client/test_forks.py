@@ -13,7 +13,7 @@ from tests.support.api.node import RestNode
 from tests.support.loop_thread import LoopThread
 from tests.support.waiting import DEADLINE_S
 
-BEGINNING = """
+PREAMBLE = """
 import asyncio, gc, os, socket, sys, threading, weakref
 import raftkv
 
@@ -51,7 +51,7 @@ def url() -> Iterator[str]:
     thread.close()
 
 
-def run(url: str, program: str, beginning: str = BEGINNING) -> None:
+def run(url: str, program: str, beginning: str = PREAMBLE) -> None:
     """Run the program, and assert that it succeeds without output."""
     command = [sys.executable, "-W", "ignore::DeprecationWarning", "-c", beginning + dedent(program), url]
     result = subprocess.run(command, capture_output=True, text=True, timeout=DEADLINE_S, check=False)
@@ -823,7 +823,7 @@ def test_threads_and_state_listener_complete_calls_under_low_call_limit(url: str
             assert list(pool.map(client.get, ["absent"] * 100)) == [None] * 100
             assert heard == [None]
         """,
-        patch + BEGINNING,
+        patch + PREAMBLE,
     )
 
 

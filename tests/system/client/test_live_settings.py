@@ -14,12 +14,12 @@ from pydantic_settings import BaseSettings
 from raftkv import Client, Put, RaftkvError
 from raftkv.base.setting_types import LITERAL_CONTENT_TYPE
 from raftkv.settings import LiveSettings
-from tests.support.api.groups import KEY, Groups
+from tests.support.api.groups import KEY, GroupPair
 from tests.support.api.node import RestNode
 from tests.support.loop_thread import LoopThread
 from tests.support.waiting import DEADLINE_S, block_until
 
-NOWHERE = "http://127.0.0.1:1"
+UNREACHABLE_URL = "http://127.0.0.1:1"
 
 
 class Database(BaseModel):
@@ -133,7 +133,7 @@ def test_readers_see_atomic_and_monotonic_updates(client: Client) -> None:
 
 
 def test_settings_need_cluster_only_for_first_uncached_read(tmp_path: Path) -> None:
-    with Client(NOWHERE, timeout=0.1) as client:
+    with Client(UNREACHABLE_URL, timeout=0.1) as client:
         settings = LiveSettings(Shop, client, "shop/")
         with pytest.raises(RaftkvError):
             _ = settings.current
@@ -148,7 +148,7 @@ def test_settings_need_cluster_only_for_first_uncached_read(tmp_path: Path) -> N
             block_until(lambda: not settings.view.is_current)
             assert settings.current.low == 1
 
-    with Client(NOWHERE, timeout=0.1) as client:
+    with Client(UNREACHABLE_URL, timeout=0.1) as client:
         assert LiveSettings(Shop, client, "shop/", cache=tmp_path / "cache").current.low == 1
 
 
@@ -182,7 +182,7 @@ def test_change_of_only_content_type_is_applied_and_cached(client: Client, tmp_p
             and (tmp_path / "cache").read_text().count(LITERAL_CONTENT_TYPE) == 2
         )
     )
-    with closing(Client(NOWHERE, timeout=0.1)) as offline:
+    with closing(Client(UNREACHABLE_URL, timeout=0.1)) as offline:
         assert LiveSettings(Typed, offline, "shop", cache=tmp_path / "cache").current == settings.current
 
 
@@ -202,7 +202,7 @@ def test_before_validator_receives_parsed_literal(client: Client) -> None:
 def test_untagged_settings_follow_all_groups_of_sharded_store() -> None:
     with (
         closing(LoopThread()) as thread,
-        closing(Groups(thread)) as groups,
+        closing(GroupPair(thread)) as groups,
         Client(groups.home.url, timeout=DEADLINE_S, learn=False) as client,
     ):
         groups.move("g2")

@@ -13,7 +13,7 @@ from tests.support.api.node import RestNode
 POLLS = 300
 
 
-def kept_bytes(poll: Callable[[], object]) -> int:
+def measure_retained_bytes(poll: Callable[[], object]) -> int:
     tracemalloc.start()
     try:
         for _ in range(POLLS):
@@ -37,4 +37,4 @@ def test_empty_polls_do_not_leak_memory(node: RestNode) -> None:
     ):
         for poll in (lambda: watch.poll(0), lambda: view.changed(0), lambda: partitions.changed(0)):
             # The first polls open connections.
-            assert min(kept_bytes(poll) for _ in range(3)) < 20 * POLLS
+            assert min(measure_retained_bytes(poll) for _ in range(3)) < 20 * POLLS

@@ -16,8 +16,8 @@ from raftkv.cli.admin.certificates import CertificateAuthority
 from raftkv.client.http.proxies import find_proxy
 from raftkv.client.http.transport import RequestNotSent
 from raftkv.client.requests import Request
-from tests.support.client.raw_server import server
-from tests.support.client.transports import Exchange
+from tests.support.client.raw_server import serve_raw_bytes
+from tests.support.client.transports import FetchFunction
 from tests.support.waiting import DEADLINE_S
 
 OK = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok"
@@ -67,7 +67,7 @@ def test_proxy_variable_is_per_scheme_and_uppercase_is_ignored_under_cgi(
 
 @pytest.mark.parametrize("setting", ["socks5://me:secret@a:1", "http://me:secret/@a", "http://secret:1/@a"])
 async def test_unusable_proxy_setting_fails_request_without_leaking_password(
-    exchange: Exchange, monkeypatch: pytest.MonkeyPatch, setting: str
+    exchange: FetchFunction, monkeypatch: pytest.MonkeyPatch, setting: str
 ) -> None:
     monkeypatch.setenv("HTTP_PROXY", setting)
     with pytest.raises(RequestNotSent, match="HTTP_PROXY can't be used") as raised:
@@ -76,9 +76,9 @@ async def test_unusable_proxy_setting_fails_request_without_leaking_password(
 
 
 async def test_http_request_reaches_proxy_with_absolute_url_and_credentials(
-    exchange: Exchange, monkeypatch: pytest.MonkeyPatch
+    exchange: FetchFunction, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async with server(OK) as (url, heads):
+    async with serve_raw_bytes(OK) as (url, heads):
         monkeypatch.setenv("HTTP_PROXY", url.replace("//", "//me:s%40cret@"))
         request = Request("GET", "/any/a/../%FF", (("x", "/"),))
         assert (await exchange(request, "http://node.test:8001/kv", DEADLINE_S))[2] == b"ok"
@@ -89,7 +89,7 @@ async def test_http_request_reaches_proxy_with_absolute_url_and_credentials(
 
 @pytest.mark.parametrize("scheme", ["http", "https"])
 async def test_connection_error_names_proxy_without_credentials(
-    exchange: Exchange, monkeypatch: pytest.MonkeyPatch, scheme: str
+    exchange: FetchFunction, monkeypatch: pytest.MonkeyPatch, scheme: str
 ) -> None:
     monkeypatch.setenv(f"{scheme}_proxy", "me:secret@127.0.0.1:1")
     with pytest.raises(RequestNotSent, match=r"^through the proxy http://127.0.0.1:1: connection refused$"):
@@ -97,9 +97,9 @@ async def test_connection_error_names_proxy_without_credentials(
 
 
 async def test_rejected_tunnel_raises_request_not_sent(
-    exchange: Exchange, monkeypatch: pytest.MonkeyPatch
+    exchange: FetchFunction, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async with server(b"HTTP/1.1 407 Who\r\nContent-Length: 0\r\n\r\n") as (url, _):
+    async with serve_raw_bytes(b"HTTP/1.1 407 Who\r\nContent-Length: 0\r\n\r\n") as (url, _):
         monkeypatch.setenv("HTTPS_PROXY", url)
         with pytest.raises(RequestNotSent, match=r"through the proxy .*407"):
             await exchange(Request("PUT", "/"), "https://node.test:1", DEADLINE_S)

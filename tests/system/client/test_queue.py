@@ -14,7 +14,7 @@ import pytest
 from raftkv import Client, DuplicateJob, Job, JobLost, Put
 from raftkv.client.runtime import threads
 from tests.support.api.node import RestNode
-from tests.support.cli.run_commands import started
+from tests.support.cli.run_commands import spawn_cli
 from tests.support.waiting import DEADLINE_S, block_until
 
 TTL_S = 3600
@@ -219,7 +219,7 @@ def test_queue_work_command_records_exit_code_and_finishes_job_after_sigterm(
     queue.put_many({"1": "bad", "2": "slow", "3": "next"})
     script = f'[ "$(cat)" = slow ] || exit 7; echo $RAFTKV_JOB_ID; until [ -e {go} ]; do sleep 0.05; done'
     options = ("--max-attempts", "1", "--ttl", "1h", "--grace", "1h")
-    with started(node, "queue", "work", "q", *options, "--", "sh", "-c", script) as worker:
+    with spawn_cli(node, "queue", "work", "q", *options, "--", "sh", "-c", script) as worker:
         assert worker.stdout.readline() == b"2\n"
         worker.terminate()
         go.touch()

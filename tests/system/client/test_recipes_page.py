@@ -20,14 +20,14 @@ from raftkv.testing import LocalCluster
 from tests.support.waiting import DEADLINE_S
 
 TEXT = (Path(__file__).parents[3] / "docs" / "guide" / "recipes.md").read_text()
-PARTS = {
+SECTIONS = {
     part.partition("\n")[0]: re.findall(r"```(\w+)\n(.*?)```", part, re.DOTALL)
     for part in TEXT.split("\n## ")[1:]
 }
 # No TTL and no timeout runs out here: the tests revoke the leases of programs that they have stopped.
 # Frequent renewals notice that soon. tests/unit/programs/test_recipes.py lets the leases expire.
 FREQUENT_RENEWALS = "from raftkv.client.calls import leases; leases._RENEWALS_PER_TTL = 3000\n"
-OTHER_TIMES = {
+DURATION_OVERRIDES = {
     "TTL_S = 10": "TTL_S = 600",
     "Client()": "Client(timeout=600)",
     "total=5": "total=600",
@@ -37,7 +37,7 @@ OTHER_TIMES = {
 
 
 def blocks(part: str, kind: str) -> list[str]:
-    return [text for language, text in PARTS[part] if language == kind]
+    return [text for language, text in SECTIONS[part] if language == kind]
 
 
 class Program:
@@ -69,7 +69,7 @@ class Program:
         return self.process.returncode, rest.decode()
 
 
-class Stage:
+class ProgramRunner:
     """Starts programs, and kills any that are still running on close."""
 
     def __init__(self, endpoints: str) -> None:
@@ -77,7 +77,7 @@ class Stage:
         self._programs: list[Program] = []
 
     async def start(self, text: str, *arguments: str) -> Program:
-        for original, replacement in OTHER_TIMES.items():
+        for original, replacement in DURATION_OVERRIDES.items():
             text = text.replace(original, replacement)
         return await self.run(sys.executable, "-c", FREQUENT_RENEWALS + text, *arguments)
 
@@ -97,15 +97,15 @@ class Stage:
 
 
 @pytest.fixture
-async def stage(raftkv_endpoints: str) -> AsyncIterator[Stage]:
-    stage = Stage(raftkv_endpoints)
+async def stage(raftkv_endpoints: str) -> AsyncIterator[ProgramRunner]:
+    stage = ProgramRunner(raftkv_endpoints)
     try:
         yield stage
     finally:
         await stage.close()
 
 
-async def curl(stage: Stage, endpoints: str, line: str) -> None:
+async def curl(stage: ProgramRunner, endpoints: str, line: str) -> None:
     """Run a documented ``curl`` command against the first node."""
     first = endpoints.partition(",")[0]
     command = line.replace("http://127.0.0.1:8001", first).replace("curl ", "curl -sSf ")
@@ -113,13 +113,13 @@ async def curl(stage: Stage, endpoints: str, line: str) -> None:
     assert code == 0, output
 
 
-def leases_of(client: Client) -> list[int]:
+def list_lease_ids(client: Client) -> list[int]:
     return [lease.lease for lease in client.leases()]
 
 
 def test_recipes_page_has_only_expected_examples_and_programs_have_docstrings() -> None:
     """A new program or command on the page needs a test here."""
-    kinds = {part: [kind for kind, _ in section_blocks] for part, section_blocks in PARTS.items()}
+    kinds = {part: [kind for kind, _ in section_blocks] for part, section_blocks in SECTIONS.items()}
     assert kinds == {
         "Live settings": ["python", "sh"],
         "Cron job on one of several hosts": ["python"],
@@ -128,13 +128,13 @@ def test_recipes_page_has_only_expected_examples_and_programs_have_docstrings() 
         "Counter": ["python", "sh"],
         "Shared work": ["python"],
     }
-    for text in (text for part in PARTS for text in blocks(part, "python")):
+    for text in (text for part in SECTIONS for text in blocks(part, "python")):
         assert ast.get_docstring(ast.parse(text))
 
 
 @pytest.mark.skipif(shutil.which("curl") is None, reason="curl isn't installed")
 async def test_settings_recipe_ignores_invalid_change_and_survives_leader_kill(
-    stage: Stage, raftkv_cluster: LocalCluster, raftkv_endpoints: str, raftkv_client: Client
+    stage: ProgramRunner, raftkv_cluster: LocalCluster, raftkv_endpoints: str, raftkv_client: Client
 ) -> None:
     part = "Live settings"
     (text,) = blocks(part, "python")
@@ -156,7 +156,9 @@ async def test_settings_recipe_ignores_invalid_change_and_survives_leader_kill(
         raftkv_cluster.wait_ready()
 
 
-async def test_cron_recipe_fails_over_when_leader_loses_lease(stage: Stage, raftkv_client: Client) -> None:
+async def test_cron_recipe_fails_over_when_leader_loses_lease(
+    stage: ProgramRunner, raftkv_client: Client
+) -> None:
     (text,) = blocks("Cron job on one of several hosts", "python")
     one = await stage.start(text)
     await one.line("is the leader")
@@ -177,7 +179,7 @@ async def test_cron_recipe_fails_over_when_leader_loses_lease(stage: Stage, raft
 
 
 async def test_lock_recipe_rejects_write_with_stale_fencing_token(
-    stage: Stage, raftkv_client: Client, tmp_path: Path
+    stage: ProgramRunner, raftkv_client: Client, tmp_path: Path
 ) -> None:
     (text,) = blocks("Lock with a fencing token", "python")
     ledger = str(tmp_path / "ledger")
@@ -199,7 +201,7 @@ async def test_lock_recipe_rejects_write_with_stale_fencing_token(
 
 
 async def test_discovery_recipe_calls_live_instances_and_drops_dead_instances(
-    stage: Stage, raftkv_client: Client
+    stage: ProgramRunner, raftkv_client: Client
 ) -> None:
     server_source, client_source = blocks("Service discovery", "python")
     one = await stage.start(server_source)
@@ -223,7 +225,7 @@ async def test_discovery_recipe_calls_live_instances_and_drops_dead_instances(
 
 @pytest.mark.skipif(shutil.which("curl") is None, reason="curl isn't installed")
 async def test_counter_recipe_does_not_count_duplicates(
-    stage: Stage, raftkv_endpoints: str, raftkv_client: Client
+    stage: ProgramRunner, raftkv_endpoints: str, raftkv_client: Client
 ) -> None:
     part = "Counter"
     (text,) = blocks(part, "python")
@@ -244,20 +246,20 @@ async def test_counter_recipe_does_not_count_duplicates(
 
 @pytest.mark.deep
 async def test_shared_work_recipe_rebalances_partitions_as_workers_join_and_fail(
-    stage: Stage, raftkv_cluster: LocalCluster, raftkv_client: Client
+    stage: ProgramRunner, raftkv_cluster: LocalCluster, raftkv_client: Client
 ) -> None:
     (text,) = blocks("Shared work", "python")
     one = await stage.start(text)
     await one.line("has 64 partitions, with 100 customers")
     await one.line("has served 100 customers")
-    (lease,) = leases_of(raftkv_client)
+    (lease,) = list_lease_ids(raftkv_client)
     other = await stage.start(text)
     share = await one.line(r"has 32 partitions, with (\d+) customers")
     await other.line(f"has 32 partitions, with {100 - int(share[1])} customers")
     one.process.send_signal(signal.SIGSTOP)
     raftkv_client.revoke(lease)
     await other.line("has 64 partitions, with 100 customers")
-    (lease,) = leases_of(raftkv_client)
+    (lease,) = list_lease_ids(raftkv_client)
     one.process.send_signal(signal.SIGCONT)
     await other.line("has 32 partitions")
     await one.line("has 32 partitions")

@@ -12,7 +12,7 @@ from raftkv import Client
 from raftkv.client.runtime import threads
 from raftkv.client.sync.iterators import BlockingIterator
 from raftkv.client.sync.runner import CoroutineRunner
-from tests.support.client.stub import Answer, Stub
+from tests.support.client.stub import StubNode, StubResponse
 from tests.support.waiting import until
 
 
@@ -58,9 +58,9 @@ async def test_lock_acquire_and_release_use_three_requests_and_single_thread(
     started = []
     start = threads.start_thread
     monkeypatch.setattr(threads, "start_thread", lambda run: (started.append(run), start(run)))
-    granted = Answer({"lease": 7, "ttl_ms": 3_600_000, "revision": 1}, 201)
-    locked = Answer({"name": "l", "lease": 7, "fencing_token": 2, "key": "x"})
-    async with Stub([granted, locked, Answer({"deleted": 1, "revision": 3})]) as node:
+    granted = StubResponse({"lease": 7, "ttl_ms": 3_600_000, "revision": 1}, 201)
+    locked = StubResponse({"name": "l", "lease": 7, "fencing_token": 2, "key": "x"})
+    async with StubNode([granted, locked, StubResponse({"deleted": 1, "revision": 3})]) as node:
         with Client(node.url, timeout=3600, learn=False) as client:
             lock = client.lock("l", ttl=3600)
             await asyncio.to_thread(lock.acquire)
@@ -69,9 +69,9 @@ async def test_lock_acquire_and_release_use_three_requests_and_single_thread(
 
 
 async def test_lock_waiter_requeues_after_losing_lease() -> None:
-    granted = Answer({"lease": 7, "ttl_ms": 3_600_000, "revision": 1}, 201)
-    locked = Answer({"key": "k", "fencing_token": 9, "revision": 9})
-    async with Stub([granted, "hangs", granted, locked]) as node:
+    granted = StubResponse({"lease": 7, "ttl_ms": 3_600_000, "revision": 1}, 201)
+    locked = StubResponse({"key": "k", "fencing_token": 9, "revision": 9})
+    async with StubNode([granted, "hangs", granted, locked]) as node:
         with Client(node.url, timeout=3600, learn=False) as client:
             lock = client.lock("l", ttl=3600)
             waiting = asyncio.ensure_future(asyncio.to_thread(lock.acquire))
@@ -81,8 +81,8 @@ async def test_lock_waiter_requeues_after_losing_lease() -> None:
 
 
 async def test_client_close_aborts_lock_wait_and_revokes_lease() -> None:
-    granted = Answer({"lease": 7, "ttl_ms": 3_600_000, "revision": 1}, 201)
-    async with Stub([granted, "hangs", Answer({"deleted": 1, "revision": 2})]) as node:
+    granted = StubResponse({"lease": 7, "ttl_ms": 3_600_000, "revision": 1}, 201)
+    async with StubNode([granted, "hangs", StubResponse({"deleted": 1, "revision": 2})]) as node:
         client = Client(node.url, timeout=3600, learn=False)
         waiting = asyncio.ensure_future(asyncio.to_thread(client.lock("l", ttl=3600).acquire))
         await until(lambda: len(node.requests) == 2)

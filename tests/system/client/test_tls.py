@@ -26,7 +26,7 @@ from tests.support.certificates import ca, certificates, node_files, user_files
 from tests.support.loop_thread import LoopThread
 from tests.support.waiting import DEADLINE_S
 
-OWN_CA = str(node_files().ca)
+CLUSTER_CA = str(node_files().ca)
 
 
 @pytest.fixture(scope="module")
@@ -58,7 +58,7 @@ def url(node: RestNode, scheme: str = "https") -> str:
     return f"{scheme}://127.0.0.1:{node.port}"
 
 
-def users_of(node: RestNode) -> list[str]:
+def get_connected_users(node: RestNode) -> list[str]:
     """Return the certificate common names of the connected clients."""
     assert node._server is not None
     transports = node._server.connections._transports.values()
@@ -66,12 +66,12 @@ def users_of(node: RestNode) -> list[str]:
 
 
 def test_client_and_pickled_copy_connect_with_only_ca_file(node: RestNode) -> None:
-    with raftkv.Client(url(node), ca=OWN_CA, timeout=DEADLINE_S, learn=False) as client:
+    with raftkv.Client(url(node), ca=CLUSTER_CA, timeout=DEADLINE_S, learn=False) as client:
         client.put("a", b"v" * 3000)
         item = client.get("a")
         assert item is not None
         assert item.value == b"v" * 3000
-        assert set(users_of(node)) == {""}
+        assert set(get_connected_users(node)) == {""}
         with pickle.loads(pickle.dumps(client)) as copy:
             assert copy.get("a") == item
 
@@ -84,7 +84,7 @@ def test_client_presents_certificate_from_environment(
         monkeypatch.setenv(f"RAFTKV_{name}", str(path))
     with raftkv.Client(url(node), timeout=DEADLINE_S, learn=False) as client:
         client.put("a", "1")
-        assert users_of(node) == ["alice"]
+        assert get_connected_users(node) == ["alice"]
 
 
 def test_tls_misconfiguration_is_explained_and_write_is_not_applied(
@@ -96,24 +96,24 @@ def test_tls_misconfiguration_is_explained_and_write_is_not_applied(
         (url(node), {"ca": other.ca}, "the node's certificate is rejected: self-signed certificate"),
         (url(node), {"ca": ""}, "the node's certificate is rejected: self-signed certificate"),
         (url(node, "http"), {}, "this port expects TLS: use https://"),
-        (url(plain), {"ca": OWN_CA}, "this node doesn't use TLS: write http://"),
+        (url(plain), {"ca": CLUSTER_CA}, "this node doesn't use TLS: write http://"),
         (url(node), {"ca": tmp_path / "no"}, "can't use the TLS files .*no: No such file"),
         (
             url(node),
-            {"ca": OWN_CA, "cert": other.certificate, "key": other.key},
+            {"ca": CLUSTER_CA, "cert": other.certificate, "key": other.key},
             "the node rejects this client's certificate: .*unknown ca",
         ),
         (
             url(node).replace("127.0.0.1", "127.0.0.2"),
-            {"ca": OWN_CA},
+            {"ca": CLUSTER_CA},
             "IP address mismatch|connection refused",
         ),
         (
             url(node),
-            {"ca": OWN_CA, "cert": alice.certificate, "key": other.key},
+            {"ca": CLUSTER_CA, "cert": alice.certificate, "key": other.key},
             "doesn't match the certificate",
         ),
-        (url(node), {"ca": OWN_CA, "cert": alice.certificate}, "Give the key with --cert-key"),
+        (url(node), {"ca": CLUSTER_CA, "cert": alice.certificate}, "Give the key with --cert-key"),
         (url(node), {"ca": alice.key}, "the CA's file has no certificate"),
     ]
     for endpoint, options, message in cases:
@@ -146,7 +146,7 @@ def test_untrusted_ca_is_reported_before_unreachable_endpoints(node: RestNode) -
 async def test_rejected_client_certificate_raises_bad_endpoint(node: RestNode) -> None:
     """Otherwise the request would be retried until the timeout."""
     other = ca("another").issue_user_cert("mallory")
-    async with raftkv.AsyncClient(url(node), ca=OWN_CA, cert=other.certificate, key=other.key) as client:
+    async with raftkv.AsyncClient(url(node), ca=CLUSTER_CA, cert=other.certificate, key=other.key) as client:
         with pytest.raises(BadEndpoint, match="rejects this client's certificate"):
             await client._executor.sender.send_http_request(Request("GET", "/livez"), url(node), DEADLINE_S)
 
@@ -160,7 +160,7 @@ def test_connecting_to_peer_port_reports_that_port_is_for_nodes(
     monkeypatch.setattr(RestNode, "certificates", contexts)
     with (
         closing(RestNode(loop_thread)) as node,
-        raftkv.Client(url(node), ca=OWN_CA, timeout=DEADLINE_S) as client,
+        raftkv.Client(url(node), ca=CLUSTER_CA, timeout=DEADLINE_S) as client,
         pytest.raises(raftkv.Unreachable, match="this port is for other nodes"),
     ):
         client.put("a", "1")
@@ -179,7 +179,7 @@ def test_replaced_ca_file_is_used_for_next_connection(node: RestNode, tmp_path: 
     with raftkv.Client(url(node), ca=ca_path, learn=False, timeout=1) as client:
         with pytest.raises(raftkv.Unreachable):
             client.put("a", "1")
-        shutil.copy(OWN_CA, ca_path)
+        shutil.copy(CLUSTER_CA, ca_path)
         client.put("a", "1", timeout=DEADLINE_S)
 
 
@@ -198,6 +198,6 @@ def test_tls_calls_succeed_under_gevent_and_close_frees_file_descriptors(node: R
             while len(os.listdir("/proc/self/fd")) > files:
                 time.sleep(0.01)
         """
-    command = [sys.executable, "-c", program, url(node), str(OWN_CA)]
+    command = [sys.executable, "-c", program, url(node), str(CLUSTER_CA)]
     result = subprocess.run(command, capture_output=True, text=True, timeout=DEADLINE_S, check=False)
     assert (result.returncode, result.stderr) == (0, "")

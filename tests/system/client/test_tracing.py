@@ -17,8 +17,8 @@ from opentelemetry.trace import NonRecordingSpan, SpanContext, use_span
 
 from raftkv import AsyncClient, Client
 from tests.support.api.node import RestNode
-from tests.support.client.relay import Relay
-from tests.support.client.stub import LOST, Answer, Stub
+from tests.support.client.relay import ClientRelay
+from tests.support.client.stub import CONNECTION_LOST, StubNode, StubResponse
 from tests.support.waiting import DEADLINE_S
 
 
@@ -50,7 +50,9 @@ async def test_each_attempt_is_child_span_of_caller_and_contains_no_secrets(
     caplog.set_level(logging.DEBUG, "opentelemetry")
     exporter = InMemorySpanExporter()
     provider.add_span_processor(SimpleSpanProcessor(exporter))
-    async with Stub([LOST, Answer({"revision": 1, "version": 1, "created": True})]) as node:
+    async with StubNode(
+        [CONNECTION_LOST, StubResponse({"revision": 1, "version": 1, "created": True})]
+    ) as node:
         with provider.get_tracer("test").start_as_current_span("work"):
             await put(node.url, timeout=DEADLINE_S, learn=False, token="t0ps3cret")
     *attempts, work = spans = exporter.get_finished_spans()
@@ -80,7 +82,10 @@ async def test_sampled_calls_get_spans_even_when_websocket_is_open(
     async def get() -> None:
         await (asyncio.to_thread(threads.get, "k") if is_blocking else tasks.get("k"))
 
-    async with Relay(node.port) as relay, AsyncClient(relay.url, timeout=DEADLINE_S, learn=False) as tasks:
+    async with (
+        ClientRelay(node.port) as relay,
+        AsyncClient(relay.url, timeout=DEADLINE_S, learn=False) as tasks,
+    ):
         with Client(relay.url, timeout=DEADLINE_S, learn=False) as threads:
             # The calls of a trace that isn't sampled use a WebSocket.
             with use_span(NonRecordingSpan(SpanContext(1, 1, is_remote=True))):

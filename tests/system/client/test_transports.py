@@ -22,8 +22,8 @@ from raftkv.client.runtime.event_loop import EventLoopRuntime
 from raftkv.client.runtime.threads import ThreadRuntime
 from raftkv.errors import BadRequest
 from tests.support.certificates import node_files
-from tests.support.client.raw_server import server
-from tests.support.client.transports import Exchange, blocking, on_aiohttp
+from tests.support.client.raw_server import serve_raw_bytes
+from tests.support.client.transports import FetchFunction, create_aiohttp_session, fetch_blocking
 from tests.support.waiting import DEADLINE_S
 
 GET = Request("GET", "/v1/kv/k", (("prefix", b"\xff/"),), {"X": "y"})
@@ -43,9 +43,9 @@ SHORT_S = 0.2  # a timeout that must expire
     ids=["length", "continue", "until closed", "304", "chunked"],
 )
 async def test_request_is_encoded_and_response_body_is_read_for_each_framing(
-    exchange: Exchange, pieces: tuple[bytes, ...], body: bytes
+    exchange: FetchFunction, pieces: tuple[bytes, ...], body: bytes
 ) -> None:
-    async with server(*pieces) as (url, heads):
+    async with serve_raw_bytes(*pieces) as (url, heads):
         status, headers, received_body = await exchange(GET, url, DEADLINE_S)
         assert (status in (200, 304), received_body) == (True, body)
         assert all(name.islower() for name in headers)
@@ -67,14 +67,14 @@ async def test_request_is_encoded_and_response_body_is_read_for_each_framing(
     ids=str,
 )
 async def test_missing_truncated_or_non_http_response_raises_no_response(
-    exchange: Exchange, pieces: tuple[bytes, ...], reason: str
+    exchange: FetchFunction, pieces: tuple[bytes, ...], reason: str
 ) -> None:
-    async with server(*pieces) as (url, _):
+    async with serve_raw_bytes(*pieces) as (url, _):
         with pytest.raises(NoResponse, match=reason):
             await exchange(GET, url, DEADLINE_S)
 
 
-async def times_out(exchange: Exchange, url: str) -> bool:
+async def times_out(exchange: FetchFunction, url: str) -> bool:
     """Let a request time out, and return whether it was sent. On a busy machine, it may not get that far."""
     with pytest.raises((NoResponse, RequestNotSent)) as caught:
         await exchange(GET, url, SHORT_S)
@@ -83,27 +83,27 @@ async def times_out(exchange: Exchange, url: str) -> bool:
     return was_sent
 
 
-async def test_request_and_stream_time_out_when_node_hangs(exchange: Exchange) -> None:
+async def test_request_and_stream_time_out_when_node_hangs(exchange: FetchFunction) -> None:
     head = b"HTTP/1.1 200 OK\r\nContent-Length: 5\r\n\r\n"
     for pieces in ((), (head,)):
-        async with server(*pieces, hangs=True) as (url, heads):
+        async with serve_raw_bytes(*pieces, hangs=True) as (url, heads):
             was_sent = await times_out(exchange, url)
             assert was_sent or not heads
-    async with server(head, hangs=True) as (url, _):
-        connections = on_aiohttp()
+    async with serve_raw_bytes(head, hangs=True) as (url, _):
+        connections = create_aiohttp_session()
         response = await connections.open_stream(GET, url, headers_timeout_s=DEADLINE_S, stall_s=0.05)
         with closing(response), pytest.raises(NoResponse, match=r"sent nothing for 0\.05 s"):
             await response.read()
 
 
-async def test_early_rejection_is_received_while_large_body_is_unread(exchange: Exchange) -> None:
+async def test_early_rejection_is_received_while_large_body_is_unread(exchange: FetchFunction) -> None:
     rejected = b"HTTP/1.1 413 Content Too Large\r\nContent-Length: 2\r\n\r\nno"
-    async with server(rejected, reads=False) as (url, _):
+    async with serve_raw_bytes(rejected, reads=False) as (url, _):
         put = Request("PUT", "/v1/kv/k", body=b"x" * (32 << 20))
         assert (await exchange(put, url, DEADLINE_S))[::2] == (413, b"no")
 
 
-async def test_large_body_is_sent_completely(exchange: Exchange) -> None:
+async def test_large_body_is_sent_completely(exchange: FetchFunction) -> None:
     body = bytes(range(256)) * (32 << 10)
 
     async def echo(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -116,7 +116,7 @@ async def test_large_body_is_sent_completely(exchange: Exchange) -> None:
         assert (await exchange(Request("PUT", "/", body=body), url, DEADLINE_S))[2] == body
 
 
-async def test_endless_100_continue_responses_do_not_extend_timeout(exchange: Exchange) -> None:
+async def test_endless_100_continue_responses_do_not_extend_timeout(exchange: FetchFunction) -> None:
     async def endless(_: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with closing(writer), suppress(OSError):
             while True:
@@ -136,25 +136,28 @@ async def test_connection_established_after_deadline_raises_request_not_sent() -
         socket.create_server(("127.0.0.1", 0)) as listening,
         pytest.raises(RequestNotSent, match="no connection in time"),
     ):
-        await blocking(GET, f"http://127.0.0.1:{listening.getsockname()[1]}", 1e-9)
+        await fetch_blocking(GET, f"http://127.0.0.1:{listening.getsockname()[1]}", 1e-9)
 
 
 async def test_loopback_request_is_not_retried_redirected_or_proxied(
-    exchange: Exchange, monkeypatch: pytest.MonkeyPatch
+    exchange: FetchFunction, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The HTTP libraries would do these things by default."""
     monkeypatch.setenv("http_proxy", "http://127.0.0.1:1")
     put = Request("PUT", "/v1/kv/k")
-    async with server() as (url, heads):
+    async with serve_raw_bytes() as (url, heads):
         with pytest.raises(NoResponse):
             await exchange(put, url, DEADLINE_S)
         assert len(heads) == 1
-    async with server(b"HTTP/1.1 307 Moved\r\nLocation: /x\r\nContent-Length: 0\r\n\r\n") as (url, heads):
+    async with serve_raw_bytes(b"HTTP/1.1 307 Moved\r\nLocation: /x\r\nContent-Length: 0\r\n\r\n") as (
+        url,
+        heads,
+    ):
         assert ((await exchange(put, url, DEADLINE_S))[0], len(heads)) == (307, 1)
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="other systems may refuse the connection")
-async def test_connect_timeout_raises_request_not_sent(exchange: Exchange) -> None:
+async def test_connect_timeout_raises_request_not_sent(exchange: FetchFunction) -> None:
     """Linux ignores new connections while the listener's queue is full."""
     with socket.create_server(("127.0.0.1", 0), backlog=0) as listening:
         host, port = listening.getsockname()
@@ -166,7 +169,7 @@ async def test_connect_timeout_raises_request_not_sent(exchange: Exchange) -> No
 def test_closing_blocking_transport_aborts_pending_handshake() -> None:
     with socket.create_server(("127.0.0.1", 0)) as listening:
         with pytest.raises(RequestNotSent, match="no connection in time"):
-            asyncio.run(blocking(GET, f"https://127.0.0.1:{listening.getsockname()[1]}", SHORT_S))
+            asyncio.run(fetch_blocking(GET, f"https://127.0.0.1:{listening.getsockname()[1]}", SHORT_S))
         listening.setblocking(False)
         with suppress(BlockingIOError):
             while True:
@@ -205,7 +208,7 @@ async def test_close_does_not_wait_for_tls_shutdown_from_node() -> None:
 
 
 async def test_unknown_refusing_and_slowly_resolving_hosts_raise_distinct_errors(
-    exchange: Exchange, monkeypatch: pytest.MonkeyPatch
+    exchange: FetchFunction, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     ended = threading.Event()
 
@@ -226,13 +229,13 @@ async def test_unknown_refusing_and_slowly_resolving_hosts_raise_distinct_errors
     ended.set()
 
 
-async def test_refused_connection_raises_bad_endpoint(exchange: Exchange) -> None:
+async def test_refused_connection_raises_bad_endpoint(exchange: FetchFunction) -> None:
     with pytest.raises(BadEndpoint, match="connection refused"):
         await exchange(GET, "http://localhost:1", DEADLINE_S)
 
 
-async def test_header_with_newline_is_rejected_without_leaking_value(exchange: Exchange) -> None:
-    async with server() as (url, _):
+async def test_header_with_newline_is_rejected_without_leaking_value(exchange: FetchFunction) -> None:
+    async with serve_raw_bytes() as (url, _):
         with pytest.raises(BadRequest, match="control characters"):
             await exchange(GET._replace(headers={"X": "a\r\nY: b"}), url, DEADLINE_S)
         with pytest.raises(BadRequest) as error:
@@ -253,7 +256,7 @@ async def test_connection_is_reused_after_chunked_response(trailer: bytes) -> No
 
     listening = await asyncio.start_server(serve, "127.0.0.1", 0)
     url = f"http://127.0.0.1:{listening.sockets[0].getsockname()[1]}"
-    connections = on_aiohttp()
+    connections = create_aiohttp_session()
     for _ in range(3):
         assert (await connections.fetch(GET, url, DEADLINE_S))[2] == b"ab"
     assert connected == 1
@@ -286,7 +289,7 @@ async def test_only_repeatable_requests_reuse_open_connections() -> None:
 
     async with await asyncio.start_server(serve, "127.0.0.1", 0) as listening:
         url = f"http://127.0.0.1:{listening.sockets[0].getsockname()[1]}"
-        connections = on_aiohttp()
+        connections = create_aiohttp_session()
         for expected in ([1], [2], [3, 1], [3, 1, 1]):
             if expected == [3, 1]:
                 with pytest.raises(IdleConnectionClosed):
@@ -316,7 +319,7 @@ async def test_client_closes_idle_connection_on_eof_from_node() -> None:
         closed.set()
 
     async with await asyncio.start_server(serve, "127.0.0.1", 0) as listening:
-        connections = on_aiohttp()
+        connections = create_aiohttp_session()
         url = f"http://127.0.0.1:{listening.sockets[0].getsockname()[1]}"
         assert (await connections.fetch(GET, url, DEADLINE_S))[2] == b"ok"
         await asyncio.wait_for(closed.wait(), DEADLINE_S)
@@ -334,7 +337,7 @@ async def test_node_dying_on_reused_connection_raises_idle_connection_closed(met
         writer.close()
 
     listening = await asyncio.start_server(answer_once, "127.0.0.1", 0)
-    connections = on_aiohttp()
+    connections = create_aiohttp_session()
     url = f"http://127.0.0.1:{listening.sockets[0].getsockname()[1]}"
     await connections.fetch(GET, url, DEADLINE_S)
     with pytest.raises(IdleConnectionClosed):

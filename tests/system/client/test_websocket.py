@@ -27,15 +27,15 @@ from raftkv.client.http.websocket.protocol import SansIoWebSocket
 from raftkv.errors import Outcome
 from tests.support.api.node import RestNode
 from tests.support.certificates import certificates, user_files
-from tests.support.client.carried import CarriedCalls
-from tests.support.client.relay import IMPOSTORS, Relay
+from tests.support.client.relay import BAD_HANDSHAKE_RESPONSES, ClientRelay
+from tests.support.client.websocket_counter import WebSocketCallCounter
 from tests.support.loop_thread import LoopThread
 from tests.support.waiting import DEADLINE_S, block_until, until
 
-BOTH = pytest.mark.parametrize("kind", [Client, AsyncClient])
+BOTH_CLIENTS = pytest.mark.parametrize("kind", [Client, AsyncClient])
 
 
-class InThreads:
+class AsyncAdapter:
     """Gives a ``Client`` the methods of an ``AsyncClient``."""
 
     def __init__(self, client: Client) -> None:
@@ -47,32 +47,32 @@ class InThreads:
 
 
 @asynccontextmanager
-async def opened(kind: type, *endpoints: str, **options: Any) -> AsyncIterator[Any]:
+async def open_client(kind: type, *endpoints: str, **options: Any) -> AsyncIterator[Any]:
     client = kind(endpoints, timeout=DEADLINE_S, learn=False, **options)
     if isinstance(client, AsyncClient):
         async with client:
             yield client
     else:
         with client:
-            yield InThreads(client)
+            yield AsyncAdapter(client)
 
 
 @pytest.fixture
-async def relay(node: RestNode) -> AsyncIterator[Relay]:
-    async with Relay(node.port) as relay:
+async def relay(node: RestNode) -> AsyncIterator[ClientRelay]:
+    async with ClientRelay(node.port) as relay:
         yield relay
 
 
 @pytest.fixture
-async def client(relay: Relay) -> AsyncIterator[Any]:
+async def client(relay: ClientRelay) -> AsyncIterator[Any]:
     """A blocking client with one open socket."""
-    async with opened(Client, relay.url) as client:
+    async with open_client(Client, relay.url) as client:
         await relay.warm_up(lambda: client.get("warm"))
         yield client
 
 
 async def test_unusual_keys_use_websocket_and_large_values_fall_back_to_http(
-    relay: Relay, client: Any
+    relay: ClientRelay, client: Any
 ) -> None:
     for key in ("a/../b c//#?%", "..", "\udcff"):
         await client.put(key, bytes(MAX_CALL_BYTES // 2), content_type="image/png")
@@ -84,10 +84,10 @@ async def test_unusual_keys_use_websocket_and_large_values_fall_back_to_http(
     assert relay.requests == ["PUT /v1/kv/large", "GET /v1/kv/large"]
 
 
-@pytest.mark.parametrize("name", IMPOSTORS)
-async def test_calls_stay_on_http_when_websocket_server_is_not_node(relay: Relay, name: str) -> None:
-    relay.impostor = IMPOSTORS[name]
-    async with opened(Client, relay.url) as client:
+@pytest.mark.parametrize("name", BAD_HANDSHAKE_RESPONSES)
+async def test_calls_stay_on_http_when_websocket_server_is_not_node(relay: ClientRelay, name: str) -> None:
+    relay.handshake_response = BAD_HANDSHAKE_RESPONSES[name]
+    async with open_client(Client, relay.url) as client:
         assert [(await client.increment("n")).value for _ in range(8)] == list(range(1, 9))
         assert len(relay.requests) == 8
         assert relay.handshakes
@@ -102,10 +102,10 @@ async def test_calls_stay_on_http_when_websocket_server_is_not_node(relay: Relay
 
 @pytest.mark.parametrize("fault", ["closed while idle", "closed after the write", "dropped"])
 async def test_write_is_applied_once_and_client_reconnects_when_websocket_breaks(
-    node: RestNode, relay: Relay, client: Any, monkeypatch: pytest.MonkeyPatch, fault: str
+    node: RestNode, relay: ClientRelay, client: Any, monkeypatch: pytest.MonkeyPatch, fault: str
 ) -> None:
     (link,) = relay.sockets
-    link.loses_answers = True
+    link.drops_responses = True
     if fault == "closed while idle":
         link.close()
     elif fault == "dropped":
@@ -121,10 +121,10 @@ async def test_write_is_applied_once_and_client_reconnects_when_websocket_breaks
 
 
 async def test_timed_out_write_has_unknown_outcome_and_closes_websocket(
-    node: RestNode, relay: Relay, client: Any
+    node: RestNode, relay: ClientRelay, client: Any
 ) -> None:
     """Otherwise a late response could reach another call."""
-    relay.sockets[0].loses_answers = True
+    relay.sockets[0].drops_responses = True
     with pytest.raises(Unreachable, match="no response in time") as raised:
         await client.put("k", "v", timeout=0.45)
     assert raised.value.outcome is Outcome.UNKNOWN
@@ -132,7 +132,7 @@ async def test_timed_out_write_has_unknown_outcome_and_closes_websocket(
 
 
 async def test_lock_wait_does_not_block_other_calls_and_is_aborted_by_close(
-    node: RestNode, relay: Relay, client: Any
+    node: RestNode, relay: ClientRelay, client: Any
 ) -> None:
     holder, waiter = [(await client.grant(600)).lease for _ in range(2)]
     await asyncio.to_thread(client.blocking.locks.acquire, "door", holder)
@@ -155,7 +155,7 @@ def has_ipv6() -> bool:
     return True
 
 
-@BOTH
+@BOTH_CLIENTS
 @pytest.mark.parametrize("host", ["localhost", "::1"])
 async def test_websocket_connects_to_host_name_or_ipv6_endpoint_with_path_prefix(
     node: RestNode, kind: type, host: str
@@ -163,8 +163,8 @@ async def test_websocket_connects_to_host_name_or_ipv6_endpoint_with_path_prefix
     if host == "::1" and not has_ipv6():
         pytest.skip("this machine has no IPv6")
     async with (
-        Relay(node.port, host=host.replace("localhost", "127.0.0.1"), prefix="/store") as relay,
-        opened(kind, relay.url.replace("127.0.0.1", host)) as client,
+        ClientRelay(node.port, host=host.replace("localhost", "127.0.0.1"), prefix="/store") as relay,
+        open_client(kind, relay.url.replace("127.0.0.1", host)) as client,
     ):
         await relay.warm_up(lambda: client.put("k", "v"))
 
@@ -176,7 +176,7 @@ def secured(monkeypatch: pytest.MonkeyPatch) -> Iterator[RestNode]:
         yield node
 
 
-@BOTH
+@BOTH_CLIENTS
 async def test_websocket_reconnects_with_replaced_client_certificate(
     secured: RestNode, kind: type, tmp_path: Path
 ) -> None:
@@ -190,8 +190,8 @@ async def test_websocket_reconnects_with_replaced_client_certificate(
         return {get_common_name(transport.get_extra_info("peercert")) for transport in transports}
 
     files = {"cert": tmp_path / "user.crt", "key": tmp_path / "user.key"}
-    async with opened(kind, secured.url, ca=user_files().ca, **files) as client:
-        carried = CarriedCalls(client)
+    async with open_client(kind, secured.url, ca=user_files().ca, **files) as client:
+        carried = WebSocketCallCounter(client)
         for name in ("alice", "bob"):
             shutil.copy(user_files(name).certificate, files["cert"])
             shutil.copy(user_files(name).key, files["key"])
@@ -212,7 +212,7 @@ def test_each_event_loop_opens_and_closes_own_websocket(
         return carried.count > before
 
     client = AsyncClient(secured.url, ca=user_files().ca, timeout=DEADLINE_S, learn=False)
-    carried = CarriedCalls(client)
+    carried = WebSocketCallCounter(client)
     for _ in range(3):
         with asyncio.Runner(loop_factory=new_loop) as runner:
             runner.run(until(uses_websocket))
@@ -230,7 +230,7 @@ def test_single_call_event_loops_do_not_keep_opening_websockets(node: RestNode) 
 
 def test_garbage_collected_client_closes_websockets_without_warning(node: RestNode) -> None:
     cycle: list[Any] = [Client(node.url, timeout=DEADLINE_S, learn=False)]
-    cycle += [cycle, CarriedCalls(cycle[0])]
+    cycle += [cycle, WebSocketCallCounter(cycle[0])]
     block_until(lambda: cycle[0].put("k", "v") and cycle[2].count)
     cycle = []
     gc.collect()
@@ -239,14 +239,14 @@ def test_garbage_collected_client_closes_websockets_without_warning(node: RestNo
 
 # -- Tests in a subprocess --
 
-BEGINNING = """
+PREAMBLE = """
 import asyncio, gc, os, signal, socket, sys, threading, time
 from contextlib import suppress
 import raftkv
-from tests.support.client.carried import CarriedCalls
+from tests.support.client.websocket_counter import WebSocketCallCounter
 
 client = raftkv.Client(sys.argv[1], timeout=600, learn=False)
-carried = CarriedCalls(client)
+carried = WebSocketCallCounter(client)
 
 def warm_up():
     before = carried.count
@@ -268,7 +268,7 @@ def run(node: RestNode, program: str, patch: str = "") -> None:
         sys.executable,
         "-Walways::ResourceWarning",
         "-c",
-        patch + BEGINNING + dedent(program),
+        patch + PREAMBLE + dedent(program),
         node.url,
     ]
     result = subprocess.run(
@@ -287,7 +287,7 @@ def test_calls_do_not_import_websocket_modules_lazily(node: RestNode) -> None:
     program = """
         async def main():
             async with raftkv.AsyncClient(sys.argv[1], timeout=600, learn=False) as other:
-                before, also_carried = set(sys.modules), CarriedCalls(other)
+                before, also_carried = set(sys.modules), WebSocketCallCounter(other)
                 while not also_carried.count:
                     await other.get("k")
                 assert not [name for name in sys.modules.keys() - before if "socket" in name]

@@ -7,7 +7,7 @@ from io import BytesIO
 from pathlib import Path
 from typing import Any
 
-from tests.support.cluster.harness import Cluster, running
+from tests.support.cluster.harness import ProcessCluster, launch_cluster
 
 QUOTA_BYTES = 100_000
 
@@ -15,7 +15,7 @@ QUOTA_BYTES = 100_000
 class Api:
     """Sends each request to the next node."""
 
-    def __init__(self, cluster: Cluster) -> None:
+    def __init__(self, cluster: ProcessCluster) -> None:
         self._cluster = cluster
         self._requests = 0
 
@@ -34,17 +34,17 @@ class Api:
 
 
 async def test_key_range_and_txn_requests_get_documented_responses_across_nodes(tmp_path: Path) -> None:
-    async with running(tmp_path, options=["--quota-bytes", str(QUOTA_BYTES)]) as cluster:
+    async with launch_cluster(tmp_path, options=["--quota-bytes", str(QUOTA_BYTES)]) as cluster:
         api = Api(cluster)
-        await keys_and_conditions(api)
-        await ranges_and_old_revisions(api)
-        await transactions_and_batches(api)
-        await idempotency_keys(api)
-        await times_to_live(api)
-        await a_full_store(api)
+        await check_keys_and_conditions(api)
+        await check_ranges_and_old_revisions(api)
+        await check_transactions_and_batches(api)
+        await check_idempotency_keys(api)
+        await check_ttls(api)
+        await check_quota(api)
 
 
-async def keys_and_conditions(api: Api) -> None:
+async def check_keys_and_conditions(api: Api) -> None:
     created = await api("PUT", "/v1/kv/config/a", 201, data=b"1", headers={"Content-Type": "text/plain"})
     revision = created["revision"]
     assert created == {"key": "config/a", "revision": revision, "version": 1, "created": True}
@@ -70,7 +70,7 @@ async def keys_and_conditions(api: Api) -> None:
     await api("GET", "/v1/kv/config/a?revison=1", 400)
 
 
-async def ranges_and_old_revisions(api: Api) -> None:
+async def check_ranges_and_old_revisions(api: Api) -> None:
     for key in ("r/a", "r/b/1", "r/b/2", "r/c"):
         await api("PUT", f"/v1/kv/{key}", 201, data=b"v")
     page = await api("GET", "/v1/kv?prefix=r/&delimiter=/&count=true", 200)
@@ -92,7 +92,7 @@ async def ranges_and_old_revisions(api: Api) -> None:
     assert (gone["code"], gone["oldest"]) == ("compacted", deleted["revision"])
 
 
-async def transactions_and_batches(api: Api) -> None:
+async def check_transactions_and_batches(api: Api) -> None:
     move = {
         "if": [{"key": "from", "target": "value", "op": "==", "value": "5"}],
         "then": [{"increment": {"key": "from", "by": -5}}, {"increment": {"key": "to", "by": 5}}],
@@ -113,7 +113,7 @@ async def transactions_and_batches(api: Api) -> None:
     await api("POST", "/v1/txn", 413, json={"then": [{"get": {"key": "k"}}] * 1_001})
 
 
-async def idempotency_keys(api: Api) -> None:
+async def check_idempotency_keys(api: Api) -> None:
     """Check that a request that is sent to all nodes concurrently is applied once."""
     headers = {"Idempotency-Key": "7b0c-once"}
     txn = {"then": [{"increment": {"key": "once"}}]}
@@ -125,14 +125,14 @@ async def idempotency_keys(api: Api) -> None:
     assert (reused["code"], reused["outcome"]) == ("token_reused", "not_applied")
 
 
-async def times_to_live(api: Api) -> None:
+async def check_ttls(api: Api) -> None:
     put = await api("PUT", "/v1/kv/session?ttl=300ms", 201, data=b"v")
     assert put["lease"] > 0
     await api("GET", f"/v1/kv/session?wait=30s&since={put['revision']}", 404)
     await api("PUT", "/v1/kv/session?lease=999999", 404, data=b"v")
 
 
-async def a_full_store(api: Api) -> None:
+async def check_quota(api: Api) -> None:
     await api("PUT", "/v1/kv/big", 201, data=b"v" * (QUOTA_BYTES * 9 // 10))
     for _ in range(3):  # a node counts only data that it has applied
         await api("GET", "/v1/kv/big", 200)
@@ -143,7 +143,7 @@ async def a_full_store(api: Api) -> None:
 
 
 async def test_work_budget_of_receiving_node_decides_whether_write_is_accepted(tmp_path: Path) -> None:
-    async with running(tmp_path) as cluster:
+    async with launch_cluster(tmp_path) as cluster:
         strict, usual, large = cluster.nodes
         for node, options in (
             (strict, ["--work-budget", "8000"]),
@@ -152,7 +152,7 @@ async def test_work_budget_of_receiving_node_decides_whether_write_is_accepted(t
             await node.terminate()
             node.options = options
             node.start()
-            await cluster.caught_up(node)
+            await cluster.until_caught_up(node)
         txn = {"then": [{"put": {"key": f"k{number}", "value": "v"}} for number in range(500)]}
         assert (await cluster.request("POST", strict, "/v1/txn", json=txn)).status == 413
         assert (await cluster.request("POST", usual, "/v1/txn", json=txn)).status == 200

@@ -6,16 +6,16 @@ from pathlib import Path
 from typing import Any
 
 from raftkv import AsyncClient, Put
-from tests.support.cluster.harness import Cluster, Node, running
+from tests.support.cluster.harness import HarnessNode, ProcessCluster, launch_cluster
 from tests.support.waiting import DEADLINE_S
 
 OPTIONS = ("--history-retention", "1ms", "--snapshot-margin-bytes", "0", "--max-kept-log-bytes", "1")
 LARGE = "x" * 300_000  # fills a block of the history in memory
 
 
-async def check(cluster: Cluster, node: Node, revision: int) -> None:
+async def check(cluster: ProcessCluster, node: HarnessNode, revision: int) -> None:
     """Check reads and a watch at ``revision``, which only the archive still has."""
-    await cluster.caught_up(node)
+    await cluster.until_caught_up(node)
     async with AsyncClient(node.url, timeout=DEADLINE_S) as client:
         assert (await client.get("config/a", revision=revision)).text == "1"
         page = await client.page(prefix="config/", revision=revision)
@@ -31,7 +31,7 @@ async def check(cluster: Cluster, node: Node, revision: int) -> None:
 
 
 async def test_archived_revisions_survive_kill_and_are_backfilled_after_downtime(tmp_path: Path) -> None:
-    async with running(tmp_path, options=(*OPTIONS, "--history-changes", "1")) as cluster:
+    async with launch_cluster(tmp_path, options=(*OPTIONS, "--history-changes", "1")) as cluster:
         offline, *others = reversed([leader := await cluster.leader(), *cluster.others(leader)])
         offline.kill()
         async with AsyncClient(leader.url, timeout=DEADLINE_S) as client:
@@ -49,18 +49,18 @@ async def test_archived_revisions_survive_kill_and_are_backfilled_after_downtime
             assert (await cluster.request("POST", node, "/v1/snapshot")).status == 200
             node.kill()
         for node in cluster.nodes:
-            await node.exit_code()
+            await node.wait_for_exit()
             node.start()
         await cluster.leader()
         for node in cluster.nodes:
             await check(cluster, node, revision)
-        await cluster.logged(offline, "The archive backfill has finished")
+        await cluster.until_logged(offline, "The archive backfill has finished")
 
 
 async def test_archive_evicts_busy_prefix_silently_but_warns_when_evicting_other_keys(tmp_path: Path) -> None:
     limit_bytes = 1 << 20
     options = ("--archive-bytes", str(limit_bytes), "--archive-busy-prefix", "busy/")
-    async with running(tmp_path, 1, options=options) as cluster:
+    async with launch_cluster(tmp_path, 1, options=options) as cluster:
         node = await cluster.leader()
 
         async def status_after_overflow(client: AsyncClient, key: str) -> dict[str, Any]:

@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.backup.processes import backup, restore
-from tests.support.cluster.harness import running
-from tests.support.cluster.load import Load, Writes
+from tests.support.backup.processes import back_up_cluster, restore_node
+from tests.support.cluster.harness import launch_cluster
+from tests.support.cluster.load import WriteLoad, WriteOutcomes
 
 KEYS = 10_000
 WRITERS = 48
@@ -19,20 +19,20 @@ BUMP_REVISION = 1_000_000
 @pytest.mark.deep
 async def test_backup_taken_under_load_restores_exact_state_at_backup_revision(tmp_path: Path) -> None:
     path = tmp_path / "backup.snap"
-    writes = Writes()
+    writes = WriteOutcomes()
     for name in ("old", "new"):
         (tmp_path / name).mkdir()
-    async with running(tmp_path / "old") as old:
+    async with launch_cluster(tmp_path / "old") as old:
         first, *_ = old.nodes
         for value in ("one", "two"):  # the backup must also contain versions, deletions and content types
             for number in range(20):
                 await old.put(first, f"mine/{number:02}", value)
         for number in range(5):
             await old.request("DELETE", first, f"/v1/kv/mine/{number:02}")
-        async with Load(old.nodes, "load/", writes=writes, writers=WRITERS) as load:
+        async with WriteLoad(old.nodes, "load/", writes=writes, writers=WRITERS) as load:
             await load.until_acknowledged(KEYS, deadline_s=LOAD_DEADLINE_S)
             before = list(writes.acknowledged)
-            summary = await backup(old, path)
+            summary = await back_up_cluster(old, path)
             await load.until_acknowledged(100)
         assert not writes.failures
         final_items = await old.items(first, "")
@@ -40,15 +40,15 @@ async def test_backup_taken_under_load_restores_exact_state_at_backup_revision(t
     expected = {key: item for key, item in final_items.items() if item["mod_revision"] <= summary["revision"]}
     assert KEYS < summary["keys"] == len(expected) < len(final_items), "the backup must be of one revision"
     assert set(before) <= expected.keys(), "the backup must have all earlier writes"
-    async with running(tmp_path / "new", start=False) as new:
-        restores = [await restore(path, node, "--bump-revision", BUMP_REVISION) for node in new.nodes]
+    async with launch_cluster(tmp_path / "new", start=False) as new:
+        restores = [await restore_node(path, node, "--bump-revision", BUMP_REVISION) for node in new.nodes]
         assert len({result["checksum"] for result in restores}) == 1
         for node in new.nodes:
             node.start()
         leader = await new.leader()
         for node in new.nodes:
             assert await new.items(node, "") == expected
-        status = await new.running_status(leader)
+        status = await new.require_status(leader)
         assert status["previous_cluster_ids"] == [old_id]
         assert status["cluster_id"] != old_id
         reply = await new.put(leader, "mine/07", "three")
@@ -68,17 +68,17 @@ async def test_restored_cluster_rejects_node_of_original_cluster(
     tmp_path: Path,
 ) -> None:
     path = tmp_path / "backup.snap"
-    async with running(tmp_path) as cluster:
+    async with launch_cluster(tmp_path) as cluster:
         one, _, three = cluster.nodes
         await cluster.put(one, "key", "old")
-        await backup(cluster, path)
+        await back_up_cluster(cluster, path)
         await cluster.put(one, "key", "after the backup")
         for node in cluster.nodes:
             node.kill()
         directory = three.data_dir
         for node in cluster.nodes:
             node.data_dir = tmp_path / "new" / node.name
-            await restore(path, node)
+            await restore_node(path, node)
             node.start()
         await cluster.leader()
         three.kill()
@@ -91,5 +91,5 @@ async def test_restored_cluster_rejects_node_of_original_cluster(
         await cluster.until(is_rejected, "the old n3 is rejected by the new cluster")
         assert (await cluster.get(one, "key")).raw == b"old"
         await cluster.until_serving(three)
-        status = await cluster.running_status(three)
+        status = await cluster.require_status(three)
         assert status["leader"] is None

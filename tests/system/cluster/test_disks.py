@@ -9,24 +9,30 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.cluster.disks import FILLER, fill, limit_file_size, small_filesystem, strace
-from tests.support.cluster.harness import ERROR_PREFIX, Cluster, Node, running
-from tests.support.cluster.load import Load, Writes
+from tests.support.cluster.disks import (
+    FILLER_FILE,
+    build_strace_prefix,
+    fill_filesystem,
+    limit_file_size,
+    small_filesystem,
+)
+from tests.support.cluster.harness import ERROR_PREFIX, HarnessNode, ProcessCluster, launch_cluster
+from tests.support.cluster.load import WriteLoad, WriteOutcomes
 
 EXIT_DISK = 74
 
 
-async def expect_disk_exit(node: Node) -> None:
+async def expect_disk_exit(node: HarnessNode) -> None:
     """Assert that the node exits with one message that names the disk error."""
-    assert await node.exit_code() == EXIT_DISK
+    assert await node.wait_for_exit() == EXIT_DISK
     (line,) = [line for line in node.messages() if line.startswith(ERROR_PREFIX)]
     assert str(node.data_dir) in line
     assert "fail" in line or "No space left" in line or "File too large" in line
 
 
-async def check_writes(cluster: Cluster, writes: Writes, prefix: str = "load/") -> None:
+async def check_writes(cluster: ProcessCluster, writes: WriteOutcomes, prefix: str = "load/") -> None:
     for node in cluster.nodes:
-        await cluster.caught_up(node)
+        await cluster.until_caught_up(node)
         await writes.check(cluster, node, prefix)
 
 
@@ -38,14 +44,14 @@ async def check_writes(cluster: Cluster, writes: Writes, prefix: str = "load/") 
 async def test_node_exits_at_file_size_limit_and_restarts_without_losing_writes(
     tmp_path: Path, leads: bool
 ) -> None:
-    async with running(tmp_path) as cluster:
+    async with launch_cluster(tmp_path) as cluster:
         leader = await cluster.leader()
         node = leader if leads else cluster.others(leader)[0]
-        writes = Writes()
-        others_writes = Writes()
+        writes = WriteOutcomes()
+        others_writes = WriteOutcomes()
         async with (
-            Load(cluster.others(node), "load/others/", writes=others_writes) as others,
-            Load([node], "load/own/", writes=writes) as own,
+            WriteLoad(cluster.others(node), "load/others/", writes=others_writes) as others,
+            WriteLoad([node], "load/own/", writes=writes) as own,
         ):
             await own.until_acknowledged(100)
             await others.until_acknowledged(100)
@@ -61,7 +67,7 @@ async def test_node_exits_at_file_size_limit_and_restarts_without_losing_writes(
 
 async def test_full_disk_rejects_writes_across_restart_until_space_is_freed(tmp_path: Path) -> None:
     with small_filesystem(tmp_path / "n1", "8m"):
-        async with running(tmp_path, size=1) as cluster:
+        async with launch_cluster(tmp_path, size=1) as cluster:
             (node,) = cluster.nodes
             value = "x" * 100_000
             stored = 0
@@ -69,12 +75,12 @@ async def test_full_disk_rejects_writes_across_restart_until_space_is_freed(tmp_
                 stored += 1
             assert (reply.status, reply.body["code"]) == (507, "disk_full")
             node.kill()
-            fill(tmp_path / "n1")
+            fill_filesystem(tmp_path / "n1")
             node.start()
             await cluster.leader()
             assert (await cluster.get(node, "k0")).status == 200
             assert (await cluster.put(node, "more", value)).status == 507
-            (tmp_path / "n1" / FILLER).unlink()
+            (tmp_path / "n1" / FILLER_FILE).unlink()
             assert (await cluster.request("DELETE", node, "/v1/kv?prefix=k")).status == 200
 
             async def accepts_writes() -> bool:
@@ -85,46 +91,46 @@ async def test_full_disk_rejects_writes_across_restart_until_space_is_freed(tmp_
 
 async def test_history_is_unavailable_on_full_disk_and_returns_when_space_is_freed(tmp_path: Path) -> None:
     with small_filesystem(tmp_path / "n1", "128m"):
-        async with running(tmp_path, size=1) as cluster:
+        async with launch_cluster(tmp_path, size=1) as cluster:
             (node,) = cluster.nodes
             await cluster.put(node, "k", "first")
-            diff = f"/v1/diff?key=k&from={(await cluster.running_status(node))['revision']}"
+            diff = f"/v1/diff?key=k&from={(await cluster.require_status(node))['revision']}"
             await cluster.put(node, "k", "second")
 
             async def has_history() -> bool:
                 return b"first" in (await cluster.request("GET", node, diff)).raw
 
             assert await has_history()
-            fill(node.data_dir)
+            fill_filesystem(node.data_dir)
             assert (await cluster.request("DELETE", node, "/v1/kv/k")).status == 200
             assert b"short of space" in (await cluster.request("GET", node, diff)).raw
-            (node.data_dir / FILLER).unlink()
+            (node.data_dir / FILLER_FILE).unlink()
             await cluster.until(has_history, "the archive catches up")
-            assert (await cluster.running_status(node))["archive"]["failures"] == 0
+            assert (await cluster.require_status(node))["archive"]["failures"] == 0
 
 
 async def test_leader_with_full_disk_steps_down_and_catches_up_when_space_is_freed(tmp_path: Path) -> None:
     with ExitStack() as volumes:
         for name in ("n1", "n2", "n3"):
             volumes.enter_context(small_filesystem(tmp_path / name, "16m"))
-        async with running(tmp_path) as cluster:
+        async with launch_cluster(tmp_path) as cluster:
             full = await cluster.leader()
-            fill(full.data_dir)
-            writes = Writes()
-            async with Load(cluster.nodes, "load/", writes=writes, value_bytes=1_000) as load:
+            fill_filesystem(full.data_dir)
+            writes = WriteOutcomes()
+            async with WriteLoad(cluster.nodes, "load/", writes=writes, value_bytes=1_000) as load:
                 await cluster.leader(cluster.others(full))
                 await load.until_acknowledged(len(writes.acknowledged) + 1_000)
                 assert full.alive
 
                 # The load only ends with its last response, and writes through this node may wait for space.
-                (full.data_dir / FILLER).unlink()
+                (full.data_dir / FILLER_FILE).unlink()
             await check_writes(cluster, writes)
 
 
 async def test_member_with_disk_filled_by_log_recovers_after_delete_and_compaction(tmp_path: Path) -> None:
     """Until then, the member reports the full disk, and can be restarted."""
     with small_filesystem(tmp_path / "n3", "16m"):
-        async with running(tmp_path) as cluster:
+        async with launch_cluster(tmp_path) as cluster:
             large, _, small = cluster.nodes
             await cluster.leader()
 
@@ -160,13 +166,13 @@ async def test_write_with_failed_fsync_is_not_acknowledged(tmp_path: Path) -> No
     """A single node with one writer: the disk thread's first fsyncs are for its vote and the no-op of its
     term, then there is one for each write. The twelfth fails, so at most nine writes can be acknowledged.
     """
-    async with running(tmp_path, size=1) as cluster:
+    async with launch_cluster(tmp_path, size=1) as cluster:
         (node,) = cluster.nodes
         await node.terminate()
-        node.start(strace(tmp_path, "error=EIO:when=12"))
+        node.start(build_strace_prefix(tmp_path, "error=EIO:when=12"))
         await cluster.leader()  # otherwise, a write could share the no-op's fsync
-        writes = Writes()
-        async with Load(cluster.nodes, "load/", writes=writes, writers=1):
+        writes = WriteOutcomes()
+        async with WriteLoad(cluster.nodes, "load/", writes=writes, writers=1):
             await expect_fsync_exit(node)
         assert 0 < len(writes.acknowledged) <= 9
         assert len(writes.unknown) == 1
@@ -176,22 +182,22 @@ async def test_write_with_failed_fsync_is_not_acknowledged(tmp_path: Path) -> No
 
 
 async def test_member_exits_on_fsync_error_and_restarts_without_losing_writes(tmp_path: Path) -> None:
-    async with running(tmp_path) as cluster:
-        writes = Writes()
+    async with launch_cluster(tmp_path) as cluster:
+        writes = WriteOutcomes()
         for failing in (4, 20):
             node = await cluster.leader()
             await node.terminate()
-            node.start(strace(tmp_path, f"error=EIO:when={failing}"))
+            node.start(build_strace_prefix(tmp_path, f"error=EIO:when={failing}"))
             await cluster.until_serving(node)
-            async with Load(cluster.nodes, f"load/{failing}/", writes=writes):
+            async with WriteLoad(cluster.nodes, f"load/{failing}/", writes=writes):
                 await expect_fsync_exit(node)
             node.start()
             await check_writes(cluster, writes)
         assert writes.acknowledged
 
 
-async def expect_fsync_exit(node: Node) -> None:
-    assert await node.exit_code() == EXIT_DISK
+async def expect_fsync_exit(node: HarnessNode) -> None:
+    assert await node.wait_for_exit() == EXIT_DISK
     line = node.messages()[-1]
     assert line.startswith(ERROR_PREFIX)
     assert "Input/output error" in line
@@ -200,32 +206,32 @@ async def expect_fsync_exit(node: Node) -> None:
 @pytest.mark.deep
 async def test_write_is_not_acknowledged_before_majority_fsync(tmp_path: Path) -> None:
     """Two of three nodes have slow fsyncs, so each write must wait for one of them."""
-    async with running(tmp_path, start=False) as cluster:
+    async with launch_cluster(tmp_path, start=False) as cluster:
         fast, *slow = cluster.nodes
         fast.start()
         for node in slow:
-            node.start(strace(tmp_path, "delay_enter=200000"))
+            node.start(build_strace_prefix(tmp_path, "delay_enter=200000"))
         await cluster.leader()
-        writes = Writes()
-        async with Load(cluster.nodes, "load/", writes=writes) as load:
+        writes = WriteOutcomes()
+        async with WriteLoad(cluster.nodes, "load/", writes=writes) as load:
             await load.until_acknowledged(40)
         assert not writes.failures
         assert min(ack.latency_s for ack in load.acks) > 0.2
-        await cluster.logged(slow[0], "Slow fsync")
+        await cluster.until_logged(slow[0], "Slow fsync")
 
 
 @pytest.mark.parametrize("size", [1, pytest.param(3, marks=pytest.mark.deep)])
 async def test_kill_during_fsync_loses_no_acknowledged_write(tmp_path: Path, size: int) -> None:
     """Kill a node between a write and its fsync, including the first fsyncs after startup."""
-    async with running(tmp_path, size) as cluster:
-        writes = Writes()
+    async with launch_cluster(tmp_path, size) as cluster:
+        writes = WriteOutcomes()
         node = cluster.nodes[0]
         for number in (1, 2, 3, 5) if size == 1 else (2, 5):
             await node.terminate()
-            node.start(strace(tmp_path, f"signal=KILL:when={number}"))
+            node.start(build_strace_prefix(tmp_path, f"signal=KILL:when={number}"))
             await cluster.until_serving(node)
-            async with Load(cluster.nodes, f"load/{number}/", writes=writes):
-                assert await node.exit_code() == -signal.SIGKILL
+            async with WriteLoad(cluster.nodes, f"load/{number}/", writes=writes):
+                assert await node.wait_for_exit() == -signal.SIGKILL
             node.start()
             await cluster.leader()
             await check_writes(cluster, writes)

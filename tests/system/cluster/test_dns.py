@@ -20,7 +20,7 @@ import pytest
 
 from raftkv.database.sharding.locator import ForwardedRequest
 from raftkv.server.sharding.group_connections import GroupConnectionPool
-from tests.support.cluster.harness import Cluster, Node, running
+from tests.support.cluster.harness import HarnessNode, ProcessCluster, launch_cluster
 
 # The PID namespace ends all nodes if a scenario is killed.
 UNSHARE = ("unshare", "--map-root-user", "--net", "--mount-proc", "--pid", "--kill-child")
@@ -48,14 +48,14 @@ class NameServer(asyncio.DatagramProtocol):
         asyncio.get_running_loop().call_later(self.delay_s, self._transport.sendto, response, sender)
 
 
-async def silent_names(cluster: Cluster, _: NameServer) -> None:
+async def silent_names(cluster: ProcessCluster, _: NameServer) -> None:
     """More lookups hang than uvloop has threads. A node still reaches its peer, and stops on SIGTERM."""
     first, second = cluster.nodes
     dead = ",".join(f"x{number}=dead{number}.test:1" for number in range(5))
     for node in cluster.nodes:
         node.cluster = f"n1=n1.test:{first.peer_port},n2=n2.test:{second.peer_port},{dead}"
     first.start()
-    await cluster.logged(first, "DNS lookup of dead", times=5)
+    await cluster.until_logged(first, "DNS lookup of dead", times=5)
     second.start()
 
     async def waits_only_for_dead_names() -> bool:
@@ -67,7 +67,7 @@ async def silent_names(cluster: Cluster, _: NameServer) -> None:
     await first.terminate()
 
 
-async def slow_names(cluster: Cluster, name_server: NameServer) -> None:
+async def slow_names(cluster: ProcessCluster, name_server: NameServer) -> None:
     """Lookups take 10 s. A node joins and gets a snapshot, and connections for other groups work."""
     name_server.delay_s = 10
     first, second = cluster.nodes
@@ -90,13 +90,13 @@ async def slow_names(cluster: Cluster, name_server: NameServer) -> None:
         assert response.status == 200
     await connections.close()
 
-    await cluster.caught_up(second, deadline_s=120)
-    await cluster.logged(second, "Snapshot installed")
-    await cluster.logged(second, "DNS lookup of n1.test is slow")
+    await cluster.until_caught_up(second, deadline_s=120)
+    await cluster.until_logged(second, "Snapshot installed")
+    await cluster.until_logged(second, "DNS lookup of n1.test is slow")
     await second.terminate()
 
 
-async def ipv6_wildcard(cluster: Cluster, _: NameServer) -> None:
+async def ipv6_wildcard(cluster: ProcessCluster, _: NameServer) -> None:
     """Both ports accept both protocols. The namespace keeps them off the machine's network."""
     node = cluster.nodes[0]
     node.cluster = f"n1={node.peer_address}"
@@ -131,10 +131,10 @@ def test_nodes_are_reachable_with_hung_dns_slow_dns_or_ipv6_wildcard(
 
 
 async def run_scenario(name: str, directory: Path) -> None:
-    Node.is_forked = False
+    HarnessNode.is_forked = False
     loop = asyncio.get_running_loop()
     transport, name_server = await loop.create_datagram_endpoint(NameServer, (NAME_SERVER, 53))
-    async with running(directory, 2, start=False) as cluster:
+    async with launch_cluster(directory, 2, start=False) as cluster:
         await globals()[name](cluster, name_server)
     transport.close()
 

@@ -12,22 +12,22 @@ from pathlib import Path
 import pytest
 
 from raftkv.launcher import reserve_ports
-from tests.support.cluster.harness import ERROR_PREFIX, Cluster, Node, running
+from tests.support.cluster.harness import ERROR_PREFIX, HarnessNode, ProcessCluster, launch_cluster
 
 
-async def end(*nodes: Node, by: signal.Signals = signal.SIGKILL) -> None:
+async def stop_nodes(*nodes: HarnessNode, by: signal.Signals = signal.SIGKILL) -> None:
     for node in nodes:
         node.signal(by)
     for node in nodes:
-        await node.exit_code()
+        await node.wait_for_exit()
 
 
-async def write(cluster: Cluster, node: Node, *keys: str) -> None:
+async def write(cluster: ProcessCluster, node: HarnessNode, *keys: str) -> None:
     for key in keys:
         assert (await cluster.put(node, key, "v")).status == 201
 
 
-async def until_waiting_for(cluster: Cluster, node: Node, *names: str) -> None:
+async def until_waiting_for(cluster: ProcessCluster, node: HarnessNode, *names: str) -> None:
     async def waits() -> bool:
         status = await cluster.status(node)
         return status is not None and sorted(status.get("waiting_for", ())) == sorted(names)
@@ -36,20 +36,20 @@ async def until_waiting_for(cluster: Cluster, node: Node, *names: str) -> None:
 
 
 async def test_bootstrap_waits_for_all_initial_members(tmp_path: Path) -> None:
-    async with running(tmp_path, start=False) as cluster:
+    async with launch_cluster(tmp_path, start=False) as cluster:
         n1, n2, n3 = cluster.nodes
         n1.start()
         n2.start()
         await until_waiting_for(cluster, n1, "n3")
         await until_waiting_for(cluster, n2, "n3")
         assert (await cluster.put(n1, "key", "v")).body["outcome"] == "not_applied"
-        await end(n2)
+        await stop_nodes(n2)
         shutil.rmtree(n2.data_dir)  # there is no cluster yet, so it may start again
         n3.start()
         await until_waiting_for(cluster, n3, "n2")
         n2.start()
         leader = await cluster.leader()
-        status = await cluster.running_status(leader)
+        status = await cluster.require_status(leader)
         assert status["level"] == status["supported_level"], "a new cluster has the highest level"
         txn = {"then": [{"put": {"key": "a", "value": "1"}}]}
         reply = await cluster.request("POST", leader, "/v1/txn", json=txn)
@@ -61,16 +61,16 @@ async def test_node_with_erased_disk_exits_and_is_replaced_by_suggested_command(
     tmp_path: Path,
 ) -> None:
     """n3 missed writes, and n2 is empty. Together they are a majority, but must not serve."""
-    async with running(tmp_path) as cluster:
+    async with launch_cluster(tmp_path) as cluster:
         n1, n2, n3 = cluster.nodes
         await write(cluster, n1, "before")
-        await end(n3)
+        await stop_nodes(n3)
         await write(cluster, n1, "after")
-        await end(n1, n2)
+        await stop_nodes(n1, n2)
         shutil.rmtree(n2.data_dir)
         n2.start()
         n3.start()
-        assert await n2.exit_code() == 65
+        assert await n2.wait_for_exit() == 65
         await cluster.until_serving(n3)
         assert (await cluster.get(n3, "after", "?timeout=1s")).status == 503
         n1.start()
@@ -99,9 +99,9 @@ async def test_node_with_erased_disk_exits_and_is_replaced_by_suggested_command(
 
 @pytest.mark.deep
 async def test_node_with_stale_disk_exits_only_when_rejected_by_majority(tmp_path: Path) -> None:
-    async with running(tmp_path) as cluster:
+    async with launch_cluster(tmp_path) as cluster:
         n1, n2, n3 = cluster.nodes
-        await end(n3, by=signal.SIGTERM)
+        await stop_nodes(n3, by=signal.SIGTERM)
         shutil.copytree(n3.data_dir, tmp_path / "copy")
         n3.start()
 
@@ -113,8 +113,8 @@ async def test_node_with_stale_disk_exits_only_when_rejected_by_majority(tmp_pat
             lambda: n3.events()[-1]["event"] != "Stopped" and registered(), "n3 is registered"
         )
         await write(cluster, n1, "after")
-        await cluster.caught_up(n2)
-        await end(n1, n2, n3)
+        await cluster.until_caught_up(n2)
+        await stop_nodes(n1, n2, n3)
         shutil.rmtree(n3.data_dir)
         shutil.copytree(tmp_path / "copy", n3.data_dir)
         n2.start()
@@ -128,7 +128,7 @@ async def test_node_with_stale_disk_exits_only_when_rejected_by_majority(tmp_pat
         assert (await cluster.get(n3, "key", "?timeout=1s")).status == 503
         assert n3.alive, "a single peer may be wrong"
         n1.start()
-        assert await n3.exit_code() == 65
+        assert await n3.wait_for_exit() == 65
         await cluster.leader()
         assert (await cluster.get(n2, "after")).status == 200
 
@@ -136,22 +136,22 @@ async def test_node_with_stale_disk_exits_only_when_rejected_by_majority(tmp_pat
 @pytest.mark.parametrize("is_live", [False, pytest.param(True, marks=pytest.mark.deep)])
 async def test_second_process_on_copied_data_directory_is_rejected(is_live: bool, tmp_path: Path) -> None:
     """``is_live``: the copy was made while the node ran, so it lacks later writes."""
-    async with running(tmp_path) as cluster:
+    async with launch_cluster(tmp_path) as cluster:
         n3 = cluster.nodes[2]
         if is_live:
             shutil.copytree(n3.data_dir, tmp_path / "copy")
             await write(cluster, n3, "after")
-            await cluster.caught_up(n3)
+            await cluster.until_caught_up(n3)
         else:
-            await end(n3)
+            await stop_nodes(n3)
             shutil.copytree(n3.data_dir, tmp_path / "copy")
             n3.start()
         await cluster.leader()
         port, peer_port = reserve_ports(2)
-        copy = Node("n3", port, peer_port, tmp_path / "copy", n3.cluster)
+        copy = HarnessNode("n3", port, peer_port, tmp_path / "copy", n3.cluster)
         cluster.nodes.append(copy)
         copy.start()
-        assert await copy.exit_code() == 65
+        assert await copy.wait_for_exit() == 65
         assert "another process was started from a copy" in copy.messages()[-1]
         cluster.nodes.remove(copy)
         await cluster.leader()
@@ -159,24 +159,24 @@ async def test_second_process_on_copied_data_directory_is_rejected(is_live: bool
 
 
 async def test_node_removed_while_down_exits_cleanly_after_restart(tmp_path: Path) -> None:
-    async with running(tmp_path) as cluster:
+    async with launch_cluster(tmp_path) as cluster:
         n1, _, n3 = cluster.nodes
-        await end(n3)
+        await stop_nodes(n3)
         reply = await cluster.request("DELETE", n1, "/v1/cluster/members/n3?force=true")
         assert reply.status == 200
         n3.start()
-        assert await n3.exit_code() == 0
+        assert await n3.wait_for_exit() == 0
         assert any("removed from the cluster" in event["event"] for event in n3.events())
 
 
 async def test_erased_disk_error_suggests_member_replace(tmp_path: Path) -> None:
-    async with running(tmp_path, size=3) as cluster:
+    async with launch_cluster(tmp_path, size=3) as cluster:
         leader = await cluster.leader()
         wiped, _ = cluster.others(leader)
         wiped.kill()
         shutil.rmtree(wiped.data_dir)
         wiped.start()
-        assert await wiped.exit_code() == 65
+        assert await wiped.wait_for_exit() == 65
         (line,) = (line for line in wiped.messages() if line.startswith(ERROR_PREFIX))
         assert f"raftkv member replace {wiped.name}" in line
 
@@ -184,7 +184,7 @@ async def test_erased_disk_error_suggests_member_replace(tmp_path: Path) -> None
 @pytest.mark.deep
 async def test_erased_disk_is_detected_after_other_nodes_restart(tmp_path: Path) -> None:
     """After their restart, the other nodes know the node's incarnations only from the log."""
-    async with running(tmp_path, size=3) as cluster:
+    async with launch_cluster(tmp_path, size=3) as cluster:
         leader = await cluster.leader()
         wiped, _ = cluster.others(leader)
         wiped.kill()
@@ -195,11 +195,11 @@ async def test_erased_disk_is_detected_after_other_nodes_restart(tmp_path: Path)
         shutil.rmtree(wiped.data_dir)
         others = cluster.others(wiped)
         for node in others:
-            await cluster.caught_up(node)
+            await cluster.until_caught_up(node)
         for node in others:
             node.kill()
         for node in others:
             node.start()
         await cluster.leader(among=others)
         wiped.start()
-        assert await wiped.exit_code() == 65
+        assert await wiped.wait_for_exit() == 65

@@ -8,18 +8,18 @@ from pathlib import Path
 import pytest
 
 from raftkv.launcher import PROGRAM
-from tests.support.cluster.harness import Node, running
+from tests.support.cluster.harness import HarnessNode, launch_cluster
 from tests.support.waiting import DEADLINE_S, until
 
 
-async def lock(node: Node, script: str) -> asyncio.subprocess.Process:
+async def lock(node: HarnessNode, script: str) -> asyncio.subprocess.Process:
     options = ("--endpoints", node.url, "--ttl", "1h", "--timeout", f"{DEADLINE_S:g}s")
     return await asyncio.create_subprocess_exec(
         *PROGRAM, "lock", "cron", *options, "--", "sh", "-c", script, stdout=asyncio.subprocess.PIPE
     )
 
 
-async def token_of(command: asyncio.subprocess.Process) -> int:
+async def read_fencing_token(command: asyncio.subprocess.Process) -> int:
     output, _ = await command.communicate()
     assert command.returncode == 0
     return int(output)
@@ -29,11 +29,13 @@ async def token_of(command: asyncio.subprocess.Process) -> int:
 async def test_lock_command_serializes_runs_and_proceeds_when_dead_holder_loses_lease(tmp_path: Path) -> None:
     guarded = tmp_path / "guarded"
     began = tmp_path / "began"
-    async with running(tmp_path, size=1) as cluster:
+    async with launch_cluster(tmp_path, size=1) as cluster:
         (node,) = cluster.nodes
         # mkdir fails if both commands run at the same time.
         script = f"mkdir {guarded} && echo $RAFTKV_FENCING_TOKEN && rmdir {guarded}"
-        tokens = {await token_of(process) for process in [await lock(node, script) for _ in range(2)]}
+        tokens = {
+            await read_fencing_token(process) for process in [await lock(node, script) for _ in range(2)]
+        }
         assert len(tokens) == 2
 
         killed = await lock(node, f"touch {began}; exec sleep 600")
@@ -44,4 +46,4 @@ async def test_lock_command_serializes_runs_and_proceeds_when_dead_holder_loses_
         # Revoking the killed command's lease simulates its expiry.
         holder = (await cluster.request("GET", node, "/v1/locks/cron")).body["holder"]
         assert (await cluster.request("DELETE", node, f"/v1/leases/{holder['lease']}")).status == 200
-        assert await token_of(following) > max(tokens)
+        assert await read_fencing_token(following) > max(tokens)

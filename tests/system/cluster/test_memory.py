@@ -11,20 +11,22 @@ from typing import Any
 import pytest
 
 from raftkv.server.memory import MemoryBudget
-from tests.support.cluster.harness import Cluster, Node, Reply, running
+from tests.support.cluster.harness import HarnessNode, NodeResponse, ProcessCluster, launch_cluster
 
 MIB = 1 << 20
-LIMITED = ("sh", "-c", f'ulimit -d {300 << 10} && exec "$@"', "sh")
+MEMORY_LIMIT_WRAPPER = ("sh", "-c", f'ulimit -d {300 << 10} && exec "$@"', "sh")
 # The test passes with elections, too, but they would waste much of its time on a busy machine.
 LONG_ELECTION_TIMEOUT = ("--election-timeout-min", "5s", "--election-timeout-max", "6s")
 
 
-def start_with(node: Node, memory_mib: int) -> None:
+def start_with(node: HarnessNode, memory_mib: int) -> None:
     node.options = ("--memory-bytes", str(memory_mib * MIB))
     node.start()
 
 
-async def until_quota(cluster: Cluster, node: Node, member: Node, memory_mib: int) -> None:
+async def until_quota(
+    cluster: ProcessCluster, node: HarnessNode, member: HarnessNode, memory_mib: int
+) -> None:
     async def has_expected_quota() -> bool:
         status = await cluster.status(node) or {}
         expected = MemoryBudget.from_total(memory_mib * MIB).store_bytes, member.name
@@ -34,7 +36,7 @@ async def until_quota(cluster: Cluster, node: Node, member: Node, memory_mib: in
 
 
 async def test_quota_is_derived_from_member_with_least_memory(tmp_path: Path) -> None:
-    async with running(tmp_path, start=False) as cluster:
+    async with launch_cluster(tmp_path, start=False) as cluster:
         n1, n2, n3 = cluster.nodes
         for node, memory_mib in ((n1, 4000), (n2, 2000), (n3, 8)):
             start_with(node, memory_mib)
@@ -75,12 +77,12 @@ async def test_nodes_at_quota_stay_within_memory_limit(
     tmp_path: Path, puts: Callable[[int], list[Any]]
 ) -> None:
     """This includes a full log and history, snapshot installation, and a restart."""
-    async with running(tmp_path, options=LONG_ELECTION_TIMEOUT, start=False) as cluster:
+    async with launch_cluster(tmp_path, options=LONG_ELECTION_TIMEOUT, start=False) as cluster:
         for node in cluster.nodes:
-            node.start(LIMITED)
+            node.start(MEMORY_LIMIT_WRAPPER)
         leader = await cluster.leader()
 
-        async def write(operations: list[Any]) -> Reply:
+        async def write(operations: list[Any]) -> NodeResponse:
             while True:
                 reply = await cluster.request("POST", leader, "/v1/batch", json={"ops": operations})
                 if reply.body.get("code") != "overloaded":
@@ -102,20 +104,20 @@ async def test_nodes_at_quota_stay_within_memory_limit(
 
         written = await fill(0)
         behind = cluster.others(leader)[0]
-        await cluster.caught_up(behind)
+        await cluster.until_caught_up(behind)
         behind.kill()
         for number in range(4):
             await delete(number)
         await asyncio.gather(*(overwrite() for _ in range(4)))
         await fill(written)
-        behind.start(LIMITED)
-        await cluster.caught_up(behind)
-        await cluster.logged(behind, "Snapshot installed")
+        behind.start(MEMORY_LIMIT_WRAPPER)
+        await cluster.until_caught_up(behind)
+        await cluster.until_logged(behind, "Snapshot installed")
 
         for node in cluster.nodes:
             assert node.alive
             node.kill()
-            node.start(LIMITED)
+            node.start(MEMORY_LIMIT_WRAPPER)
         leader = await cluster.leader()
         await cluster.until_serving(leader)
         assert (await write(puts(0))).status == 507
@@ -123,4 +125,4 @@ async def test_nodes_at_quota_stay_within_memory_limit(
         await delete(5)
         assert (await write(puts(0))).status == 200
         for node in cluster.nodes:
-            await cluster.caught_up(node)
+            await cluster.until_caught_up(node)

@@ -12,15 +12,15 @@ from typing import Any
 import pytest
 
 from raftkv.launcher import reserve_ports
-from tests.support.cluster.harness import Cluster, Node, running
-from tests.support.cluster.load import Load, Writes
-from tests.support.cluster.members import add, start_new_node, until_voters
+from tests.support.cluster.harness import HarnessNode, ProcessCluster, launch_cluster
+from tests.support.cluster.load import WriteLoad, WriteOutcomes
+from tests.support.cluster.members import add_member, start_new_node, until_voters
 
 BUMP_REVISION = 1_000_000
 OPTIONS = ("--snapshot-bytes", "20000", "--snapshot-margin-bytes", "1000")
 
 
-async def recover(survivor: Node, new: Node, *options: str) -> tuple[int, dict[str, Any], str]:
+async def recover(survivor: HarnessNode, new: HarnessNode, *options: str) -> tuple[int, dict[str, Any], str]:
     """Return the exit code, the JSON output and the error output."""
     arguments = ("--data-dir", survivor.data_dir, "--new-data-dir", new.data_dir, "--id", new.name)
     command = ("recover", *map(str, arguments), "--cluster", new.cluster, "--output", "json", *options)
@@ -33,11 +33,11 @@ async def recover(survivor: Node, new: Node, *options: str) -> tuple[int, dict[s
     return process.returncode or 0, json.loads(out) if out else {}, err.decode()
 
 
-def new_node(cluster: Cluster, name: str) -> Node:
+def new_node(cluster: ProcessCluster, name: str) -> HarnessNode:
     port, peer_port = reserve_ports(2)
     path = cluster.directory
     members = f"{name}=127.0.0.1:{peer_port}"
-    return Node(name, port, peer_port, path / f"new-{name}", members)
+    return HarnessNode(name, port, peer_port, path / f"new-{name}", members)
 
 
 def contents(directory: Path) -> dict[str, bytes]:
@@ -47,14 +47,14 @@ def contents(directory: Path) -> dict[str, bytes]:
 
 @pytest.mark.deep
 async def test_recover_creates_cluster_with_all_keys_and_leaves_survivor_unchanged(tmp_path: Path) -> None:
-    async with running(tmp_path, options=OPTIONS) as cluster:
-        writes = Writes()
-        async with Load(cluster.nodes, "load/", writes=writes) as load:
+    async with launch_cluster(tmp_path, options=OPTIONS) as cluster:
+        writes = WriteOutcomes()
+        async with WriteLoad(cluster.nodes, "load/", writes=writes) as load:
             await load.until_acknowledged(1_000)
         assert not writes.failures
         n1, n2, n3 = cluster.nodes
         for node in cluster.nodes:
-            await cluster.caught_up(node)
+            await cluster.until_caught_up(node)
         items = await cluster.items(n1, "")
         for node in cluster.nodes:
             node.kill()
@@ -91,13 +91,13 @@ async def test_recover_creates_cluster_with_all_keys_and_leaves_survivor_unchang
 
         n4 = start_new_node(cluster, "n4", new)
         await cluster.until_serving(n4)
-        assert (await add(cluster, n4, new)).status == 200
+        assert (await add_member(cluster, n4, new)).status == 200
         await until_voters(cluster, new, "n1", "n4")
         assert (await cluster.items(n4, "")).keys() == {*items, "after"}
 
 
 async def test_recover_rejects_truncated_log_unless_explicitly_allowed(tmp_path: Path) -> None:
-    async with running(tmp_path, size=1) as cluster:
+    async with launch_cluster(tmp_path, size=1) as cluster:
         (n1,) = cluster.nodes
         for key in ("kept", "lost"):
             assert (await cluster.put(n1, key, f"the {key} value")).status == 201
@@ -114,7 +114,7 @@ async def test_recover_rejects_truncated_log_unless_explicitly_allowed(tmp_path:
 
 
 async def test_recover_rejects_data_directory_of_running_node(tmp_path: Path) -> None:
-    async with running(tmp_path, size=1) as cluster:
+    async with launch_cluster(tmp_path, size=1) as cluster:
         (n1,) = cluster.nodes
         new = new_node(cluster, "n1")
         code, _, error = await recover(n1, new, "--force-new-cluster")

@@ -4,48 +4,48 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from tests.support.cluster.disks import damage_log
-from tests.support.cluster.harness import ERROR_PREFIX, Cluster, Node, running
+from tests.support.cluster.disks import corrupt_wal
+from tests.support.cluster.harness import ERROR_PREFIX, HarnessNode, ProcessCluster, launch_cluster
 
-EXIT_DAMAGED = 65
+EXIT_CORRUPT = 65
 
 
 def value(number: int) -> str:
     return f"value number {number:03}"
 
 
-async def put_all(cluster: Cluster, numbers: range) -> None:
+async def put_all(cluster: ProcessCluster, numbers: range) -> None:
     leader = await cluster.leader()
     for number in numbers:
         assert (await cluster.put(leader, f"k/{number}", value(number))).status == 201
     for node in cluster.nodes:
-        await cluster.caught_up(node)
+        await cluster.until_caught_up(node)
 
 
-def damage(node: Node, number: int) -> None:
-    damage_log(node, value(number).encode())
+def corrupt_entry(node: HarnessNode, number: int) -> None:
+    corrupt_wal(node, value(number).encode())
 
 
-async def expect_all(cluster: Cluster, count: int) -> None:
+async def expect_all(cluster: ProcessCluster, count: int) -> None:
     await cluster.leader()
     for node in cluster.nodes:
-        await cluster.caught_up(node)
+        await cluster.until_caught_up(node)
         items = await cluster.items(node, "k/")
         assert {key: item["value"] for key, item in items.items()} == {
             f"k/{n}": value(n) for n in range(count)
         }
-        assert not (await cluster.running_status(node))["repairing"]
+        assert not (await cluster.require_status(node))["repairing"]
 
 
 async def test_corrupt_log_entries_are_repaired_from_peers(tmp_path: Path) -> None:
-    async with running(tmp_path) as cluster:
+    async with launch_cluster(tmp_path) as cluster:
         await put_all(cluster, range(20))
         follower = cluster.others(await cluster.leader())[0]
-        await cluster.until(lambda: all(node.starts_registered() for node in cluster.nodes), "all starts")
+        await cluster.until(lambda: all(node.count_registrations() for node in cluster.nodes), "all starts")
         follower.kill()  # the leader remembers what the follower acknowledged
-        damage(follower, 5)
+        corrupt_entry(follower, 5)
         follower.start()
-        await cluster.until(lambda: follower.starts_registered() == 2, "the second start")
+        await cluster.until(lambda: follower.count_registrations() == 2, "the second start")
         await put_all(cluster, range(20, 30))
         await expect_all(cluster, 30)
 
@@ -53,18 +53,18 @@ async def test_corrupt_log_entries_are_repaired_from_peers(tmp_path: Path) -> No
         one, intact = cluster.others(other)
         for node in (one, intact, other):  # NB: without an election, so that the intact log is the latest
             node.kill()
-        damage(one, 22)
-        damage(other, 12)
+        corrupt_entry(one, 22)
+        corrupt_entry(other, 12)
         one.start()
         await cluster.until(lambda: is_repairing(cluster, one), "a repair")
         for node in cluster.others(one):
             node.start()
         await expect_all(cluster, 30)
-        assert (await cluster.running_status(other))["damage"]["found"] == 1
+        assert (await cluster.require_status(other))["damage"]["found"] == 1
 
 
 async def test_log_tail_zeroed_after_graceful_shutdown_is_detected_and_repaired(tmp_path: Path) -> None:
-    async with running(tmp_path) as cluster:
+    async with launch_cluster(tmp_path) as cluster:
         await put_all(cluster, range(20))
         follower = cluster.others(await cluster.leader())[0]
         await follower.terminate()
@@ -73,22 +73,22 @@ async def test_log_tail_zeroed_after_graceful_shutdown_is_detected_and_repaired(
         log.write_bytes(data[:1024].ljust(len(data), b"\0"))
         follower.start()
         await expect_all(cluster, 20)
-        assert (await cluster.running_status(follower))["damage"]["found"] == 1
+        assert (await cluster.require_status(follower))["damage"]["found"] == 1
 
 
-async def is_repairing(cluster: Cluster, node: Node) -> bool:
+async def is_repairing(cluster: ProcessCluster, node: HarnessNode) -> bool:
     status = await cluster.status(node)
     return status is not None and bool(status["repairing"])
 
 
 async def test_single_node_repairs_corruption_while_running_but_not_at_startup(tmp_path: Path) -> None:
-    async with running(tmp_path, size=1, options=["--scrub-interval", "100ms"]) as cluster:
+    async with launch_cluster(tmp_path, size=1, options=["--scrub-interval", "100ms"]) as cluster:
         (node,) = cluster.nodes
         await put_all(cluster, range(10))
-        damage(node, 9)
+        corrupt_entry(node, 9)
 
         async def is_replaced(count: int = 1) -> bool:
-            corruption = (await cluster.running_status(node))["damage"]
+            corruption = (await cluster.require_status(node))["damage"]
             return bool(corruption["found"] == count and not corruption["files"])
 
         await cluster.until(is_replaced, "a new log")
@@ -102,8 +102,8 @@ async def test_single_node_repairs_corruption_while_running_but_not_at_startup(t
         await expect_all(cluster, 20)
 
         node.kill()
-        damage(node, 15)
+        corrupt_entry(node, 15)
         node.start()
-        assert await node.exit_code() == EXIT_DAMAGED
+        assert await node.wait_for_exit() == EXIT_CORRUPT
         (line,) = [line for line in node.messages() if line.startswith(ERROR_PREFIX)]
         assert "Nothing was changed. Replace this member" in line

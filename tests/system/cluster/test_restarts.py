@@ -11,16 +11,16 @@ from pathlib import Path
 import pytest
 
 from raftkv import AsyncClient
-from tests.support.cluster.harness import Cluster, running
-from tests.support.cluster.load import Load, Writes
+from tests.support.cluster.harness import ProcessCluster, launch_cluster
+from tests.support.cluster.load import WriteLoad, WriteOutcomes
 from tests.support.waiting import DEADLINE_S
 
 
-async def crash_all(cluster: Cluster, rng: random.Random) -> None:
+async def crash_all(cluster: ProcessCluster, rng: random.Random) -> None:
     for node in rng.sample(cluster.nodes, len(cluster.nodes)):
         node.signal(signal.SIGKILL)
     for node in cluster.nodes:
-        assert await node.exit_code() == -signal.SIGKILL
+        assert await node.wait_for_exit() == -signal.SIGKILL
         node.start()
     await cluster.leader()
 
@@ -28,10 +28,10 @@ async def crash_all(cluster: Cluster, rng: random.Random) -> None:
 async def test_killing_all_nodes_under_load_loses_no_acknowledged_write(tmp_path: Path) -> None:
     """kill -9 doesn't lose the page cache. test_disks.py tests that fsync is called and waited for."""
     rng = random.Random(4)
-    async with running(tmp_path, options=("--segment-bytes", "16384")) as cluster:
-        writes = Writes()
+    async with launch_cluster(tmp_path, options=("--segment-bytes", "16384")) as cluster:
+        writes = WriteOutcomes()
         for number in range(4):
-            async with Load(cluster.nodes, f"load/{number}/", writes=writes, writers=12) as load:
+            async with WriteLoad(cluster.nodes, f"load/{number}/", writes=writes, writers=12) as load:
                 await load.until_acknowledged(rng.randint(50, 300))
                 await crash_all(cluster, rng)
             await writes.check(cluster, cluster.nodes[number % 3], "load/")
@@ -42,17 +42,17 @@ async def test_killing_all_nodes_under_load_loses_no_acknowledged_write(tmp_path
 
 @pytest.mark.deep
 async def test_node_catches_up_under_load_after_long_downtime_and_completes_quorum(tmp_path: Path) -> None:
-    async with running(tmp_path) as cluster:
+    async with launch_cluster(tmp_path) as cluster:
         leader = await cluster.leader()
         lagging, other = cluster.others(leader)
         lagging.kill()
-        writes = Writes()
-        async with Load([leader, other], "large/", writes=writes, writers=6, value_bytes=32_000) as load:
+        writes = WriteOutcomes()
+        async with WriteLoad([leader, other], "large/", writes=writes, writers=6, value_bytes=32_000) as load:
             await load.until_acknowledged(250)
-        async with Load([leader, other], "small/", writes=writes, writers=12) as load:
+        async with WriteLoad([leader, other], "small/", writes=writes, writers=12) as load:
             await load.until_acknowledged(2_000)
             lagging.start()
-            await cluster.caught_up(lagging)
+            await cluster.until_caught_up(lagging)
             await load.until_acknowledged(100)
         assert not writes.failures
         other.kill()
@@ -64,7 +64,7 @@ async def test_node_with_low_open_file_limit_accepts_writes_despite_leaked_conne
     tmp_path: Path,
 ) -> None:
     """The node raises its soft limit, and reserves enough file descriptors for new log segments."""
-    async with running(tmp_path, size=1, options=("--segment-bytes", "4096"), start=False) as cluster:
+    async with launch_cluster(tmp_path, size=1, options=("--segment-bytes", "4096"), start=False) as cluster:
         (node,) = cluster.nodes
         node.start(("sh", "-c", 'ulimit -Sn 64 && ulimit -Hn 600 && exec "$@"', "sh"))
         await cluster.leader()

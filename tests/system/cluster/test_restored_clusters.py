@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from raftkv import AsyncClient, RevisionCompacted
-from tests.support.backup.processes import backup, raftkv, restore
-from tests.support.cluster.harness import running
+from tests.support.backup.processes import back_up_cluster, restore_node, run_raftkv_json
+from tests.support.cluster.harness import launch_cluster
 from tests.support.waiting import DEADLINE_S
 
 
@@ -24,13 +24,13 @@ from tests.support.waiting import DEADLINE_S
 async def test_client_and_view_switch_to_restored_or_recovered_cluster(
     tmp_path: Path, how: str, bump: int | None, left: bytes
 ) -> None:
-    async with running(tmp_path, size=1) as cluster, asyncio.timeout(2 * DEADLINE_S):
+    async with launch_cluster(tmp_path, size=1) as cluster, asyncio.timeout(2 * DEADLINE_S):
         (node,) = cluster.nodes
         path = tmp_path / "backup.snap"
         options = () if bump is None else ("--bump-revision", bump)
         async with AsyncClient(node.url, timeout=DEADLINE_S) as client, client.view("") as view:
             await client.put("k", "old")
-            await backup(cluster, path)
+            await back_up_cluster(cluster, path)
             seen = (await client.put("k", "new")).revision
             await client.put("later", "v")
             await view.wait_for(seen + 1)
@@ -38,10 +38,12 @@ async def test_client_and_view_switch_to_restored_or_recovered_cluster(
             old_data_dir = node.data_dir
             node.data_dir = tmp_path / "new"
             if how == "restore":
-                await restore(path, node, *options)
+                await restore_node(path, node, *options)
             else:
                 flags = ("--id", node.name, "--cluster", node.cluster, "--force-new-cluster")
-                await raftkv("recover", "--data-dir", old_data_dir, "--new-data-dir", node.data_dir, *flags)
+                await run_raftkv_json(
+                    "recover", "--data-dir", old_data_dir, "--new-data-dir", node.data_dir, *flags
+                )
             node.start()
             await client.put("after", "v")
             while "after" not in view:
@@ -59,16 +61,16 @@ async def test_client_and_view_switch_to_restored_or_recovered_cluster(
 
 @pytest.mark.deep
 async def test_second_restore_of_same_backup_reuses_no_revision_or_lease_id(tmp_path: Path) -> None:
-    async with running(tmp_path, size=3) as cluster, asyncio.timeout(3 * DEADLINE_S):
+    async with launch_cluster(tmp_path, size=3) as cluster, asyncio.timeout(3 * DEADLINE_S):
         path = tmp_path / "backup.snap"
         revisions = []
         leases = []
-        await backup(cluster, path)
+        await back_up_cluster(cluster, path)
         for attempt in (1, 0):  # the startup time matters, not the restore time
             for node in cluster.nodes:
                 node.kill()
                 node.data_dir = tmp_path / f"{node.name}-{attempt}"
-            await asyncio.gather(*(restore(path, node) for node in cluster.nodes))
+            await asyncio.gather(*(restore_node(path, node) for node in cluster.nodes))
         for attempt in (0, 1):
             for node in cluster.nodes:
                 node.kill()

@@ -4,24 +4,24 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from tests.support.cluster.harness import Node, running
-from tests.support.cluster.load import Load, Writes
+from tests.support.cluster.harness import HarnessNode, launch_cluster
+from tests.support.cluster.load import WriteLoad, WriteOutcomes
 
 
 async def test_rebalance_to_new_group_survives_leader_kill_without_losing_writes(tmp_path: Path) -> None:
     directories = tmp_path / "g1", tmp_path / "g2"
     for directory in directories:
         directory.mkdir()
-    writes = Writes()
-    async with running(directories[0]) as home, running(directories[1]) as other:
+    writes = WriteOutcomes()
+    async with launch_cluster(directories[0]) as home, launch_cluster(directories[1]) as other:
 
-        async def counts(node: Node) -> dict[str, int]:
+        async def counts(node: HarnessNode) -> dict[str, int]:
             table = await home.request("GET", node, "/v1/shards")
             is_settled = not any(shard["moves_to"] or shard["wanted"] for shard in table.body["shards"])
             return {group["name"]: group["shards"] for group in table.body["groups"]} if is_settled else {}
 
         nodes = [*home.nodes, *other.nodes]
-        async with Load(home.nodes, "load/", writes=writes) as load:
+        async with WriteLoad(home.nodes, "load/", writes=writes) as load:
             await load.until_acknowledged(100)
             leader = await home.leader()
             group = {"name": "g2", "urls": [node.url for node in other.nodes]}

@@ -7,24 +7,24 @@ from pathlib import Path
 import pytest
 
 from tests.support.cluster.disks import limit_file_size
-from tests.support.cluster.harness import running
-from tests.support.cluster.load import Load, Writes
-from tests.support.cluster.members import add, roles, start_new_node, until_voters
-from tests.support.cluster.snapshots import OFTEN, write_beyond
+from tests.support.cluster.harness import launch_cluster
+from tests.support.cluster.load import WriteLoad, WriteOutcomes
+from tests.support.cluster.members import add_member, fetch_member_roles, start_new_node, until_voters
+from tests.support.cluster.snapshots import FREQUENT_SNAPSHOT_OPTIONS, write_until_compacted
 
 
 @pytest.mark.deep
 async def test_snapshot_preserves_membership_for_restarted_and_new_nodes(tmp_path: Path) -> None:
     options = ("--snapshot-margin-bytes", "0")
-    async with running(tmp_path, size=1, options=options) as cluster:
+    async with launch_cluster(tmp_path, size=1, options=options) as cluster:
         (n1,) = cluster.nodes
         n2 = start_new_node(cluster, "n2", n1)
         n2.options = options
-        assert (await add(cluster, n2, n1)).status == 200
+        assert (await add_member(cluster, n2, n1)).status == 200
         await until_voters(cluster, n1, "n1", "n2")
         for number in range(20):
             assert (await cluster.put(n1, f"k{number}", "v")).status == 201
-        await cluster.caught_up(n2)
+        await cluster.until_caught_up(n2)
         for node in (n1, n2):
             assert (await cluster.request("POST", node, "/v1/snapshot")).status == 200
         for node in (n1, n2):
@@ -32,11 +32,15 @@ async def test_snapshot_preserves_membership_for_restarted_and_new_nodes(tmp_pat
         for node in (n1, n2):
             node.start()
         await cluster.leader()
-        assert await roles(cluster, n1) == await roles(cluster, n2) == {"n1": "voter", "n2": "voter"}
+        assert (
+            await fetch_member_roles(cluster, n1)
+            == await fetch_member_roles(cluster, n2)
+            == {"n1": "voter", "n2": "voter"}
+        )
         n3 = start_new_node(cluster, "n3", n2)
-        assert (await add(cluster, n3, n2)).status == 200
+        assert (await add_member(cluster, n3, n2)).status == 200
         await until_voters(cluster, n3, "n1", "n2", "n3")
-        await cluster.logged(n3, "Snapshot installed")
+        await cluster.until_logged(n3, "Snapshot installed")
         assert (await cluster.get(n3, "k19")).raw == b"v"
 
 
@@ -44,15 +48,17 @@ async def test_snapshot_preserves_membership_for_restarted_and_new_nodes(tmp_pat
 async def test_killing_all_nodes_during_frequent_snapshots_loses_no_acknowledged_write(
     tmp_path: Path,
 ) -> None:
-    async with running(tmp_path, options=(*OFTEN, "--snapshot-bytes", "25000")) as cluster:
-        writes = Writes()
+    async with launch_cluster(
+        tmp_path, options=(*FREQUENT_SNAPSHOT_OPTIONS, "--snapshot-bytes", "25000")
+    ) as cluster:
+        writes = WriteOutcomes()
         for number in range(3):
-            async with Load(cluster.nodes, f"load/{number}/", writes=writes, writers=12) as load:
+            async with WriteLoad(cluster.nodes, f"load/{number}/", writes=writes, writers=12) as load:
                 await load.until_acknowledged(1_000)
                 for node in cluster.nodes:
                     node.kill()
                 for node in cluster.nodes:
-                    await node.exit_code()
+                    await node.wait_for_exit()
                     node.start()
                 await cluster.leader()
         for node in cluster.nodes:
@@ -66,13 +72,13 @@ async def test_killing_all_nodes_during_frequent_snapshots_loses_no_acknowledged
 
 
 async def test_requested_snapshot_is_reported_in_status_and_loaded_at_restart(tmp_path: Path) -> None:
-    async with running(tmp_path, size=1) as cluster:
+    async with launch_cluster(tmp_path, size=1) as cluster:
         (node,) = cluster.nodes
         assert (await cluster.put(node, "key", "value")).status == 201
-        applied = (await cluster.running_status(node))["last_applied"]
+        applied = (await cluster.require_status(node))["last_applied"]
         response = await cluster.request("POST", node, "/v1/snapshot")
         assert response.status == 200
-        status = await cluster.running_status(node)
+        status = await cluster.require_status(node)
         assert applied <= response.body["index"] == status["snapshot"]["index"]
         assert response.body["bytes"] == status["snapshot"]["bytes"]
         assert status["log"]["begins_after"] == 0, "the margin is larger than the log"
@@ -88,17 +94,17 @@ async def test_requested_snapshot_is_reported_in_status_and_loaded_at_restart(tm
 @pytest.mark.deep
 async def test_node_survives_failed_snapshot_writes_and_catches_up_when_space_returns(tmp_path: Path) -> None:
     """The node can't take snapshots, and can't receive one from the leader, until there is space."""
-    async with running(tmp_path, options=OFTEN) as cluster:
-        writes = Writes()
+    async with launch_cluster(tmp_path, options=FREQUENT_SNAPSHOT_OPTIONS) as cluster:
+        writes = WriteOutcomes()
         follower = cluster.others(await cluster.leader())[0]
         limit_file_size(follower, 200_000)
-        async with Load(cluster.nodes, "load/", writes=writes, writers=12, value_bytes=1_000) as load:
+        async with WriteLoad(cluster.nodes, "load/", writes=writes, writers=12, value_bytes=1_000) as load:
             await load.until_acknowledged(400)
-            await cluster.logged(follower, "Snapshot failed: the log grows until the next one")
+            await cluster.until_logged(follower, "Snapshot failed: the log grows until the next one")
             await load.until_acknowledged(50)
         assert not writes.failures
         follower.kill()
-        await write_beyond(cluster, [follower], writes, "more/", 300)
+        await write_until_compacted(cluster, [follower], writes, "more/", 300)
         # The others wait, so that no snapshot arrives before the limit is set.
         for node in cluster.others(follower):
             node.pause()
@@ -107,9 +113,9 @@ async def test_node_survives_failed_snapshot_writes_and_catches_up_when_space_re
         lift = limit_file_size(follower, 50_000)
         for node in cluster.others(follower):
             node.resume()
-        await cluster.logged(follower, "Receiving the snapshot failed")
+        await cluster.until_logged(follower, "Receiving the snapshot failed")
         assert not follower.events("Snapshot installed")
         lift()
-        await cluster.caught_up(follower)
+        await cluster.until_caught_up(follower)
         assert len(follower.events("Data loaded")) == 2, "the node must not have exited"
         await writes.check(cluster, follower, "")

@@ -13,19 +13,19 @@ from typing import Any
 
 import aiohttp
 
-from tests.support.cluster.harness import Cluster, Node, running
-from tests.support.cluster.snapshots import OFTEN
+from tests.support.cluster.harness import HarnessNode, ProcessCluster, launch_cluster
+from tests.support.cluster.snapshots import FREQUENT_SNAPSHOT_OPTIONS
 
 WRITERS = 4
-Done = dict[str, str | None]  # keys with their values; None: deleted
+Changes = dict[str, str | None]  # keys with their values; None: deleted
 
 
 @dataclass
 class Log:
     """Acknowledged changes by revision, and those with an unknown outcome."""
 
-    done: dict[int, Done] = field(default_factory=dict)
-    unknown: list[Done] = field(default_factory=list)
+    done: dict[int, Changes] = field(default_factory=dict)
+    unknown: list[Changes] = field(default_factory=list)
     is_over: bool = False
 
     @property
@@ -37,8 +37,8 @@ class Log:
 class Watcher:
     """A watch that moves to the next node when its stream ends. ``resumed`` counts the moves."""
 
-    cluster: Cluster
-    nodes: Sequence[Node]
+    cluster: ProcessCluster
+    nodes: Sequence[HarnessNode]
     last_id: str | None = None
     events: list[tuple[str, dict[str, Any]]] = field(default_factory=list)
     resumed: int = -1
@@ -51,7 +51,7 @@ class Watcher:
             except (aiohttp.ClientError, TimeoutError):
                 await asyncio.sleep(0)
 
-    async def _read(self, node: Node) -> None:
+    async def _read(self, node: HarnessNode) -> None:
         headers = {"Last-Event-ID": self.last_id} if self.last_id is not None else {}
         path = "/v1/watch?prefix=w/&from=1"
         async with self.cluster.session.get(node.url + path, headers=headers) as response:
@@ -76,7 +76,7 @@ class Watcher:
     def at(self) -> int:
         return self.events[-1][1]["revision"] if self.events else 0
 
-    def seen(self) -> list[tuple[int, Done]]:
+    def seen(self) -> list[tuple[int, Changes]]:
         """The received changes, grouped by revision."""
         return [
             (revision, {data["key"]: data.get("value") for _, data in events})
@@ -84,12 +84,12 @@ class Watcher:
         ]
 
 
-async def write(cluster: Cluster, log: Log, writer: int) -> None:
+async def write(cluster: ProcessCluster, log: Log, writer: int) -> None:
     """Write transactions of several keys through all nodes in turn."""
     for number in count():
         if log.is_over:
             return
-        changes: Done = {f"w/{writer}/{number % 7}": f"{writer}-{number}"}
+        changes: Changes = {f"w/{writer}/{number % 7}": f"{writer}-{number}"}
         if number % 3 == 0:
             changes[f"w/{writer}/also"] = f"{writer}-{number}"
         if number % 7 == 6:
@@ -112,7 +112,7 @@ async def write(cluster: Cluster, log: Log, writer: int) -> None:
                 log.unknown.append(changes)
 
 
-async def until_progress(cluster: Cluster, log: Log, watchers: list[Watcher]) -> None:
+async def until_progress(cluster: ProcessCluster, log: Log, watchers: list[Watcher]) -> None:
     """Wait until there are more changes, and all watchers have received them."""
     target = log.last + 30
     await cluster.until(lambda: log.last >= target, "writes make progress")
@@ -122,7 +122,7 @@ async def until_progress(cluster: Cluster, log: Log, watchers: list[Watcher]) ->
 
 
 async def test_resumed_watches_receive_every_change_exactly_once_when_nodes_die(tmp_path: Path) -> None:
-    async with running(tmp_path, options=OFTEN) as cluster:
+    async with launch_cluster(tmp_path, options=FREQUENT_SNAPSHOT_OPTIONS) as cluster:
         log = Log()
         nodes = cluster.nodes
         watchers = [Watcher(cluster, nodes[first:] + nodes[:first]) for first in range(3)]
@@ -132,10 +132,10 @@ async def test_resumed_watches_receive_every_change_exactly_once_when_nodes_die(
         leader = await cluster.leader()
         for node in (leader, *cluster.others(leader)):
             node.signal(signal.SIGTERM if node is cluster.others(leader)[0] else signal.SIGKILL)
-            await node.exit_code()
+            await node.wait_for_exit()
             await until_progress(cluster, log, watchers)
             node.start()
-            await cluster.caught_up(node)
+            await cluster.until_caught_up(node)
         log.is_over = True
         await asyncio.gather(*writers)
         # A watcher that has received this write has received everything.

@@ -28,8 +28,8 @@ from typing import IO, Any, TypeVar
 from raftkv.cli.admin.certificates import CertificateAuthority
 from raftkv.cli.node.serve import serve
 from raftkv.launcher import HOST, NodeProcess, kill_all, reserve_ports
-from tests.support.cluster.forked import ForkedNode, forked_command
-from tests.support.metrics import metric_in
+from tests.support.cluster.forked import ForkedNode, fork_command
+from tests.support.metrics import sum_metric
 from tests.support.waiting import DEADLINE_S, until
 from tests.system.contract import front_ends, program
 from tests.system.contract.configurations import Api, Configuration, Security, Topology
@@ -45,7 +45,7 @@ FRONT_ENDS: dict[Api, type[FrontEnd]] = {
     Api.ETCD: front_ends.Etcd,
     Api.EMBEDDED: front_ends.Embedded,
 }
-SomeFrontEnd = TypeVar("SomeFrontEnd", bound=FrontEnd)
+FrontEndT = TypeVar("FrontEndT", bound=FrontEnd)
 
 
 class Node(NodeProcess):
@@ -53,7 +53,7 @@ class Node(NodeProcess):
 
     settings: dict[str, Any]  # further options, by their names in ``raftkv.Config``
     program_port = 0  # nonzero if the node is embedded
-    machine: program.Idle | None = None  # the embedding program's custom state machine
+    machine: program.NoOpStateMachine | None = None  # the embedding program's custom state machine
 
     @property
     def endpoint(self) -> Endpoint:
@@ -136,7 +136,7 @@ class Deployment:
         return nodes
 
     @asynccontextmanager
-    async def spare_cluster(self, machine: program.Idle | None = None) -> AsyncIterator[Node]:
+    async def spare_cluster(self, machine: program.NoOpStateMachine | None = None) -> AsyncIterator[Node]:
         """Run a new single-node cluster that isn't part of the store."""
         (node,) = self.plan_group(f"spare{len(self._all_nodes)}", 1)
         node.machine = machine
@@ -153,7 +153,7 @@ class Deployment:
         for node in nodes:
             await self.eventually(partial(self.rest(self.anonymous, node).request, "GET", probe))
             if node.program_port:
-                await until(partial(_listens, node.program_port), f"the program of {node.title} listens")
+                await until(partial(_is_listening, node.program_port), f"the program of {node.title} listens")
 
     async def stop(self, nodes: Sequence[Node]) -> None:
         """Send SIGTERM, and assert that the nodes exit with status 0."""
@@ -184,7 +184,7 @@ class Deployment:
     async def carried_calls(self) -> int:
         """Count the calls served over WebSockets since startup. All nodes must be running."""
         pages = [await self.rest(self.admin, node).request("GET", "/metrics") for node in self.nodes]
-        return sum(int(metric_in(page.decode(), "raftkv_websocket_calls_total")) for page in pages)
+        return sum(int(sum_metric(page.decode(), "raftkv_websocket_calls_total")) for page in pages)
 
     async def eventually(self, call: Callable[[], Awaitable[Any]]) -> Any:
         """Retry a call until it succeeds."""
@@ -225,12 +225,12 @@ class Deployment:
 
     def opened(
         self,
-        cls: type[SomeFrontEnd],
+        cls: type[FrontEndT],
         user: User,
         nodes: Sequence[Node],
         timeout_s: float = DEADLINE_S,
         **options: Any,
-    ) -> SomeFrontEnd:
+    ) -> FrontEndT:
         client = cls([node.endpoint for node in nodes], user, timeout_s, **options)
         self._clients.push_async_callback(client.close)
         return client
@@ -243,7 +243,7 @@ class Deployment:
     async def run(self, *arguments: object) -> str:
         """Run ``raftkv``, and return its output. Raises ``Failure`` with the code "exit N"."""
         path = self.directory / f"command-{next(self._commands)}.log"
-        process = forked_command(list(map(str, arguments)), path)
+        process = fork_command(list(map(str, arguments)), path)
         try:
             await until(lambda: process.poll() is not None, f"raftkv {arguments[0]} ends")
         finally:
@@ -372,12 +372,12 @@ def urls(nodes: Sequence[Node]) -> str:
     return ",".join(node.url for node in nodes)
 
 
-def may(actions: str, prefix: str) -> dict[str, Any]:
+def make_permission(actions: str, prefix: str) -> dict[str, Any]:
     """Build a permission from comma-separated ``actions``, such as "read,write"."""
     return {"actions": actions.split(","), "prefix": prefix}
 
 
-async def _listens(port: int) -> bool:
+async def _is_listening(port: int) -> bool:
     with suppress(OSError):
         _, writer = await asyncio.open_connection("127.0.0.1", port)
         writer.close()

@@ -31,8 +31,8 @@ import aiohttp
 import grpc
 
 import raftkv
-from tests.support.client.carried import CarriedCalls
-from tests.support.etcd.grpc_client import message_types
+from tests.support.client.websocket_counter import WebSocketCallCounter
+from tests.support.etcd.grpc_client import get_message_types
 from tests.support.waiting import DEADLINE_S
 
 LONG_TTL_S = 3600  # longer than any promise runs
@@ -158,7 +158,7 @@ class FrontEnd(ABC):
     async def close(self) -> None: ...
 
 
-def _given(**options: Any) -> dict[str, Any]:
+def _drop_none(**options: Any) -> dict[str, Any]:
     return {name: value for name, value in options.items() if value is not None}
 
 
@@ -214,10 +214,10 @@ class Rest(FrontEnd):
     async def put(self, key: str, value: str, *, idempotency_key: str | None = None, **query: Any) -> int:
         headers = {"Idempotency-Key": idempotency_key} if idempotency_key else {}
         path = f"/v1/kv/{quote(key)}"
-        return (await self.request("PUT", path, _given(**query), data=value, headers=headers))["revision"]
+        return (await self.request("PUT", path, _drop_none(**query), data=value, headers=headers))["revision"]
 
     async def get(self, key: str, *, stale: bool = False, revision: int | None = None) -> Entry | None:
-        query = _given(format="json", consistency="stale" if stale else None, revision=revision)
+        query = _drop_none(format="json", consistency="stale" if stale else None, revision=revision)
         try:
             return self._entry(await self.request("GET", f"/v1/kv/{quote(key)}", query))
         except Failure as failure:
@@ -278,7 +278,7 @@ class Rest(FrontEnd):
                     headers["Last-Event-ID"] = str(event["id"])
                     yield None if event["event"] == "progress" else Change(event["key"], event.get("value"))
 
-        async with _resumed(stream) as changes:
+        async with _resuming_watch(stream) as changes:
             yield changes
 
     async def close(self) -> None:
@@ -286,7 +286,7 @@ class Rest(FrontEnd):
 
 
 @asynccontextmanager
-async def _resumed(stream: Callable[[], Any]) -> AsyncIterator[AsyncIterator[Change]]:
+async def _resuming_watch(stream: Callable[[], Any]) -> AsyncIterator[AsyncIterator[Change]]:
     """Resume a watch across node failures.
 
     ``stream`` opens a watch where the previous watch ended, and yields None for events that aren't changes.
@@ -345,7 +345,7 @@ class AsyncClient(FrontEnd):
         urls = [endpoint.url for endpoint in endpoints]
         options = {"timeout": timeout_s, "learn": len(urls) > 1, "websocket": websocket}
         self._client = self.made(urls, **options, **login, **tls)
-        self._carried = CarriedCalls(self._client)
+        self._carried = WebSocketCallCounter(self._client)
         self._opening_key = opening_key
         self._opening = asyncio.Lock()
 
@@ -382,7 +382,7 @@ class AsyncClient(FrontEnd):
         return (await self._call(self._client.put, key, value, **options)).revision
 
     async def get(self, key: str, *, stale: bool = False, revision: int | None = None) -> Entry | None:
-        options = _given(consistency="stale" if stale else None, revision=revision)
+        options = _drop_none(consistency="stale" if stale else None, revision=revision)
         item = await self._call(self._client.get, key, **options)
         return item and self._entry(item)
 
@@ -477,7 +477,7 @@ class Embedded(AsyncClient):
             reader, writer = await asyncio.open_connection("127.0.0.1", self.endpoints[0].program_port)
             outcome = UNKNOWN
             with closing(writer):
-                writer.write(json.dumps([method, self.timeout_s, _given(**arguments)]).encode() + b"\n")
+                writer.write(json.dumps([method, self.timeout_s, _drop_none(**arguments)]).encode() + b"\n")
                 response = json.loads(await reader.readuntil())
         except (OSError, asyncio.IncompleteReadError) as error:
             self.use_next_node()
@@ -565,9 +565,9 @@ class Etcd(FrontEnd):
         if secret and not self._login and name != "Authenticate":
             login = await self._call("Authenticate", name=self.user.name, password=secret)
             self._login = [("token", login.token)]
-        path, request, response = message_types(name)
+        path, request, response = get_message_types(name)
         method = self._channels[-1].unary_stream(path, request.SerializeToString, response.FromString)
-        call = method(request(**_given(**fields)), timeout=timeout_s, metadata=self._login)
+        call = method(request(**_drop_none(**fields)), timeout=timeout_s, metadata=self._login)
         try:
             while (message := await call.read()) is not grpc.aio.EOF:
                 yield message
@@ -589,7 +589,7 @@ class Etcd(FrontEnd):
     async def put(
         self, key: str, value: str, *, if_revision: int | None = None, lease: int | None = None
     ) -> int:
-        put = _given(key=key.encode(), value=value.encode(), lease=lease)
+        put = _drop_none(key=key.encode(), value=value.encode(), lease=lease)
         if if_revision is None:
             return (await self._call("Put", **put)).header.revision
         unchanged = {"key": key.encode(), "target": "MOD", "mod_revision": if_revision}
@@ -657,7 +657,7 @@ class Etcd(FrontEnd):
                         value = None if event.type == event.DELETE else event.kv.value.decode()
                         yield Change(event.kv.key.decode(), value)
 
-        async with _resumed(stream) as changes:
+        async with _resuming_watch(stream) as changes:
             yield changes
 
     async def close(self) -> None:

@@ -23,7 +23,7 @@ from tests.system.contract.front_ends import (
     FrontEnd,
 )
 from tests.system.contract.origins import EARLIER, EARLIER_LOCK, LEASED_KEY, Store
-from tests.system.contract.promises import Page, refused
+from tests.system.contract.promises import Page, expect_rejection
 from tests.system.contract.workloads import Register, Writers
 
 PAGE = Page("docs/reference/guarantees.md")
@@ -42,7 +42,7 @@ TESTED_ELSEWHERE = {
     "a node crashes in the middle of a write": "tests/system/cluster/test_disks.py",
     "the log is damaged on disk, shortened or missing": "tests/unit/storage",
     "a node crashes, and the end of its log also turns to zeros": "tests/unit/storage/test_manifest.py",
-    "memory errors or bugs change a node's data": "tests/system/cluster/test_diverged_data.py",
+    "memory errors or bugs change a node's data": "tests/system/cluster/test_divergence.py",
     "a member loses its disk": "tests/system/cluster/test_identity.py",
     "clients use too many connections or too much memory, through any API": (
         "tests/unit/api/test_connection_limits.py"
@@ -57,7 +57,7 @@ TESTED_ELSEWHERE = {
     ),
     "schedules": "tests/unit/cluster/test_cluster_clock.py",
     "jobs": "tests/unit/client/test_queue_features.py",
-    "continuous backups": "tests/unit/backup/continuous/test_keeper.py",
+    "continuous backups": "tests/unit/backup/continuous/test_maintenance.py",
     "scheduled backups": "tests/unit/backup/test_schedule.py",
     "tokens": "tests/unit/cluster/test_cluster_clock.py",
 }
@@ -66,7 +66,7 @@ TESTED_ELSEWHERE = {
 
 
 @promise("durability", RESTORE)
-async def earlier_keys_and_leases_are_there(store: Store) -> None:
+async def earlier_keys_and_leases_are_preserved(store: Store) -> None:
     client = store.connect()
     assert len(store.earlier.entries) == 2
     assert await client.scan(EARLIER) == store.earlier.entries
@@ -77,7 +77,7 @@ async def earlier_keys_and_leases_are_there(store: Store) -> None:
 
 
 @promise(RESTORE)
-async def numbers_are_not_used_again(store: Store) -> None:
+async def revisions_lease_ids_and_fencing_tokens_are_not_reused(store: Store) -> None:
     client = store.connect()
     earlier = store.earlier
     assert await client.put(store.key(), "v") > earlier.last_revision
@@ -87,8 +87,8 @@ async def numbers_are_not_used_again(store: Store) -> None:
 
 
 @promise(RESTORE, when=lambda c: c.origin == Origin.RESTORED)
-async def revisions_from_before_a_restore_are_gone(store: Store) -> None:
-    with refused("compacted"):
+async def read_at_revision_before_restore_fails_as_compacted(store: Store) -> None:
+    with expect_rejection("compacted"):
         await store.connect().get(f"{EARLIER}a", revision=store.earlier.last_revision)
 
 
@@ -96,7 +96,7 @@ async def revisions_from_before_a_restore_are_gone(store: Store) -> None:
 
 
 @promise("2xx", "linearizability")
-async def every_node_shows_an_acknowledged_write(store: Store) -> None:
+async def acknowledged_write_is_visible_on_every_node(store: Store) -> None:
     key = store.key()
     clients = [store.connect(None, node) for node in store.nodes]
     for version, writer in enumerate(clients, 1):
@@ -107,7 +107,7 @@ async def every_node_shows_an_acknowledged_write(store: Store) -> None:
 
 
 @promise('error with `"outcome": "not_applied"`')
-async def a_refused_write_changes_nothing(store: Store) -> None:
+async def rejected_write_changes_nothing(store: Store) -> None:
     client = store.connect()
     key = store.key()
     first = await client.put(key, "first")
@@ -115,15 +115,15 @@ async def a_refused_write_changes_nothing(store: Store) -> None:
     await client.revoke(lease)
     await store.after_a_move()
     second = await client.put(key, "second", if_revision=first)
-    with refused("condition_failed"):
+    with expect_rejection("condition_failed"):
         await client.put(key, "third", if_revision=first)
-    with refused("no_such_lease"):
+    with expect_rejection("no_such_lease"):
         await client.put(key, "fourth", lease=lease)
     assert await client.get(key) == Entry("second", second, version=2)
 
 
 @promise("linearizability")
-async def one_of_several_conditional_writes_wins(store: Store) -> None:
+async def exactly_one_concurrent_conditional_write_succeeds(store: Store) -> None:
     key = store.key()
     clients = [store.connect(None, node) for node in store.nodes * 2]
     revision = await clients[0].put(key, "")
@@ -155,17 +155,17 @@ async def concurrent_calls_keep_their_own_results(store: Store) -> None:
         assert await client.get(old) == entry
 
     async def break_rules(key: str) -> None:
-        with refused("condition_failed"):
+        with expect_rejection("condition_failed"):
             await client.put(key, key, if_revision=entry.revision)
-        with refused("no_such_lease"):
+        with expect_rejection("no_such_lease"):
             await client.put(key, key, lease=lease)
         assert await client.get(key) is None
 
     async def intrude(key: str) -> None:
         if store.configuration.is_secured:
-            with refused("permission_denied"):
+            with expect_rejection("permission_denied"):
                 await client.put("forbidden", key)
-            with refused("permission_denied"):
+            with expect_rejection("permission_denied"):
                 await client.get("forbidden")
 
     async def call_together() -> int:
@@ -189,7 +189,7 @@ async def concurrent_calls_keep_their_own_results(store: Store) -> None:
 
 
 @promise("read your writes")
-async def a_stale_read_includes_the_nodes_own_writes(store: Store) -> None:
+async def stale_read_sees_writes_made_through_same_node(store: Store) -> None:
     for node in store.nodes:
         client = store.connect(None, node)
         for number in range(10):
@@ -198,7 +198,7 @@ async def a_stale_read_includes_the_nodes_own_writes(store: Store) -> None:
 
 
 @promise("safe retries", when=lambda c: c.api != Api.ETCD)  # etcd's API has no idempotency keys
-async def a_repeated_write_is_applied_once(store: Store) -> None:
+async def write_retried_with_idempotency_key_is_applied_once(store: Store) -> None:
     key = store.key()
     idempotency_key = "a write that is repeated"
     revision = await store.connect().put(key, "v", idempotency_key=idempotency_key)
@@ -208,16 +208,16 @@ async def a_repeated_write_is_applied_once(store: Store) -> None:
     for node in store.nodes:
         client = store.connect(None, node)
         assert await client.put(key, "v", idempotency_key=idempotency_key) == revision
-        with refused("token_reused"):
+        with expect_rejection("token_reused"):
             await client.put(key, "another value", idempotency_key=idempotency_key)
     assert await client.get(key) == Entry("v", revision, version=1)
 
 
 @promise("bounded work")
-async def too_much_work_is_refused(store: Store) -> None:
+async def expensive_txn_is_rejected(store: Store) -> None:
     client = store.connect()
     values = {store.key(str(number)): "v" for number in range(450)}
-    with refused("too_costly"):
+    with expect_rejection("too_costly"):
         await client.transact(values)
     assert await client.scan(store.key()) == {}
     small_batch = dict(list(values.items())[:100])
@@ -226,7 +226,7 @@ async def too_much_work_is_refused(store: Store) -> None:
 
 
 @promise("exclusive locks")
-async def a_lock_has_one_holder_at_a_time(store: Store) -> None:
+async def lock_is_exclusive_and_fencing_tokens_increase(store: Store) -> None:
     name = store.key("lock")
     counter = store.key("counter")
     fencing_tokens = []
@@ -246,7 +246,7 @@ async def a_lock_has_one_holder_at_a_time(store: Store) -> None:
 
 
 @promise("exclusive locks")
-async def a_lock_goes_to_the_next_client_that_still_waits(store: Store) -> None:
+async def released_lock_skips_cancelled_waiter(store: Store) -> None:
     name = store.key("lock")
     holder = store.connect()
     leaving = store.connect()
@@ -273,7 +273,7 @@ async def a_lock_goes_to_the_next_client_that_still_waits(store: Store) -> None:
 
 
 @promise("full lifetimes")
-async def a_lease_expires_but_not_early(store: Store) -> None:
+async def lease_expires_only_after_full_ttl(store: Store) -> None:
     client = store.connect()
     key = store.key()
     started_s = time.monotonic()
@@ -289,7 +289,7 @@ async def a_lease_expires_but_not_early(store: Store) -> None:
 
     await until(is_gone, "the key expires")
     assert time.monotonic() - started_s >= 1
-    with refused("no_such_lease"):
+    with expect_rejection("no_such_lease"):
         await client.renew(lease)
 
 
@@ -297,7 +297,7 @@ async def a_lease_expires_but_not_early(store: Store) -> None:
 
 
 @promise("complete watches")
-async def a_watch_gets_each_change_once_and_in_order(store: Store) -> None:
+async def watch_delivers_each_change_once_and_in_order(store: Store) -> None:
     """The guarantee holds even if the shard moves away and back, and the watcher's node crashes."""
     prefix = store.key()
     victim = await store.leader()
@@ -324,7 +324,7 @@ async def a_watch_gets_each_change_once_and_in_order(store: Store) -> None:
     'error with `"outcome": "unknown"`, or no response',
     when=lambda c: c.is_replicated,
 )
-async def the_others_continue_when_the_leader_crashes(store: Store) -> None:
+async def cluster_stays_available_when_leader_crashes(store: Store) -> None:
     leader = await store.leader()
     others = [node for node in store.entries if node is not leader]
     async with Writers(store, others, DEADLINE_S) as patient, Writers(store), Register(store) as register:
@@ -339,7 +339,7 @@ async def the_others_continue_when_the_leader_crashes(store: Store) -> None:
 
 
 @promise("a minority of the nodes crashes, hangs or is cut off", when=lambda c: c.is_replicated)
-async def the_others_continue_when_any_node_hangs(store: Store) -> None:
+async def cluster_stays_available_when_any_node_hangs(store: Store) -> None:
     async with Writers(store) as writers:
         for node in store.owners:
             node.pause()
@@ -352,7 +352,7 @@ def _has_replicated_writes(configuration: Configuration) -> bool:
 
 
 @promise("writes that all members confirm", when=_has_replicated_writes)
-async def stale_reads_show_a_write_that_all_have_confirmed(store: Store) -> None:
+async def stale_reads_see_write_replicated_to_all(store: Store) -> None:
     key = store.key()
     writers = [store.connect(None, node) for node in store.entries]
     readers = [store.connect(None, node) for node in store.owners]
@@ -368,7 +368,7 @@ async def stale_reads_show_a_write_that_all_have_confirmed(store: Store) -> None
     "writes that all members confirm",
     when=lambda c: c.is_replicated and _has_replicated_writes(c),
 )
-async def a_write_names_the_member_that_has_not_confirmed_it(store: Store) -> None:
+async def not_replicated_error_names_missing_member(store: Store) -> None:
     key = store.key()
     async with store.shard_at_rest():
         leader = await store.leader()
@@ -394,7 +394,7 @@ async def a_write_names_the_member_that_has_not_confirmed_it(store: Store) -> No
 
 
 @promise("a process is paused", when=lambda c: c.is_replicated)
-async def a_paused_leader_returns_no_old_value(store: Store) -> None:
+async def paused_leader_returns_no_stale_value_after_resume(store: Store) -> None:
     """Requests queue in the old leader's sockets, so it may read them before learning of its successor."""
     key = store.key()
     async with store.shard_at_rest():
@@ -414,7 +414,7 @@ async def a_paused_leader_returns_no_old_value(store: Store) -> None:
 
 
 @promise("a node is stopped with SIGTERM", when=lambda c: c.is_replicated)
-async def no_request_to_the_others_fails_when_the_leader_is_stopped(store: Store) -> None:
+async def graceful_leader_shutdown_fails_no_write_on_other_nodes(store: Store) -> None:
     leader = await store.leader()
     others = [node for node in store.entries if node is not leader]
     async with Writers(store, others, DEADLINE_S) as patient, Writers(store):
@@ -435,7 +435,7 @@ async def acknowledged_writes_survive_a_crash_of_all_nodes(store: Store) -> None
 
 
 @promise("no split brain", "consistent stale reads", "bounded waiting", when=lambda c: c.is_replicated)
-async def a_minority_serves_only_stale_reads(store: Store) -> None:
+async def minority_serves_only_stale_reads(store: Store) -> None:
     key = store.key()
     async with store.shard_at_rest():
         survivor = await store.leader()
@@ -449,7 +449,7 @@ async def a_minority_serves_only_stale_reads(store: Store) -> None:
         # If the nodes ignored request timeouts, these calls would hang until the test times out.
         with pytest.raises(Failure) as write:
             await hasty.put(key, "uncommitted")
-        with refused(*UNAVAILABLE):
+        with expect_rejection(*UNAVAILABLE):
             await hasty.get(key)
         assert write.value.code in UNAVAILABLE
         assert await patient.get(key, stale=True) == committed
@@ -459,7 +459,7 @@ async def a_minority_serves_only_stale_reads(store: Store) -> None:
 
 
 @promise("there is no leader for a while")
-async def the_time_without_a_leader_does_not_count_for_leases(store: Store) -> None:
+async def lease_ttl_excludes_time_without_leader(store: Store) -> None:
     outage_s = 1.5
     operator = store.rest(store.admin)
     async with store.shard_at_rest():

@@ -9,10 +9,10 @@ from typing import Any
 from tests.support.waiting import until
 from tests.system.contract import front_ends
 from tests.system.contract.configurations import Api, Origin, Topology
-from tests.system.contract.deployment import may
+from tests.system.contract.deployment import make_permission
 from tests.system.contract.front_ends import LONG_TTL_S, Change, User
 from tests.system.contract.origins import EARLIER, Store
-from tests.system.contract.promises import Page, refused
+from tests.system.contract.promises import Page, expect_rejection
 
 PAGE = Page("docs/guide/history.md")
 promise = PAGE.promise
@@ -66,7 +66,7 @@ class History:
             await self._rest.request("POST", "/v1/purge", {"key": key})
 
 
-async def moment_of(store: Store, key: str) -> str:
+async def get_modification_time(store: Store, key: str) -> str:
     """Return a key's modification time, after waiting until new writes get a later time in every group."""
     client = store.connect()
     history = History(store)
@@ -87,7 +87,7 @@ async def every_node_has_each_version(store: Store) -> None:
     key = store.key("k")
     started_at = datetime.now(UTC)
     await client.put(key, "1")
-    first = await moment_of(store, key)
+    first = await get_modification_time(store, key)
     await store.after_a_move()
     await client.put(key, "2")
     await client.delete(key)
@@ -111,25 +111,25 @@ async def every_node_has_each_version(store: Store) -> None:
 
 
 @promise("How far it reaches back", when=lambda c: c.origin in (Origin.NEW, Origin.RESTARTED))
-async def earlier_versions_are_there(store: Store) -> None:
+async def earlier_versions_are_preserved(store: Store) -> None:
     assert await History(store).values(f"{EARLIER}deleted") == [None, "4"]
 
 
 @promise("How far it reaches back", when=lambda c: c.origin == Origin.RESTORED)
-async def the_time_before_a_restore_is_gone(store: Store) -> None:
-    with refused("compacted"):
+async def read_at_time_before_restore_fails_as_compacted(store: Store) -> None:
+    with expect_rejection("compacted"):
         await History(store).at(EARLIER, "1d")
 
 
 @promise("Roll back")
-async def a_rollback_undoes_what_its_preview_showed(store: Store) -> None:
+async def rollback_skips_leased_keys_and_changes_after_preview(store: Store) -> None:
     client = store.connect()
     history = History(store)
     deleted, fixed, leased = (store.key(name) for name in ("deleted", "fixed", "leased"))
     await client.put(leased, "old", lease=(lease := await client.grant(LONG_TTL_S, leased)))
     for key in (deleted, fixed):
         await client.put(key, "old")
-    before = await moment_of(store, fixed)
+    before = await get_modification_time(store, fixed)
     await client.delete(deleted)
     await client.put(fixed, "mistake")
     await client.revoke(lease)
@@ -146,25 +146,25 @@ async def a_rollback_undoes_what_its_preview_showed(store: Store) -> None:
 
 
 @promise("Erase a leaked secret")
-async def a_purged_version_is_gone_at_every_node(store: Store) -> None:
+async def purged_version_is_unreadable_on_every_node(store: Store) -> None:
     client = store.connect()
     key = store.key("k")
     await client.put(key, "leaked")
-    leaked = await moment_of(store, key)
+    leaked = await get_modification_time(store, key)
     await store.after_a_move()
     await client.put(key, "new")
     await History(store, store.admin).purge(key)
     assert await History(store).values(key) == ["new"]
     for node in store.nodes:
-        with refused("compacted", saying="purged"):
+        with expect_rejection("compacted", saying="purged"):
             await store.rest(store.app, node).request("GET", "/v1/kv", {"prefix": key, "at": leaked})
 
 
 @promise("Permissions", when=lambda c: c.is_secured)
-async def the_past_needs_the_permissions_of_the_present(store: Store) -> None:
+async def history_operations_enforce_current_permissions(store: Store) -> None:
     await store.connect().put(key := store.key("own/k"), "v")
-    timestamp = await moment_of(store, key)
-    history = History(store, await store.add_user("historian", may("read", store.key("own/"))))
+    timestamp = await get_modification_time(store, key)
+    history = History(store, await store.add_user("historian", make_permission("read", store.key("own/"))))
     assert await history.values(key) == ["v"]
     for request in (
         partial(history.versions, store.key("other")),
@@ -173,5 +173,5 @@ async def the_past_needs_the_permissions_of_the_present(store: Store) -> None:
         partial(history.rollback, store.key("own/"), timestamp),
         partial(History(store).purge, key),
     ):
-        with refused("permission_denied"):
+        with expect_rejection("permission_denied"):
             await request()

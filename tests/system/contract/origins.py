@@ -8,9 +8,9 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from raftkv.launcher import kill_all
-from tests.support.etcd.servers import etcd
+from tests.support.etcd.servers import run_etcd
 from tests.system.contract.configurations import Configuration, Origin, Topology
-from tests.system.contract.deployment import GROUP_SIZES, TAG, Deployment, may, urls
+from tests.system.contract.deployment import GROUP_SIZES, TAG, Deployment, make_permission, urls
 from tests.system.contract.front_ends import LONG_TTL_S, Endpoint, Entry, Etcd, FrontEnd, User
 
 EARLIER = f"{TAG}/earlier/"
@@ -20,7 +20,7 @@ PASSWORD = "correct horse"
 
 
 @dataclass
-class Earlier:
+class EarlierState:
     """State that clients saw before the restart, restore or import. A restore loses the ``later`` data."""
 
     entries: dict[str, Entry] = field(default_factory=dict)
@@ -53,13 +53,13 @@ class Earlier:
 class Store(Deployment):
     """A deployment and its earlier state. Every promise receives a ``Store``."""
 
-    earlier: Earlier
+    earlier: EarlierState
 
 
 @asynccontextmanager
 async def deployed(configuration: Configuration, directory: Path) -> AsyncIterator[Store]:
     store = Store(configuration, directory)
-    store.earlier = Earlier()
+    store.earlier = EarlierState()
     try:
         await _build(store)
         await store.close_clients()
@@ -106,7 +106,7 @@ async def _create_users(store: Store) -> None:
     if store.configuration.origin == Origin.IMPORTED:
         store.app = await store.credentials("app")
     else:
-        permissions = (may("read,write,watch", prefix) for prefix in (TAG, LEASED_KEY))
+        permissions = (make_permission("read,write,watch", prefix) for prefix in (TAG, LEASED_KEY))
         store.app = await store.add_user("app", *permissions, password=PASSWORD)
 
 
@@ -130,14 +130,14 @@ async def _restore(store: Store) -> None:
     earlier = store.earlier
     backup = store.directory / "backup.snap"
     if store.configuration.is_secured:
-        earlier.deleted_user = await store.add_user("deleted", may("read", TAG))
+        earlier.deleted_user = await store.add_user("deleted", make_permission("read", TAG))
     await store.command("backup", backup)
     client = store.connect()
     await client.put(f"{EARLIER}a", "after the backup")
     await client.put(f"{EARLIER}later", "after the backup")
     await earlier.use_numbers(client)
     if store.configuration.is_secured:
-        earlier.later_user = await store.add_user("later", may("read", TAG))
+        earlier.later_user = await store.add_user("later", make_permission("read", TAG))
         await store.rest(store.admin).request("DELETE", "/v1/users/deleted")
     await store.close_clients()
     kill_all(store.nodes)
@@ -154,7 +154,7 @@ async def _restore(store: Store) -> None:
 
 async def _import(store: Store) -> None:
     """Import from a real etcd, with authentication enabled if the store is secured."""
-    with etcd(store.directory / "etcd") as source:
+    with run_etcd(store.directory / "etcd") as source:
         client = Etcd([Endpoint(source.url)], User())
         try:
             await store.earlier.write(client)

@@ -51,7 +51,7 @@ class Calls:
             writer.write(json.dumps(response).encode() + b"\n")
 
 
-class Idle:
+class NoOpStateMachine:
     """A stateless custom state machine."""
 
     def apply(self, time_ms: int, command: bytes) -> None: ...
@@ -62,7 +62,7 @@ class Idle:
     def restore(self, data: bytes) -> None: ...
 
 
-async def serve(port: int, settings: dict[str, Any], machine: Idle | None) -> None:
+async def serve(port: int, settings: dict[str, Any], machine: NoOpStateMachine | None) -> None:
     stop = asyncio.Event()
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, stop.set)
     async with Node(node_config(**settings), machine) as node:
@@ -70,7 +70,7 @@ async def serve(port: int, settings: dict[str, Any], machine: Idle | None) -> No
             await stop.wait()
 
 
-def main(port: int, settings: dict[str, Any], machine: Idle | None) -> None:
+def main(port: int, settings: dict[str, Any], machine: NoOpStateMachine | None) -> None:
     """Run the program. ``settings`` are passed to ``node_config``."""
     logging.basicConfig(level="INFO")
     asyncio.run(serve(port, settings, machine))

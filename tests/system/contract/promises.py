@@ -50,7 +50,7 @@ class Page:
 
 
 @contextmanager
-def refused(*codes: str, saying: str = "") -> Iterator[None]:
+def expect_rejection(*codes: str, saying: str = "") -> Iterator[None]:
     """Assert that the block fails with outcome "not_applied" and, if given, one of ``codes``."""
     with pytest.raises(Failure) as caught:
         yield

@@ -14,10 +14,10 @@ from raftkv import BarrierBroken, Increment, Put
 from tests.support.waiting import DEADLINE_S
 from tests.system.contract import front_ends
 from tests.system.contract.configurations import Api, Configuration
-from tests.system.contract.deployment import TAG, may
+from tests.system.contract.deployment import TAG, make_permission
 from tests.system.contract.front_ends import LONG_TTL_S, User
 from tests.system.contract.origins import Store
-from tests.system.contract.promises import Page, refused
+from tests.system.contract.promises import Page, expect_rejection
 
 PAGE = Page("docs/guide/coordination.md")
 QUEUES_PAGE = Page("docs/guide/queues.md")
@@ -51,11 +51,11 @@ async def connect(store: Store, kind: str = "") -> tuple[Any, Any]:
 
 
 @promise("Semaphores", when=has_python)
-async def a_semaphore_admits_its_limit(store: Store) -> None:
+async def semaphore_admits_holders_up_to_limit(store: Store) -> None:
     client, call = await connect(store)
     first, second, third = (client.semaphore(store.key(), 2, ttl=LONG_TTL_S) for _ in range(3))
     assert await call(first.acquire) < await call(second.acquire)
-    with refused("lock_held"):
+    with expect_rejection("lock_held"):
         await call(client.semaphore(store.key(), 2, wait=0).acquire)
     with_higher_limit = client.semaphore(store.key(), 3, ttl=LONG_TTL_S, wait=0)
     await call(with_higher_limit.acquire)
@@ -75,24 +75,24 @@ async def readers_exclude_writers(store: Store) -> None:
     for reader in (readers := [shared.read(), shared.read()]):
         await call(reader.acquire)
     for other in (shared.write(), client.lock(store.key(), wait=0)):
-        with refused("lock_held"):
+        with expect_rejection("lock_held"):
             await call(other.acquire)
     for reader in readers:
         await call(reader.release)
 
 
 @promise("Barriers", when=has_python)
-async def parties_pass_together(store: Store) -> None:
+async def barrier_releases_parties_together_and_breaks_on_timeout(store: Store) -> None:
     client, call = await connect(store, "barriers")
     rounds = await asyncio.gather(*(call(client.barrier(NAME, 2, ttl=LONG_TTL_S).wait) for _ in range(2)))
     assert rounds[0] == rounds[1]
 
-    with refused(BarrierBroken.code):
+    with expect_rejection(BarrierBroken.code):
         await call(client.barrier(NAME, 2, ttl=LONG_TTL_S).wait, 0.1)
 
 
 @QUEUES_PAGE.promise("When a job fails", when=has_python)
-async def a_job_is_delivered_until_it_is_acknowledged(store: Store) -> None:
+async def job_is_redelivered_until_acknowledged(store: Store) -> None:
     client, call = await connect(store, "queues")
     queue = client.queue(NAME, ttl=LONG_TTL_S)
     waiting = asyncio.create_task(call(queue.get, DEADLINE_S))
@@ -113,11 +113,13 @@ async def queue_user(store: Store, name: str, actions: str) -> User:
     """Return a user with ``actions`` on the queue ``NAME``, and access to the promises' keys."""
     if not store.configuration.is_secured:
         return store.app
-    return await store.add_user(name, may(actions, f"queues/{TAG}/"), may("read,write", TAG))
+    return await store.add_user(
+        name, make_permission(actions, f"queues/{TAG}/"), make_permission("read,write", TAG)
+    )
 
 
 @QUEUES_PAGE.promise("Priorities and times", when=has_python)
-async def a_paused_queue_keeps_its_jobs_in_the_order_of_priorities(store: Store) -> None:
+async def paused_queue_delivers_by_priority_after_resume(store: Store) -> None:
     client, call = await connect(store, "queues")
     queue = client.queue(NAME, ttl=LONG_TTL_S)
     await call(queue.pause)
@@ -137,7 +139,7 @@ async def a_paused_queue_keeps_its_jobs_in_the_order_of_priorities(store: Store)
 
 
 @QUEUES_PAGE.promise("With curl", when=has_rest)
-async def a_worker_needs_only_http(store: Store) -> None:
+async def jobs_can_be_processed_over_plain_http(store: Store) -> None:
     request = store.rest(await queue_user(store, "http-worker", "read,write")).request
 
     async def post(path: str, **fields: object) -> Any:
@@ -156,7 +158,7 @@ async def a_worker_needs_only_http(store: Store) -> None:
 
     # A lagging node may not know of the next job yet.
     second = acknowledged["job"] or (await post("take", **worker))["job"]
-    with refused("job_lost"):
+    with expect_rejection("job_lost"):
         await post("ack", receipt=first["receipt"], then=count)
     assert (await store.connect().scan(store.key()))[store.key()].value == "1"
 
@@ -171,7 +173,7 @@ async def a_worker_needs_only_http(store: Store) -> None:
 
 
 @QUEUES_PAGE.promise("With curl", when=has_rest)
-async def a_queue_is_managed_over_http(store: Store) -> None:
+async def queue_can_be_paused_listed_and_cleared_over_http(store: Store) -> None:
     request = store.rest(await queue_user(store, "http-operator", "read,write")).request
     jobs = [{"id": job_id, "value": "", "priority": number} for number, job_id in enumerate("aba")]
     await request("PUT", f"{QUEUE}/paused")
@@ -187,35 +189,35 @@ async def a_queue_is_managed_over_http(store: Store) -> None:
 
 
 @QUEUES_PAGE.promise("Permissions", when=lambda c: has_rest(c) and c.is_secured)
-async def a_producer_needs_only_write_and_sees_no_job(store: Store) -> None:
+async def write_only_producer_can_enqueue_but_not_read_jobs(store: Store) -> None:
     request = store.rest(await queue_user(store, "http-producer", "write")).request
     await request("POST", f"{QUEUE}/jobs", json={"id": "a", "value": "secret"})
     for path in ("", "/jobs", "/jobs/a"):
-        with refused("permission_denied", saying="read"):
+        with expect_rejection("permission_denied", saying="read"):
             await request("GET", QUEUE + path)
-    with refused("permission_denied", saying="read"):
+    with expect_rejection("permission_denied", saying="read"):
         await request("POST", f"{QUEUE}/take", json={"ttl": LONG_TTL_S})
 
     # Writes attached to a put are checked against the caller's permissions.
-    with refused("permission_denied"):
+    with expect_rejection("permission_denied"):
         await request("POST", f"{QUEUE}/jobs", json={"value": "", "then": [{"delete": {"key": f"x/{TAG}"}}]})
     assert (await request("DELETE", f"{QUEUE}/jobs"))["deleted"] == 1
 
 
 @promise("Rate limiters", when=has_python)
-async def a_rate_limiter_runs_out(store: Store) -> None:
+async def rate_limiter_rejects_acquire_over_limit(store: Store) -> None:
     client, call = await connect(store, "rate-limiters")
     limiter = client.rate_limiter(NAME, 2, per=LONG_TTL_S)
     assert await call(limiter.acquire) < await call(limiter.acquire)
     await store.after_a_move()
-    with refused("rate_limited"):
+    with expect_rejection("rate_limited"):
         await call(limiter.acquire, 0.1)
     assert await call(limiter.retry_after) > 0
     assert await call(client.rate_limiter(NAME, 3, per=LONG_TTL_S).try_acquire)
 
 
 @promise("Schedules", when=has_python)
-async def a_schedule_runs(store: Store) -> None:
+async def schedule_fires_repeatedly_and_records_latest_run(store: Store) -> None:
     client, call = await connect(store, "schedules")
     runs: list[Any] = []
 

@@ -12,7 +12,7 @@ import pytest
 
 from tests.support.waiting import until
 from tests.system.contract.configurations import Api, Origin, Security
-from tests.system.contract.deployment import SHARD, TAG, may
+from tests.system.contract.deployment import SHARD, TAG, make_permission
 from tests.system.contract.front_ends import (
     LONG_TTL_S,
     Change,
@@ -24,7 +24,7 @@ from tests.system.contract.front_ends import (
     User,
 )
 from tests.system.contract.origins import EARLIER, PASSWORD, Store
-from tests.system.contract.promises import Page, refused
+from tests.system.contract.promises import Page, expect_rejection
 
 PAGE = Page("docs/operations/security.md")
 promise = partial(PAGE.promise, when=lambda c: c.is_secured)
@@ -32,7 +32,7 @@ promise = partial(PAGE.promise, when=lambda c: c.is_secured)
 DENIED = "unauthenticated", "permission_denied"
 
 
-async def can_do_nothing(store: Store, client: FrontEnd, *codes: str) -> None:
+async def assert_all_requests_rejected(store: Store, client: FrontEnd, *codes: str) -> None:
     """Assert that each type of request fails with one of ``codes``, and has no effect."""
     key = store.key("protected")
     app = store.connect()
@@ -52,7 +52,7 @@ async def can_do_nothing(store: Store, client: FrontEnd, *codes: str) -> None:
         lambda: client.lock(key).__aenter__(),
         lambda: client.watch(store.key()).__aenter__(),
     ):
-        with refused(*codes):
+        with expect_rejection(*codes):
             await request()
     assert await app.scan(store.key()) == before
 
@@ -61,34 +61,34 @@ async def can_do_nothing(store: Store, client: FrontEnd, *codes: str) -> None:
 
 
 @promise("Threat model")
-async def every_node_refuses_clients_without_credentials(store: Store) -> None:
+async def every_node_rejects_clients_without_credentials(store: Store) -> None:
     stranger = store.stranger("stranger")
     for node in store.nodes:
-        await can_do_nothing(store, store.connect(store.anonymous, node), *DENIED)
-        with refused(*DENIED):
+        await assert_all_requests_rejected(store, store.connect(store.anonymous, node), *DENIED)
+        with expect_rejection(*DENIED):
             await store.connect(stranger, node).get(f"{EARLIER}a")
         anonymous = store.rest(store.anonymous, node)
         for path in ("/v1/status", "/v1/snapshot", "/v1/users", "/v1/shards", "/metrics"):
-            with refused("unauthenticated"):
+            with expect_rejection("unauthenticated"):
                 await anonymous.request("GET", path)
         for path in ("/livez", "/readyz"):
             await store.eventually(partial(anonymous.request, "GET", path))
 
 
 @promise("Users and roles")
-async def a_password_works_like_other_credentials(store: Store) -> None:
+async def password_authenticates_with_user_permissions(store: Store) -> None:
     user = replace(store.app, token=None, password=PASSWORD)
     client = store.connect(user)
     revision = await client.put(store.key(), "v")
     assert await client.get(store.key()) == Entry("v", revision, version=1)
-    with refused("permission_denied"):
+    with expect_rejection("permission_denied"):
         await client.get("elsewhere")
-    with refused("unauthenticated"):
+    with expect_rejection("unauthenticated"):
         await store.connect(replace(user, password="not the password")).get(store.key())
 
 
 @promise("Users and roles", when=lambda c: c.security == Security.TOKENS)
-async def a_token_expires(store: Store) -> None:
+async def expired_token_is_rejected(store: Store) -> None:
     created = await store.rest(store.admin).request("POST", "/v1/tokens", json={"user": "app", "ttl": "1s"})
     client = store.connect(User("app", token=created["token"]))
 
@@ -106,10 +106,13 @@ async def a_token_expires(store: Store) -> None:
 
 
 @promise("Users and roles")
-async def a_permission_allows_one_action_on_its_keys(store: Store) -> None:
+async def permission_allows_only_its_action_on_its_prefix(store: Store) -> None:
     readable, writable, watchable = (store.key(f"{name}/") for name in ("read", "write", "watch"))
     user = await store.add_user(
-        "narrow", may("read", readable), may("write", writable), may("watch", watchable)
+        "narrow",
+        make_permission("read", readable),
+        make_permission("write", writable),
+        make_permission("watch", watchable),
     )
     client = store.connect(user)
     app = store.connect()
@@ -121,25 +124,25 @@ async def a_permission_allows_one_action_on_its_keys(store: Store) -> None:
         await app.put(f"{watchable}k", "v")
         assert await anext(changes) == Change(f"{watchable}k", "v")
     for prefix in (writable, watchable):
-        with refused("permission_denied"):
+        with expect_rejection("permission_denied"):
             await client.get(f"{prefix}k")
     for prefix in (readable, watchable):
-        with refused("permission_denied"):
+        with expect_rejection("permission_denied"):
             await client.delete(f"{prefix}k")
     for prefix in (readable, writable):
-        with refused("permission_denied"):
+        with expect_rejection("permission_denied"):
             await client.watch(prefix).__aenter__()
     assert len(await app.scan(store.key())) == 3
 
 
 @promise("Threat model", "Users and roles")
-async def a_user_can_do_nothing_with_the_keys_of_others(store: Store) -> None:
-    user = await store.add_user("neighbour", may("read,write,watch", store.key("own/")))
+async def user_cannot_access_keys_outside_permitted_prefix(store: Store) -> None:
+    user = await store.add_user("neighbour", make_permission("read,write,watch", store.key("own/")))
     client = store.connect(user)
-    await can_do_nothing(store, client, "permission_denied")
+    await assert_all_requests_rejected(store, client, "permission_denied")
     async with client.lock(store.key("own/lock")):
         pass
-    with refused("permission_denied"):
+    with expect_rejection("permission_denied"):
         await client.transact({store.key("own/k"): "v", store.key("other"): "v"})
     assert await client.get(store.key("own/k")) is None
 
@@ -147,16 +150,16 @@ async def a_user_can_do_nothing_with_the_keys_of_others(store: Store) -> None:
 @promise("Users and roles")
 async def monitoring_sees_the_status_but_no_keys(store: Store) -> None:
     user = await store.add_user("monitoring")
-    await can_do_nothing(store, store.connect(user), "permission_denied")
-    with refused("permission_denied"):
+    await assert_all_requests_rejected(store, store.connect(user), "permission_denied")
+    with expect_rejection("permission_denied"):
         await store.connect(user).grant(LONG_TTL_S, store.key())
-    with refused("permission_denied"):  # would use up a slot in the idempotency key table
+    with expect_rejection("permission_denied"):  # would use up a slot in the idempotency key table
         await store.rest(user).request("POST", "/v1/txn", json={"then": []}, headers={"Idempotency-Key": "k"})
     for node in store.nodes:
         for path in ("/v1/status", "/metrics"):
             await store.rest(user, node).request("GET", path)
     await store.rest(store.admin).request("PUT", "/v1/users/monitoring", json={"roles": []})
-    with refused("permission_denied"):
+    with expect_rejection("permission_denied"):
         await store.rest(user).request("GET", "/v1/status")
 
 
@@ -173,15 +176,15 @@ async def only_administrators_manage_the_store(store: Store) -> None:
             ("DELETE", "/v1/cluster/members/n1", None),
             ("PUT", f"/v1/moves/{SHARD}", {"to": "g1"}),
         ):
-            with refused("permission_denied"):
+            with expect_rejection("permission_denied"):
                 await app.request(method, path, json=document)
         users = await store.rest(store.admin, node).request("GET", "/v1/users")
         assert {user["name"]: user["roles"] for user in users["users"]}["app"] == ["app"]
 
 
 @promise("Users and roles")
-async def a_user_cannot_exceed_its_limits(store: Store) -> None:
-    user = await store.add_user("limited", may("read", TAG), limits={"requests_per_s": 1})
+async def requests_over_user_rate_limit_are_rejected(store: Store) -> None:
+    user = await store.add_user("limited", make_permission("read", TAG), limits={"requests_per_s": 1})
     client = store.rest(user, store.entries[0])  # the Python clients would back off and retry
     results = await asyncio.gather(*(client.get(store.key()) for _ in range(40)), return_exceptions=True)
     assert {result and result.code for result in results} == {None, "user_limit"}
@@ -192,20 +195,20 @@ async def a_user_cannot_exceed_its_limits(store: Store) -> None:
 
 
 @promise("When a change takes effect")
-async def a_change_of_users_holds_at_every_node(store: Store) -> None:
-    user = await store.add_user("leaver", may("read", TAG))
+async def deleted_user_is_rejected_on_every_node(store: Store) -> None:
+    user = await store.add_user("leaver", make_permission("read", TAG))
     clients = [store.connect(user, node) for node in store.nodes]
     for client in clients:
         await client.get(store.key())
     await store.rest(store.admin).request("DELETE", "/v1/users/leaver")
     for client in clients:
-        with refused(*DENIED):
+        with expect_rejection(*DENIED):
             await client.get(store.key())
 
 
 @promise("When a change takes effect")
-async def a_watch_ends_with_its_permission(store: Store) -> None:
-    user = await store.add_user("watcher", may("watch", TAG))
+async def watch_fails_when_permission_is_revoked(store: Store) -> None:
+    user = await store.add_user("watcher", make_permission("watch", TAG))
     app = store.connect()
     async with store.shard_at_rest(), store.connect(user).watch(store.key()) as changes:
         await store.move_once()
@@ -213,26 +216,26 @@ async def a_watch_ends_with_its_permission(store: Store) -> None:
         assert await anext(changes) == Change(store.key(), "permitted")
         await store.rest(store.admin).request("PUT", "/v1/roles/watcher", json={"permissions": []})
         await app.put(store.key(), "no longer permitted")
-        with refused("permission_denied"):
+        with expect_rejection("permission_denied"):
             await anext(changes)
 
 
 @promise("When a change takes effect", when=lambda c: c.is_secured and c.is_sharded)
-async def a_removed_group_admits_no_deleted_user(store: Store) -> None:
-    user = await store.add_user("former", may("read,write,watch", ""))
+async def removed_group_rejects_deleted_user(store: Store) -> None:
+    user = await store.add_user("former", make_permission("read,write,watch", ""))
     async with store.spare_cluster() as node, store.shard_at_rest():
         await store.command("shards", "add", "--yes", "removed", node.url)
         await store.eventually(partial(store.connect(user, node).get, store.key()))
         await store.command("shards", "remove", "removed")
         await store.rest(store.admin).request("DELETE", "/v1/users/former")
-        await can_do_nothing(store, store.opened(Rest, user, [node], timeout_s=0.2))
+        await assert_all_requests_rejected(store, store.opened(Rest, user, [node], timeout_s=0.2))
 
 
 @promise("Threat model", when=lambda c: c.is_secured and c.origin == Origin.RESTORED)
-async def a_restored_store_has_the_users_of_its_backup(store: Store) -> None:
+async def restore_reverts_users_to_backup(store: Store) -> None:
     for node in store.nodes:
         assert await store.connect(store.earlier.deleted_user, node).scan(EARLIER) == store.earlier.entries
-        with refused(*DENIED):
+        with expect_rejection(*DENIED):
             await store.connect(store.earlier.later_user, node).scan(EARLIER)
 
 
@@ -240,8 +243,8 @@ async def a_restored_store_has_the_users_of_its_backup(store: Store) -> None:
 
 
 @promise("Audit log")
-async def the_audit_log_names_the_user_and_the_key(store: Store) -> None:
-    user = await store.add_user("audited", may("read,write", TAG))
+async def audit_log_records_user_and_key_but_not_value(store: Store) -> None:
+    user = await store.add_user("audited", make_permission("read,write", TAG))
     node = store.entries[0]
     await store.connect(user, node).put(store.key("audited-key"), "audited-value")
     path = node.settings["audit_log"]
@@ -256,7 +259,7 @@ async def the_audit_log_names_the_user_and_the_key(store: Store) -> None:
 
 
 @promise("Threat model", "Audit log")
-async def no_file_of_a_node_has_a_token_or_password(store: Store) -> None:
+async def node_files_and_backup_contain_no_token_or_password(store: Store) -> None:
     secrets = [
         text.encode() for text in (store.root.token, store.admin.token, store.app.token, PASSWORD) if text
     ]
@@ -271,13 +274,13 @@ async def no_file_of_a_node_has_a_token_or_password(store: Store) -> None:
 
 
 @promise("Encryption", "Clients", when=lambda c: c.has_tls)
-async def only_tls_with_a_certificate_of_the_ca_is_accepted(store: Store) -> None:
+async def requests_require_tls_and_trusted_client_certificate(store: Store) -> None:
     await store.run("cert", other := store.directory / "other-ca", "--user", "app")
     foreign = replace(store.app, cert=other / "app" / "tls.crt", key=other / "app" / "tls.key")
     for node in store.entries:
         with pytest.raises(Failure):
             await store.connect(foreign, node, timeout_s=1).put(store.key(), "v")
-        with refused("unauthenticated"):  # although its token is valid
+        with expect_rejection("unauthenticated"):  # although its token is valid
             await store.connect(replace(store.root, cert=None, key=None), node).put(store.key(), "v")
         plain = Rest([Endpoint(node.url.replace("https", "http"))], User(token=store.root.token))
         try:
@@ -289,10 +292,10 @@ async def only_tls_with_a_certificate_of_the_ca_is_accepted(store: Store) -> Non
 
 
 @promise("Threat model", when=lambda c: c.api == Api.REST)
-async def a_web_page_cannot_use_the_store(store: Store) -> None:
+async def cross_site_request_is_rejected(store: Store) -> None:
     headers = {"Origin": "https://example.com"}
     client = store.rest(store.app)
-    with refused("cross_site"):
+    with expect_rejection("cross_site"):
         await client.request(
             "POST", "/v1/txn", json={"then": [{"put": {"key": store.key(), "value": "v"}}]}, headers=headers
         )

@@ -7,24 +7,24 @@ from __future__ import annotations
 
 from functools import partial
 
-from tests.support.etcd.servers import etcd
+from tests.support.etcd.servers import run_etcd
 from tests.system.contract.configurations import Api, Origin, Topology
 from tests.system.contract.front_ends import LONG_TTL_S, AsyncClient, Embedded, Etcd
 from tests.system.contract.origins import Store
-from tests.system.contract.program import Idle
-from tests.system.contract.promises import Page, refused
+from tests.system.contract.program import NoOpStateMachine
+from tests.system.contract.promises import Page, expect_rejection
 
 PAGE = Page("docs/reference/guarantees.md")
 promise = PAGE.promise
 
 
 @promise("etcd's API in a sharded store", when=lambda c: c.is_sharded)
-async def etcds_api_needs_a_single_group(store: Store) -> None:
+async def sharded_store_rejects_etcd_api(store: Store) -> None:
     key = store.key()
     for group in store.groups.values():
         client = store.opened(Etcd, store.app, group)
         for request in (client.put(key, "v"), client.get(key), client.grant(LONG_TTL_S, key)):
-            with refused(saying="etcd's API needs a store with one group"):
+            with expect_rejection(saying="etcd's API needs a store with one group"):
                 await request
     assert await store.connect().get(key) is None
 
@@ -33,9 +33,9 @@ async def etcds_api_needs_a_single_group(store: Store) -> None:
     "adding a group while there are leases from etcd",
     when=lambda c: c.origin == Origin.IMPORTED and not c.is_sharded,
 )
-async def leases_from_etcd_need_a_single_group(store: Store) -> None:
+async def etcd_leases_prevent_adding_group(store: Store) -> None:
     async with store.spare_cluster() as node:
-        with refused(saying="clients of etcd's API have leases here"):
+        with expect_rejection(saying="clients of etcd's API have leases here"):
             await store.command("shards", "add", "--yes", "g2", node.url)
         await store.rest(store.root, node).put("still", "a cluster of its own")
     await store.opened(Etcd, store.app, store.entries).renew(store.earlier.lease)
@@ -44,13 +44,13 @@ async def leases_from_etcd_need_a_single_group(store: Store) -> None:
 @promise(
     "an import from etcd into a sharded store", when=lambda c: c.origin == Origin.IMPORTED and c.is_sharded
 )
-async def an_import_needs_a_single_group(store: Store) -> None:
+async def sharded_store_rejects_etcd_import(store: Store) -> None:
     async with store.spare_cluster() as home, store.spare_cluster() as other:
         command = partial(store.command, user=store.root, at=[home])
         await command("shards", "add", "--yes", "g2", other.url)
-        with etcd(store.directory / "another-etcd") as source:
+        with run_etcd(store.directory / "another-etcd") as source:
             source.etcdctl("put", "imported", "v")
-            with refused(saying="this one is sharded"):
+            with expect_rejection(saying="this one is sharded"):
                 await command("import", "etcd", source.url, "--no-follow")
         client = store.rest(store.root, home)
         await client.put("written", "v")
@@ -60,12 +60,12 @@ async def an_import_needs_a_single_group(store: Store) -> None:
 @promise("a transaction, watch or range deletion across shards", when=lambda c: c.is_sharded)
 async def transactions_and_watches_need_a_single_shard(store: Store) -> None:
     client = store.connect(store.admin)
-    with refused("cross_shard"):
+    with expect_rejection("cross_shard"):
         await client.transact({store.key(): "v", "elsewhere": "v"})
-    with refused("cross_shard"):
+    with expect_rejection("cross_shard"):
         await client.watch("").__aenter__()
     before = await client.scan("")
-    with refused("cross_shard"):
+    with expect_rejection("cross_shard"):
         await store.rest(store.admin).request("DELETE", "/v1/kv", {"all_keys": "true"})
     assert await client.scan("") == before
     assert before.keys().isdisjoint([store.key(), "elsewhere"])
@@ -75,7 +75,7 @@ async def transactions_and_watches_need_a_single_shard(store: Store) -> None:
     "a revision from before a key's shard moved, also for the next page of a list",
     when=lambda c: c.topology == Topology.MOVING,
 )
-async def old_revisions_do_not_move(store: Store) -> None:
+async def read_at_revision_before_shard_move_fails_as_compacted(store: Store) -> None:
     client = store.connect()
     rest = store.rest(store.app)
     query = {"prefix": store.key(), "limit": 1}
@@ -83,9 +83,9 @@ async def old_revisions_do_not_move(store: Store) -> None:
     page = await rest.request("GET", "/v1/kv", query)
     await client.put(store.key("b"), "new")
     await store.after_a_move()
-    with refused("compacted", saying="before the shard moved"):
+    with expect_rejection("compacted", saying="before the shard moved"):
         await client.get(store.key("b"), revision=old)
-    with refused("compacted", saying="before the shard moved"):
+    with expect_rejection("compacted", saying="before the shard moved"):
         await rest.request("GET", "/v1/kv", query | {"cursor": page["cursor"]})
 
 
@@ -93,16 +93,16 @@ async def old_revisions_do_not_move(store: Store) -> None:
     "`node.database` with a key of another group",
     when=lambda c: c.api == Api.EMBEDDED and c.topology == Topology.THROUGH,
 )
-async def the_database_of_a_node_has_only_its_groups_keys(store: Store) -> None:
+async def embedded_database_rejects_key_of_other_group(store: Store) -> None:
     client = store.opened(Embedded, store.app, store.entries)
-    with refused("moved", saying="isn't served by group g2"):
+    with expect_rejection("moved", saying="isn't served by group g2"):
         await client.database("put", key=store.key(), value="v")
     assert await client.get(store.key()) is None
 
 
 @promise("`Client.backup()` in a sharded store", when=lambda c: c.is_sharded)
-async def a_client_backs_up_only_a_single_group(store: Store) -> None:
-    with refused("cross_shard", saying="raftkv backup"):
+async def sharded_store_rejects_client_backup(store: Store) -> None:
+    with expect_rejection("cross_shard", saying="raftkv backup"):
         await store.opened(AsyncClient, store.admin, store.entries).backup()
 
 
@@ -110,9 +110,9 @@ async def a_client_backs_up_only_a_single_group(store: Store) -> None:
     "a continuous backup or recovery of a [state machine of your own](../guide/embedding.md)",
     when=lambda c: c.api == Api.EMBEDDED,
 )
-async def continuous_backups_support_only_keys(store: Store) -> None:
+async def continuous_backup_rejects_custom_state_machine(store: Store) -> None:
     path = store.directory / "own-machine"
-    async with store.spare_cluster(Idle()) as node:
-        with refused(saying="backups only support keys"):
+    async with store.spare_cluster(NoOpStateMachine()) as node:
+        with expect_rejection(saying="backups only support keys"):
             await store.command("backup", "--follow", path, user=store.root, at=[node])
     assert not list(path.glob("*"))

@@ -22,7 +22,7 @@ import raftkv.contrib.apscheduler
 from raftkv import Client, Permission, TooLarge, Unreachable
 from raftkv.contrib.apscheduler import RaftkvJobStore
 from tests.support.contrib.restores import fake_restore
-from tests.support.contrib.secured import ROOT_TOKEN, client_with
+from tests.support.contrib.secured import ROOT_TOKEN, restricted_client
 from tests.support.waiting import DEADLINE_S, block_until, until
 
 START = datetime(2030, 1, 1, tzinfo=UTC)
@@ -32,20 +32,20 @@ TAKEOVER = timedelta(seconds=30)
 
 runs: list[str] = []
 # Callbacks that the next run invokes while its job is claimed.
-meanwhile: list[Callable[[], object]] = []
+during_next_run: list[Callable[[], object]] = []
 
 
 def work(name: str = "run") -> None:
     runs.append(name)
-    while meanwhile:
-        meanwhile.pop()()
+    while during_next_run:
+        during_next_run.pop()()
 
 
 def new_work() -> None:
     runs.append("new")
 
 
-class Clock(datetime):
+class FakeDatetime(datetime):
     time = START
 
     @classmethod
@@ -53,7 +53,7 @@ class Clock(datetime):
         return cls.time.astimezone(tz)
 
 
-class Stepped(BaseScheduler):
+class SteppedScheduler(BaseScheduler):
     """A scheduler whose loop the test steps manually."""
 
     def wakeup(self) -> None:
@@ -63,20 +63,20 @@ class Stepped(BaseScheduler):
         super().shutdown(wait)
 
     def step(self, at: datetime) -> float | None:
-        Clock.time = at
+        FakeDatetime.time = at
         return self._process_jobs()
 
 
 @pytest.fixture(scope="module")
 def shared_client() -> Iterator[Client]:
-    with client_with(Permission(("read", "write", "watch"), prefix="apscheduler/{default}/")) as client:
+    with restricted_client(Permission(("read", "write", "watch"), prefix="apscheduler/{default}/")) as client:
         yield client
 
 
 @pytest.fixture
 def client(shared_client: Client) -> Client:
     runs.clear()
-    meanwhile.clear()
+    during_next_run.clear()
     RaftkvJobStore(client=shared_client).remove_all_jobs()
     return shared_client
 
@@ -91,12 +91,14 @@ def options(client: Client) -> dict[str, Any]:
 
 
 @pytest.fixture
-def pair(client: Client, monkeypatch: pytest.MonkeyPatch) -> Iterator[tuple[Stepped, Stepped]]:
-    Clock.time = START - HOUR
-    monkeypatch.setattr("apscheduler.schedulers.base.datetime", Clock)
-    monkeypatch.setattr(raftkv.contrib.apscheduler, "datetime", Clock)
+def pair(
+    client: Client, monkeypatch: pytest.MonkeyPatch
+) -> Iterator[tuple[SteppedScheduler, SteppedScheduler]]:
+    FakeDatetime.time = START - HOUR
+    monkeypatch.setattr("apscheduler.schedulers.base.datetime", FakeDatetime)
+    monkeypatch.setattr(raftkv.contrib.apscheduler, "datetime", FakeDatetime)
     with ExitStack() as stack:
-        schedulers = Stepped(**options(client)), Stepped(**options(client))
+        schedulers = SteppedScheduler(**options(client)), SteppedScheduler(**options(client))
         for scheduler in schedulers:
             scheduler.start()
             stack.callback(scheduler.shutdown)
@@ -112,7 +114,7 @@ def fail(*_: object, **__: object) -> None:
 
 
 def test_runs_due_before_restore_are_skipped_with_warning(
-    pair: tuple[Stepped, Stepped],
+    pair: tuple[SteppedScheduler, SteppedScheduler],
     client: Client,
     monkeypatch: pytest.MonkeyPatch,
     caplog: pytest.LogCaptureFixture,
@@ -122,10 +124,10 @@ def test_runs_due_before_restore_are_skipped_with_warning(
     one.add_job(work, id="before", args=["before"], run_date=START)
     one.add_job(work, id="after", args=["after"], run_date=START + DAY + 2 * HOUR)
     fake_restore(monkeypatch, client, "apscheduler/{default}/", START + DAY + HOUR)
-    Clock.time = START + DAY + 3 * HOUR
+    FakeDatetime.time = START + DAY + 3 * HOUR
     add_daily(other, replace_existing=True)
-    other.step(Clock.time)
-    one.step(Clock.time)
+    other.step(FakeDatetime.time)
+    one.step(FakeDatetime.time)
     assert runs == ["after"]
     assert "by hand" in caplog.text
     assert one.get_job("before").next_run_time is None
@@ -138,7 +140,7 @@ def test_runs_due_before_restore_are_skipped_with_warning(
 )
 def test_catch_up_run_after_restore_warns_of_possible_duplicate(
     *,
-    pair: tuple[Stepped, Stepped],
+    pair: tuple[SteppedScheduler, SteppedScheduler],
     client: Client,
     monkeypatch: pytest.MonkeyPatch,
     caplog: pytest.LogCaptureFixture,
@@ -155,7 +157,7 @@ def test_catch_up_run_after_restore_warns_of_possible_duplicate(
 
 @pytest.mark.parametrize("is_overdue", [False, True])
 def test_run_following_run_skipped_by_restore_warns_only_if_overdue(
-    pair: tuple[Stepped, Stepped],
+    pair: tuple[SteppedScheduler, SteppedScheduler],
     client: Client,
     monkeypatch: pytest.MonkeyPatch,
     caplog: pytest.LogCaptureFixture,
@@ -171,7 +173,7 @@ def test_run_following_run_skipped_by_restore_warns_only_if_overdue(
 
 
 def test_added_modified_and_removed_jobs_are_visible_to_other_scheduler(
-    pair: tuple[Stepped, Stepped], client: Client
+    pair: tuple[SteppedScheduler, SteppedScheduler], client: Client
 ) -> None:
     one, other = pair
     late = datetime(2999, 1, 1, 0, 0, 0, 999_999, UTC)
@@ -191,12 +193,14 @@ def test_added_modified_and_removed_jobs_are_visible_to_other_scheduler(
     assert not list(client.scan("apscheduler/{default}/"))
 
 
-def test_each_due_job_runs_once_across_two_schedulers(pair: tuple[Stepped, Stepped]) -> None:
+def test_each_due_job_runs_once_across_two_schedulers(
+    pair: tuple[SteppedScheduler, SteppedScheduler],
+) -> None:
     one, other = pair
     names = [f"{number:02}" for number in range(45)]
     for name in names:
         one.add_job(work, args=[name], id=name, run_date=START)
-    meanwhile.append(lambda: other.step(START))
+    during_next_run.append(lambda: other.step(START))
     one.step(START)
     assert len(runs) == 40
     one.step(START)
@@ -205,7 +209,7 @@ def test_each_due_job_runs_once_across_two_schedulers(pair: tuple[Stepped, Stepp
 
 
 def test_job_runs_once_when_two_schedulers_claim_concurrently(
-    pair: tuple[Stepped, Stepped], client: Client, monkeypatch: pytest.MonkeyPatch
+    pair: tuple[SteppedScheduler, SteppedScheduler], client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     one, other = pair
     add_daily(one)
@@ -221,11 +225,11 @@ def test_job_runs_once_when_two_schedulers_claim_concurrently(
 
 
 def test_abandoned_claim_is_taken_over_after_30_seconds(
-    pair: tuple[Stepped, Stepped], client: Client
+    pair: tuple[SteppedScheduler, SteppedScheduler], client: Client
 ) -> None:
     one, _ = pair
     add_daily(one)
-    Clock.time = START
+    FakeDatetime.time = START
     assert len(RaftkvJobStore(client=client).get_due_jobs(START)) == 1
     one.step(START + TAKEOVER - timedelta(microseconds=1))
     assert not runs
@@ -235,13 +239,13 @@ def test_abandoned_claim_is_taken_over_after_30_seconds(
 
 
 def test_job_does_not_run_when_claim_succeeds_close_to_expiry(
-    pair: tuple[Stepped, Stepped], client: Client, monkeypatch: pytest.MonkeyPatch
+    pair: tuple[SteppedScheduler, SteppedScheduler], client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     one, _ = pair
     add_daily(one)
 
     def slow() -> Any:
-        Clock.time += TAKEOVER * 0.9
+        FakeDatetime.time += TAKEOVER * 0.9
         return Client.txn(client)
 
     monkeypatch.setitem(vars(client), "txn", slow)
@@ -251,12 +255,15 @@ def test_job_does_not_run_when_claim_succeeds_close_to_expiry(
 
 @pytest.mark.parametrize("trigger", [{"run_date": START}, {"trigger": "cron", "hour": 0}])
 def test_scheduler_survives_outage_and_repeats_unrecorded_run(
-    pair: tuple[Stepped, Stepped], client: Client, trigger: dict[str, Any], caplog: pytest.LogCaptureFixture
+    pair: tuple[SteppedScheduler, SteppedScheduler],
+    client: Client,
+    trigger: dict[str, Any],
+    caplog: pytest.LogCaptureFixture,
 ) -> None:
     one, _ = pair
     one.add_job(work, id="job", **trigger)
     with pytest.MonkeyPatch.context() as patch:
-        meanwhile.extend(
+        during_next_run.extend(
             lambda name=name: patch.setitem(vars(client), name, fail) for name in ("get", "page")
         )
         assert one.step(START) == 1
@@ -279,18 +286,20 @@ def test_scheduler_survives_outage_and_repeats_unrecorded_run(
     ],
 )
 def test_change_to_claimed_job_persists_without_duplicate_run(
-    pair: tuple[Stepped, Stepped], change: Callable[[Stepped], object], expected: list[object]
+    pair: tuple[SteppedScheduler, SteppedScheduler],
+    change: Callable[[SteppedScheduler], object],
+    expected: list[object],
 ) -> None:
     one, other = pair
     add_daily(one)
-    meanwhile.append(lambda: (change(other), other.step(START)))
+    during_next_run.append(lambda: (change(other), other.step(START)))
     one.step(START)
     assert [(job.name, job.next_run_time) for job in one.get_jobs()] == expected
     assert runs == ["run"]
 
 
 def test_update_from_stale_job_does_not_rewind_next_run_time(
-    pair: tuple[Stepped, Stepped], client: Client
+    pair: tuple[SteppedScheduler, SteppedScheduler], client: Client
 ) -> None:
     one, other = pair
     add_daily(one)
@@ -301,10 +310,10 @@ def test_update_from_stale_job_does_not_rewind_next_run_time(
     assert [(job.name, job.next_run_time) for job in one.get_jobs()] == [("renamed", START + DAY)]
 
 
-def test_re_adding_job_preserves_overdue_run(pair: tuple[Stepped, Stepped]) -> None:
+def test_re_adding_job_preserves_overdue_run(pair: tuple[SteppedScheduler, SteppedScheduler]) -> None:
     one, other = pair
     add_daily(one)
-    Clock.time = START + HOUR
+    FakeDatetime.time = START + HOUR
     add_daily(other, replace_existing=True)
     one.step(START + HOUR)
     assert runs == ["run"]
@@ -313,7 +322,9 @@ def test_re_adding_job_preserves_overdue_run(pair: tuple[Stepped, Stepped]) -> N
     assert runs == ["run", "run"]
 
 
-def test_job_with_unknown_function_is_left_to_other_schedulers(pair: tuple[Stepped, Stepped]) -> None:
+def test_job_with_unknown_function_is_left_to_other_schedulers(
+    pair: tuple[SteppedScheduler, SteppedScheduler],
+) -> None:
     old, new = pair
     add_daily(new, new_work)
     new.add_job(work, id="once", run_date=START)
@@ -325,7 +336,7 @@ def test_job_with_unknown_function_is_left_to_other_schedulers(pair: tuple[Stepp
     assert runs == ["run", "new"]
 
 
-def test_hourly_job_runs_twice_in_repeated_dst_hour(pair: tuple[Stepped, Stepped]) -> None:
+def test_hourly_job_runs_twice_in_repeated_dst_hour(pair: tuple[SteppedScheduler, SteppedScheduler]) -> None:
     one, _ = pair
     first = datetime(2030, 10, 27, 2, 30, tzinfo=ZoneInfo("Europe/Berlin"))
     one.add_job(work, "interval", id="hourly", hours=1, start_date=first, timezone=first.tzinfo)
@@ -349,7 +360,7 @@ def test_job_added_by_other_scheduler_wakes_background_scheduler(client: Client)
 
 async def test_job_added_by_other_scheduler_wakes_asyncio_scheduler(client: Client) -> None:
     runner = AsyncIOScheduler(**options(client))
-    adder = Stepped(**options(client))
+    adder = SteppedScheduler(**options(client))
     runner.start()
     adder.start()
     for count in (1, 2):
@@ -362,9 +373,12 @@ async def test_job_added_by_other_scheduler_wakes_asyncio_scheduler(client: Clie
 
 @pytest.mark.parametrize(("grace_s", "expected"), [(1, []), (60, ["run"])])
 def test_job_late_by_takeover_delay_runs_only_within_misfire_grace_time(
-    pair: tuple[Stepped, Stepped], monkeypatch: pytest.MonkeyPatch, grace_s: int, expected: list[str]
+    pair: tuple[SteppedScheduler, SteppedScheduler],
+    monkeypatch: pytest.MonkeyPatch,
+    grace_s: int,
+    expected: list[str],
 ) -> None:
-    monkeypatch.setattr("apscheduler.executors.base.datetime", Clock)
+    monkeypatch.setattr("apscheduler.executors.base.datetime", FakeDatetime)
     add_daily(pair[0], misfire_grace_time=grace_s)
     pair[0].step(START + TAKEOVER)
     assert runs == expected
@@ -372,16 +386,19 @@ def test_job_late_by_takeover_delay_runs_only_within_misfire_grace_time(
 
 @pytest.mark.parametrize(("start_date", "expected"), [(START, START), (None, START - HOUR + DAY)])
 def test_re_adding_interval_job_postpones_run_only_without_start_date(
-    pair: tuple[Stepped, Stepped], monkeypatch: pytest.MonkeyPatch, start_date: Any, expected: datetime
+    pair: tuple[SteppedScheduler, SteppedScheduler],
+    monkeypatch: pytest.MonkeyPatch,
+    start_date: Any,
+    expected: datetime,
 ) -> None:
-    monkeypatch.setattr("apscheduler.triggers.interval.datetime", Clock)
+    monkeypatch.setattr("apscheduler.triggers.interval.datetime", FakeDatetime)
     for scheduler, time in zip(pair, (START - DAY, START - HOUR), strict=True):
-        Clock.time = time
+        FakeDatetime.time = time
         scheduler.add_job(work, "interval", days=1, start_date=start_date, id="job", replace_existing=True)
     assert pair[0].get_job("job").next_run_time == expected
 
 
-def test_job_loaded_from_store_can_be_pickled(pair: tuple[Stepped, Stepped]) -> None:
+def test_job_loaded_from_store_can_be_pickled(pair: tuple[SteppedScheduler, SteppedScheduler]) -> None:
     """A process pool executor pickles its jobs."""
     add_daily(pair[0])
     assert pickle.loads(pickle.dumps(pair[1].get_job("daily"))).func is work
@@ -390,46 +407,50 @@ def test_job_loaded_from_store_can_be_pickled(pair: tuple[Stepped, Stepped]) -> 
 @pytest.mark.parametrize("trigger", [{"trigger": "cron"}, {"trigger": "interval", "days": 1}])
 @pytest.mark.parametrize("after", [timedelta(microseconds=1), HOUR])
 def test_re_adding_job_with_jitter_preserves_pending_run(
-    pair: tuple[Stepped, Stepped], trigger: dict[str, Any], after: timedelta
+    pair: tuple[SteppedScheduler, SteppedScheduler], trigger: dict[str, Any], after: timedelta
 ) -> None:
     one, other = pair
     job = {"id": "job", "start_date": START, "jitter": 60, "replace_existing": True} | trigger
     job |= {"hour": 0} if job["trigger"] == "cron" else {}
     one.add_job(work, **job)
-    Clock.time = START + after
+    FakeDatetime.time = START + after
     other.add_job(work, **job)
     one.step(START + HOUR)
     assert runs == ["run"]
 
 
-def test_re_adding_job_with_lagging_clock_does_not_repeat_run(pair: tuple[Stepped, Stepped]) -> None:
+def test_re_adding_job_with_lagging_clock_does_not_repeat_run(
+    pair: tuple[SteppedScheduler, SteppedScheduler],
+) -> None:
     one, other = pair
     add_daily(one)
     one.step(START)
-    Clock.time = START - timedelta(seconds=2)
+    FakeDatetime.time = START - timedelta(seconds=2)
     add_daily(other, replace_existing=True)
     other.step(START)
     assert runs == ["run"]
 
 
-def test_replacing_job_applies_explicit_later_next_run_time(pair: tuple[Stepped, Stepped]) -> None:
+def test_replacing_job_applies_explicit_later_next_run_time(
+    pair: tuple[SteppedScheduler, SteppedScheduler],
+) -> None:
     add_daily(pair[0])
     add_daily(pair[1], replace_existing=True, next_run_time=START + DAY)
     assert pair[0].get_job("daily").next_run_time == START + DAY
 
 
-def test_replacement_of_claimed_job_also_runs(pair: tuple[Stepped, Stepped]) -> None:
+def test_replacement_of_claimed_job_also_runs(pair: tuple[SteppedScheduler, SteppedScheduler]) -> None:
     one, other = pair
     one.add_job(work, id="job", run_date=START)
     soon = START + timedelta(milliseconds=1)
-    meanwhile.append(lambda: other.add_job(new_work, id="job", run_date=soon, replace_existing=True))
+    during_next_run.append(lambda: other.add_job(new_work, id="job", run_date=soon, replace_existing=True))
     one.step(START + HOUR)
     one.step(START + HOUR)
     assert runs == ["run", "new"]
 
 
 def test_replacement_job_runs_when_original_finishes_concurrently(
-    pair: tuple[Stepped, Stepped], client: Client, monkeypatch: pytest.MonkeyPatch
+    pair: tuple[SteppedScheduler, SteppedScheduler], client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     one, other = pair
     one.add_job(work, id="job", run_date=START)
@@ -446,16 +467,18 @@ def test_replacement_job_runs_when_original_finishes_concurrently(
 
 
 def test_claimed_job_paused_from_scheduler_thread_stays_stored_and_paused(
-    pair: tuple[Stepped, Stepped],
+    pair: tuple[SteppedScheduler, SteppedScheduler],
 ) -> None:
     one, _ = pair
     add_daily(one)
-    meanwhile.append(lambda: one.pause_job("daily"))
+    during_next_run.append(lambda: one.pause_job("daily"))
     one.step(START)
     assert [job.next_run_time for job in one.get_jobs()] == [None]
 
 
-def test_job_with_unknown_executor_is_left_to_other_schedulers(pair: tuple[Stepped, Stepped]) -> None:
+def test_job_with_unknown_executor_is_left_to_other_schedulers(
+    pair: tuple[SteppedScheduler, SteppedScheduler],
+) -> None:
     old, new = pair
     new.add_executor(DebugExecutor(), "new")
     add_daily(new, executor="new")
@@ -468,7 +491,7 @@ def test_fixing_executor_of_skipped_job_wakes_scheduler(
     client: Client, caplog: pytest.LogCaptureFixture
 ) -> None:
     runner = BackgroundScheduler(**options(client))
-    adder = Stepped(**options(client))
+    adder = SteppedScheduler(**options(client))
     with ExitStack() as stack:
         for scheduler in (adder, runner):
             scheduler.start()
@@ -492,17 +515,19 @@ def test_scheduler_runs_jobs_after_shutdown_and_restart(
         scheduler.shutdown()
 
 
-def test_job_store_returns_no_due_jobs_after_shutdown(pair: tuple[Stepped, Stepped], client: Client) -> None:
+def test_job_store_returns_no_due_jobs_after_shutdown(
+    pair: tuple[SteppedScheduler, SteppedScheduler], client: Client
+) -> None:
     add_daily(pair[0])
     store = RaftkvJobStore(client=client)
-    scheduler = Stepped(**options(client) | {"jobstores": {"default": store}})
+    scheduler = SteppedScheduler(**options(client) | {"jobstores": {"default": store}})
     scheduler.start()
     scheduler.shutdown()
     assert store.get_due_jobs(START) == []
 
 
 # Python waits for this job before exiting. The scheduler thread keeps running, but its pool rejects new jobs.
-EXITING = """
+EXITING_SCRIPT = """
 import logging, threading, time
 from concurrent.futures import ThreadPoolExecutor
 from apscheduler.schedulers.background import BackgroundScheduler
@@ -533,11 +558,13 @@ def test_job_due_during_interpreter_exit_stays_in_store(
 ) -> None:
     monkeypatch.setenv("RAFTKV_ENDPOINTS", client.endpoints[0])
     monkeypatch.setenv("RAFTKV_TOKEN", ROOT_TOKEN)
-    subprocess.run([sys.executable, "-c", EXITING], check=True, timeout=DEADLINE_S)
+    subprocess.run([sys.executable, "-c", EXITING_SCRIPT], check=True, timeout=DEADLINE_S)
     assert RaftkvJobStore(client=client).lookup_job("late") is not None
 
 
-def test_recorded_run_uses_less_storage_than_claim(pair: tuple[Stepped, Stepped], client: Client) -> None:
+def test_recorded_run_uses_less_storage_than_claim(
+    pair: tuple[SteppedScheduler, SteppedScheduler], client: Client
+) -> None:
     """A full store rejects only writes that increase its size."""
     sizes: list[int] = []
 
@@ -545,14 +572,16 @@ def test_recorded_run_uses_less_storage_than_claim(pair: tuple[Stepped, Stepped]
         sizes.append(sum(len(item.key) + len(item.value) for item in client.scan("apscheduler/{default}/")))
 
     add_daily(pair[0], next_run_time=START)
-    meanwhile.append(measure)
+    during_next_run.append(measure)
     pair[0].step(START)
     measure()
     claimed, recorded = sizes
     assert recorded < claimed
 
 
-def test_job_too_large_to_claim_does_not_block_other_jobs(pair: tuple[Stepped, Stepped]) -> None:
+def test_job_too_large_to_claim_does_not_block_other_jobs(
+    pair: tuple[SteppedScheduler, SteppedScheduler],
+) -> None:
     one, _ = pair
     size = 0
     for bit in reversed(range(21)):

@@ -14,7 +14,7 @@ from celery.schedules import crontab
 
 from raftkv import Client, Permission, Unreachable
 from tests.support.contrib.restores import fake_restore
-from tests.support.contrib.secured import client_with
+from tests.support.contrib.secured import restricted_client
 
 PREFIX = "celery-beat/{shop}/"
 # Cluster time is far from this host's clock, which must not matter.
@@ -24,7 +24,7 @@ HOUR = timedelta(hours=1)
 DAY = timedelta(days=1)
 
 
-class Beats:
+class BeatHarness:
     """Starts beat schedulers, controls cluster time, and records the IDs of the sent tasks."""
 
     def __init__(self, client: Client) -> None:
@@ -55,14 +55,14 @@ class Beats:
 
 @pytest.fixture(scope="module")
 def client() -> Iterator[Client]:
-    with client_with(Permission(("read", "write"), prefix=PREFIX)) as client:
+    with restricted_client(Permission(("read", "write"), prefix=PREFIX)) as client:
         yield client
 
 
 @pytest.fixture
-def beats(client: Client, monkeypatch: pytest.MonkeyPatch) -> Beats:
+def beats(client: Client, monkeypatch: pytest.MonkeyPatch) -> BeatHarness:
     client.delete_prefix(PREFIX)
-    beats = Beats(client)
+    beats = BeatHarness(client)
     monkeypatch.setitem(vars(client), "now", lambda: beats.now)
     return beats
 
@@ -71,7 +71,7 @@ def fail(*_: object, **__: object) -> None:
     raise Unreachable("no node responds")
 
 
-def test_two_beats_send_each_run_once_when_due_in_cluster_time(beats: Beats) -> None:
+def test_two_beats_send_each_run_once_when_due_in_cluster_time(beats: BeatHarness) -> None:
     one = beats.start()
     other = beats.start()
     assert beats.tick(DAY - SECOND, one, other) == [1, 1]
@@ -81,7 +81,7 @@ def test_two_beats_send_each_run_once_when_due_in_cluster_time(beats: Beats) -> 
     assert len(set(beats.sent)) == len(beats.sent) == 2
 
 
-def test_daily_task_is_sent_despite_beat_restarts_every_20_hours(beats: Beats) -> None:
+def test_daily_task_is_sent_despite_beat_restarts_every_20_hours(beats: BeatHarness) -> None:
     for hours in (0, 20, 40):
         beats.tick(hours * HOUR)
         beats.start()
@@ -90,7 +90,7 @@ def test_daily_task_is_sent_despite_beat_restarts_every_20_hours(beats: Beats) -
 
 @pytest.mark.parametrize("is_takeover", [False, True])
 def test_task_is_sent_once_when_two_beats_claim_concurrently(
-    beats: Beats, monkeypatch: pytest.MonkeyPatch, is_takeover: bool
+    beats: BeatHarness, monkeypatch: pytest.MonkeyPatch, is_takeover: bool
 ) -> None:
     one = beats.start()
     other = beats.start()
@@ -112,7 +112,7 @@ def test_task_is_sent_once_when_two_beats_claim_concurrently(
 @pytest.mark.parametrize("schedule", [DAY, crontab(minute=0, hour=0)])
 @pytest.mark.parametrize("has_unsent_run", [False, True])
 def test_runs_due_before_restore_are_skipped_with_warning(
-    beats: Beats,
+    beats: BeatHarness,
     monkeypatch: pytest.MonkeyPatch,
     caplog: pytest.LogCaptureFixture,
     schedule: object,
@@ -134,7 +134,7 @@ def test_runs_due_before_restore_are_skipped_with_warning(
 @pytest.mark.parametrize("restored_at", [START + HOUR, None])
 @pytest.mark.parametrize("is_overdue", [False, True])
 def test_run_is_sent_if_restore_time_is_earlier_or_unknown(
-    beats: Beats,
+    beats: BeatHarness,
     monkeypatch: pytest.MonkeyPatch,
     caplog: pytest.LogCaptureFixture,
     restored_at: datetime | None,
@@ -147,7 +147,7 @@ def test_run_is_sent_if_restore_time_is_earlier_or_unknown(
     assert ("may repeat" in caplog.text) == (restored_at is None or is_overdue)
 
 
-def test_failed_send_is_retried_once_after_takeover_delay(beats: Beats) -> None:
+def test_failed_send_is_retried_once_after_takeover_delay(beats: BeatHarness) -> None:
     one = beats.start()
     other = beats.start()
     beats.is_broker_down = True
@@ -160,7 +160,7 @@ def test_failed_send_is_retried_once_after_takeover_delay(beats: Beats) -> None:
     assert len(beats.sent) == 1
 
 
-def test_runs_unsent_during_broker_outage_are_coalesced(beats: Beats) -> None:
+def test_runs_unsent_during_broker_outage_are_coalesced(beats: BeatHarness) -> None:
     beat = beats.start(SECOND)
     beats.is_broker_down = True
     for seconds in range(1, 15):
@@ -172,7 +172,7 @@ def test_runs_unsent_during_broker_outage_are_coalesced(beats: Beats) -> None:
     assert len(beats.sent) == 1
 
 
-def test_unsent_run_does_not_delay_next_run(beats: Beats) -> None:
+def test_unsent_run_does_not_delay_next_run(beats: BeatHarness) -> None:
     beat = beats.start(SECOND)
     beats.is_broker_down = True
     beats.tick(SECOND, beat)
@@ -181,7 +181,7 @@ def test_unsent_run_does_not_delay_next_run(beats: Beats) -> None:
     assert len(beats.sent) == 1
 
 
-def test_only_latest_unsent_run_from_older_release_is_sent(beats: Beats) -> None:
+def test_only_latest_unsent_run_from_older_release_is_sent(beats: BeatHarness) -> None:
     beat = beats.start()
     for count in range(1, 11):
         beats.client.put(f"{PREFIX}unsent/report/{count}", {"at": START.isoformat(), "task_id": str(count)})
@@ -190,7 +190,7 @@ def test_only_latest_unsent_run_from_older_release_is_sent(beats: Beats) -> None
 
 
 def test_wrapper_around_celery_apply_entry_sees_sent_run_once(
-    beats: Beats, monkeypatch: pytest.MonkeyPatch
+    beats: BeatHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     seen = []
     apply_entry = Scheduler.apply_entry
@@ -205,7 +205,7 @@ def test_wrapper_around_celery_apply_entry_sees_sent_run_once(
 
 
 @pytest.mark.parametrize("options", [{}, {"task_id": "mine"}])
-def test_resent_run_keeps_same_task_id(beats: Beats, options: dict[str, str]) -> None:
+def test_resent_run_keeps_same_task_id(beats: BeatHarness, options: dict[str, str]) -> None:
     beat = beats.start(options=options)
     with pytest.MonkeyPatch.context() as patch:
         patch.setitem(vars(beats.client), "delete", fail)
@@ -214,7 +214,7 @@ def test_resent_run_keeps_same_task_id(beats: Beats, options: dict[str, str]) ->
     assert beats.sent == 2 * [options.get("task_id", beats.sent[0])]
 
 
-def test_beat_ignores_unsent_run_of_entry_missing_from_its_schedule(beats: Beats) -> None:
+def test_beat_ignores_unsent_run_of_entry_missing_from_its_schedule(beats: BeatHarness) -> None:
     new = beats.start(name="report/new")
     beats.is_broker_down = True
     beats.tick(DAY, new)
@@ -226,7 +226,9 @@ def test_beat_ignores_unsent_run_of_entry_missing_from_its_schedule(beats: Beats
 
 
 @pytest.mark.parametrize("has_own_zone", [False, True])
-def test_crontab_honors_time_zone_and_runs_once_after_downtime(beats: Beats, has_own_zone: bool) -> None:
+def test_crontab_honors_time_zone_and_runs_once_after_downtime(
+    beats: BeatHarness, has_own_zone: bool
+) -> None:
     if has_own_zone:
         beat = beats.start(crontab(0, 12, nowfun=lambda: datetime.now(ZoneInfo("Asia/Tokyo"))))
     else:
@@ -238,7 +240,7 @@ def test_crontab_honors_time_zone_and_runs_once_after_downtime(beats: Beats, has
     assert counts == [0, 1, 1, 2]
 
 
-def test_crontab_fires_only_when_day_of_month_and_weekday_both_match(beats: Beats) -> None:
+def test_crontab_fires_only_when_day_of_month_and_weekday_both_match(beats: BeatHarness) -> None:
     beat = beats.start(crontab(0, 0, day_of_month=13, day_of_week="fri"))
     friday_13 = datetime(2020, 3, 13, tzinfo=UTC) - START
     beats.tick(friday_13 - SECOND, beat)
@@ -247,7 +249,7 @@ def test_crontab_fires_only_when_day_of_month_and_weekday_both_match(beats: Beat
     assert len(beats.sent) == 1
 
 
-def test_schedule_includes_builtin_backend_cleanup_entry(beats: Beats) -> None:
+def test_schedule_includes_builtin_backend_cleanup_entry(beats: BeatHarness) -> None:
     assert set(beats.start(result_expires=DAY).schedule) == {"report", "celery.backend_cleanup"}
 
 
@@ -259,7 +261,7 @@ def test_lazy_scheduler_creates_no_client(monkeypatch: pytest.MonkeyPatch) -> No
 @pytest.mark.parametrize(
     "change", [datetime(2020, 3, 29, 1, tzinfo=UTC), datetime(2020, 10, 25, 1, tzinfo=UTC)]
 )
-def test_interval_schedule_keeps_period_across_dst_changes(beats: Beats, change: datetime) -> None:
+def test_interval_schedule_keeps_period_across_dst_changes(beats: BeatHarness, change: datetime) -> None:
     beats.now = change - HOUR
     beat = beats.start(HOUR / 2, timezone="Europe/Berlin")
     counts = []
@@ -269,7 +271,7 @@ def test_interval_schedule_keeps_period_across_dst_changes(beats: Beats, change:
     assert counts == [step // 2 for step in range(1, 13)]
 
 
-def test_half_hourly_crontab_fires_at_most_twice_in_repeated_dst_hour(beats: Beats) -> None:
+def test_half_hourly_crontab_fires_at_most_twice_in_repeated_dst_hour(beats: BeatHarness) -> None:
     beats.now = repeated = datetime(2020, 10, 25, 1, tzinfo=UTC)
     beat = beats.start(crontab("*/30"), timezone="Europe/Berlin")
     for step in range(1, 13):
@@ -277,14 +279,14 @@ def test_half_hourly_crontab_fires_at_most_twice_in_repeated_dst_hour(beats: Bea
     assert 1 <= len(beats.sent) <= 2
 
 
-def test_entries_with_names_over_key_size_limit_are_sent_separately(beats: Beats) -> None:
+def test_entries_with_names_over_key_size_limit_are_sent_separately(beats: BeatHarness) -> None:
     both = [beats.start(name="report" * 1000 + end) for end in "ab"]
     beats.tick(DAY, *both)
     assert len(beats.sent) == 2
 
 
 def test_impossible_crontab_is_logged_and_does_not_block_other_entries(
-    beats: Beats, caplog: pytest.LogCaptureFixture
+    beats: BeatHarness, caplog: pytest.LogCaptureFixture
 ) -> None:
     schedules = {"typo": crontab(0, 0, day_of_month=31, month_of_year=4), "report": DAY}
     entries = {name: {"task": name, "schedule": schedule} for name, schedule in schedules.items()}

@@ -39,7 +39,7 @@ from raftkv.contrib.django.schedules import load_schedules as configured_schedul
 from raftkv.launcher import reserve_ports
 from raftkv.testing import LocalCluster
 from raftkv.testing.isolation import isolate_clients
-from tests.support.django_site import BACKEND, PATIENT, managing, set_up
+from tests.support.django_site import BACKEND, LONG_TIMEOUTS, run_management_commands, set_up
 from tests.support.waiting import DEADLINE_S, block_until
 
 set_up()
@@ -55,11 +55,11 @@ def raftkv_cluster() -> Iterator[LocalCluster]:
 
 @pytest.fixture(autouse=True)
 def store(raftkv_endpoints: str) -> Iterator[None]:
-    with override_settings(RAFTKV=PATIENT | {"ENDPOINTS": raftkv_endpoints}), current_client():
+    with override_settings(RAFTKV=LONG_TIMEOUTS | {"ENDPOINTS": raftkv_endpoints}), current_client():
         yield
 
 
-def nowhere() -> str:
+def unreachable_url() -> str:
     return f"http://127.0.0.1:{reserve_ports(1)[0]}"
 
 
@@ -73,7 +73,7 @@ def visit(view: Callable[..., Any], address: str = "10.0.0.1", **attributes: obj
     return view(request)
 
 
-def problems(*, deploy: bool = False) -> dict[str, str]:
+def run_system_checks(*, deploy: bool = False) -> dict[str, str]:
     return {
         problem.id: problem.msg
         for problem in checks.run_checks(tags=["raftkv"], include_deployment_checks=deploy)
@@ -91,7 +91,7 @@ def test_client_is_usable_in_parent_and_child_after_fork(raftkv_endpoints: str) 
 import os
 from raftkv.contrib.django import client
 from django.conf import settings
-settings.configure(RAFTKV={PATIENT | {"ENDPOINTS": raftkv_endpoints}})
+settings.configure(RAFTKV={LONG_TIMEOUTS | {"ENDPOINTS": raftkv_endpoints}})
 client.increment("n")
 child = os.fork()
 for _ in range(20):
@@ -105,8 +105,8 @@ if child:
 
 def test_isolate_clients_temporarily_redirects_existing_client(raftkv_endpoints: str, tmp_path: Path) -> None:
     (tmp_path / "token").write_text("for production")
-    production = nowhere()
-    with override_settings(RAFTKV=PATIENT | {"ENDPOINTS": production, "TOKEN": tmp_path / "token"}):
+    production = unreachable_url()
+    with override_settings(RAFTKV=LONG_TIMEOUTS | {"ENDPOINTS": production, "TOKEN": tmp_path / "token"}):
         assert client.endpoints == (production,)
         (tmp_path / "token").unlink()
         with isolate_clients(raftkv_endpoints, dict(os.environ)), current_client():
@@ -266,7 +266,7 @@ def test_rate_limit_fails_open_during_outage_and_warns_every_5_seconds(
     view = rate_limit(1, "1h")(page)
 
     # If the rate limiter used the client's timeout, the test would hang.
-    with override_settings(RAFTKV={"ENDPOINTS": nowhere(), "TIMEOUT": "1h"}), current_client():
+    with override_settings(RAFTKV={"ENDPOINTS": unreachable_url(), "TIMEOUT": "1h"}), current_client():
         for now_s, calls in ((0.0, 1), (4.9, 1), (5.1, 2)):
             clock.monotonic = lambda now_s=now_s: now_s
             assert {visit(view).status_code for _ in range(5)} == {200}
@@ -279,7 +279,7 @@ def test_rate_limit_fails_open_during_outage_and_warns_every_5_seconds(
 )
 def test_system_check_reports_invalid_client_options(given: dict[str, str], text: str) -> None:
     with override_settings(RAFTKV=given):
-        assert text in problems(deploy=True)["raftkv.E001"]
+        assert text in run_system_checks(deploy=True)["raftkv.E001"]
 
 
 @pytest.mark.parametrize(
@@ -300,20 +300,20 @@ def test_system_check_reports_invalid_client_options(given: dict[str, str], text
 )
 def test_system_check_reports_invalid_schedules(entry: object, text: str) -> None:
     with override_settings(RAFTKV_SCHEDULES={"nightly": entry}):
-        assert text in problems()["raftkv.E002"]
+        assert text in run_system_checks()["raftkv.E002"]
 
 
 def test_only_deploy_check_reports_unreachable_cluster() -> None:
-    assert list(problems(deploy=True)) == ["raftkv.W001"]
-    with override_settings(RAFTKV={"ENDPOINTS": nowhere(), "TIMEOUT": 0.1}), current_client():
-        assert problems() == {}
-        assert list(problems(deploy=True)) == ["raftkv.E004"]
+    assert list(run_system_checks(deploy=True)) == ["raftkv.W001"]
+    with override_settings(RAFTKV={"ENDPOINTS": unreachable_url(), "TIMEOUT": 0.1}), current_client():
+        assert run_system_checks() == {}
+        assert list(run_system_checks(deploy=True)) == ["raftkv.E004"]
 
 
 @pytest.mark.skipif(django.VERSION >= (6,), reason="Not applicable: Django 6 has tasks")
 def test_task_backend_on_older_django_reports_that_django_6_is_required() -> None:
     with override_settings(TASKS={"default": {"BACKEND": BACKEND}}):
-        assert "need Django 6" in problems()["raftkv.E003"]
+        assert "need Django 6" in run_system_checks()["raftkv.E003"]
     with pytest.raises(CommandError, match="need Django 6"):
         call_command("raftkv_worker")
     with pytest.raises(ImproperlyConfigured, match="need Django 6"):
@@ -333,8 +333,8 @@ def test_sigterm_terminates_child_processes_of_scheduled_function(
     tmp_path: Path, raftkv_endpoints: str
 ) -> None:
     schedules = {"fork": {"CALL": COUNT.replace("count", "end_children"), "CRON": "* * * * * *", "TTL": "1h"}}
-    overrides = {"RAFTKV": PATIENT | {"ENDPOINTS": raftkv_endpoints}, "RAFTKV_SCHEDULES": schedules}
-    with managing(tmp_path, "raftkv_scheduler", **overrides) as (scheduler,):
+    overrides = {"RAFTKV": LONG_TIMEOUTS | {"ENDPOINTS": raftkv_endpoints}, "RAFTKV_SCHEDULES": schedules}
+    with run_management_commands(tmp_path, "raftkv_scheduler", **overrides) as (scheduler,):
         block_until(lambda: client.get("exit codes"), "the end of the children")
         asyncio.run(scheduler.stop())
     assert set(client.get("exit codes").json()) == {-signal.SIGTERM}
@@ -344,9 +344,9 @@ def test_scheduler_calls_function_once_per_run_in_project_time_zone(
     tmp_path: Path, raftkv_endpoints: str
 ) -> None:
     schedules = {"count": {"CALL": COUNT, "CRON": "* * * * * *", "TTL": "1h"}}
-    options = PATIENT | {"ENDPOINTS": raftkv_endpoints, "NAMESPACE": "shop"}
+    options = LONG_TIMEOUTS | {"ENDPOINTS": raftkv_endpoints, "NAMESPACE": "shop"}
     overrides = {"RAFTKV": options, "RAFTKV_SCHEDULES": schedules, "TIME_ZONE": "Asia/Tokyo"}
-    with managing(tmp_path, "raftkv_scheduler", **overrides) as (scheduler,):
+    with run_management_commands(tmp_path, "raftkv_scheduler", **overrides) as (scheduler,):
         block_until(lambda: client.get("calls"), "a run")
         asyncio.run(scheduler.stop())
     runs = client.schedule_runs("shop.count")
@@ -357,7 +357,7 @@ def test_scheduler_calls_function_once_per_run_in_project_time_zone(
 def test_scheduler_exits_with_error_on_invalid_schedule(tmp_path: Path, raftkv_endpoints: str) -> None:
     good = {"CALL": COUNT, "CRON": "0 3 * * *"}
     schedules = {"good": good, "bad": good | {"TTL": "1ms"}}
-    overrides = {"RAFTKV": PATIENT | {"ENDPOINTS": raftkv_endpoints}, "RAFTKV_SCHEDULES": schedules}
-    with managing(tmp_path, "raftkv_scheduler", **overrides) as (scheduler,):
+    overrides = {"RAFTKV": LONG_TIMEOUTS | {"ENDPOINTS": raftkv_endpoints}, "RAFTKV_SCHEDULES": schedules}
+    with run_management_commands(tmp_path, "raftkv_scheduler", **overrides) as (scheduler,):
         assert scheduler.process.wait(DEADLINE_S) == 1
         assert "The schedule 'bad' can't run" in scheduler.log

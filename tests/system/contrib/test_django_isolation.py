@@ -16,7 +16,7 @@ import pytest
 import raftkv
 from raftkv.launcher import is_port_free
 from raftkv.testing import LocalCluster
-from tests.support.django_site import PATIENT, SETTINGS
+from tests.support.django_site import LONG_TIMEOUTS, SETTINGS
 from tests.support.waiting import DEADLINE_S, block_until
 
 RUNNER = "raftkv.contrib.django.testing.TestRunner"
@@ -122,7 +122,7 @@ class Project:
     real: raftkv.Client
 
     def write(self, tests: str, *, allow_in_tests: bool = False, **settings: object) -> None:
-        options = PATIENT | {"ENDPOINTS": self.real.endpoints}
+        options = LONG_TIMEOUTS | {"ENDPOINTS": self.real.endpoints}
         if allow_in_tests:
             options["ALLOW_IN_TESTS"] = True
         settings = SETTINGS | {"RAFTKV": options} | settings

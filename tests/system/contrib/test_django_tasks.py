@@ -34,9 +34,9 @@ from raftkv.contrib.django.schedules import load_schedules
 from raftkv.contrib.django.tasks import GivenUp, TaskBackend
 from raftkv.launcher import reserve_ports
 from raftkv.testing import LocalCluster
-from tests.support.cli.local import running
+from tests.support.cli.local import running_local_cluster
 from tests.support.client.recording import record_calls
-from tests.support.django_site import PATIENT, managing, set_up, tasks_with
+from tests.support.django_site import LONG_TIMEOUTS, make_tasks_setting, run_management_commands, set_up
 from tests.support.waiting import DEADLINE_S, block_until
 
 set_up()
@@ -55,19 +55,19 @@ def raftkv_cluster() -> Iterator[LocalCluster]:
 
 
 @contextmanager
-def using(endpoints: str, **options: object) -> Iterator[dict[str, Any]]:
-    options = PATIENT | {"ENDPOINTS": endpoints} | options
+def use_cluster(endpoints: str, **options: object) -> Iterator[dict[str, Any]]:
+    options = LONG_TIMEOUTS | {"ENDPOINTS": endpoints} | options
     with override_settings(RAFTKV=options), current_client():
         yield options
 
 
 @pytest.fixture(autouse=True)
 def store(raftkv_endpoints: str) -> Iterator[None]:
-    with using(raftkv_endpoints):
+    with use_cluster(raftkv_endpoints):
         yield
 
 
-def work(*arguments: str) -> None:
+def run_worker(*arguments: str) -> None:
     call_command("raftkv_worker", "--until-empty", *arguments)
 
 
@@ -78,11 +78,11 @@ def refreshed(result: Any) -> Any:
 
 def run(task: Any, *args: object, **kwargs: object) -> Any:
     result = task.enqueue(*args, **kwargs)
-    work()
+    run_worker()
     return refreshed(result)
 
 
-def counts(prefix: str) -> list[str]:
+def scan_values(prefix: str) -> list[str]:
     return [item.text for item in client.scan(prefix)]
 
 
@@ -98,9 +98,9 @@ def test_task_stays_ready_until_worker_for_its_queue_stores_result() -> None:
     assert (result.args, result.kwargs) == ([[1, 2]], {"names": {"3": "c"}})
     assert tasks.echo.get_result(result.id) == result
     assert (result.status, result.attempts, result.task.priority) == ("READY", 0, 7)
-    work("default")
+    run_worker("default")
     assert refreshed(result).status == "READY"
-    work()
+    run_worker()
     assert refreshed(result).return_value == [result.args, result.kwargs]
     assert result.enqueued_at <= result.started_at == result.last_attempted_at <= result.finished_at
     assert run(tasks.look_at_itself).return_value == [1, "RUNNING"]
@@ -108,7 +108,7 @@ def test_task_stays_ready_until_worker_for_its_queue_stores_result() -> None:
 
 def test_async_task_returns_result_through_async_api() -> None:
     result = asyncio.run(tasks.double.aenqueue(21))
-    work()
+    run_worker()
     assert asyncio.run(tasks.double.aget_result(result.id)).return_value == 42
 
 
@@ -117,7 +117,7 @@ def test_due_tasks_run_in_priority_order_and_deferred_task_waits() -> None:
     later = tasks.count.using(priority=100, run_after=now + timedelta(hours=1)).enqueue()
     due = [tasks.count.using(priority=priority).enqueue() for priority in (-100, 0, 5.0)]
     due.append(tasks.count.using(priority=9, run_after=now - timedelta(hours=1)).enqueue())
-    work()
+    run_worker()
     assert [refreshed(result).return_value for result in due] == [4, 3, 2, 1]
     assert refreshed(later).status == "READY"
     assert later.task.run_after == now + timedelta(hours=1)
@@ -141,15 +141,15 @@ def test_failing_task_is_logged_and_dead_lettered_without_retry(
     assert (result.status, [entry.exception_class for entry in result.errors]) == ("FAILED", [error])
     assert error.__name__ in result.errors[0].traceback
     assert client.queue(QUEUE).stats().dead == 1
-    assert counts("runs") == ["1"]
+    assert scan_values("runs") == ["1"]
     assert [record.exc_info[0] for record in caplog.records if record.name == "django.tasks"] == [error]
 
 
 def test_retried_task_is_marked_failed_only_after_last_attempt(caplog: pytest.LogCaptureFixture) -> None:
-    with override_settings(TASKS=tasks_with(RETRY=True, MAX_ATTEMPTS=2)):
+    with override_settings(TASKS=make_tasks_setting(RETRY=True, MAX_ATTEMPTS=2)):
         result = tasks.misbehave.enqueue("raise")
         for status in ("READY", "FAILED"):
-            work("--max-tasks", "1")
+            run_worker("--max-tasks", "1")
             assert (refreshed(result).status, result.errors[0].exception_class) == (status, KeyError)
             assert "in misbehave" in result.errors[0].traceback
     assert result.worker_ids == ["", get_worker_name()]
@@ -160,34 +160,34 @@ def test_retried_task_is_marked_failed_only_after_last_attempt(caplog: pytest.Lo
 
 
 def test_task_with_non_json_result_fails_without_retry() -> None:
-    with override_settings(TASKS=tasks_with(RETRY=True)):
-        assert (run(tasks.misbehave, "no JSON").status, counts("runs")) == ("FAILED", ["1"])
+    with override_settings(TASKS=make_tasks_setting(RETRY=True)):
+        assert (run(tasks.misbehave, "no JSON").status, scan_values("runs")) == ("FAILED", ["1"])
 
 
 @pytest.mark.parametrize("how", ["large", "huge"])
 def test_oversized_result_is_dropped_without_rerunning_task(
     how: str, caplog: pytest.LogCaptureFixture
 ) -> None:
-    with override_settings(TASKS=tasks_with(RETRY=True)):
+    with override_settings(TASKS=make_tasks_setting(RETRY=True)):
         tasks.misbehave.enqueue(how)
-        work()
-    assert (counts("runs"), counts("django-tasks/"), counts("queues/")) == (["1"], [], [])
+        run_worker()
+    assert (scan_values("runs"), scan_values("django-tasks/"), scan_values("queues/")) == (["1"], [], [])
     assert "The status SUCCESSFUL of <job" in caplog.text
 
 
 def test_time_limit_cancels_and_requeues_async_task() -> None:
-    with override_settings(TASKS=tasks_with(RETRY=True, TIME_LIMIT=1)):
+    with override_settings(TASKS=make_tasks_setting(RETRY=True, TIME_LIMIT=1)):
         result = tasks.sleep_at_first.enqueue()
-        work("--max-tasks", "1")
+        run_worker("--max-tasks", "1")
     assert refreshed(result).status == "READY"
     assert issubclass(result.errors[0].exception_class, TimeoutError)
     assert "in sleep_at_first" in result.errors[0].traceback
 
 
 def test_async_task_is_cancelled_and_rerun_when_lease_is_lost() -> None:
-    with override_settings(TASKS=tasks_with(TTL=3)), ThreadPoolExecutor(1) as threads:
+    with override_settings(TASKS=make_tasks_setting(TTL=3)), ThreadPoolExecutor(1) as threads:
         result = tasks.sleep_at_first.enqueue()
-        worker = threads.submit(work)
+        worker = threads.submit(run_worker)
         block_until(lambda: client.get("hanging"))
         expire_claim(result)
         worker.result(DEADLINE_S)
@@ -196,13 +196,15 @@ def test_async_task_is_cancelled_and_rerun_when_lease_is_lost() -> None:
 
 def test_worker_exits_with_error_when_all_threads_hang(tmp_path: Path, raftkv_endpoints: str) -> None:
     overrides = {
-        "RAFTKV": PATIENT | {"ENDPOINTS": raftkv_endpoints},
-        "TASKS": tasks_with(TIME_LIMIT=1, RETRY=True),
+        "RAFTKV": LONG_TIMEOUTS | {"ENDPOINTS": raftkv_endpoints},
+        "TASKS": make_tasks_setting(TIME_LIMIT=1, RETRY=True),
     }
 
     # Import the tasks' package at startup, because the import may exceed the time limit.
     apps = ["raftkv.contrib.django", "tests.support.django_site"]
-    with managing(tmp_path, "raftkv_worker --concurrency 2", INSTALLED_APPS=apps, **overrides) as (worker,):
+    with run_management_commands(
+        tmp_path, "raftkv_worker --concurrency 2", INSTALLED_APPS=apps, **overrides
+    ) as (worker,):
         result = tasks.hang_at_first.enqueue()
         block_until(lambda: refreshed(result).status == "FAILED")
         assert re.search(r"(?s)in hang_at_first.*may still run", result.errors[0].traceback)
@@ -217,8 +219,10 @@ def test_terminated_worker_requeues_running_task_after_grace_period(
     task: Any, tmp_path: Path, raftkv_endpoints: str
 ) -> None:
     result = task.enqueue()
-    options = PATIENT | {"ENDPOINTS": raftkv_endpoints}
-    with managing(tmp_path, "raftkv_worker --concurrency 2 --grace 100ms", RAFTKV=options) as (worker,):
+    options = LONG_TIMEOUTS | {"ENDPOINTS": raftkv_endpoints}
+    with run_management_commands(tmp_path, "raftkv_worker --concurrency 2 --grace 100ms", RAFTKV=options) as (
+        worker,
+    ):
         block_until(lambda: client.get("hanging"))
         worker.process.terminate()
         assert worker.process.wait(DEADLINE_S) == 0
@@ -248,10 +252,12 @@ def test_task_traceback_is_printed_once_unless_null_handler_is_configured(
 ) -> None:
     tasks.misbehave.enqueue("raise")
     common = {
-        "RAFTKV": PATIENT | {"ENDPOINTS": raftkv_endpoints},
+        "RAFTKV": LONG_TIMEOUTS | {"ENDPOINTS": raftkv_endpoints},
         "LOGGING_CONFIG": "logging.config.dictConfig",
     }
-    with managing(tmp_path, "raftkv_worker --until-empty", SECRET_KEY="test", **common, **more) as (worker,):
+    with run_management_commands(
+        tmp_path, "raftkv_worker --until-empty", SECRET_KEY="test", **common, **more
+    ) as (worker,):
         assert worker.process.wait(DEADLINE_S) == 0
         assert worker.log.count("in misbehave") == times
 
@@ -279,17 +285,17 @@ def test_dead_lettered_task_has_failed_status_until_retried(monkeypatch: pytest.
         expire_claim(result)
 
     result = tasks.count.enqueue()
-    with override_settings(TASKS=tasks_with(MAX_ATTEMPTS=2)), monkeypatch.context() as patch:
+    with override_settings(TASKS=make_tasks_setting(MAX_ATTEMPTS=2)), monkeypatch.context() as patch:
         patch.setattr("raftkv.contrib.django.tasks._call_task", die)
-        work()
-        work()
+        run_worker()
+        run_worker()
     assert (refreshed(result).status, result.attempts) == ("FAILED", 2)
     assert result.errors[0].exception_class is GivenUp
     assert result.last_attempted_at == result.finished_at
     (letter,) = client.queue(QUEUE).dead_letters()
     client.queue(QUEUE).retry_dead_letter(letter.id)
     assert (refreshed(result).status, result.errors) == ("READY", [])
-    work()
+    run_worker()
     assert (refreshed(result).status, result.attempts) == ("SUCCESSFUL", 1)
 
 
@@ -300,7 +306,7 @@ def test_keyboard_interrupt_requeues_running_task(monkeypatch: pytest.MonkeyPatc
     result = tasks.count.enqueue()
     monkeypatch.setattr("raftkv.contrib.django.tasks._call_task", interrupt)
     with pytest.raises(CommandError, match="Interrupted"):
-        work()
+        run_worker()
     assert refreshed(result).status == "READY"
 
 
@@ -308,9 +314,9 @@ def test_task_unknown_to_worker_is_redelivered(monkeypatch: pytest.MonkeyPatch) 
     result = tasks.double.enqueue(2)
     with monkeypatch.context() as old_release:
         old_release.delattr(tasks, "double")
-        work("--max-tasks", "1")
+        run_worker("--max-tasks", "1")
     assert refreshed(result).status == "READY"
-    work()
+    run_worker()
     assert refreshed(result).return_value == 4
 
 
@@ -320,16 +326,16 @@ def test_worker_dead_letters_non_task_function_without_calling_it() -> None:
     (job,) = queue.jobs()
     queue.clear()
     queue.put(job.json() | {"task": "tests.support.django_site.functions.count"})
-    work()
+    run_worker()
     assert "is not a task" in queue.dead_letters()[0].error
-    assert counts("calls") == []
+    assert scan_values("calls") == []
 
 
 def test_get_result_raises_for_unknown_and_cancelled_tasks() -> None:
     cleared = tasks.echo.enqueue()
     client.queue(QUEUE).clear()
     cancelled = tasks.cancel_itself.enqueue()
-    work()
+    run_worker()
     for result_id in (cleared.id, cancelled.id, "", "default.{", f"other.{'0' * 24}"):
         with pytest.raises(TaskResultDoesNotExist):
             task_backends["default"].get_result(result_id)
@@ -342,25 +348,25 @@ def test_results_stored_within_same_hour_share_lease(monkeypatch: pytest.MonkeyP
 
     for _ in range(5):
         tasks.echo.enqueue()
-    work()
+    run_worker()
     assert lifetimes_s() == [25 * 3600]
 
     # Now the tasks finish an hour apart.
     client.delete_prefix("", all_keys=True)
     for _ in range(3):
         tasks.count.enqueue()
-    clock = SimpleNamespace(monotonic=lambda: time.monotonic() + 3600 * len(counts("ticks/")))
+    clock = SimpleNamespace(monotonic=lambda: time.monotonic() + 3600 * len(scan_values("ticks/")))
     monkeypatch.setattr(records, "time", clock)
-    work()
+    run_worker()
     assert lifetimes_s() == [25 * 3600] * 3
 
 
 def test_result_is_deleted_after_result_ttl() -> None:
-    with override_settings(TASKS=tasks_with(RESULT_TTL=timedelta(seconds=1))):
+    with override_settings(TASKS=make_tasks_setting(RESULT_TTL=timedelta(seconds=1))):
         result = tasks.count.enqueue()
-        work()
-    block_until(lambda: not counts("django-tasks/"), "the result expires")
-    assert counts("ticks/")
+        run_worker()
+    block_until(lambda: not scan_values("django-tasks/"), "the result expires")
+    assert scan_values("ticks/")
     with pytest.raises(TaskResultDoesNotExist):
         result.refresh()
 
@@ -373,11 +379,11 @@ def test_revoking_result_lease_does_not_rerun_task() -> None:
 
 @pytest.mark.parametrize("has_results", [True, False])
 def test_enqueue_once_runs_task_once_per_due_time(has_results: bool) -> None:
-    with override_settings(TASKS=tasks_with(RESULTS=has_results)):
+    with override_settings(TASKS=make_tasks_setting(RESULTS=has_results)):
         for day in (1, 1, 2, 2):
             task_backends["default"].enqueue_once(tasks.count, "daily", datetime(2030, 1, day, tzinfo=UTC))
-            work()
-    assert counts("ticks/") == ["1", "1"]
+            run_worker()
+    assert scan_values("ticks/") == ["1", "1"]
 
 
 def test_enqueue_once_rejects_earlier_due_time_and_names_key_to_delete() -> None:
@@ -387,12 +393,12 @@ def test_enqueue_once_rejects_earlier_due_time_and_names_key_to_delete() -> None
     enqueue(2)
     with pytest.raises(RuntimeError, match="for a later time") as raised:
         enqueue(1)
-    work()
-    assert counts("ticks/") == ["1"]
+    run_worker()
+    assert scan_values("ticks/") == ["1"]
     client.delete(str(raised.value).split()[-1])
     enqueue(1)
-    work()
-    assert counts("ticks/") == ["1", "1"]
+    run_worker()
+    assert scan_values("ticks/") == ["1", "1"]
 
 
 def test_racing_enqueue_once_calls_run_task_once(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -402,19 +408,19 @@ def test_racing_enqueue_once_calls_run_task_once(monkeypatch: pytest.MonkeyPatch
     def overtake(_: object) -> None:
         patch.undo()
         enqueue()
-        work()
+        run_worker()
 
     with monkeypatch.context() as patch:
         patch.setattr(task_backends["default"], "validate_task", overtake)
         enqueue()
-    work()
-    assert counts("ticks/") == ["1"]
+    run_worker()
+    assert scan_values("ticks/") == ["1"]
 
 
 def test_worker_drains_backlog_with_single_ack_request_per_task(monkeypatch: pytest.MonkeyPatch) -> None:
     results = [tasks.echo.enqueue() for _ in range(10)]
     calls = record_calls(monkeypatch, current_client()._inner)
-    work("default", "--max-tasks", "10")
+    run_worker("default", "--max-tasks", "10")
     assert [calls.count(name) for name in ("txn", "take", "ack")] == [1, 1, 10]
     assert not any(result.id.rpartition(".")[2] in call for result in results for call in calls)
     assert {refreshed(result).status for result in results} == {"SUCCESSFUL"}
@@ -431,8 +437,8 @@ def test_blocked_task_finished_receiver_sees_result_and_prefetched_task_is_relea
         tasks.echo.enqueue()
     task_finished.connect(receiver)
     try:
-        with override_settings(TASKS=tasks_with(TIME_LIMIT=2)):
-            work("default")
+        with override_settings(TASKS=make_tasks_setting(TIME_LIMIT=2)):
+            run_worker("default")
     finally:
         task_finished.disconnect(receiver)
     assert seen == [("SUCCESSFUL", 1)] * 2
@@ -449,19 +455,23 @@ def test_running_task_reports_attempt_count_and_last_attempt_time() -> None:
 
 
 def test_task_stores_no_result_when_results_are_disabled() -> None:
-    with override_settings(TASKS=tasks_with(RESULTS=False)):
+    with override_settings(TASKS=make_tasks_setting(RESULTS=False)):
         result = tasks.count.enqueue()
-        work()
-        assert (counts("ticks/"), counts("django-tasks/"), counts("queues/")) == (["1"], [], [])
+        run_worker()
+        assert (scan_values("ticks/"), scan_values("django-tasks/"), scan_values("queues/")) == (
+            ["1"],
+            [],
+            [],
+        )
         with pytest.raises(NotImplementedError, match="RESULTS"):
             result.refresh()
 
 
 def test_result_over_quota_is_dropped_without_rerunning_task(caplog: pytest.LogCaptureFixture) -> None:
-    with LocalCluster(1, options=["--quota-bytes", "50000"]) as cluster, using(cluster.endpoints):
+    with LocalCluster(1, options=["--quota-bytes", "50000"]) as cluster, use_cluster(cluster.endpoints):
         tasks.misbehave.enqueue("bulky")
-        work()
-        assert (counts("runs"), counts("django-tasks/"), counts("queues/")) == (["1"], [], [])
+        run_worker()
+        assert (scan_values("runs"), scan_values("django-tasks/"), scan_values("queues/")) == (["1"], [], [])
         assert "The status SUCCESSFUL of <job" in caplog.text
 
 
@@ -475,13 +485,13 @@ def test_repeated_schedule_run_enqueues_no_duplicate_task(monkeypatch: pytest.Mo
         assert retry
         for day in (1, 1, 2):
             function(SimpleNamespace(due=datetime(2030, 1, day, tzinfo=UTC), enqueued=enqueued))
-            work()
+            run_worker()
 
     monkeypatch.setattr(current_client(), "schedule", schedule)
     with override_settings(RAFTKV_SCHEDULES={"daily": {"CALL": COUNT, "CRON": "0 0 * * *"}}):
         load_schedules()["daily"]()
     assert reported == [(COUNT, "READY"), (COUNT, "SUCCESSFUL"), (COUNT, "READY")]
-    assert counts("ticks/") == ["1", "1"]
+    assert scan_values("ticks/") == ["1", "1"]
 
 
 @pytest.mark.parametrize("concurrency", [1, 2])
@@ -490,7 +500,7 @@ def test_task_does_not_inherit_language_time_zone_or_context_of_previous_task(
     task: Any, concurrency: int
 ) -> None:
     results = [task.enqueue() for _ in range(3)]
-    work(f"--concurrency={concurrency}")
+    run_worker(f"--concurrency={concurrency}")
     for result in results:
         assert refreshed(result).return_value == ["en-us", "America/Chicago", "nobody"]
 
@@ -505,7 +515,7 @@ def test_tasks_reuse_database_and_cache_connections(concurrency: int) -> None:
     with override_settings(CACHES=caches):
         for _ in range(5):
             tasks.record_connections.enqueue()
-        work(f"--concurrency={concurrency}")
+        run_worker(f"--concurrency={concurrency}")
     assert len(tasks.used_connections) == 5
     assert len(set(tasks.used_connections)) <= concurrency
 
@@ -515,14 +525,14 @@ def test_db_connection_is_closed_around_task_except_inside_transaction(
 ) -> None:
     closed_at = []
     connection.ensure_connection()
-    monkeypatch.setattr(connection, "close", lambda: closed_at.append(counts("runs")))
+    monkeypatch.setattr(connection, "close", lambda: closed_at.append(scan_values("runs")))
     run(tasks.query)
     assert closed_at == [[], ["1"]]
     with transaction.atomic():
         with TestCase.captureOnCommitCallbacks(execute=True):
             tasks.query.enqueue()
-        work()
-    assert counts("runs") == ["2"]
+        run_worker()
+    assert scan_values("runs") == ["2"]
     assert len(closed_at) == 2
 
 
@@ -541,7 +551,7 @@ def test_task_is_serialized_immediately_and_enqueued_on_commit(caplog: pytest.Lo
         # Django logs the signal ``task_enqueued``.
         assert result.id not in caplog.text
     assert result.id in caplog.text
-    work()
+    run_worker()
     assert refreshed(result).return_value == [[[1]], {}]
 
 
@@ -558,7 +568,7 @@ def test_savepoint_rollback_drops_only_tasks_enqueued_in_inner_block() -> None:
 
 def test_enqueue_failure_on_commit_is_logged_and_raised(caplog: pytest.LogCaptureFixture) -> None:
     dead_url = f"http://127.0.0.1:{reserve_ports(1)[0]}"
-    with using(dead_url, TIMEOUT=0.1), pytest.raises(raftkv.Unreachable), transaction.atomic():
+    with use_cluster(dead_url, TIMEOUT=0.1), pytest.raises(raftkv.Unreachable), transaction.atomic():
         result = tasks.count.enqueue()
     assert f"enqueuing {COUNT} ({result.id}) failed" in caplog.text
 
@@ -570,14 +580,17 @@ def test_enqueue_outside_transaction_opens_no_database_connection() -> None:
 
 
 def test_task_is_enqueued_immediately_when_enqueue_on_commit_is_false() -> None:
-    with override_settings(TASKS=tasks_with(ENQUEUE_ON_COMMIT=False)), transaction.atomic():
+    with override_settings(TASKS=make_tasks_setting(ENQUEUE_ON_COMMIT=False)), transaction.atomic():
         assert refreshed(tasks.echo.enqueue()).status == "READY"
     with pytest.raises(ImproperlyConfigured, match="True or False"):
-        TaskBackend("default", tasks_with(ENQUEUE_ON_COMMIT="no")["default"])
+        TaskBackend("default", make_tasks_setting(ENQUEUE_ON_COMMIT="no")["default"])
 
 
 def test_backend_does_not_contact_cluster_before_first_enqueue() -> None:
-    with using(f"http://127.0.0.1:{reserve_ports(1)[0]}", TIMEOUT=0.1), ThreadPoolExecutor(1) as threads:
+    with (
+        use_cluster(f"http://127.0.0.1:{reserve_ports(1)[0]}", TIMEOUT=0.1),
+        ThreadPoolExecutor(1) as threads,
+    ):
         threads.submit(tasks.echo.using, priority=1).result()
         assert client.state == "unknown"
         with pytest.raises(raftkv.Unreachable):
@@ -586,36 +599,39 @@ def test_backend_does_not_contact_cluster_before_first_enqueue() -> None:
 
 def test_invalid_queue_backend_or_option_raises_descriptive_error() -> None:
     with pytest.raises(CommandError, match="don't include male"):
-        work("male")
+        run_worker("male")
     with pytest.raises(CommandError, match="must have the BACKEND"):
-        work("--backend", "other")
+        run_worker("--backend", "other")
     for options, text in (({"RESULT_TTL": "1d"}, "RESULT_TTL must"), ({"RETRIES": 1}, "unknown option")):
-        with override_settings(TASKS=tasks_with(**options)), pytest.raises(ImproperlyConfigured, match=text):
+        with (
+            override_settings(TASKS=make_tasks_setting(**options)),
+            pytest.raises(ImproperlyConfigured, match=text),
+        ):
             checks.run_checks()
 
 
 def test_system_check_reports_invalid_backend_ttl() -> None:
-    with override_settings(TASKS=tasks_with(TTL="soon")):
+    with override_settings(TASKS=make_tasks_setting(TTL="soon")):
         assert [problem.id for problem in checks.run_checks(tags=["raftkv"])] == ["raftkv.E005"]
 
 
 def test_worker_drains_queue_when_store_quota_is_exhausted() -> None:
-    with LocalCluster(1, options=["--quota-bytes", "50000"]) as cluster, using(cluster.endpoints):
+    with LocalCluster(1, options=["--quota-bytes", "50000"]) as cluster, use_cluster(cluster.endpoints):
         tasks.echo.enqueue("x" * 30_000)
         with pytest.raises(raftkv.QuotaExceeded):  # noqa: PT012 - it takes several
             for number in range(100):
                 client.put(f"filler/{number}", "x" * 1000)
-        work()
+        run_worker()
         assert client.queue(QUEUE).dead_letters() == ()
         assert list(client.queue(QUEUE).jobs()) == []
 
 
 def test_documented_permissions_allow_tasks_schedules_and_rate_limits_when_sharded(tmp_path: Path) -> None:
-    with running(tmp_path, "--nodes", "1", "--groups", "2", "--secure") as local:
-        exported = dict(re.findall(r"(RAFTKV_\w+)=(\S+)", local.introduction()))
+    with running_local_cluster(tmp_path, "--nodes", "1", "--groups", "2", "--secure") as local:
+        exported = dict(re.findall(r"(RAFTKV_\w+)=(\S+)", local.read_banner()))
         endpoints = exported["RAFTKV_ENDPOINTS"]
         ca = str(tmp_path / exported["RAFTKV_CA"])
-        with using(endpoints, CA=ca, TOKEN=tmp_path / exported["RAFTKV_TOKEN_FILE"]):
+        with use_cluster(endpoints, CA=ca, TOKEN=tmp_path / exported["RAFTKV_TOKEN_FILE"]):
             for name, prefixes in (("app", ["django-tasks/"]), ("lacking", [])):
                 permissions = [
                     raftkv.Permission(("read", "write"), prefix=f"{prefix}{{django.")
@@ -625,10 +641,15 @@ def test_documented_permissions_allow_tasks_schedules_and_rate_limits_when_shard
                 client.roles.set(name, permissions)
                 client.users.set(name, roles=[name])
             app, lacking = (client.tokens.create(name).token for name in ("app", "lacking"))
-        with using(endpoints, CA=ca, TOKEN=lacking), pytest.raises(CommandError, match="read,write:django-"):
-            work()
-        with using(endpoints, CA=ca, TOKEN=app) as options:
-            with managing(tmp_path, "raftkv_scheduler", RAFTKV=options, RAFTKV_SCHEDULES=EVERY_SECOND):
+        with (
+            use_cluster(endpoints, CA=ca, TOKEN=lacking),
+            pytest.raises(CommandError, match="read,write:django-"),
+        ):
+            run_worker()
+        with use_cluster(endpoints, CA=ca, TOKEN=app) as options:
+            with run_management_commands(
+                tmp_path, "raftkv_scheduler", RAFTKV=options, RAFTKV_SCHEDULES=EVERY_SECOND
+            ):
                 block_until(lambda: client.queue(QUEUE).stats().waiting, "the schedule adds a task")
             client.queue(QUEUE).clear()
             for queue in task_backends["default"].queues:
@@ -638,7 +659,7 @@ def test_documented_permissions_allow_tasks_schedules_and_rate_limits_when_shard
             assert view(RequestFactory().get("/")).status_code == 429
             problems = checks.run_checks(tags=["raftkv"], include_deployment_checks=True)
             assert [problem.id for problem in problems] == ["raftkv.W001"]
-        with using(endpoints, CA=ca, TOKEN=""):
+        with use_cluster(endpoints, CA=ca, TOKEN=""):
             problems = checks.run_checks(tags=["raftkv"], include_deployment_checks=True)
             assert [problem.id for problem in problems] == ["raftkv.E004"]
 
@@ -647,18 +668,22 @@ def test_no_task_or_scheduled_run_is_lost_when_worker_scheduler_and_leader_are_k
     results = []
 
     def enqueue_and_wait_for_ticks() -> None:
-        ticks = len(counts("ticks/"))
+        ticks = len(scan_values("ticks/"))
         results.extend(tasks.count.enqueue("tasks") for _ in range(10))
-        block_until(lambda: len(counts("ticks/")) >= ticks + 2, "the schedule goes on")
+        block_until(lambda: len(scan_values("ticks/")) >= ticks + 2, "the schedule goes on")
 
     commands = ["raftkv_worker"] * 3 + ["raftkv_scheduler"] * 3
     with (
         LocalCluster(3) as cluster,
-        using(cluster.endpoints) as options,
-        managing(tmp_path, *commands, RAFTKV=options, RAFTKV_SCHEDULES=EVERY_SECOND) as programs,
+        use_cluster(cluster.endpoints) as options,
+        run_management_commands(
+            tmp_path, *commands, RAFTKV=options, RAFTKV_SCHEDULES=EVERY_SECOND
+        ) as programs,
     ):
         alive = {proc.process.pid: proc for proc in programs}
-        block_until(lambda: all(proc.find("Working on|Running the") for proc in programs), "all have started")
+        block_until(
+            lambda: all(proc.find_in_log("Working on|Running the") for proc in programs), "all have started"
+        )
         block_until(lambda: not checks.run_checks(include_deployment_checks=True, tags=["raftkv"]), "health")
         enqueue_and_wait_for_ticks()
 
@@ -677,10 +702,10 @@ def test_no_task_or_scheduled_run_is_lost_when_worker_scheduler_and_leader_are_k
 
         for program in reversed(alive.values()):
             asyncio.run(program.stop())
-        work()
+        run_worker()
         assert refreshed(hanging).return_value == 2
         assert {refreshed(result).status for result in results} == {"SUCCESSFUL"}
-        assert counts("tasks/") == ["1"] * len(results)
+        assert scan_values("tasks/") == ["1"] * len(results)
         due = {record.due for record in client.schedule_runs("django.tick")}
         assert (max(due) - min(due)).total_seconds() == len(due) - 1
-        assert counts("ticks/") == ["1"] * len(due)
+        assert scan_values("ticks/") == ["1"] * len(due)

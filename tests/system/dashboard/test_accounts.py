@@ -10,8 +10,8 @@ import pytest
 from playwright.sync_api import Page, expect
 
 from raftkv.testing import LocalCluster
-from tests.support.dashboard.browser import click, see
-from tests.support.etcd.servers import Server
+from tests.support.dashboard.browser import click, expect_text
+from tests.support.etcd.servers import GatewayClient
 
 pytestmark = pytest.mark.deep
 
@@ -23,8 +23,8 @@ def grant_permissions(page: Page) -> None:
     page.get_by_label("Prefix (empty").fill("app/")
     page.get_by_role("checkbox", name="write").check()
     click(page, "Grant")
-    see(page, "read, write on the prefix app/")
-    see(page, "read on the prefix \\xff")  # the existing permission is preserved
+    expect_text(page, "read, write on the prefix app/")
+    expect_text(page, "read on the prefix \\xff")  # the existing permission is preserved
     page.get_by_label("Role name").fill("ops")
     page.get_by_label("Applies to").select_option("admin")
     click(page, "Grant")
@@ -37,14 +37,14 @@ def test_user_role_and_token_changes_on_access_page_take_effect_in_api(
     def confirm(name: str, text: str) -> None:
         click(page, name)
         click(page, "Confirm")
-        see(page, text)
+        expect_text(page, text)
 
     def write_as(authorization: str) -> int:
-        return Server(root.port, authorization).send("/v1/kv/app/a", "v", "PUT")[0]
+        return GatewayClient(root.port, authorization).send("/v1/kv/app/a", "v", "PUT")[0]
 
     (tmp_path / "token").write_text(TOKEN)
     with LocalCluster(1, directory=tmp_path, options=[f"--root-token-file={tmp_path / 'token'}"]) as cluster:
-        root = Server(cluster.nodes[0].port, f"Bearer {TOKEN}")
+        root = GatewayClient(cluster.nodes[0].port, f"Bearer {TOKEN}")
         binary = {"actions": ["read"], "prefix_base64": "/w=="}
         assert root.send("/v1/roles/app", {"permissions": [binary]}, "PUT")[0] == 201
         page.add_init_script(f"sessionStorage.setItem('authorization', 'Bearer {TOKEN}')")
@@ -55,12 +55,12 @@ def test_user_role_and_token_changes_on_access_page_take_effect_in_api(
         page.get_by_label("Password (optional)").fill("pässword")
         page.get_by_role("checkbox", name="app").check()
         click(page, "Create user")
-        see(page, "Saved the user ada.")
+        expect_text(page, "Saved the user ada.")
         password = f"Basic {b64encode('ada:pässword'.encode()).decode()}"
         assert write_as(password) == 201
         page.get_by_label("User name").fill("ada")
         click(page, "Create user")
-        see(page, "there is a user ada already")
+        expect_text(page, "there is a user ada already")
 
         page.get_by_label("For user").fill("ada")
         page.get_by_label("Valid for").fill("1h")
@@ -72,14 +72,14 @@ def test_user_role_and_token_changes_on_access_page_take_effect_in_api(
         click(page, "Edit user ada")
         assert root.send("/v1/users/ada", {"limits": {"watches": 7}}, "PUT")[0] == 200
         click(page, "Save user")
-        see(page, "someone else has changed ada")
+        expect_text(page, "someone else has changed ada")
         page.reload()
         click(page, "Edit user ada")
         assert secret not in page.content()
         expect(page.get_by_label("Watches")).to_have_value("7")
         page.get_by_label("Remove the password").check()
         click(page, "Save user")
-        see(page, "Saved the user ada.")
+        expect_text(page, "Saved the user ada.")
         assert (write_as(password), write_as(f"Bearer {secret}")) == (401, 200)
 
         confirm("Revoke read, write on the prefix app/ from app", "Revoked the permission.")

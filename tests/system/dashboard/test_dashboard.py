@@ -16,8 +16,8 @@ from playwright.sync_api import Page, Route, expect
 from raftkv import __version__
 from raftkv.launcher import PROGRAM
 from raftkv.testing import LocalCluster
-from tests.support.dashboard.browser import click, row_of, see
-from tests.support.etcd.servers import Server
+from tests.support.dashboard.browser import click, expect_text, find_node_row
+from tests.support.etcd.servers import GatewayClient
 from tests.support.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.deep
@@ -34,7 +34,7 @@ def single(tmp_path: Path) -> Iterator[LocalCluster]:
 
 def press(page: Page, name: str) -> None:
     """Activate a link or button using only the keyboard."""
-    see(page, name)
+    expect_text(page, name)
     for _ in range(60):
         page.keyboard.press("Tab")
         if (
@@ -66,7 +66,7 @@ def test_dashboard_behind_proxy_requests_only_urls_under_path_prefix(
         client.put("behind-the-proxy", "v")
         page.route("**/*", forward)
         page.goto(f"{prefix}{path}#keys")
-        see(page, "behind-the-proxy")
+        expect_text(page, "behind-the-proxy")
         page.unroute_all(behavior="ignoreErrors")
     assert not outside
 
@@ -77,50 +77,50 @@ def test_dashboard_fails_over_from_killed_node_and_reports_quorum_loss(
     old = cluster.leader()
     second, last = (node for node in cluster.nodes if node is not old)
     page.goto(f"http://localhost:{old.port}/ui")
-    see(page, "1 more node may fail")
-    Server(old.port).call("maintenance/alarm", action="ACTIVATE", alarm="NOSPACE")
-    see(page, "etcdctl alarm disarm")
-    Server(old.port).call("maintenance/alarm", action="DEACTIVATE", alarm="NOSPACE")
+    expect_text(page, "1 more node may fail")
+    GatewayClient(old.port).call("maintenance/alarm", action="ACTIVATE", alarm="NOSPACE")
+    expect_text(page, "etcdctl alarm disarm")
+    GatewayClient(old.port).call("maintenance/alarm", action="DEACTIVATE", alarm="NOSPACE")
     check_access()
     click(page, "Keys")
     click(page, "Watch all keys")
-    see(page, "Watching.")
+    expect_text(page, "Watching.")
     old.kill()
     with cluster.client(timeout=DEADLINE_S) as client:
         client.put("after", "the kill")
-    see(page, "after = the kill")
-    see(page, f"{old.name}, which served this page, doesn't respond")
+    expect_text(page, "after = the kill")
+    expect_text(page, f"{old.name}, which served this page, doesn't respond")
     click(page, "Cluster")
-    expect(row_of(page, old.name)).to_contain_text("stale")
+    expect(find_node_row(page, old.name)).to_contain_text("stale")
     for text in (
         f"lost the link to {old.name}",
         f"{cluster.leader().name} is elected",
         "No more nodes may fail",
     ):
-        see(page, text)
+        expect_text(page, text)
     second.kill()
-    see(page, "No quorum: 1 of 3 nodes")
-    see(page, "Start or reconnect 1 of")
+    expect_text(page, "No quorum: 1 of 3 nodes")
+    expect_text(page, "Start or reconnect 1 of")
     check_access()
     click(page, "Keys")
     click(page, "after")
-    see(page, f"Stale: this is the copy of {last.name}")
+    expect_text(page, f"Stale: this is the copy of {last.name}")
     page.evaluate("location.hash = 'keys?key=missing'")
-    see(page, "lacks the key, but it may exist")
+    expect_text(page, "lacks the key, but it may exist")
     last.kill()
-    see(page, "No node responds.")
+    expect_text(page, "No node responds.")
     expect(page.get_by_role("link", name=f"127.0.0.1:{last.port}")).to_be_visible()
     click(page, "Watch all keys")
-    see(page, "Interrupted.")
+    expect_text(page, "Interrupted.")
     for node in cluster.nodes:
         node.start()
-    see(page, "3 of 3 nodes up")
+    expect_text(page, "3 of 3 nodes up")
 
 
 def test_key_listing_is_retried_after_network_errors(page: Page, cluster: LocalCluster) -> None:
     page.route("**/v1/kv?*", lambda route: route.abort(), times=len(cluster.nodes))
     page.goto(f"{cluster.nodes[0].url}/ui#keys")
-    see(page, "There are no keys here")
+    expect_text(page, "There are no keys here")
 
 
 def test_node_unreachable_from_browser_shows_status_reported_by_peer(
@@ -129,11 +129,11 @@ def test_node_unreachable_from_browser_shows_status_reported_by_peer(
     """This happens with kubectl port-forward."""
     page.route(lambda url: not url.startswith(cluster.nodes[0].url), lambda route: route.abort())
     page.goto(f"{cluster.nodes[0].url}/ui")
-    see(page, "3 of 3 nodes up")
-    expect(row_of(page, "n3")).to_contain_text("reported by n1")
-    expect(row_of(page, "n3")).to_contain_text(__version__)
+    expect_text(page, "3 of 3 nodes up")
+    expect(find_node_row(page, "n3")).to_contain_text("reported by n1")
+    expect(find_node_row(page, "n3")).to_contain_text(__version__)
     cluster.node("n3").pause()
-    expect(row_of(page, "n3")).to_contain_text("unreachable")
+    expect(find_node_row(page, "n3")).to_contain_text("unreachable")
 
 
 def test_credentials_are_not_sent_to_non_node_at_advertised_address(
@@ -152,7 +152,7 @@ def test_credentials_are_not_sent_to_non_node_at_advertised_address(
     page.goto(f"{cluster.nodes[0].url}/ui")
     for _ in range(3):
         page.wait_for_event("response", lambda response: response.url.startswith(other))
-    expect(row_of(page, "n3")).to_contain_text("reported by")
+    expect(find_node_row(page, "n3")).to_contain_text("reported by")
     assert received
     assert "secret" not in str(received)
 
@@ -166,14 +166,14 @@ def test_key_editor_shows_conflict_before_overwriting_concurrent_change(
         page.goto(f"{single.nodes[0].url}/ui")
         for name in ("Keys", "app/", "config"):
             press(page, name)
-        see(page, '"id": 12345678901234567890,')
+        expect_text(page, '"id": 12345678901234567890,')
         press(page, "Edit")
         page.keyboard.press("Control+A")
         page.keyboard.type("<b>mine</b> ä")
         click(page, "Cluster")
-        see(page, "Timeline")
+        expect_text(page, "Timeline")
         page.go_back()  # the draft and its base revision are preserved
-        lease = int(Server(single.nodes[0].port).call("lease/grant", TTL=1000)["ID"])
+        lease = int(GatewayClient(single.nodes[0].port).call("lease/grant", TTL=1000)["ID"])
         client.put(
             "app/config", '{"id":12345678901234567890,"workers":2}', lease=lease, content_type="text/x"
         )
@@ -184,18 +184,18 @@ def test_key_editor_shows_conflict_before_overwriting_concurrent_change(
         check_access()
         press(page, "Save")
         press(page, "Confirm")  # the invalid JSON warning
-        see(page, "+ <b>mine</b> ä")  # in the key's history
+        expect_text(page, "+ <b>mine</b> ä")  # in the key's history
         saved = client.get("app/config")
         assert (saved.text, saved.lease, saved.content_type) == ("<b>mine</b> ä", lease, "text/x")
         click(page, "All keys")
-        see(page, "Watch all keys")
+        expect_text(page, "Watch all keys")
         page.get_by_label("Search keys").fill("?")
         click(page, "Search")
         click(page, "app/\\xff?")
-        see(page, "00 01 41")
+        expect_text(page, "00 01 41")
         for name in ("Delete", "Confirm"):
             press(page, name)
-        see(page, "Deleted.")
+        expect_text(page, "Deleted.")
         assert client.get(b"app/\xff?") is None
 
 
@@ -212,10 +212,10 @@ def test_delete_removes_only_selected_key_behind_path_normalizing_proxy(
             client.put(stored_key, f"the value of {stored_key}")
         page.route("**/v1/**", normalize_path)
         page.goto(f"{single.nodes[0].url}/ui#keys?key={quote(key, safe='')}")
-        see(page, f"the value of {key}")
+        expect_text(page, f"the value of {key}")
         for name in ("Delete", "Confirm"):
             press(page, name)
-        see(page, "Deleted.")
+        expect_text(page, "Deleted.")
         page.unroute_all(behavior="ignoreErrors")
         assert [item.key for item in client.page().items] == [twin]
 
@@ -233,31 +233,31 @@ def test_saving_invalid_json_requires_confirmation(page: Page, tmp_path: Path) -
         page.get_by_label("Key", exact=True).fill("new")
         page.get_by_role("textbox", name="Value").fill('{"a": 1,}')
         click(page, "Create")
-        see(page, "Save invalid JSON?")
+        expect_text(page, "Save invalid JSON?")
         click(page, "Cancel")
         assert client.get("new") is None
         page.get_by_role("textbox", name="Value").fill('{"a": 1}')
         click(page, "Create")
-        see(page, "version 1")
+        expect_text(page, "version 1")
 
         client.put("typed", "1", content_type="application/json")
         for key in ("new", "typed"):
             save(key, "one")
-            see(page, "Save invalid JSON?")
+            expect_text(page, "Save invalid JSON?")
             assert client.get(key).version == 1
             click(page, "Confirm")
-            see(page, "Saved as revision")
+            expect_text(page, "Saved as revision")
             assert client.get(key).text == "one"
         for key, before in (("number", "1"), ("ini", "[section]")):
             client.put(key, before)
             save(key, "[other]")
-            see(page, "Saved as revision")
+            expect_text(page, "Saved as revision")
 
 
 def test_coordination_page_shows_lock_waiter_becoming_holder(
     page: Page, single: LocalCluster, check_access: Check
 ) -> None:
-    node = Server(single.nodes[0].port)
+    node = GatewayClient(single.nodes[0].port)
     node.call("/v1/services/web", id="web-1", address="10.0.0.1:80", ttl="1h")
     node.call("/v1/elections/boss", value="cleo", ttl="1h")
     leases = [node.call("/v1/leases", ttl="1h")["lease"] for _ in range(2)]
@@ -268,7 +268,7 @@ def test_coordination_page_shows_lock_waiter_becoming_holder(
         threads.submit(node.call, f"/v1/locks/job?wait={DEADLINE_S}s", value="bob", lease=leases[0])
         expect(queue).to_contain_text(["holderada", "waiting, no. 1bob"])
         for text in ("10.0.0.1:80", "leadercleo", "3,600 s"):
-            see(page, text)
+            expect_text(page, text)
         check_access()
         node.send(f"/v1/leases/{leases[1]}", method="DELETE")
         expect(queue).to_contain_text(["holderbob"])
@@ -283,7 +283,7 @@ def test_coordination_page_lists_lock_types_and_rate_limiter_usage(
         client.semaphore("pool", 3, ttl=3600),
         client.lock("job", ttl=3600),
     ):
-        Server(single.nodes[0].port).call("/v1/locks/doc", shared=True, ttl="1h")
+        GatewayClient(single.nodes[0].port).call("/v1/locks/doc", shared=True, ttl="1h")
         for _ in range(2):
             client.rate_limiter("api", rate=5, per=3600).acquire()
         page.goto(f"{single.nodes[0].url}/ui#coordination")
@@ -301,7 +301,7 @@ def test_coordination_page_lists_lock_types_and_rate_limiter_usage(
 
 
 # Returns the long numbers that wrap across lines, or overflow their card or scroll area.
-CUT_NUMBERS = r"""() => {
+FIND_CLIPPED_NUMBERS = r"""() => {
   const [walker, cut] = [document.createTreeWalker(document.body, NodeFilter.SHOW_TEXT), []];
   for (let node; (node = walker.nextNode()); )
     for (const { 0: digits, index } of node.data.matchAll(/\d{14,}/g)) {
@@ -325,7 +325,7 @@ def test_long_revisions_and_lease_ids_are_not_wrapped_or_clipped(page: Page, sin
     node_options = ["--data-dir", str(node.data_dir), "--id", node.name, "--cluster", node.cluster]
     subprocess.run([*PROGRAM, "restore", backup, *node_options], check=True)
     single.start()
-    server = Server(node.port)
+    server = GatewayClient(node.port)
     lease = 2**63 - 25
     server.call("lease/grant", TTL=3600, ID=str(lease))
     holder = {"value": "worker-17.eu-central-1.compute.internal, process 31337", "lease": lease}
@@ -346,10 +346,10 @@ def test_long_revisions_and_lease_ids_are_not_wrapped_or_clipped(page: Page, sin
     }.items():
         page.goto(f"{node.url}/ui#{view}")
         for text in texts:
-            see(page, text)
+            expect_text(page, text)
         for width in (1280, 1000, 768, 360):
             page.set_viewport_size({"width": width, "height": 800})
-            assert not page.evaluate(CUT_NUMBERS), (view, width)
+            assert not page.evaluate(FIND_CLIPPED_NUMBERS), (view, width)
         assert not re.search("group|shard", page.inner_text("body"), re.IGNORECASE)
 
 
@@ -359,7 +359,7 @@ def test_backup_leader_transfer_and_membership_changes_run_after_confirmation(
     target = next(node.name for node in cluster.nodes if node is not cluster.leader())
     page.goto(f"{cluster.nodes[0].url}/ui#operations")
     click(page, "Remove")
-    see(page, "2 voters, of which 2 must be up")
+    expect_text(page, "2 voters, of which 2 must be up")
     check_access()
     page.keyboard.press("Escape")
     page.get_by_label("New leader").select_option(target)
@@ -375,24 +375,24 @@ def test_backup_leader_transfer_and_membership_changes_run_after_confirmation(
         ):
             click(page, name)
             click(page, "Confirm")
-            see(page, text)
+            expect_text(page, text)
     subprocess.run([*PROGRAM, "snapshot", "verify", download.value.path()], check=True)
     expect(member).to_contain_text("n4")
     expect(member).to_have_value("n3")
     member.select_option("n4")
     for name in ("Remove", "Confirm"):
         click(page, name)
-    see(page, "n4 was removed")
+    expect_text(page, "n4 was removed")
     check_access()
     click(page, "Cluster")
-    see(page, f"transfers leadership to {target}")
-    see(page, "3 of 3 nodes up")
+    expect_text(page, f"transfers leadership to {target}")
+    expect_text(page, "3 of 3 nodes up")
     click(page, "Operations")
     member.select_option("n1")  # the node that served the page
     for name in ("Remove", "Confirm"):
         click(page, name)
     expect(page).to_have_url(f"{cluster.node('n2').url}/ui")
-    see(page, "2 of 2 nodes up")
+    expect_text(page, "2 of 2 nodes up")
 
 
 def test_signed_in_user_sees_only_permitted_keys_and_actions(
@@ -400,7 +400,7 @@ def test_signed_in_user_sees_only_permitted_keys_and_actions(
 ) -> None:
     (token := tmp_path / "token").write_text("0123456789abcdef0123")
     with LocalCluster(directory=tmp_path, options=[f"--root-token-file={token}"]) as cluster:
-        root = Server(cluster.nodes[0].port, f"Bearer {token.read_text()}")
+        root = GatewayClient(cluster.nodes[0].port, f"Bearer {token.read_text()}")
         role = {"permissions": [{"actions": ["read"], "prefix": "app/"}]}
         user = {"roles": ["app"], "password": "pässword:1"}
         for path, body in (
@@ -416,22 +416,22 @@ def test_signed_in_user_sees_only_permitted_keys_and_actions(
         for password, text in (("wrong", "the password is wrong"), (user["password"], "app/")):
             page.get_by_label("Password").fill(password)
             click(page, "Sign in")
-            see(page, text)
+            expect_text(page, text)
         assert "secret" not in page.inner_text("body")
         cluster.nodes[0].kill()  # the user stays signed in
         for name in ("app/", "a"):
             click(page, name)
-        see(page, "visible")
+        expect_text(page, "visible")
         expect(page.get_by_role("button", name="Edit")).to_have_count(0)
         click(page, "Operations")
-        see(page, "These need the permission admin, which ada doesn't have")
+        expect_text(page, "These need the permission admin, which ada doesn't have")
         click(page, "Access")
-        see(page, "This needs the permission admin")
+        expect_text(page, "This needs the permission admin")
         click(page, "Operations")
         click(page, "Sign out")
         page.get_by_label("Token").fill(token.read_text())
         click(page, "Use token")
-        see(page, "Transfer leadership")
+        expect_text(page, "Transfer leadership")
 
 
 def test_dashboard_shows_same_warnings_as_status_command(
@@ -463,5 +463,5 @@ def test_activity_page_shows_busiest_prefixes_and_clients(
     page.goto(f"{single.nodes[0].url}/ui#activity")
     expect(page.get_by_role("group", name="Busiest prefixes")).to_contain_text("cache/<b>pages/")
     expect(page.get_by_role("group", name="Busiest clients")).to_contain_text("127.0.0.1")
-    see(page, "Slow requests")
+    expect_text(page, "Slow requests")
     check_access()

@@ -11,8 +11,8 @@ from playwright.sync_api import Page, expect
 
 from raftkv import Client
 from raftkv.testing import LocalCluster
-from tests.support.dashboard.browser import click, see
-from tests.support.etcd.servers import Server
+from tests.support.dashboard.browser import click, expect_text
+from tests.support.etcd.servers import GatewayClient
 from tests.support.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.deep
@@ -25,7 +25,7 @@ def ada(page: Page, tmp_path: Path) -> Iterator[Client]:
     """A client for the user ada. The page is signed in as root and shows the prefix ``app/``."""
     (tmp_path / "token").write_text(TOKEN)
     with LocalCluster(1, directory=tmp_path, options=[f"--root-token-file={tmp_path / 'token'}"]) as cluster:
-        root = Server(cluster.nodes[0].port, f"Bearer {TOKEN}")
+        root = GatewayClient(cluster.nodes[0].port, f"Bearer {TOKEN}")
         root.send("/v1/roles/app", {"permissions": [{"actions": ["read", "write"], "prefix": "app/"}]}, "PUT")
         root.send("/v1/users/ada", {"roles": ["app"]}, "PUT")
         page.add_init_script(f"sessionStorage.setItem('authorization', 'Bearer {TOKEN}')")
@@ -64,10 +64,10 @@ def test_key_history_shows_time_and_user_and_reverts_to_chosen_version(
 
     ada.put("app/k", "meanwhile")
     revert(page, revisions[0])
-    see(page, "Not reverted: someone else")
+    expect_text(page, "Not reverted: someone else")
     expect(versions.first).to_contain_text("+ meanwhile")
     revert(page, revisions[3])
-    see(page, "Reverted, as revision")
+    expect_text(page, "Reverted, as revision")
     expect(versions.first).to_contain_text("by root")
     item = ada.get("app/k")
     assert (item.text, item.content_type) == ("value 3", "text/v3")
@@ -82,12 +82,12 @@ def test_deleted_key_is_listed_and_restored_by_revert(
     expect(page.get_by_role("group", name="Deleted keys").locator("tbody tr")).to_contain_text(["ada"])
     check_access()
     click(page, "app/\\xff")
-    see(page, f"Revision {revision + 1}: deleted")
+    expect_text(page, f"Revision {revision + 1}: deleted")
     revert(page, revision)
-    see(page, "Reverted, as revision")
+    expect_text(page, "Reverted, as revision")
     assert ada.get(b"app/\xff").value == b"\0\xfe"
     click(page, "Show deleted keys")
-    see(page, "The history has none here.")
+    expect_text(page, "The history has none here.")
 
 
 def preview(page: Page, point_in_time: object) -> None:
@@ -100,7 +100,7 @@ def roll_back(page: Page) -> None:
     click(page, "Confirm")
 
 
-def values_of(client: Client) -> dict[str, str]:
+def read_app_values(client: Client) -> dict[str, str]:
     return {item.key: item.text for item in client.scan("app/")}
 
 
@@ -112,41 +112,41 @@ def test_prefix_rollback_skips_conflicts_and_leased_keys_and_can_be_undone(
         ada.put(f"app/{name}", "bad")
     ada.delete("app/deleted")
     ada.put("app/leased", "held", ttl=3600)
-    bad = values_of(ada)
+    bad = read_app_values(ada)
     preview(page, good)
-    see(page, "3 keys to restore, 25 to delete, 1 to skip")
-    see(page, "And 8 more keys")
+    expect_text(page, "3 keys to restore, 25 to delete, 1 to skip")
+    expect_text(page, "And 8 more keys")
     expect(page.get_by_role("article").first).to_contain_text("Restore app/changed- bad+ good")
     skipped = page.get_by_role("group", name="Skipped keys").locator("tbody tr")
     expect(skipped).to_contain_text(["app/leasedIt belongs to a lease"])
     check_access()
-    assert values_of(ada) == bad
+    assert read_app_values(ada) == bad
 
     ada.put("app/conflict", "fixed")
     roll_back(page)
-    see(page, "Some keys were not rolled back. Restored 2 keys, deleted 25, skipped 2.")
+    expect_text(page, "Some keys were not rolled back. Restored 2 keys, deleted 25, skipped 2.")
     expect(skipped).to_contain_text(["app/conflictConflict", "app/leased"])
-    assert list(values_of(ada).values()) == ["good", "fixed", "good", "held"]
+    assert list(read_app_values(ada).values()) == ["good", "fixed", "good", "held"]
     check_access()
 
     click(page, "Preview the undo")
     roll_back(page)
-    see(page, "Restored 27 keys, deleted 1, skipped 0.")
-    assert values_of(ada) == bad
+    expect_text(page, "Restored 27 keys, deleted 1, skipped 0.")
+    assert read_app_values(ada) == bad
 
 
 def test_continue_button_completes_interrupted_rollback(page: Page, ada: Client) -> None:
     good = ada.put("app/k", "good").revision
     ada.put("app/k", "bad")
     preview(page, "soon")
-    see(page, "is not a point in time")
+    expect_text(page, "is not a point in time")
     preview(page, good)
     page.route("**/v1/rollback*", lambda route: route.abort(), times=1)
     roll_back(page)
-    see(page, "The rollback may be incomplete")
+    expect_text(page, "The rollback may be incomplete")
     click(page, "Continue")
-    see(page, "Restored 1 key")
-    assert values_of(ada) == {"app/k": "good"}
+    expect_text(page, "Restored 1 key")
+    assert read_app_values(ada) == {"app/k": "good"}
 
 
 def test_rollback_time_is_interpreted_in_browser_time_zone(page: Page, ada: Client) -> None:

@@ -13,7 +13,7 @@ from playwright.sync_api import Locator, Page, expect
 
 from raftkv import Client, Job, Permission
 from raftkv.testing import LocalCluster
-from tests.support.dashboard.browser import click, see
+from tests.support.dashboard.browser import click, expect_text
 from tests.support.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.deep
@@ -47,7 +47,7 @@ def rows(page: Page, table: str) -> Locator:
 def confirm(page: Page, name: str, result: str) -> None:
     click(page, name)
     click(page, "Confirm")
-    see(page, result)
+    expect_text(page, result)
 
 
 def reject(job: Job) -> None:
@@ -72,19 +72,19 @@ def test_failed_task_shows_escaped_details_and_can_be_retried(
     assert not page.locator("b").count()
     check_access()
     click(page, "shop.send")
-    see(page, "raise OSError(MARKUP)")
+    expect_text(page, "raise OSError(MARKUP)")
     assert not page.locator("b").count()
     check_access()
 
     click(page, "django.default")
     page.get_by_label("Id of a job").fill(f"default.{TASK_ID}")
     click(page, "Find")
-    see(page, "Last error")
+    expect_text(page, "Last error")
     click(page, f"Retry {TASK_ID}")
-    see(page, "was put back in the queue")
+    expect_text(page, "was put back in the queue")
     with client.queue("django.default").get() as job:
         assert (job.json(), job.attempt) == (task, 1)
-    see(page, "This job isn't in the queue")
+    expect_text(page, "This job isn't in the queue")
 
 
 def test_queue_page_lists_jobs_by_state_and_supports_cancel_and_pause(page: Page, client: Client) -> None:
@@ -102,12 +102,12 @@ def test_queue_page_lists_jobs_by_state_and_supports_cancel_and_pause(page: Page
     click(page, "Delayed 2")
     expect(rows(page, "Delayed jobs")).to_contain_text(["again", "laterxin 3 h"])
     click(page, "Waiting 1")
-    see(page, "größe/7\\xffscan")
+    expect_text(page, "größe/7\\xffscan")
     confirm(page, "Cancel größe/7", "Cancelled größe/7.")
     assert queue.job("größe/7") is None
     for name, is_paused in (("Pause", True), ("Resume", False)):
         click(page, f"{name} bücher/neu")
-        see(page, f"{name}d bücher/neu.")
+        expect_text(page, f"{name}d bücher/neu.")
         assert queue.stats().paused == is_paused
 
 
@@ -163,7 +163,7 @@ def test_failed_jobs_are_listed_when_older_node_lacks_grouping(page: Page, clien
     page.route("**/dead/groups?*", lambda route: route.fulfill(status=400, json=old_response))
     visit(page, client)
     click(page, "mail")
-    see(page, "upgrade all nodes")
+    expect_text(page, "upgrade all nodes")
     expect(rows(page, "Failed jobs")).to_have_count(1)
 
 
@@ -196,10 +196,10 @@ def test_read_only_user_sees_only_permitted_queues_and_no_action_buttons(page: P
     expect(rows(page, "Queues")).to_have_text(["mail0001"])
     click(page, "Jobs 1 failed")
     click(page, "mail")
-    see(page, "OSError")
+    expect_text(page, "OSError")
     expect(page.locator("section button")).to_have_count(0)
     page.goto(f"{client.endpoints[0]}/ui#jobs?queue=mail&job={TASK_ID}")
-    see(page, "you need permission to read django-tasks/{mail}/")
+    expect_text(page, "you need permission to read django-tasks/{mail}/")
     page.goto(f"{client.endpoints[0]}/ui#jobs?queue=secret&job=a")
     expect(page.locator("section .notice.bad")).to_be_visible()
 
@@ -249,7 +249,7 @@ def test_schedule_list_shows_failed_and_late_runs_and_links_to_task(
     confirm(page, "Delete report", "Deleted the schedule report.")
     expect(rows(page, "Schedules")).to_have_count(1)
     click(page, "shop.send")
-    see(page, "raise OSError(MARKUP)")
+    expect_text(page, "raise OSError(MARKUP)")
 
     # The same link shows the task's result until the result expires.
     key = f"django-tasks/{{django.default}}/{TASK_ID}"
@@ -258,4 +258,4 @@ def test_schedule_list_shows_failed_and_late_runs_and_links_to_task(
     client.queue("django.default").cancel(TASK_ID)
     expect(rows(page, "Job")).to_have_text(re.compile("Succeeded.*days agohost:2"))
     client.delete(key)
-    see(page, "No result is stored")
+    expect_text(page, "No result is stored")

@@ -13,7 +13,13 @@ from playwright.sync_api import Page, expect
 from raftkv import Client
 from raftkv.launcher import PROGRAM
 from raftkv.playground.stories import STORIES
-from tests.support.dashboard.browser import click, leader_on, playground, row_of, see
+from tests.support.dashboard.browser import (
+    click,
+    expect_text,
+    find_node_row,
+    get_displayed_leader,
+    playground,
+)
 from tests.support.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.deep
@@ -40,7 +46,7 @@ def cut_between_followers(page: Page, url: str) -> None:
     Retry if the leader changes meanwhile, as it may on a busy machine.
     """
     while True:
-        one, other = {"n1", "n2", "n3"} - {leader := leader_on(page)}
+        one, other = {"n1", "n2", "n3"} - {leader := get_displayed_leader(page)}
         cut = {"sources": [one], "targets": [other], "both_ways": True}
         page.request.post(url.replace("ui", "playground/cut"), data=cut)
         successor = page.locator(".node.leader .name").filter(has_not_text=leader)
@@ -55,7 +61,7 @@ def test_playground_shows_injected_faults_and_detects_missing_writes(
 ) -> None:
     with playground("--nodes=3", "--consensus=mixed") as url:
         page.goto(url)
-        expect(row_of(page, "n2")).to_contain_text("paxos")
+        expect(find_node_row(page, "n2")).to_contain_text("paxos")
         click(page, "Start writing")
         faults = {
             "Kill n1": "unreachable",
@@ -66,25 +72,25 @@ def test_playground_shows_injected_faults_and_detects_missing_writes(
         }
         for fault, effect in faults.items():
             click(page, fault)
-            expect(row_of(page, "n1")).to_contain_text(effect)
+            expect(find_node_row(page, "n1")).to_contain_text(effect)
             click(page, "Repair everything")
-            expect(row_of(page, "n1")).not_to_contain_text(effect)
-            see(page, "1 more node may fail")
+            expect(find_node_row(page, "n1")).not_to_contain_text(effect)
+            expect_text(page, "1 more node may fail")
         cut_between_followers(page, url)
         click(page, "Repair everything")
-        see(page, "No link is cut.")
+        expect_text(page, "No link is cut.")
         click(page, "Cut one way")
-        expect(row_of(page, "n2")).to_contain_text("lost n1")
+        expect(find_node_row(page, "n2")).to_contain_text("lost n1")
         click(page, "Stop writing")
-        see(page, "No more nodes may fail")
+        expect_text(page, "No more nodes may fail")
         click(page, "Check for lost writes")
-        see(page, "acknowledged writes is missing")
+        expect_text(page, "acknowledged writes is missing")
         check_access()
         assert page.request.delete(
             f"http://127.0.0.1:{page.evaluate('+location.port + 2')}/v1/kv?prefix=load/&limit=100"
         ).ok
         click(page, "Check for lost writes")
-        see(page, "Acknowledged but missing")
+        expect_text(page, "Acknowledged but missing")
 
 
 @pytest.mark.parametrize("name", STORIES)
@@ -95,16 +101,16 @@ def test_every_playground_story_plays_all_steps_to_completion(
     click(page, f"Begin: {STORIES[name].title}")
     try:
         if name == "moving_shard":
-            see(page, "Step 1 of")
+            expect_text(page, "Step 1 of")
             click(page, "Next")
-            see(page, "Group g2 has no leader that responds")
+            expect_text(page, "Group g2 has no leader that responds")
         play(page)
         assert (
             len(page.request.post(url.replace("ui", "playground/next"), data="{}").json()["story"]["texts"])
             == STORIES[name].step_count
         )
         if name == "moving_shard":
-            see(page, "g2128")
+            expect_text(page, "g2128")
             check_access()
         if name == "fencing":
             expect(page.get_by_role("img", name="report: by Bob, Bob: holder, Ada: awake")).to_be_visible()
@@ -112,7 +118,7 @@ def test_every_playground_story_plays_all_steps_to_completion(
             check_access()
     finally:
         click(page, "All stories")
-        see(page, "1 of 1 nodes up")
+        expect_text(page, "1 of 1 nodes up")
 
 
 def test_split_vote_story_completes_with_lagging_follower(page: Page, url: str) -> None:
@@ -120,7 +126,7 @@ def test_split_vote_story_completes_with_lagging_follower(page: Page, url: str) 
     page.goto(f"{url}#stories")
     click(page, f"Begin: {STORIES['split_vote'].title}")
     try:
-        see(page, "Step 1 of")
+        expect_text(page, "Step 1 of")
         nodes = page.request.get(url.replace("ui", "playground/state")).json()["nodes"]
         cut = {"sources": ["n1"], "targets": ["n2", "n3"], "both_ways": True}
         assert page.request.post(url.replace("ui", "playground/cut"), data=cut).ok
@@ -129,7 +135,7 @@ def test_split_vote_story_completes_with_lagging_follower(page: Page, url: str) 
         play(page)
     finally:
         click(page, "All stories")
-        see(page, "1 of 1 nodes up")
+        expect_text(page, "1 of 1 nodes up")
 
 
 def test_trace_viewer_plays_recorded_traces_and_rejects_other_files(
@@ -138,20 +144,20 @@ def test_trace_viewer_plays_recorded_traces_and_rejects_other_files(
     page.goto(f"{url}#traces")
     page.get_by_role("combobox", name="Trace").select_option(index=1)
     play(page)
-    assert leader_on(page) == "n3"  # the stale hub, with Paxos
+    assert get_displayed_leader(page) == "n3"  # the stale hub, with Paxos
     check_access()
     click(page, "Back")
     click(page, "Next")
-    see(page, "The end.")
+    expect_text(page, "The end.")
     page.get_by_label("Open a file").set_input_files(__file__)
-    see(page, "isn't a recorded trace")
+    expect_text(page, "isn't a recorded trace")
     subprocess.run(
         [*PROGRAM, "simulate", "--seeds=1", "--from=3", f"--record={tmp_path / 'trace'}"], check=True
     )
     page.get_by_label("Open a file").set_input_files(tmp_path / "trace")
-    see(page, "Step 0 of")
+    expect_text(page, "Step 0 of")
     page.get_by_role("slider").press("End")
-    see(page, "The end.")
+    expect_text(page, "The end.")
 
 
 def test_other_sites_can_link_to_dashboard_but_not_frame_or_post(page: Page, url: str) -> None:
@@ -172,4 +178,4 @@ def test_other_sites_can_link_to_dashboard_but_not_frame_or_post(page: Page, url
     )
     assert not any("raftkv" in frame.title() for frame in page.frames[1:])
     click(page, "link")
-    see(page, "Leader n1")
+    expect_text(page, "Leader n1")

@@ -24,11 +24,11 @@ from raftkv import AsyncClient
 from raftkv.launcher import reserve_ports
 from tests.support.api.accounts import ROOT_TOKEN
 from tests.support.api.schedules import schedule_keys
-from tests.support.cluster.access import TOKEN_VARIABLE, credentials
-from tests.support.cluster.disks import damage_log
-from tests.support.cluster.harness import Cluster, Node, running
-from tests.support.cluster.prometheus import Prometheus, Target, scrape
-from tests.support.patience import patient_nodes  # noqa: F401
+from tests.support.cluster.access import TOKEN_VARIABLE, get_auth_headers
+from tests.support.cluster.disks import corrupt_wal
+from tests.support.cluster.harness import HarnessNode, ProcessCluster, launch_cluster
+from tests.support.cluster.prometheus import FakePrometheus, ScrapeTarget, scrape
+from tests.support.long_timeouts import patient_nodes  # noqa: F401
 from tests.support.waiting import DEADLINE_S, until
 
 pytestmark = pytest.mark.skipif(
@@ -40,7 +40,7 @@ NO_QUORUM = {"RaftkvNoQuorum": 1}
 ETCD_KEY = {"key": "aw=="}
 
 # These timeouts prevent repeated elections on a busy machine.
-CALM = ("--election-timeout-min", "1s", "--election-timeout-max", "1500ms")
+LONG_ELECTION_TIMEOUTS = ("--election-timeout-min", "1s", "--election-timeout-max", "1500ms")
 
 
 @pytest.fixture(autouse=True)
@@ -53,7 +53,7 @@ def secured(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv(TOKEN_VARIABLE, ROOT_TOKEN)
 
 
-async def monitoring_user(cluster: Cluster) -> dict[str, str]:
+async def monitoring_user(cluster: ProcessCluster) -> dict[str, str]:
     """Create the documented monitoring user, and return headers with its token."""
     node = await cluster.leader()
     await cluster.request("PUT", node, "/v1/roles/monitoring", json={"permissions": []})
@@ -65,28 +65,30 @@ async def monitoring_user(cluster: Cluster) -> dict[str, str]:
 
 
 async def until_reported(
-    nodes: Sequence[Node], series: str, value: float, headers: Mapping[str, str] | None = None
+    nodes: Sequence[HarnessNode], series: str, value: float, headers: Mapping[str, str] | None = None
 ) -> None:
     async def is_reported() -> bool:
-        return all([(await scrape(node, headers or credentials())).get(series) == value for node in nodes])
+        return all(
+            [(await scrape(node, headers or get_auth_headers())).get(series) == value for node in nodes]
+        )
 
     await until(is_reported, f"{series} is {value}")
 
 
-async def until_positive(target: Target, series: str) -> None:
+async def until_positive(target: ScrapeTarget, series: str) -> None:
     async def is_positive() -> bool:
-        return (await scrape(target, credentials())).get(series, 0) > 0
+        return (await scrape(target, get_auth_headers())).get(series, 0) > 0
 
     await until(is_positive, f"{series} is positive")
 
 
-async def until_connected(cluster: Cluster) -> None:
+async def until_connected(cluster: ProcessCluster) -> None:
     for peer in cluster.nodes:
         await until_reported(cluster.others(peer), f'raftkv_peer_connected{{peer="{peer.name}"}}', 1)
     await cluster.leader()
 
 
-async def use_both_apis(cluster: Cluster, node: Node) -> None:
+async def use_both_apis(cluster: ProcessCluster, node: HarnessNode) -> None:
     """Send successful requests, and requests that fail with client errors, to the REST and etcd APIs."""
     assert (await cluster.put(node, "k", "v")).status < 300
     assert (await cluster.get(node, "missing")).status == 404
@@ -94,7 +96,7 @@ async def use_both_apis(cluster: Cluster, node: Node) -> None:
     assert (await cluster.request("POST", node, "/v3/kv/range", json={})).status == 400
 
 
-async def transfer_leadership(cluster: Cluster, target: Node) -> None:
+async def transfer_leadership(cluster: ProcessCluster, target: HarnessNode) -> None:
     async def leads() -> bool:
         await cluster.request("POST", await cluster.leader(), "/v1/cluster/leader", json={"id": target.name})
         return await cluster.leader() is target
@@ -105,9 +107,9 @@ async def transfer_leadership(cluster: Cluster, target: Node) -> None:
 @asynccontextmanager
 async def running_with_bugs(
     directory: Path, size: int, options: Sequence[str] = ()
-) -> AsyncIterator[Cluster]:
+) -> AsyncIterator[ProcessCluster]:
     """Start nodes whose faults are switched on by files in ``directory``: see ``buggy.py``."""
-    async with running(directory, size, options=options, start=False) as cluster:
+    async with launch_cluster(directory, size, options=options, start=False) as cluster:
         for node in cluster.nodes:
             node.program = (sys.executable, "-m", "tests.support.cluster.buggy", str(directory))
             node.start()
@@ -120,7 +122,7 @@ async def running_with_bugs(
             node.log_path.write_text(re.sub(r".*planted bug.*\n", "", node.log_path.read_text()))
 
 
-class Backup(NamedTuple):
+class BackupTarget(NamedTuple):
     """The address of a continuous backup's metrics."""
 
     port: int
@@ -128,7 +130,7 @@ class Backup(NamedTuple):
 
 
 @contextmanager
-def backup_with_bugs(directory: Path, node: Node) -> Iterator[Backup]:
+def backup_with_bugs(directory: Path, node: HarnessNode) -> Iterator[BackupTarget]:
     """Run a continuous backup to ``directory/backup``, with faults as in ``running_with_bugs``."""
     (port,) = reserve_ports(1)
     command = [sys.executable, "-m", "tests.support.cluster.buggy", str(directory), "backup"]
@@ -137,7 +139,7 @@ def backup_with_bugs(directory: Path, node: Node) -> Iterator[Backup]:
     command += ["--timeout", f"{DEADLINE_S}s"]
     with subprocess.Popen(command) as process:
         try:
-            yield Backup(port, f"http://127.0.0.1:{port}")
+            yield BackupTarget(port, f"http://127.0.0.1:{port}")
         finally:
             process.kill()
 
@@ -151,8 +153,8 @@ async def test_leader_changes_alert_fires_on_frequent_elections_but_not_rolling_
     tmp_path: Path,
 ) -> None:
     """Worst case: each of the five nodes is the leader just before its restart."""
-    async with running(tmp_path, 5, options=CALM) as cluster:
-        prometheus = Prometheus(dict.fromkeys(cluster.nodes, "raftkv"), await monitoring_user(cluster))
+    async with launch_cluster(tmp_path, 5, options=LONG_ELECTION_TIMEOUTS) as cluster:
+        prometheus = FakePrometheus(dict.fromkeys(cluster.nodes, "raftkv"), await monitoring_user(cluster))
         await transfer_leadership(cluster, cluster.nodes[0])
         await until_connected(cluster)
         await prometheus.scrape()
@@ -180,10 +182,10 @@ async def test_leader_changes_alert_fires_on_frequent_elections_but_not_rolling_
 
 @pytest.mark.parametrize("job", ["raftkv", "another-name"])
 async def test_no_quorum_alert_fires_from_quorum_loss_until_recovery(tmp_path: Path, job: str) -> None:
-    async with running(tmp_path, options=CALM) as cluster:
+    async with launch_cluster(tmp_path, options=LONG_ELECTION_TIMEOUTS) as cluster:
         last, *others = cluster.nodes
         user = await monitoring_user(cluster)
-        prometheus = Prometheus(dict.fromkeys(cluster.nodes, job), user, interval_s=120)
+        prometheus = FakePrometheus(dict.fromkeys(cluster.nodes, job), user, interval_s=120)
         await until_connected(cluster)
         await prometheus.scrape()
         prometheus.hold(minutes=10)
@@ -221,8 +223,8 @@ async def test_no_quorum_alert_fires_from_quorum_loss_until_recovery(tmp_path: P
 
 
 async def test_no_quorum_alert_fires_when_targets_never_respond_or_disappear(tmp_path: Path) -> None:
-    async with running(tmp_path, start=False) as cluster:
-        prometheus = Prometheus(dict.fromkeys(cluster.nodes, "raftkv"), interval_s=300)
+    async with launch_cluster(tmp_path, start=False) as cluster:
+        prometheus = FakePrometheus(dict.fromkeys(cluster.nodes, "raftkv"), interval_s=300)
         await prometheus.scrape()
         prometheus.hold(minutes=48 * 60)
         prometheus.expect(critical=NO_QUORUM, warning={"RaftkvNodeDown": 3})
@@ -239,14 +241,17 @@ async def test_no_quorum_alert_fires_for_failed_group_despite_healthy_group(
 ) -> None:
     for name in ("g1", "g2"):
         (tmp_path / name).mkdir()
-    async with running(tmp_path / "g1", 1) as home, running(tmp_path / "g2", 2, options=CALM) as other:
+    async with (
+        launch_cluster(tmp_path / "g1", 1) as home,
+        launch_cluster(tmp_path / "g2", 2, options=LONG_ELECTION_TIMEOUTS) as other,
+    ):
         user = await monitoring_user(home)
         group = {"name": "g2", "urls": [node.url for node in other.nodes]}
         assert (await home.request("POST", home.nodes[0], "/v1/groups", json=group)).status == 200
         await until_reported(other.nodes, "raftkv_has_leader", 1, user)
         await until_connected(other)
         targets = dict.fromkeys(home.nodes, jobs[0]) | dict.fromkeys(other.nodes, jobs[1])
-        prometheus = Prometheus(targets, user, interval_s=300)
+        prometheus = FakePrometheus(targets, user, interval_s=300)
         await prometheus.scrape()
         prometheus.hold(minutes=20)
         prometheus.expect_none_so_far()
@@ -271,9 +276,9 @@ async def test_no_quorum_alert_fires_for_failed_group_despite_healthy_group(
 @pytest.mark.parametrize("path", ["/v1/txn", "/v3/kv/range"])
 async def test_errors_alert_fires_when_requests_fail_without_quorum(tmp_path: Path, path: str) -> None:
     options = ["--request-timeout", "100ms"]
-    async with running(tmp_path, 2, options=options) as cluster:
+    async with launch_cluster(tmp_path, 2, options=options) as cluster:
         lost, node = cluster.nodes
-        prometheus = Prometheus({node: "raftkv"}, credentials())
+        prometheus = FakePrometheus({node: "raftkv"}, get_auth_headers())
         lost.kill()
         await until_reported([node], f'raftkv_peer_connected{{peer="{lost.name}"}}', 0)
         await until_reported([node], "raftkv_has_leader", 0)
@@ -281,7 +286,7 @@ async def test_errors_alert_fires_when_requests_fail_without_quorum(tmp_path: Pa
         body = ETCD_KEY if path.startswith("/v3") else {"then": [{"get": {"key": "k"}}]}
         assert (await cluster.request("POST", node, path, json=body)).status == 503
         await prometheus.scrape()
-    prometheus.repeat(minutes=10)
+    prometheus.extrapolate(minutes=10)
     warnings = {"RaftkvErrors": 1, "RaftkvNodeWithoutLeader": 1, "RaftkvPeerDisconnected": 1}
     prometheus.expect(critical=NO_QUORUM, warning=warnings)
     prometheus.check(tmp_path)
@@ -290,11 +295,11 @@ async def test_errors_alert_fires_when_requests_fail_without_quorum(tmp_path: Pa
 async def test_internal_errors_fire_warning_alerts_but_client_errors_do_not(tmp_path: Path) -> None:
     async with running_with_bugs(tmp_path, 1) as cluster:
         (node,) = cluster.nodes
-        prometheus = Prometheus({node: "raftkv"}, await monitoring_user(cluster))
+        prometheus = FakePrometheus({node: "raftkv"}, await monitoring_user(cluster))
         await prometheus.scrape()
         await use_both_apis(cluster, node)
         await prometheus.scrape()
-        prometheus.repeat(minutes=10)
+        prometheus.extrapolate(minutes=10)
         prometheus.expect_none_so_far()
         prometheus.check(tmp_path)
 
@@ -303,33 +308,33 @@ async def test_internal_errors_fire_warning_alerts_but_client_errors_do_not(tmp_
             ("GET", "/v1/kv/k", None),
             ("POST", "/v3/kv/range", ETCD_KEY),
         ):
-            prometheus = Prometheus({node: "raftkv"}, prometheus.headers)
+            prometheus = FakePrometheus({node: "raftkv"}, prometheus.headers)
             await prometheus.scrape()
             assert (await cluster.request(method, node, path, json=body)).status == 500
             await prometheus.scrape()
-            prometheus.repeat(minutes=10)
+            prometheus.extrapolate(minutes=10)
             prometheus.expect(warning={"RaftkvErrors": 1})
             prometheus.check(tmp_path)
         (tmp_path / "reads-fail").unlink()
 
-        prometheus = Prometheus({node: "raftkv"}, prometheus.headers)
+        prometheus = FakePrometheus({node: "raftkv"}, prometheus.headers)
         await prometheus.scrape()
         (tmp_path / "task-fails").touch()
-        await cluster.logged(node, "Background task failed")
+        await cluster.until_logged(node, "Background task failed")
         await prometheus.scrape()
         prometheus.expect(warning={"RaftkvTaskFails": 1})
         prometheus.check(tmp_path)
 
 
 async def test_log_stuck_alert_fires_when_all_disks_hang(tmp_path: Path) -> None:
-    async with running_with_bugs(tmp_path, 2, [*CALM, "--disk-timeout", "600s"]) as cluster:
+    async with running_with_bugs(tmp_path, 2, [*LONG_ELECTION_TIMEOUTS, "--disk-timeout", "600s"]) as cluster:
         leader = await cluster.leader()
-        prometheus = Prometheus(dict.fromkeys(cluster.nodes, "raftkv"), credentials())
+        prometheus = FakePrometheus(dict.fromkeys(cluster.nodes, "raftkv"), get_auth_headers())
         (tmp_path / "disk-hangs").touch()
 
         async def is_stuck() -> bool:
             await cluster.put(leader, "k", "v", "?timeout=500ms")
-            return bool((await cluster.running_status(leader))["log_stuck"])
+            return bool((await cluster.require_status(leader))["log_stuck"])
 
         await cluster.until(is_stuck, "the log is stuck")
         await until_reported(cluster.nodes, "raftkv_log_stuck", 1)
@@ -342,18 +347,20 @@ async def test_log_stuck_alert_fires_when_all_disks_hang(tmp_path: Path) -> None
 async def test_node_behind_alert_fires_while_follower_replication_is_paused(tmp_path: Path) -> None:
     """The follower has a leader and writes nothing to disk, so no other alert fires."""
     switch = tmp_path / "snapshots-hang"
-    async with running(tmp_path, options=[*CALM, "--memory-bytes", str(24 << 20)], start=False) as cluster:
+    async with launch_cluster(
+        tmp_path, options=[*LONG_ELECTION_TIMEOUTS, "--memory-bytes", str(24 << 20)], start=False
+    ) as cluster:
         slow, leader, _ = cluster.nodes
         slow.program = (sys.executable, "-m", "tests.support.cluster.buggy", str(tmp_path))
         for node in cluster.nodes:
             node.start()
         await until_connected(cluster)
         await transfer_leadership(cluster, leader)
-        prometheus = Prometheus(dict.fromkeys(cluster.nodes, "raftkv"), credentials())
+        prometheus = FakePrometheus(dict.fromkeys(cluster.nodes, "raftkv"), get_auth_headers())
         switch.touch()
 
         async def is_behind() -> bool:
-            status = await cluster.running_status(slow)
+            status = await cluster.require_status(slow)
             if not status["replication_paused"]:
                 await cluster.put(leader, "k", "v" * 50_000)
             elif status["staleness_ms"] <= 5_000:
@@ -366,7 +373,7 @@ async def test_node_behind_alert_fires_while_follower_replication_is_paused(tmp_
         prometheus.expect(warning={"RaftkvNodeBehind": 1})
 
         async def has_caught_up() -> bool:
-            return bool((await cluster.running_status(slow))["staleness_ms"] < 1_000)
+            return bool((await cluster.require_status(slow))["staleness_ms"] < 1_000)
 
         switch.unlink()
         await cluster.until(has_caught_up, "the follower has caught up")
@@ -376,9 +383,9 @@ async def test_node_behind_alert_fires_while_follower_replication_is_paused(tmp_
 
 
 async def test_etcd_nospace_alarm_fires_critical_alert(tmp_path: Path) -> None:
-    async with running(tmp_path, 1) as cluster:
+    async with launch_cluster(tmp_path, 1) as cluster:
         (node,) = cluster.nodes
-        prometheus = Prometheus({node: "raftkv"}, credentials())
+        prometheus = FakePrometheus({node: "raftkv"}, get_auth_headers())
         alarm = {"action": "ACTIVATE", "alarm": "NOSPACE", "memberID": "1"}
         assert (await cluster.request("POST", node, "/v3/maintenance/alarm", json=alarm)).status == 200
         await until_reported([node], 'raftkv_etcd_alarm{alarm="NOSPACE"}', 1)
@@ -388,10 +395,10 @@ async def test_etcd_nospace_alarm_fires_critical_alert(tmp_path: Path) -> None:
 
 
 async def test_disk_full_alert_fires_when_free_space_is_below_minimum(tmp_path: Path) -> None:
-    async with running(tmp_path, 1, options=["--min-free-disk", str(1 << 60)], start=False) as cluster:
+    async with launch_cluster(tmp_path, 1, options=["--min-free-disk", str(1 << 60)], start=False) as cluster:
         (node,) = cluster.nodes
         node.start()
-        prometheus = Prometheus({node: "raftkv"}, credentials())
+        prometheus = FakePrometheus({node: "raftkv"}, get_auth_headers())
         await until_reported([node], "raftkv_disk_full", 1)
         await until_reported([node], "raftkv_has_leader", 1)
         await prometheus.scrape()
@@ -401,10 +408,10 @@ async def test_disk_full_alert_fires_when_free_space_is_below_minimum(tmp_path: 
 
 
 async def test_locked_archive_and_deleted_archive_fire_distinct_warnings(tmp_path: Path) -> None:
-    async with running(tmp_path, 1) as cluster:
+    async with launch_cluster(tmp_path, 1) as cluster:
         (node,) = cluster.nodes
         path = node.data_dir / "archive.sqlite"
-        prometheus = Prometheus({node: "raftkv"}, credentials())
+        prometheus = FakePrometheus({node: "raftkv"}, get_auth_headers())
 
         async def scrape_when(series: str, value: float) -> None:
             await until_reported([node], series, value)
@@ -413,7 +420,7 @@ async def test_locked_archive_and_deleted_archive_fire_distinct_warnings(tmp_pat
             prometheus.hold(minutes=6)
 
         await cluster.put(node, "k", "first")
-        revision = (await cluster.running_status(node))["revision"]
+        revision = (await cluster.require_status(node))["revision"]
         await node.terminate()
         with closing(sqlite3.connect(path)) as tool:
             tool.execute("BEGIN")
@@ -438,9 +445,9 @@ async def test_locked_archive_and_deleted_archive_fire_distinct_warnings(tmp_pat
 
 
 async def test_history_cut_short_alert_fires_when_archive_exceeds_size_limit(tmp_path: Path) -> None:
-    async with running(tmp_path, 1, options=["--archive-bytes", str(1 << 20)]) as cluster:
+    async with launch_cluster(tmp_path, 1, options=["--archive-bytes", str(1 << 20)]) as cluster:
         (node,) = cluster.nodes
-        prometheus = Prometheus({node: "raftkv"}, credentials())
+        prometheus = FakePrometheus({node: "raftkv"}, get_auth_headers())
         for _ in range(8):
             assert (await cluster.put(node, "k", token_urlsafe(200_000))).status < 300
         await until_reported([node], "raftkv_history_cut_short", 1)
@@ -451,15 +458,15 @@ async def test_history_cut_short_alert_fires_when_archive_exceeds_size_limit(tmp
 
 async def test_data_differs_alert_fires_on_peers_of_diverged_node(tmp_path: Path) -> None:
     """The diverged node exits, so the alert must come from its peers."""
-    async with running(tmp_path, options=CALM, start=False) as cluster:
+    async with launch_cluster(tmp_path, options=LONG_ELECTION_TIMEOUTS, start=False) as cluster:
         *healthy, diverged = cluster.nodes
         diverged.program = (sys.executable, "-m", "tests.support.cluster.corrupted", "poisoned")
         for node in cluster.nodes:
             node.start()
         await until_connected(cluster)
-        prometheus = Prometheus(dict.fromkeys(cluster.nodes, "raftkv"), credentials())
+        prometheus = FakePrometheus(dict.fromkeys(cluster.nodes, "raftkv"), get_auth_headers())
         await cluster.put(healthy[0], "poisoned", "value")
-        await diverged.exit_code()
+        await diverged.wait_for_exit()
         await until_reported(healthy, "raftkv_data_differs", 1)
         await prometheus.scrape()
     prometheus.expect(critical={"RaftkvDataDiffers": 2})
@@ -467,17 +474,17 @@ async def test_data_differs_alert_fires_on_peers_of_diverged_node(tmp_path: Path
 
 
 async def test_repair_incomplete_alert_fires_until_peers_of_corrupt_node_return(tmp_path: Path) -> None:
-    async with running(tmp_path, options=CALM) as cluster:
+    async with launch_cluster(tmp_path, options=LONG_ELECTION_TIMEOUTS) as cluster:
         corrupt, *others = cluster.nodes
-        prometheus = Prometheus({corrupt: "raftkv"}, credentials())
+        prometheus = FakePrometheus({corrupt: "raftkv"}, get_auth_headers())
         for value in ("to be damaged", "intact"):
             assert (await cluster.put(corrupt, "k", value)).status < 300
         for node in cluster.nodes:
-            await cluster.caught_up(node)
-        await cluster.until(lambda: all(node.starts_registered() for node in cluster.nodes), "all starts")
+            await cluster.until_caught_up(node)
+        await cluster.until(lambda: all(node.count_registrations() for node in cluster.nodes), "all starts")
         for node in cluster.nodes:
             node.kill()
-        damage_log(corrupt, b"to be damaged")
+        corrupt_wal(corrupt, b"to be damaged")
         corrupt.start()
         await until_reported([corrupt], "raftkv_repairing", 1)
         await prometheus.scrape()
@@ -501,10 +508,10 @@ async def test_repair_incomplete_alert_fires_until_corrupt_file_is_replaced(tmp_
     options = ["--scrub-interval", "100ms", "--disk-timeout", "600s"]
     async with running_with_bugs(tmp_path, 1, options) as cluster:
         (node,) = cluster.nodes
-        prometheus = Prometheus({node: "raftkv"}, credentials())
+        prometheus = FakePrometheus({node: "raftkv"}, get_auth_headers())
         assert (await cluster.put(node, "k", "to be damaged")).status < 300
         switch.touch()
-        damage_log(node, b"to be damaged")
+        corrupt_wal(node, b"to be damaged")
         await until_positive(node, "raftkv_damaged_files")
         await prometheus.scrape()
         prometheus.hold(minutes=11)
@@ -518,10 +525,10 @@ async def test_repair_incomplete_alert_fires_until_corrupt_file_is_replaced(tmp_
 
 
 async def test_backup_alerts_fire_on_lost_files_full_destination_lag_and_downtime(tmp_path: Path) -> None:
-    async with running(tmp_path, 1) as cluster:
+    async with launch_cluster(tmp_path, 1) as cluster:
         (node,) = cluster.nodes
         with backup_with_bugs(tmp_path, node) as backup:
-            prometheus = Prometheus({backup: "raftkv-backup"}, interval_s=60)
+            prometheus = FakePrometheus({backup: "raftkv-backup"}, interval_s=60)
 
             async def is_recent() -> bool:
                 return (await scrape(backup, {})).get("raftkv_backup_lag_seconds", inf) < 30
@@ -572,10 +579,10 @@ async def test_late_and_failed_schedule_alerts_fire_without_running_scheduler(tm
         raise ConnectionError("the mail server is down")
 
     async with (
-        running(tmp_path, 1) as cluster,
+        launch_cluster(tmp_path, 1) as cluster,
         AsyncClient(cluster.nodes[0].url, token=ROOT_TOKEN, timeout=DEADLINE_S) as client,
     ):
-        prometheus = Prometheus(dict.fromkeys(cluster.nodes, "raftkv"), await monitoring_user(cluster))
+        prometheus = FakePrometheus(dict.fromkeys(cluster.nodes, "raftkv"), await monitoring_user(cluster))
 
         async def expect(warnings: dict[str, int], minutes: int) -> None:
             await prometheus.scrape()

@@ -17,7 +17,7 @@ import yaml
 from raftkv import Client
 from tests.support.waiting import DEADLINE_S
 from tools.nemesis.hosts import Host
-from tools.nemesis.network import NamespaceNetwork, why_no_namespaces
+from tools.nemesis.network import NamespaceNetwork, namespace_skip_reason
 
 ROOT = Path(__file__).parents[3]
 
@@ -29,7 +29,7 @@ def image_environment() -> dict[str, str]:
 
 @pytest.mark.deep
 def test_sharded_compose_file_serves_same_keys_through_both_groups(tmp_path: Path) -> None:
-    if why := why_no_namespaces():
+    if why := namespace_skip_reason():
         pytest.skip(why)
     text = (ROOT / "docker-compose.sharded.yml").read_text(encoding="utf-8")
     names = list(yaml.safe_load(text)["services"])

@@ -8,9 +8,9 @@ import subprocess
 
 import pytest
 
-from tests.support.pages import blocks, read
+from tests.support.pages import find_code_blocks, read_doc_page
 
-MISUNDERSTOOD = ("bad_request", "not_found", "method_not_allowed", "unsupported_media_type")
+INVALID_REQUEST_CODES = ("bad_request", "not_found", "method_not_allowed", "unsupported_media_type")
 # Streams and long polls stay open, so curl times out and exits with 28.
 CURL = r"""
 set -e
@@ -29,11 +29,11 @@ pytestmark = [
 @pytest.mark.parametrize("page", ["consistency", "leases", "transactions", "watch"])
 def test_curl_commands_in_guides_are_valid_api_requests(page: str, raftkv_endpoints: str) -> None:
     """Other errors are allowed, because some commands depend on earlier responses, such as a lease ID."""
-    text = read(f"docs/guide/{page}.md")
+    text = read_doc_page(f"docs/guide/{page}.md")
     for number, url in enumerate(raftkv_endpoints.split(","), 1):
         text = text.replace(f"http://127.0.0.1:800{number}", url)
-    script = "".join(block for block in blocks(text, "sh") if block.startswith("curl "))
+    script = "".join(block for block in find_code_blocks(text, "sh") if block.startswith("curl "))
     assert script
     run = subprocess.run(["bash", "-c", CURL + script], capture_output=True, check=True, text=True)
     errors = [json.loads(line) for line in run.stdout.splitlines() if line.startswith('{"type":')]
-    assert not [error for error in errors if error["code"] in MISUNDERSTOOD]
+    assert not [error for error in errors if error["code"] in INVALID_REQUEST_CODES]

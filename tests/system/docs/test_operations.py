@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.cluster.harness import Cluster, Node, running
-from tests.support.pages import blocks, read, section
+from tests.support.cluster.harness import HarnessNode, ProcessCluster, launch_cluster
+from tests.support.pages import extract_section, find_code_blocks, read_doc_page
 from tests.support.waiting import DEADLINE_S
 
 
@@ -24,14 +24,14 @@ def patient_commands(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def commands(page: str, heading: str, subheading: str | None = None) -> list[str]:
     """The commands in a section of ``page``, or in one of its subsections, with continued lines joined."""
-    text = section(read(f"docs/operations/{page}"), heading)
+    text = extract_section(read_doc_page(f"docs/operations/{page}"), heading)
     if subheading:
         text = text.split(f"\n### {subheading}\n")[1].partition("\n### ")[0]
-    lines = "".join(blocks(text, "sh")).replace("\\\n", " ").splitlines()
+    lines = "".join(find_code_blocks(text, "sh")).replace("\\\n", " ").splitlines()
     return [line.strip() for line in lines if line.strip()]
 
 
-def arguments(command: str, clients: list[Node], peers: list[Node]) -> list[str]:
+def arguments(command: str, clients: list[HarnessNode], peers: list[HarnessNode]) -> list[str]:
     """Split ``command``, mapping ports 8001-8005 to ``clients`` and 9001-9005 to ``peers``."""
     command = re.sub(r":800([1-5])\b", lambda match: f":{clients[int(match[1]) - 1].port}", command)
     command = re.sub(r":900([1-5])\b", lambda match: f":{peers[int(match[1]) - 1].peer_port}", command)
@@ -46,7 +46,7 @@ async def run(directory: Path, argv: list[str]) -> None:
     assert result.returncode == 0, (argv, result.stderr.decode())
 
 
-def serve_as_written(node: Node, directory: Path, argv: list[str]) -> None:
+def serve_as_written(node: HarnessNode, directory: Path, argv: list[str]) -> None:
     """Start the node with ``argv``, whose data directory is relative to ``directory``."""
     command = (sys.executable, "-m", "raftkv", *argv, "--log-format", "json")
     with node.log_path.open("ab") as log:
@@ -64,7 +64,7 @@ async def test_documented_backup_and_restore_commands_preserve_all_keys(
     serve = [command for command in restore if command.startswith("raftkv serve")]
     assert [len(save), len(restore), len(serve)] == [2, 6, 3], "a command was added or removed: look here"
     (tmp_path / "old").mkdir()
-    async with running(tmp_path / "old") as old:
+    async with launch_cluster(tmp_path / "old") as old:
         for number in range(30):
             await old.put(old.nodes[0], f"key/{number:02}", f"value {number}")
         monkeypatch.setenv("RAFTKV_ENDPOINTS", ",".join(node.url for node in old.nodes))
@@ -72,11 +72,11 @@ async def test_documented_backup_and_restore_commands_preserve_all_keys(
             await run(tmp_path, arguments(command, old.nodes, old.nodes))
         original_items = await old.items(old.nodes[0], "")
     assert len(original_items) == 30
-    nodes = Node.plan_cluster(tmp_path, 3)
+    nodes = HarnessNode.plan_cluster(tmp_path, 3)
     for command in restore[:-3]:
         await run(tmp_path, arguments(command, nodes, nodes))
-    async with running(tmp_path / "unused", start=False) as harness:
-        new = Cluster(nodes, harness.session, tmp_path)
+    async with launch_cluster(tmp_path / "unused", start=False) as harness:
+        new = ProcessCluster(nodes, harness.session, tmp_path)
         harness.nodes[:] = nodes  # so that the harness stops them, even after a failure
         for node, command in zip(nodes, serve, strict=True):
             serve_as_written(node, tmp_path, arguments(command, nodes, nodes))
@@ -90,9 +90,9 @@ async def test_documented_recovery_from_majority_loss_preserves_all_keys(tmp_pat
     bootstrap = commands("cluster.md", "Start a cluster")
     recover = commands("backups.md", "Recover from the loss of a majority")
     assert [len(bootstrap), len(recover)] == [4, 3], "a command was added or removed: look here"
-    nodes = Node.plan_cluster(tmp_path, 3)
-    async with running(tmp_path / "unused", start=False) as harness:
-        cluster = Cluster(nodes, harness.session, tmp_path)
+    nodes = HarnessNode.plan_cluster(tmp_path, 3)
+    async with launch_cluster(tmp_path / "unused", start=False) as harness:
+        cluster = ProcessCluster(nodes, harness.session, tmp_path)
         harness.nodes[:] = nodes  # so that the harness stops them, even after a failure
         for node, command in zip(nodes, bootstrap[:3], strict=True):
             serve_as_written(node, tmp_path, arguments(command, nodes, nodes))
@@ -101,11 +101,11 @@ async def test_documented_recovery_from_majority_loss_preserves_all_keys(tmp_pat
             await run(tmp_path, arguments(command, nodes, nodes))
         for number in range(30):
             await cluster.put(nodes[0], f"key/{number:02}", "value")
-        await cluster.caught_up(nodes[0])
+        await cluster.until_caught_up(nodes[0])
         original_items = await cluster.items(nodes[0], "")
         for node in nodes:
             node.kill()
-            await node.exit_code()
+            await node.wait_for_exit()
         inspect, force, serve = (arguments(command, nodes, nodes) for command in recover)
         await run(tmp_path, inspect)
         await run(tmp_path, force)
@@ -126,13 +126,13 @@ async def test_documented_commands_add_replace_and_remove_voters(tmp_path: Path)
         "member replace",
         "member remove",
     ], "a command was added or removed: look here"
-    async with running(tmp_path) as cluster:
+    async with launch_cluster(tmp_path) as cluster:
         n1, n2, n3 = cluster.nodes
-        spare = Node.plan_cluster(tmp_path, 5)[3:]
+        spare = HarnessNode.plan_cluster(tmp_path, 5)[3:]
         nodes = [n1, n2, n3, *spare]
         lines = iter(arguments(command, nodes, nodes) for command in documented)
 
-        async def join(node: Node) -> None:
+        async def join(node: HarnessNode) -> None:
             cluster.nodes.append(node)
             serve_as_written(node, tmp_path, next(lines))
             await cluster.until_serving(node)
@@ -154,4 +154,4 @@ async def test_documented_commands_add_replace_and_remove_voters(tmp_path: Path)
         await wait_for_voters("n1", "n3", "n4", "n5")
         await run(tmp_path, next(lines))
         await wait_for_voters("n1", "n3", "n5")
-        assert await spare[0].exit_code() == 0
+        assert await spare[0].wait_for_exit() == 0

@@ -14,12 +14,12 @@ from pathlib import Path
 import pytest
 
 from raftkv import Client
-from tests.support.pages import blocks, read
+from tests.support.pages import find_code_blocks, read_doc_page
 from tests.support.waiting import DEADLINE_S
 from tools.nemesis.hosts import Host
-from tools.nemesis.network import NamespaceNetwork, why_no_namespaces
+from tools.nemesis.network import NamespaceNetwork, namespace_skip_reason
 
-PAGE = read("docs/operations/secure-cluster.md")
+PAGE = read_doc_page("docs/operations/secure-cluster.md")
 # Copies to the directory of the other host.
 SCP = 'set -e; scp() { for to; do :; done; cp -r "${@:1:$#-1}" "../${to%%:*}/${to#*:}"; }\n'
 
@@ -27,7 +27,7 @@ SCP = 'set -e; scp() { for to; do :; done; cp -r "${@:1:$#-1}" "../${to%%:*}/${t
 @pytest.fixture
 def hosts(tmp_path: Path) -> Iterator[list[Host]]:
     """Three hosts, each with an empty directory named after its address."""
-    if why := why_no_namespaces():
+    if why := namespace_skip_reason():
         pytest.skip(why)
     hosts = [Host(f"h{number}", 8001, 9001, tmp_path) for number in (1, 2, 3)]
     network = NamespaceNetwork(f"sp{os.getpid()}", hosts)
@@ -62,7 +62,7 @@ def run(host: Host, commands: str) -> str:
 @pytest.mark.deep
 def test_documented_commands_start_three_node_tls_cluster(hosts: list[Host]) -> None:
     text = re.sub(r"10\.0\.0\.([123])", lambda match: hosts[int(match[1]) - 1].ip, PAGE)
-    install, create, copy, names, serve, use = blocks(text, "sh")
+    install, create, copy, names, serve, use = find_code_blocks(text, "sh")
     activate = install.splitlines()[1]
     with ExitStack() as stack:
         run(hosts[0], create)

@@ -14,10 +14,10 @@ from pathlib import Path
 import pytest
 
 from raftkv import Client
-from tests.support.pages import blocks, read, section
+from tests.support.pages import extract_section, find_code_blocks, read_doc_page
 from tests.support.waiting import DEADLINE_S, block_until
 
-SECTION = section(read("docs/guide/queues.md"), "With curl")
+SECTION = extract_section(read_doc_page("docs/guide/queues.md"), "With curl")
 NODE = "http://127.0.0.1:8001"
 pytestmark = pytest.mark.skipif(
     not (shutil.which("curl") and shutil.which("jq")), reason="curl or jq isn't installed"
@@ -32,7 +32,7 @@ def node(raftkv_endpoints: str) -> str:
 @contextmanager
 def worker(node: str, directory: Path, command: str) -> Iterator[None]:
     """Run the worker on the ``mail`` queue, with faster renewals and a TTL long enough for a busy machine."""
-    (script,) = blocks(SECTION, "bash")
+    (script,) = find_code_blocks(SECTION, "bash")
     for printed, used in ((NODE, node), ("sleep 3", "sleep 0.2"), ('"10s"', '"10m"')):
         assert printed in script
         script = script.replace(printed, used)
@@ -47,7 +47,7 @@ def worker(node: str, directory: Path, command: str) -> Iterator[None]:
 def test_shell_worker_runs_and_acknowledges_jobs_in_priority_order(
     node: str, raftkv_client: Client, tmp_path: Path
 ) -> None:
-    (producer,) = blocks(SECTION, "sh")
+    (producer,) = find_code_blocks(SECTION, "sh")
     script = producer.replace(NODE, node)
     run = subprocess.run(["bash", "-ec", script], capture_output=True, check=True, timeout=DEADLINE_S)
     assert json.loads(run.stdout.splitlines()[-1])["waiting"] == 2

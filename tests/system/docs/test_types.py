@@ -20,7 +20,7 @@ PAGES = [ROOT / "README.md", *(page for page in DOCS.rglob("*.md") if page.paren
 
 # Declarations of the names that each page introduces in its prose.
 CLIENT = "import raftkv; client: raftkv.Client"
-GIVEN = {
+PREAMBLES = {
     "coordination": CLIENT,
     "history": CLIENT,
     "partitions": f"{CLIENT}; from collections.abc import Callable; from typing import Any; "
@@ -32,7 +32,7 @@ GIVEN = {
 }
 
 # With --strict, an "ignore" that isn't needed is an error. So each line that has one must be rejected.
-PROMISES = """
+TYPE_ASSERTIONS = """
 import dataclasses
 from typing import TypedDict, assert_type
 
@@ -83,7 +83,7 @@ follow_imports = silent
 """
 
 
-def modules_of(page: Path) -> Iterator[tuple[str, str]]:
+def extract_modules(page: Path) -> Iterator[tuple[str, str]]:
     """Yield the name and source of each module built from the page's code blocks."""
     text = page.read_text(encoding="utf-8")
     name = re.sub(r"\W", "_", f"{page.parent.name}_{page.stem}")
@@ -96,16 +96,16 @@ def modules_of(page: Path) -> Iterator[tuple[str, str]]:
         else:
             joined += "\n" * (before - joined.count("\n")) + code
     if joined:
-        yield f"page_{name}", GIVEN.get(page.stem, "") + joined
+        yield f"page_{name}", PREAMBLES.get(page.stem, "") + joined
 
 
 def test_strict_mypy_accepts_doc_examples_and_rejects_api_misuse(tmp_path: Path) -> None:
-    modules = dict(module for page in PAGES for module in modules_of(page))
+    modules = dict(module for page in PAGES for module in extract_modules(page))
     assert len(modules) > 15
 
     # The embedding guide says to save its first example under this name.
     modules["accounts"] = modules.pop("page_guide_embedding")
-    for name, text in (modules | {"promises": PROMISES}).items():
+    for name, text in (modules | {"promises": TYPE_ASSERTIONS}).items():
         (tmp_path / f"{name}.py").write_text(text, encoding="utf-8")
     (tmp_path / "mypy.ini").write_text(SETTINGS)
     files = [*tmp_path.glob("*.py"), *(ROOT / "examples").glob("*.py")]

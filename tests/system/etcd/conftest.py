@@ -8,11 +8,11 @@ from contextlib import closing
 import pytest
 
 from tests.support.api.node import RestNode
-from tests.support.etcd.grpc_client import Grpc
+from tests.support.etcd.grpc_client import GrpcClient
 from tests.support.etcd.node import etcd_node
-from tests.support.etcd.servers import Server
+from tests.support.etcd.servers import GatewayClient
+from tests.support.long_timeouts import patient_nodes  # noqa: F401
 from tests.support.loop_thread import LoopThread
-from tests.support.patience import patient_nodes  # noqa: F401
 from tests.support.waiting import DEADLINE_S
 
 
@@ -31,14 +31,14 @@ def node(request: pytest.FixtureRequest) -> Iterator[RestNode]:
 
 
 @pytest.fixture
-def gateway(node: RestNode) -> Server:
-    server = Server(node.port)
+def gateway(node: RestNode) -> GatewayClient:
+    server = GatewayClient(node.port)
     server.call("kv/range", key=b"k")
     return server
 
 
 @pytest.fixture
-def rpc(gateway: Server) -> Iterator[Grpc]:
-    client = Grpc(gateway.port)
+def rpc(gateway: GatewayClient) -> Iterator[GrpcClient]:
+    client = GrpcClient(gateway.port)
     with client.channel:
         yield client

@@ -9,10 +9,10 @@ import pytest
 
 from raftkv.database.auth.etcd_logins import MAX_TOKEN_IDLE_MS
 from raftkv.etcd.api.calls import JSON_METHODS
-from tests.support.api.client import Connection, request_bytes
+from tests.support.api.client import Connection, encode_http_request
 from tests.support.api.node import RestNode
-from tests.support.etcd.grpc_client import METHODS, Grpc, fails
-from tests.support.etcd.servers import Server
+from tests.support.etcd.grpc_client import METHODS, GrpcClient, raises_rpc_error
+from tests.support.etcd.servers import GatewayClient
 
 USERS = {
     "reader": ("READ", b"k"),
@@ -28,7 +28,7 @@ NAME = {"name": b"k"}
 LEASE = {"ID": 1}
 LEADER = {"leader": {"key": b"k"}}
 # All other methods are for administrators, except Authenticate. Lease 1 has the key k.
-ROWS: list[tuple[str, dict[str, Any], str]] = [
+ACCESS_TABLE: list[tuple[str, dict[str, Any], str]] = [
     ("Range", KEY, READ),
     ("RangeStream", KEY, READ),
     ("Range", KEY | {"range_end": b"\0", "count_only": True}, ""),
@@ -54,7 +54,7 @@ ROWS: list[tuple[str, dict[str, Any], str]] = [
 
 
 @pytest.fixture(autouse=True)
-def _accounts(rpc: Grpc, monkeypatch: pytest.MonkeyPatch) -> None:
+def _accounts(rpc: GrpcClient, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("raftkv.database.auth.passwords._SCRYPT_N", 2)
     for name, (kind, key) in USERS.items():
         rpc("RoleAdd", name=name)
@@ -64,28 +64,28 @@ def _accounts(rpc: Grpc, monkeypatch: pytest.MonkeyPatch) -> None:
         rpc("UserGrantRole", user=name, role=name)
 
 
-def log_in(rpc: Grpc, name: str) -> None:
+def log_in(rpc: GrpcClient, name: str) -> None:
     rpc.metadata["token"] = rpc("Authenticate", name=name, password="pw").token
 
 
-def error_of(rpc: Grpc, name: str, request: dict[str, Any]) -> str:
+def call_for_error(rpc: GrpcClient, name: str, request: dict[str, Any]) -> str:
     try:
         return getattr(next(rpc.stream(name, request)), "cancel_reason", "")
     except grpc.RpcError as error:
         return str(error.details())
 
 
-def test_each_method_denies_exactly_users_without_required_permission(rpc: Grpc) -> None:
+def test_each_method_denies_exactly_users_without_required_permission(rpc: GrpcClient) -> None:
     rpc("AuthEnable")
-    others = METHODS.keys() - {row[0] for row in ROWS} - {"Authenticate"}
-    for name, request, allowed in [*ROWS, *((name, {}, "") for name in others)]:
+    others = METHODS.keys() - {row[0] for row in ACCESS_TABLE} - {"Authenticate"}
+    for name, request, allowed in [*ACCESS_TABLE, *((name, {}, "") for name in others)]:
         for user in USERS:
             if request:
                 log_in(rpc, "root")
-                error_of(rpc, "LeaseGrant", LEASE)
+                call_for_error(rpc, "LeaseGrant", LEASE)
                 rpc("Put", key=b"k", lease=1)
             log_in(rpc, user)
-            assert error_of(rpc, name, request).endswith("permission denied") != (user in allowed), (
+            assert call_for_error(rpc, name, request).endswith("permission denied") != (user in allowed), (
                 name,
                 user,
             )
@@ -96,19 +96,19 @@ def test_each_method_denies_exactly_users_without_required_permission(rpc: Grpc)
     [("", "user name is empty"), ("login.x", "invalid auth token"), ("x", "invalid auth token")],
 )
 def test_api_methods_except_authenticate_reject_missing_or_invalid_token(
-    gateway: Server, rpc: Grpc, token: str, text: str
+    gateway: GatewayClient, rpc: GrpcClient, token: str, text: str
 ) -> None:
     gateway.token = rpc.metadata["token"] = token
     rpc("AuthEnable")  # until now, a token is ignored
     for name in METHODS.keys() - {"Authenticate", "Watch"}:
-        assert error_of(rpc, name, {}).endswith(text), name
-    assert error_of(rpc, "Watch", {"create_request": KEY}).endswith(text)
+        assert call_for_error(rpc, name, {}).endswith(text), name
+    assert call_for_error(rpc, "Watch", {"create_request": KEY}).endswith(text)
     for path in JSON_METHODS:
         assert (text in str(gateway.call(path, create_request=KEY))) != path.endswith("/authenticate")
     assert [gateway.send(path, method="GET")[0] for path in ("/version", "/health")] == [200, 200]
 
 
-def test_open_watch_is_closed_when_auth_is_enabled_or_role_is_revoked(rpc: Grpc) -> None:
+def test_open_watch_is_closed_when_auth_is_enabled_or_role_is_revoked(rpc: GrpcClient) -> None:
     anonymous = rpc.stream("Watch", {"create_request": KEY})
     next(anonymous)
     rpc("AuthEnable")
@@ -119,11 +119,13 @@ def test_open_watch_is_closed_when_auth_is_enabled_or_role_is_revoked(rpc: Grpc)
     rpc("UserRevokeRole", name="reader", role="reader")
     rpc("Put", **KEY)
     assert "permission denied" in next(permitted).cancel_reason
-    with fails("UNAVAILABLE", "call again"):
+    with raises_rpc_error("UNAVAILABLE", "call again"):
         next(anonymous)
 
 
-def test_login_token_is_invalid_after_idle_timeout_or_password_change(node: RestNode, rpc: Grpc) -> None:
+def test_login_token_is_invalid_after_idle_timeout_or_password_change(
+    node: RestNode, rpc: GrpcClient
+) -> None:
     rpc("AuthEnable")
     log_in(rpc, "root")
     for idle_ms, error in (
@@ -132,48 +134,53 @@ def test_login_token_is_invalid_after_idle_timeout_or_password_change(node: Rest
         (MAX_TOKEN_IDLE_MS + 1, "etcdserver: invalid auth token"),
     ):
         node.service.time_ms += idle_ms
-        assert error_of(rpc, "Range", KEY) == error
+        assert call_for_error(rpc, "Range", KEY) == error
     log_in(rpc, "root")
     rpc("UserChangePassword", name="root", password="another")
-    assert error_of(rpc, "Range", KEY) == "etcdserver: invalid auth token"
+    assert call_for_error(rpc, "Range", KEY) == "etcdserver: invalid auth token"
 
 
-def test_api_token_is_accepted_as_password_only_for_its_own_user(gateway: Server, rpc: Grpc) -> None:
+def test_api_token_is_accepted_as_password_only_for_its_own_user(
+    gateway: GatewayClient, rpc: GrpcClient
+) -> None:
     token = gateway.call("/v1/tokens", user="reader")["token"]
     rpc("AuthEnable")
-    assert "authentication failed" in error_of(rpc, "Authenticate", {"name": "root", "password": token})
+    assert "authentication failed" in call_for_error(rpc, "Authenticate", {"name": "root", "password": token})
     rpc.metadata["token"] = rpc("Authenticate", name="reader", password=token).token
-    assert [error_of(rpc, name, KEY) for name in ("Range", "Put")] == ["", "etcdserver: permission denied"]
+    assert [call_for_error(rpc, name, KEY) for name in ("Range", "Put")] == [
+        "",
+        "etcdserver: permission denied",
+    ]
 
 
-def begin(node: RestNode, path: str) -> Connection:
+def start_request(node: RestNode, path: str) -> Connection:
     """Send a request's headers, and return once the node is waiting for the body."""
     client = Connection(node)
-    client.send(request_bytes("POST", path, [("Expect", "100-continue")], b"{}")[:-2])
-    assert client.reply("HEAD").status == 100
+    client.send(encode_http_request("POST", path, [("Expect", "100-continue")], b"{}")[:-2])
+    assert client.read_response("HEAD").status == 100
     return client
 
 
 @pytest.mark.parametrize(("path", "status"), [("/v3/kv/txn", 400), ("/v1/txn", 401)])
 def test_anonymous_request_is_rejected_if_auth_is_enabled_before_body_arrives(
-    node: RestNode, rpc: Grpc, path: str, status: int
+    node: RestNode, rpc: GrpcClient, path: str, status: int
 ) -> None:
-    with begin(node, path) as client:
+    with start_request(node, path) as client:
         rpc("AuthEnable")
         client.send(b"{}")
-        assert client.reply().status == status
+        assert client.read_response().status == status
 
 
 def test_oldest_incomplete_login_is_evicted_at_anonymous_call_limit(
     node: RestNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("raftkv.etcd.api.server._MAX_ANONYMOUS_CALLS", 1)
-    with begin(node, "/v3/auth/authenticate") as oldest, begin(node, "/v3/auth/authenticate"):
-        assert oldest.reply().status == 429
+    with start_request(node, "/v3/auth/authenticate") as oldest, start_request(node, "/v3/auth/authenticate"):
+        assert oldest.read_response().status == 429
 
 
 def test_txn_permission_check_scans_lease_once_and_skips_permitted_keys(
-    node: RestNode, rpc: Grpc, monkeypatch: pytest.MonkeyPatch
+    node: RestNode, rpc: GrpcClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     rpc("LeaseGrant", **LEASE)
     rpc("AuthEnable")
@@ -187,7 +194,7 @@ def test_txn_permission_check_scans_lease_once_and_skips_permitted_keys(
     )
 
 
-def test_rapid_logins_reuse_token_until_password_changes(node: RestNode, rpc: Grpc) -> None:
+def test_rapid_logins_reuse_token_until_password_changes(node: RestNode, rpc: GrpcClient) -> None:
     rpc("AuthEnable")
     names = ["reader", "writer"] * 3
     tokens = {rpc("Authenticate", name=name, password="pw").token for name in names}
@@ -198,16 +205,16 @@ def test_rapid_logins_reuse_token_until_password_changes(node: RestNode, rpc: Gr
 
 
 @pytest.mark.parametrize("node", [{"max_watches": 4}], indirect=True)
-def test_stream_and_lease_limits_apply_per_user(rpc: Grpc, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_stream_and_lease_limits_apply_per_user(rpc: GrpcClient, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("raftkv.state_machine.engine.txn.MAX_LEASES", 4)
     rpc("AuthEnable")
     log_in(rpc, "both")
     leases = [rpc("LeaseGrant", TTL=600).ID for _ in range(2)]
     streams = [rpc.stream("Watch", {"create_request": KEY}) for _ in range(2)]
     assert all(next(stream).created for stream in streams)
-    assert "share of the streams" in error_of(rpc, "Watch", {"create_request": KEY})
-    assert "share of the leases" in error_of(rpc, "LeaseGrant", {"TTL": 600})
+    assert "share of the streams" in call_for_error(rpc, "Watch", {"create_request": KEY})
+    assert "share of the leases" in call_for_error(rpc, "LeaseGrant", {"TTL": 600})
     log_in(rpc, "writer")
     assert rpc("LeaseGrant", TTL=600).ID not in leases
     log_in(rpc, "reader")
-    assert not error_of(rpc, "Watch", {"create_request": KEY})
+    assert not call_for_error(rpc, "Watch", {"create_request": KEY})

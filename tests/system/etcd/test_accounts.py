@@ -15,14 +15,14 @@ from raftkv.database.auth.permissions import Action, Permission
 from raftkv.state_machine.commands.commands import encode
 from raftkv.state_machine.commands.operations import Put, Txn
 from tests.support.api.node import RestNode
-from tests.support.etcd.grpc_client import Grpc, fails
-from tests.support.etcd.servers import Server
+from tests.support.etcd.grpc_client import GrpcClient, raises_rpc_error
+from tests.support.etcd.servers import GatewayClient
 
 NO_PASSWORD = {"options": {"no_password": True}}
 
 
 def test_account_names_with_special_characters_are_usable_in_grpc_and_rest(
-    gateway: Server, rpc: Grpc
+    gateway: GatewayClient, rpc: GrpcClient
 ) -> None:
     names = ["ada", "ada~1", "ada@example.com", "system:node:a", "a b/c?%41", "\N{SNOWMAN}" * 256]
     for name in (*names, "root"):
@@ -37,28 +37,30 @@ def test_account_names_with_special_characters_are_usable_in_grpc_and_rest(
             rpc.metadata["token"] = tokens[name]
             assert rpc("UserGet", name=name).roles == [name] == [admin.roles.get(name).name]
             admin.users.delete(name)
-            with fails("UNAUTHENTICATED", "invalid auth token"):
+            with raises_rpc_error("UNAUTHENTICATED", "invalid auth token"):
                 rpc("UserGet", name=name)
 
 
 @pytest.mark.parametrize("name", ["a\n", "\0", "a\x1b", "\x9b", "a" * 257])
 def test_account_name_that_is_too_long_or_has_control_characters_is_rejected(
-    gateway: Server, rpc: Grpc, name: str
+    gateway: GatewayClient, rpc: GrpcClient, name: str
 ) -> None:
-    with fails("INVALID_ARGUMENT", "no control characters"):
+    with raises_rpc_error("INVALID_ARGUMENT", "no control characters"):
         rpc("UserAdd", name=name, **NO_PASSWORD)
-    with fails("INVALID_ARGUMENT", "no control characters"):
+    with raises_rpc_error("INVALID_ARGUMENT", "no control characters"):
         rpc("RoleAdd", name=name)
     assert gateway.send(f"/v1/users/{quote(name)}", {}, "PUT")[0] == 400
 
 
-def test_user_name_is_rejected_with_invalid_utf8_in_url_or_colon_in_basic_auth(gateway: Server) -> None:
+def test_user_name_is_rejected_with_invalid_utf8_in_url_or_colon_in_basic_auth(
+    gateway: GatewayClient,
+) -> None:
     assert gateway.send("/v1/users/%FF", {}, "PUT")[0] == 400
     with pytest.raises(ValueError, match="use a token"):
         Client(gateway.url, user="system:node", password="password")
 
 
-def test_empty_transaction_needs_no_permission(gateway: Server, rpc: Grpc) -> None:
+def test_empty_transaction_needs_no_permission(gateway: GatewayClient, rpc: GrpcClient) -> None:
     for name in ("ada", "root"):
         rpc("RoleAdd", name=name)
         rpc("UserAdd", name=name, **NO_PASSWORD)
@@ -66,11 +68,13 @@ def test_empty_transaction_needs_no_permission(gateway: Server, rpc: Grpc) -> No
     rpc.metadata["token"] = gateway.call("/v1/tokens", user="ada")["token"]
     rpc("AuthEnable")
     assert rpc("Txn").succeeded
-    with fails("PERMISSION_DENIED", ""):
+    with raises_rpc_error("PERMISSION_DENIED", ""):
         rpc("Txn", compare=[{"key": b"k"}])
 
 
-def test_account_changes_advance_auth_revision_but_not_store_revision(node: RestNode, rpc: Grpc) -> None:
+def test_account_changes_advance_auth_revision_but_not_store_revision(
+    node: RestNode, rpc: GrpcClient
+) -> None:
     rpc("RoleAdd", name="app")
     rpc("UserAdd", name="ada", **NO_PASSWORD)
     for _ in range(2):
@@ -82,7 +86,7 @@ def test_account_changes_advance_auth_revision_but_not_store_revision(node: Rest
 
 @pytest.mark.parametrize("key_bytes", [1, 2_000])
 def test_concurrent_role_updates_lose_no_permissions(
-    node: RestNode, rpc: Grpc, key_bytes: int, monkeypatch: pytest.MonkeyPatch
+    node: RestNode, rpc: GrpcClient, key_bytes: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     rpc("RoleAdd", name="app")
     accounts = node.service.database.accounts

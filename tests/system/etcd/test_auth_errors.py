@@ -14,9 +14,9 @@ import pytest
 
 from raftkv import Node
 from tests.support.certificates import user_files
-from tests.support.etcd.grpc_client import Grpc, fails
-from tests.support.etcd.servers import etcd
-from tests.support.server.embedded import requiring
+from tests.support.etcd.grpc_client import GrpcClient, raises_rpc_error
+from tests.support.etcd.servers import run_etcd
+from tests.support.server.embedded import make_client_cert_configs
 from tests.support.waiting import DEADLINE_S
 
 Call = tuple[str, dict[str, Any]]
@@ -24,7 +24,7 @@ KEY = {"key": b"k"}
 LEASE = {"ID": 1}
 ALL = {"key": b"\0", "range_end": b"\0"}
 USERS = {"reader": "READ", "writer": "WRITE"}
-SET_UP: list[Call] = [
+SETUP_CALLS: list[Call] = [
     ("Authenticate", {"name": "root"}),
     ("AuthEnable", {}),
     *[("UserAdd", {"name": name, "password": "pw"}) for name in ("root", "gone", "changed", *USERS)],
@@ -75,16 +75,16 @@ CALLS: list[Call] = [
 ]
 
 
-def outcome(rpc: Grpc, name: str, request: dict[str, Any]) -> str:
+def outcome(rpc: GrpcClient, name: str, request: dict[str, Any]) -> str:
     try:
         return getattr(next(rpc.stream(name, request)), "cancel_reason", "") or "OK"
     except grpc.RpcError as error:
         return f"{error.code().name} {error.details()}"
 
 
-def set_up(rpc: Grpc) -> tuple[list[str], dict[str, str]]:
+def set_up(rpc: GrpcClient) -> tuple[list[str], dict[str, str]]:
     """Create the accounts, and return the outcomes of the setup calls and a token for each kind of user."""
-    results = [f"{call}: {outcome(rpc, *call)}" for call in SET_UP]
+    results = [f"{call}: {outcome(rpc, *call)}" for call in SETUP_CALLS]
     tokens = {"anonymous": "", "forged": "x"}
     for name in ("gone", "changed", "root"):
         tokens[name] = rpc("Authenticate", name=name, password="pw").token
@@ -96,7 +96,7 @@ def set_up(rpc: Grpc) -> tuple[list[str], dict[str, str]]:
     return results, tokens
 
 
-def outcomes(rpc: Grpc) -> list[str]:
+def collect_outcomes(rpc: GrpcClient) -> list[str]:
     results, tokens = set_up(rpc)
     for user, token in tokens.items():
         rpc.metadata = {"token": token} if token else {}
@@ -110,12 +110,12 @@ def _cheap_passwords(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("raftkv.database.auth.passwords._SCRYPT_N", 2)
 
 
-def test_auth_error_codes_and_messages_match_real_etcd(tmp_path: Path, rpc: Grpc) -> None:
-    with etcd(tmp_path / "etcd") as server, (real := Grpc(server.port)).channel:
-        assert outcomes(rpc) == outcomes(real)
+def test_auth_error_codes_and_messages_match_real_etcd(tmp_path: Path, rpc: GrpcClient) -> None:
+    with run_etcd(tmp_path / "etcd") as server, (real := GrpcClient(server.port)).channel:
+        assert collect_outcomes(rpc) == collect_outcomes(real)
 
 
-def test_maintenance_lease_and_watch_calls_follow_etcd_3_6_auth_rules(rpc: Grpc) -> None:
+def test_maintenance_lease_and_watch_calls_follow_etcd_3_6_auth_rules(rpc: GrpcClient) -> None:
     rows = [  # with the users that are allowed, besides root
         *[(name, {}, "reader writer") for name in ("Status", "MemberList", "Alarm")],
         *[(name, {}, "") for name in ("Defragment", "HashKV", "Snapshot")],
@@ -137,7 +137,7 @@ def test_maintenance_lease_and_watch_calls_follow_etcd_3_6_auth_rules(rpc: Grpc)
             assert outcome(rpc, name, request) == expected, (user, name)
 
 
-def test_login_error_is_same_for_passwordless_and_unknown_user(rpc: Grpc) -> None:
+def test_login_error_is_same_for_passwordless_and_unknown_user(rpc: GrpcClient) -> None:
     rpc("UserAdd", name="certified", options={"no_password": True})
     set_up(rpc)
     assert len({outcome(rpc, "Authenticate", {"name": name}) for name in ("certified", "nobody")}) == 1
@@ -147,12 +147,12 @@ async def test_client_certificate_for_unknown_user_gets_permission_denied(tmp_pa
     """After "invalid auth token", Go's client would try to log in again."""
     ca, cert, key = (path.read_bytes() for path in user_files())
     (file := tmp_path / "root.token").write_text("0123456789abcdef" * 2)
-    (config,) = requiring(tmp_path, root_token_file=file)
+    (config,) = make_client_cert_configs(tmp_path, root_token_file=file)
     async with Node(config) as node, node.client() as client:
         await client.ready(timeout=DEADLINE_S)
         with (
             grpc.secure_channel(str(config.listen), grpc.ssl_channel_credentials(ca, key, cert)) as channel,
-            fails("PERMISSION_DENIED", "etcdserver: permission denied"),
+            raises_rpc_error("PERMISSION_DENIED", "etcdserver: permission denied"),
         ):
             read = channel.unary_unary("/etcdserverpb.KV/Range")
             await asyncio.to_thread(read, b"\x0a\x01k", timeout=DEADLINE_S)

@@ -11,8 +11,8 @@ from raftkv.errors import NoQuorum, Outcome, RaftkvError, ShuttingDown, TimedOut
 from raftkv.etcd.formats.messages import DESCRIPTOR_POOL
 from raftkv.state_machine.commands import steps
 from tests.support.api.node import RestNode
-from tests.support.etcd.grpc_client import METHODS, Grpc, fails
-from tests.support.etcd.servers import Server
+from tests.support.etcd.grpc_client import METHODS, GrpcClient, raises_rpc_error
+from tests.support.etcd.servers import GatewayClient
 from tests.support.state_machine.encoded import encode_put, encode_step
 from tests.support.waiting import DEADLINE_S
 
@@ -24,20 +24,20 @@ def fill(node: RestNode, keys: int, value: bytes = b"v") -> None:
     node.store.apply_writes([(b"%06d" % number, value, None) for number in range(keys)])
 
 
-def test_declared_methods_have_handlers_and_unknown_method_is_unimplemented(rpc: Grpc) -> None:
+def test_declared_methods_have_handlers_and_unknown_method_is_unimplemented(rpc: GrpcClient) -> None:
     files = [
         DESCRIPTOR_POOL.FindFileByName(f"{name}.proto")
         for name in ("store", "administration", "locks", "elections")
     ]
     services = [service for file in files for service in file.services_by_name.values()]
     assert {method.name for service in services for method in service.methods} == set(METHODS)
-    with fails("UNIMPLEMENTED", "unknown method Rename for service etcdserverpb.KV"):
+    with raises_rpc_error("UNIMPLEMENTED", "unknown method Rename for service etcdserverpb.KV"):
         rpc.channel.unary_unary("/etcdserverpb.KV/Rename")(b"")
 
 
 @pytest.mark.parametrize("chosen", [0, -5])
 def test_grpc_and_rest_apis_share_keys_and_leases(
-    node: RestNode, gateway: Server, rpc: Grpc, chosen: int
+    node: RestNode, gateway: GatewayClient, rpc: GrpcClient, chosen: int
 ) -> None:
     events = rpc.stream("Watch", WATCH)
     assert next(events).created
@@ -66,12 +66,12 @@ def test_grpc_and_rest_apis_share_keys_and_leases(
     ],
 )
 def test_write_error_is_reported_as_retryable_only_if_write_was_not_applied(
-    node: RestNode, rpc: Grpc, error: RaftkvError, text: str, code: int
+    node: RestNode, rpc: GrpcClient, error: RaftkvError, text: str, code: int
 ) -> None:
     node.service.propose_error = error
-    with fails("UNAVAILABLE", text):
+    with raises_rpc_error("UNAVAILABLE", text):
         rpc("Put", key=b"k")
-    with Server(node.port).open("kv/put", {"key": b"k"}) as response:
+    with GatewayClient(node.port).open("kv/put", {"key": b"k"}) as response:
         assert (response.status, response.headers["Connection"], json.load(response)["code"]) == (
             503,
             "close",
@@ -79,13 +79,13 @@ def test_write_error_is_reported_as_retryable_only_if_write_was_not_applied(
         )
 
 
-def test_leader_loss_closes_only_streams_that_require_leader(node: RestNode, rpc: Grpc) -> None:
+def test_leader_loss_closes_only_streams_that_require_leader(node: RestNode, rpc: GrpcClient) -> None:
     lenient = rpc.stream("Watch", WATCH)
     rpc.metadata["hasleader"] = "true"
     strict = rpc.stream("Watch", WATCH)
     assert next(lenient).created == next(strict).created
     node.service.staleness = 4_000
-    with fails("UNAVAILABLE", "etcdserver: no leader"):
+    with raises_rpc_error("UNAVAILABLE", "etcdserver: no leader"):
         next(strict)
     node.service.staleness = 0
     rpc("Put", key=b"k")
@@ -93,7 +93,7 @@ def test_leader_loss_closes_only_streams_that_require_leader(node: RestNode, rpc
 
 
 def test_graceful_shutdown_closes_streams_and_removes_lock_waiters(
-    node: RestNode, gateway: Server, rpc: Grpc
+    node: RestNode, gateway: GatewayClient, rpc: GrpcClient
 ) -> None:
     rpc("Lock", name=b"job")
     without_lease = rpc.stream("Lock", {"name": b"job"})
@@ -105,12 +105,12 @@ def test_graceful_shutdown_closes_streams_and_removes_lock_waiters(
         node.drain(DEADLINE_S).result()
         assert json.loads(response.readlines()[-1])["error"]["grpc_code"] == 14
     for stream in (waiter, without_lease, events):
-        with fails("UNAVAILABLE", ""):
+        with raises_rpc_error("UNAVAILABLE", ""):
             next(stream)
     assert len(node.store) == 1
 
 
-def test_abrupt_shutdown_fails_open_calls_with_unavailable(node: RestNode, rpc: Grpc) -> None:
+def test_abrupt_shutdown_fails_open_calls_with_unavailable(node: RestNode, rpc: GrpcClient) -> None:
     """The node closes without draining, as after a disk failure. UNAVAILABLE makes clients fail over."""
     rpc("Lock", name=b"job")
     waiter = rpc.stream("Lock", {"name": b"job"})
@@ -119,11 +119,11 @@ def test_abrupt_shutdown_fails_open_calls_with_unavailable(node: RestNode, rpc: 
     node.wait(lambda: len(node.store) == 2)
     node.close()
     for stream in (waiter, events):
-        with fails("UNAVAILABLE", ""):
+        with raises_rpc_error("UNAVAILABLE", ""):
             next(stream)
 
 
-def test_election_skips_cancelled_and_revoked_candidates(node: RestNode, rpc: Grpc) -> None:
+def test_election_skips_cancelled_and_revoked_candidates(node: RestNode, rpc: GrpcClient) -> None:
     calls = []
     for lease in range(1, 5):
         rpc("LeaseGrant", ID=lease, TTL=100)
@@ -133,7 +133,7 @@ def test_election_skips_cancelled_and_revoked_candidates(node: RestNode, rpc: Gr
     assert next(leaders).kv.key == next(calls[0]).leader.key == b"job/1"
     calls[2].cancel()
     rpc("LeaseRevoke", ID=2)
-    with fails("UNKNOWN", "session is expired"):
+    with raises_rpc_error("UNKNOWN", "session is expired"):
         next(calls[1])
     node.wait(lambda: len(node.store) == 2)
     released = rpc("Unlock", key=b"job/1").header.revision
@@ -141,7 +141,7 @@ def test_election_skips_cancelled_and_revoked_candidates(node: RestNode, rpc: Gr
     assert next(leaders).kv.key == b"job/4"
 
 
-def test_watch_progress_response_follows_all_earlier_events(node: RestNode, rpc: Grpc) -> None:
+def test_watch_progress_response_follows_all_earlier_events(node: RestNode, rpc: GrpcClient) -> None:
     fill(node, 5_000)
     request = {"create_request": ALL | {"start_revision": 1, "progress_notify": True}}
     stream = rpc.stream("Watch", request, {"progress_request": {}})
@@ -152,7 +152,7 @@ def test_watch_progress_response_follows_all_earlier_events(node: RestNode, rpc:
     assert revisions == list(range(2, message.header.revision + 1))
 
 
-def test_large_watch_response_is_fragmented_only_on_request(node: RestNode, rpc: Grpc) -> None:
+def test_large_watch_response_is_fragmented_only_on_request(node: RestNode, rpc: GrpcClient) -> None:
     fill(node, 3, bytes(1 << 20))
     request = ALL | {"start_revision": rpc("DeleteRange", **ALL).header.revision, "prev_kv": True}
     for fragment, expected in ((True, [(1, True), (1, True), (1, False)]), (False, [(3, False)])):
@@ -164,7 +164,7 @@ def test_large_watch_response_is_fragmented_only_on_request(node: RestNode, rpc:
 
 
 def test_large_range_is_read_in_full_and_deleted_in_single_revision(
-    node: RestNode, gateway: Server, rpc: Grpc
+    node: RestNode, gateway: GatewayClient, rpc: GrpcClient
 ) -> None:
     fill(node, keys := 3_500)
     newest_first = {"request_range": ALL | {"sort_target": "MOD", "sort_order": "DESCEND"}}
@@ -175,15 +175,15 @@ def test_large_range_is_read_in_full_and_deleted_in_single_revision(
     assert (deleted.deleted, deleted.header.revision) == (keys, response.header.revision + 1)
 
 
-def test_oversized_request_fails_with_resource_exhausted(rpc: Grpc) -> None:
-    with fails("RESOURCE_EXHAUSTED", "larger than max"):
+def test_oversized_request_fails_with_resource_exhausted(rpc: GrpcClient) -> None:
+    with raises_rpc_error("RESOURCE_EXHAUSTED", "larger than max"):
         rpc("Put", key=b"k", value=bytes(3 << 20))
 
 
-def test_exceeding_quota_blocks_puts_until_alarm_is_deactivated(node: RestNode, rpc: Grpc) -> None:
+def test_exceeding_quota_blocks_puts_until_alarm_is_deactivated(node: RestNode, rpc: GrpcClient) -> None:
     node.service.database.quota.limit_bytes = 100
     for size_bytes in (200, 1):
-        with fails("RESOURCE_EXHAUSTED", "database space exceeded"):
+        with raises_rpc_error("RESOURCE_EXHAUSTED", "database space exceeded"):
             rpc("Put", key=b"k", value=bytes(size_bytes))
     (alarm,) = rpc("Alarm").alarms
     rpc("Alarm", action="DEACTIVATE", memberID=alarm.memberID, alarm=alarm.alarm)
@@ -191,7 +191,7 @@ def test_exceeding_quota_blocks_puts_until_alarm_is_deactivated(node: RestNode, 
 
 
 def test_etcd_leases_block_sharding_and_sharded_store_rejects_etcd_calls(
-    node: RestNode, gateway: Server, rpc: Grpc
+    node: RestNode, gateway: GatewayClient, rpc: GrpcClient
 ) -> None:
     begin = encode_step("home", steps.BeginSharding, "g1", [])
     lease = rpc("LeaseGrant").ID
@@ -199,12 +199,12 @@ def test_etcd_leases_block_sharding_and_sharded_store_rejects_etcd_calls(
         node.run(node.service.propose(begin))
     rpc("LeaseRevoke", ID=lease)
     node.run(node.service.propose(begin))
-    with fails("FAILED_PRECONDITION", "needs a store with one group"):
+    with raises_rpc_error("FAILED_PRECONDITION", "needs a store with one group"):
         rpc("Put", key=b"k")
     assert "one group" in gateway.call("kv/range", key=b"k")["message"]
 
 
-def test_grpc_call_with_url_as_authority_header_is_accepted(node: RestNode, rpc: Grpc) -> None:
+def test_grpc_call_with_url_as_authority_header_is_accepted(node: RestNode, rpc: GrpcClient) -> None:
     options = [("grpc.default_authority", "http://127.0.0.1:2379")]
     with grpc.insecure_channel(f"127.0.0.1:{node.port}", options) as rpc.channel:
         assert [rpc("Put", key=b"k", value=bytes(size)).header.revision for size in (1, 99_000, 1)] == [
@@ -214,7 +214,7 @@ def test_grpc_call_with_url_as_authority_header_is_accepted(node: RestNode, rpc:
         ]
 
 
-def test_cancelled_lock_call_does_not_release_already_acquired_lock(node: RestNode, rpc: Grpc) -> None:
+def test_cancelled_lock_call_does_not_release_already_acquired_lock(node: RestNode, rpc: GrpcClient) -> None:
     """The client acquired the lock through another node while this node was lagging."""
     first = rpc("Lock", name=b"job").key
     waiter = rpc.stream("Lock", {"name": b"job", "lease": rpc("LeaseGrant", TTL=100).ID})
@@ -226,7 +226,7 @@ def test_cancelled_lock_call_does_not_release_already_acquired_lock(node: RestNo
     assert len(node.store) == 1
 
 
-def test_partial_watch_batch_header_has_revision_of_last_event(node: RestNode, rpc: Grpc) -> None:
+def test_partial_watch_batch_header_has_revision_of_last_event(node: RestNode, rpc: GrpcClient) -> None:
     fill(node, 100, bytes(40_000))
     stream = rpc.stream("Watch", {"create_request": ALL | {"start_revision": 1}})
     _ = next(stream)
@@ -235,7 +235,7 @@ def test_partial_watch_batch_header_has_revision_of_last_event(node: RestNode, r
 
 
 @pytest.mark.parametrize("node", [{"max_watch_stall_ms": 50}], indirect=True)
-def test_stalled_watch_is_closed_without_affecting_other_streams(node: RestNode, rpc: Grpc) -> None:
+def test_stalled_watch_is_closed_without_affecting_other_streams(node: RestNode, rpc: GrpcClient) -> None:
     """The watch is closed only because there is no memory budget for pausing it."""
     node.budget.max_paused_stream_bytes = 0
     other, unread = (rpc.stream("Watch", {"create_request": keys}) for keys in ({"key": b"k"}, ALL))
@@ -243,14 +243,14 @@ def test_stalled_watch_is_closed_without_affecting_other_streams(node: RestNode,
     for number in range(40):
         node.run(node.service.propose(encode_put(b"%d" % number, bytes(1 << 20))))
     node.wait(lambda: len(node.service.hub) == 1)
-    with fails("INTERNAL", ""):
+    with raises_rpc_error("INTERNAL", ""):
         list(unread)
     rpc("Put", key=b"k")
     assert next(other).events
     assert len(rpc("DeleteRange", **ALL, prev_kv=True).prev_kvs) == 41
 
 
-def test_watch_on_oversized_key_is_cancelled(rpc: Grpc) -> None:
+def test_watch_on_oversized_key_is_cancelled(rpc: GrpcClient) -> None:
     assert (
         "--max-key-bytes" in next(rpc.stream("Watch", {"create_request": {"key": b"k" * 65}})).cancel_reason
     )

@@ -13,14 +13,14 @@ from pathlib import Path
 import pytest
 
 from raftkv.etcd.api.calls import JSON_METHODS
-from tests.support.etcd.differential import PASSWORD, Both, Fields, both_servers
-from tests.support.etcd.workload import KEYS, Workload
+from tests.support.etcd.differential import PASSWORD, DifferentialHarness, Fields, run_both_servers
+from tests.support.etcd.workload import KEYS, EtcdWorkload
 from tests.support.scale import scaled
 
 pytestmark = pytest.mark.deep
 
 ALL = {"key": b"\0", "range_end": b"\0"}
-MANY = {"key": b"many/", "range_end": b"many0"}
+BULK_RANGE = {"key": b"many/", "range_end": b"many0"}
 LEASES = (7, 8, (1 << 63) - 2)  # when etcd 3.5.1 restarts, it loses negative ids and the largest one
 USERS = ("ada@example.com", "system:node:" + "b" * 200)
 ROLES = ("app", "Zoë's team/~ops")
@@ -29,10 +29,10 @@ MAX_OPERATIONS = 128
 MAX_REQUEST_BYTES = 3 << 19
 
 
-class Sequence(Workload):
+class DifferentialWorkload(EtcdWorkload):
     """A random workload that runs against both servers. Each public method is a step."""
 
-    def __init__(self, seed: int, both: Both) -> None:
+    def __init__(self, seed: int, both: DifferentialHarness) -> None:
         super().__init__(seed, LEASES)
         self._both = both
         self._call = both.call
@@ -67,7 +67,9 @@ class Sequence(Workload):
         self._call(JSON_METHODS[f"/v3/{path}"].grpc_path.rpartition("/")[2], request)
 
     def read_lease(self) -> None:
-        self._call("LeaseTimeToLive", {"ID": self.random.choice(LEASES), **self._some(0.7, keys=True)})
+        self._call(
+            "LeaseTimeToLive", {"ID": self.random.choice(LEASES), **self._sample_fields(0.7, keys=True)}
+        )
 
     def compact(self, revision: int = 0) -> None:
         # etcd cancels watches that haven't caught up. All watches catch up together, so wait for a new one.
@@ -79,8 +81,12 @@ class Sequence(Workload):
             self._compacted = revision
 
     def watch(self) -> None:
-        request = self._span() | self._some(0.4, prev_kv=True, fragment=True, start_revision=self._revision())
-        request |= self._some(0.2, watch_id=self.random.randrange(8), filters=[self.random.randrange(2)])
+        request = self._key_range() | self._sample_fields(
+            0.4, prev_kv=True, fragment=True, start_revision=self._revision()
+        )
+        request |= self._sample_fields(
+            0.2, watch_id=self.random.randrange(8), filters=[self.random.randrange(2)]
+        )
         self._watch(request)
 
     def _watch(self, request: Fields) -> None:
@@ -122,9 +128,13 @@ class Sequence(Workload):
         """Request responses large enough to be sent in chunks, including one at an old revision."""
         self._end_watches()
         for number in range(12):
-            self._call("Put", {"key": MANY["key"] + b"%d" % number, "value": self.random.randbytes(1 << 20)})
-        query = MANY | self._some(0.5, limit=10, sort_order="DESCEND", sort_target=self.random.choice([3, 4]))
-        delete = MANY | self._some(0.5, prev_kv=True)
+            self._call(
+                "Put", {"key": BULK_RANGE["key"] + b"%d" % number, "value": self.random.randbytes(1 << 20)}
+            )
+        query = BULK_RANGE | self._sample_fields(
+            0.5, limit=10, sort_order="DESCEND", sort_target=self.random.choice([3, 4])
+        )
+        delete = BULK_RANGE | self._sample_fields(0.5, prev_kv=True)
         operations = [{"request_range": query}, {"request_delete_range": delete}]
         self._call("Txn", {"success": operations[: self.random.choice([1, 2])]})
         self._call("DeleteRange", delete)
@@ -138,7 +148,7 @@ class Sequence(Workload):
         def txn() -> Fields:
             return {
                 "compare": [self._compare() for _ in range(count)],
-                "success": [{"request_range": self._span()} for _ in range(count)],
+                "success": [{"request_range": self._key_range()} for _ in range(count)],
                 "failure": [{"request_delete_range": self._delete()} for _ in range(count)],
             }
 
@@ -148,27 +158,30 @@ class Sequence(Workload):
     def many_keys(self, count: int, key_bytes: int, value_bytes: int) -> None:
         """Write, read and delete ``count`` keys."""
         lease = self.random.choice([0, 99, 99])
-        keys = [MANY["key"] + self.random.randbytes(key_bytes) for _ in range(count)]
+        keys = [BULK_RANGE["key"] + self.random.randbytes(key_bytes) for _ in range(count)]
         self._call("LeaseGrant", {"ID": 99, "TTL": 1000})
         for offset in range(0, count, MAX_OPERATIONS):
             put = {"value": self.random.randbytes(value_bytes), "lease": lease}
             puts = [{"request_put": put | {"key": key}} for key in keys[offset : offset + MAX_OPERATIONS]]
             assert self._call("Txn", {"success": puts})
         written = self._both.revision
-        self._call("Range", MANY | self._some(0.5, limit=count - 1, sort_order="DESCEND"))
+        self._call("Range", BULK_RANGE | self._sample_fields(0.5, limit=count - 1, sort_order="DESCEND"))
         self._call("LeaseTimeToLive", {"ID": 99, "keys": True})
-        delete = MANY | self._some(0.5, prev_kv=True)
+        delete = BULK_RANGE | self._sample_fields(0.5, prev_kv=True)
         deletions: list[tuple[str, Fields]] = [
             ("DeleteRange", delete),
             (
                 "Txn",
-                {"compare": [MANY], "failure": [{"request_range": MANY}, {"request_delete_range": delete}]},
+                {
+                    "compare": [BULK_RANGE],
+                    "failure": [{"request_range": BULK_RANGE}, {"request_delete_range": delete}],
+                },
             ),
             ("LeaseRevoke", {"ID": 99}),
         ]
         for name, request in self.random.sample(deletions, len(deletions)):
             self._call(name, request)
-        self._call("Range", MANY | {"revision": written})
+        self._call("Range", BULK_RANGE | {"revision": written})
         self.compact(self._both.revision)  # or later steps would sort more than six keys
 
     # -- locks and elections -------------------------------------------------------------------------------
@@ -199,7 +212,7 @@ class Sequence(Workload):
     def _keys(self) -> Fields:
         """A key, or a range with both ends."""
         key, end = sorted(self.random.sample(KEYS, 2))
-        return {"key": key, **self._some(0.6, range_end=end)}
+        return {"key": key, **self._sample_fields(0.6, range_end=end)}
 
     def manage_accounts(self) -> None:
         user = self.random.choice((*USERS, "guest"))
@@ -227,10 +240,10 @@ class Sequence(Workload):
         put = {"key": self.random.choice(KEYS), "value": self._value()}
         branches = {"success": [{"request_put": put}], "failure": [{"request_range": self._keys()}]}
         calls: list[tuple[str, Fields]] = [
-            ("Range", self._keys() | self._some(0.3, revision=self._revision(), count_only=True)),
-            ("Put", put | self._some(0.3, prev_kv=True, lease=self.random.choice(LEASES))),
-            ("DeleteRange", self._keys() | self._some(0.3, prev_kv=True)),
-            ("Txn", self._some(0.6, compare=[self._keys()], **branches)),
+            ("Range", self._keys() | self._sample_fields(0.3, revision=self._revision(), count_only=True)),
+            ("Put", put | self._sample_fields(0.3, prev_kv=True, lease=self.random.choice(LEASES))),
+            ("DeleteRange", self._keys() | self._sample_fields(0.3, prev_kv=True)),
+            ("Txn", self._sample_fields(0.6, compare=[self._keys()], **branches)),
         ]
         name, request = self.random.choice(calls)
         user = self.random.choice([*USERS * 4, "stranger"])
@@ -244,7 +257,7 @@ class Sequence(Workload):
 
 
 def test_watches_near_compacted_revision_match_etcd_after_restart_from_snapshot(tmp_path: Path) -> None:
-    with both_servers(tmp_path) as both:
+    with run_both_servers(tmp_path) as both:
         for _ in range(5):
             both.call("Put", {"key": b"k"})
         both.call("Compact", {"revision": 4})
@@ -257,8 +270,8 @@ def test_watches_near_compacted_revision_match_etcd_after_restart_from_snapshot(
 
 @pytest.mark.parametrize("seed", range(scaled(1)))
 def test_random_grpc_calls_get_same_responses_and_events_as_etcd(tmp_path: Path, seed: int) -> None:
-    with both_servers(tmp_path) as both:
-        steps = Sequence(seed, both)
+    with run_both_servers(tmp_path) as both:
+        steps = DifferentialWorkload(seed, both)
         for _ in range(2):  # without credentials, and with them
             steps.run(
                 {

@@ -10,11 +10,11 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.etcd.servers import etcd, program, raftkv, without_ids
+from tests.support.etcd.servers import find_etcd_binary, run_etcd, run_raftkv, strip_ids
 
 pytestmark = pytest.mark.deep
 
-IGNORED = {
+NORMALIZATIONS = {
     r'\{"level":.*\n': "",  # the client's own log
     r"127\.0\.0\.1:\d+": "ADDRESS",
     r"\b[0-9a-f]{13,16}\b": "ID",
@@ -26,11 +26,11 @@ IGNORED = {
 @pytest.mark.parametrize("version", ["3.4", "3.5"])
 def test_etcdctl_prints_same_output_for_raftkv_and_etcd(tmp_path: Path, version: str) -> None:
     outputs = []
-    for start in (etcd, raftkv):
+    for start in (run_etcd, run_raftkv):
         (directory := tmp_path / start.__name__).mkdir()
         with start(directory / "data") as server, start(directory / "mirror") as mirror:
             names = {
-                "ETCDCTL": program("etcdctl", version),
+                "ETCDCTL": find_etcd_binary("etcdctl", version),
                 "VERSION": version,
                 "URL": server.url,
                 "MIRROR": mirror.url,
@@ -40,8 +40,8 @@ def test_etcdctl_prints_same_output_for_raftkv_and_etcd(tmp_path: Path, version:
                 command, cwd=directory, env=os.environ | names, capture_output=True, text=True, check=False
             ).stdout
         assert text.endswith("the end\n"), text[-2000:]
-        for pattern, replacement in IGNORED.items():
+        for pattern, replacement in NORMALIZATIONS.items():
             text = re.sub(pattern, replacement, text)
-        outputs.append(without_ids(text).splitlines())
+        outputs.append(strip_ids(text).splitlines())
     difference = "\n".join(difflib.unified_diff(*outputs, "etcd", "raftkv", lineterm=""))
     assert not difference, difference

@@ -10,11 +10,11 @@ from typing import Any
 import aiohttp
 import pytest
 
-from tests.support.etcd.servers import Server, encoded, etcd, raftkv, without_ids
-from tests.support.etcd.workload import Workload
+from tests.support.etcd.servers import GatewayClient, encode_body, run_etcd, run_raftkv, strip_ids
+from tests.support.etcd.workload import EtcdWorkload
 from tests.support.waiting import DEADLINE_S
 
-Pair = tuple[Server, Server]
+Pair = tuple[GatewayClient, GatewayClient]
 ALL = {"key": b"\0", "range_end": b"\0"}
 PUT = {"request_put": {"key": b"a"}}
 LEADER = {"name": b"e", "key": b"e/4b", "rev": 2, "lease": 75}
@@ -92,7 +92,7 @@ REQUESTS: list[tuple[Any, ...]] = [
 
 @pytest.fixture
 def both(tmp_path: Path) -> Iterator[Pair]:
-    with raftkv(tmp_path / "raftkv") as ours, etcd(tmp_path / "etcd") as theirs:
+    with run_raftkv(tmp_path / "raftkv") as ours, run_etcd(tmp_path / "etcd") as theirs:
         yield ours, theirs
 
 
@@ -105,7 +105,7 @@ def test_malformed_and_edge_case_requests_get_same_responses_as_etcd(both: Pair)
 @pytest.mark.deep
 @pytest.mark.parametrize("seed", [1, 2])
 def test_random_json_requests_get_same_responses_and_hashes_as_etcd(both: Pair, seed: int) -> None:
-    workload = Workload(seed)
+    workload = EtcdWorkload(seed)
     for step in range(1500):
         request = workload.request()
         ours, theirs = (server.send(*request) for server in both)
@@ -138,13 +138,13 @@ async def test_websocket_watch_sends_same_messages_as_etcd(both: Pair) -> None:
         (create(**ALL, start_revision=2), 2),
     ]
 
-    async def messages(server: Server) -> list[list[str]]:
+    async def messages(server: GatewayClient) -> list[list[str]]:
         received = []
         async with aiohttp.ClientSession() as session, session.ws_connect(f"{server.url}/v3/watch") as socket:
             for (path, body), count in steps:
-                server.call(path, **body) if path else await socket.send_str(encoded(body).decode())
+                server.call(path, **body) if path else await socket.send_str(encode_body(body).decode())
                 received.append(
-                    sorted([without_ids(await socket.receive_str(timeout=DEADLINE_S)) for _ in range(count)])
+                    sorted([strip_ids(await socket.receive_str(timeout=DEADLINE_S)) for _ in range(count)])
                 )
         return received
 
@@ -155,10 +155,10 @@ def test_multiple_watch_requests_in_single_body_get_same_chunks_as_etcd(both: Pa
     body = '{"create_request":{"key":"YQ==","x":"}\\""}}\n{"create_request":{"key":"Yg=="}}'
     body += ' {"cancel_request":{}}'
 
-    def lines(server: Server) -> list[str]:
+    def lines(server: GatewayClient) -> list[str]:
         with server.open("watch", body) as response:
             chunks = [response.read1() for _ in range(3)]
             server.call("kv/put", key=b"b")
-            return [without_ids(chunk.decode()) for chunk in (*chunks, response.read1())]
+            return [strip_ids(chunk.decode()) for chunk in (*chunks, response.read1())]
 
     assert lines(both[0]) == lines(both[1])

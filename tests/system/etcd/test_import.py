@@ -19,22 +19,22 @@ from raftkv.cli import main
 from raftkv.launcher import PROGRAM, reserve_ports
 from raftkv.testing import LocalCluster
 from tests.support.certificates import node_files, user_files
-from tests.support.etcd.imports import content, revision_of, run_import
-from tests.support.etcd.servers import VERSIONS, Server, etcd, program, raftkv
-from tests.support.etcd.workload import LEASES, Workload
-from tests.support.scale import spread_rows
-from tests.support.server.embedded import requiring
+from tests.support.etcd.imports import fingerprint_store, get_revision, run_import
+from tests.support.etcd.servers import VERSIONS, GatewayClient, find_etcd_binary, run_etcd, run_raftkv
+from tests.support.etcd.workload import LEASES, EtcdWorkload
+from tests.support.scale import sample_case_rows
+from tests.support.server.embedded import make_client_cert_configs
 from tests.support.waiting import DEADLINE_S, block_until
 
 
-def fill(server: Server, seed: int) -> None:
+def fill(server: GatewayClient, seed: int) -> None:
     """Write test data, including keys unsorted within a revision and a revision larger than one batch."""
     for prefix in (b"kept", b"gone1", b"gone2"):
         puts = [{"request_put": {"key": b"x/%b/%d/%d" % (prefix, seed, -at)}} for at in range(2500)]
         assert server.call("kv/txn", success=puts)["succeeded"]
     server.call("kv/deleterange", key=b"x/gone", range_end=b"x/h")
     server.call("kv/put", key=b"x/large", value=bytes(1_570_000))
-    workload = Workload(seed)
+    workload = EtcdWorkload(seed)
     for _ in range(200):
         path, body = workload.request(compacts=False)
         if "xff\\xff" not in str(body):  # skip requests that could delete the keys above
@@ -42,7 +42,7 @@ def fill(server: Server, seed: int) -> None:
 
 
 @contextmanager
-def following(source: Server, endpoints: str, *options: str) -> Iterator[subprocess.Popen[str]]:
+def live_import(source: GatewayClient, endpoints: str, *options: str) -> Iterator[subprocess.Popen[str]]:
     command = [*PROGRAM, "import", "etcd", source.url, "--endpoints", endpoints, *options]
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True) as process:
         try:
@@ -66,38 +66,38 @@ def test_snapshot_round_trip_between_etcd_and_raftkv_preserves_content(tmp_path:
     file = tmp_path / "etcd.db"
     back = tmp_path / "raftkv.db"
     budget = "--work-budget=64000"  # for the transactions of ``fill``
-    with etcd(tmp_path / "old", version) as old, raftkv(tmp_path / "new", budget) as new:
+    with run_etcd(tmp_path / "old", version) as old, run_raftkv(tmp_path / "new", budget) as new:
         fill(old, 1)
-        old.call("kv/compaction", revision=revision_of(old) - 10, physical=True)
+        old.call("kv/compaction", revision=get_revision(old) - 10, physical=True)
         fill(old, 2)
         old.etcdctl("snapshot", "save", str(file))
         assert (result := run_import(new, "etcd-snapshot", file)).returncode == 0, result.stderr
-        assert content(new) == content(old)
+        assert fingerprint_store(new) == fingerprint_store(old)
         assert "is in use" in run_import(new, "etcd-snapshot", file).stderr
         for server in (old, new):
             fill(server, 3)
             for lease in LEASES:  # see findings/etcd-restart-loses-leases.sh
                 server.call("lease/revoke", ID=lease)
             server.call("lease/grant", ID=8, TTL=500)
-        assert content(new) == (expected := content(old))
+        assert fingerprint_store(new) == (expected := fingerprint_store(old))
         new.etcdctl("snapshot", "save", str(back))
-    with raftkv(tmp_path / "third") as third:
+    with run_raftkv(tmp_path / "third") as third:
         assert run_import(third, "etcd-snapshot", back).returncode == 0
-        assert content(third) == expected
+        assert fingerprint_store(third) == expected
     for arguments in (["status"], ["restore", f"--data-dir={tmp_path / 'restored'}"]):
-        subprocess.run([program("etcdctl", version), "snapshot", *arguments, back], check=True)
-    with etcd(tmp_path / "restored", version) as restored:
-        assert content(restored) == expected
+        subprocess.run([find_etcd_binary("etcdctl", version), "snapshot", *arguments, back], check=True)
+    with run_etcd(tmp_path / "restored", version) as restored:
+        assert fingerprint_store(restored) == expected
 
 
 @pytest.mark.parametrize("version", VERSIONS)
 @pytest.mark.deep
 def test_live_import_matches_source_after_leader_crash(tmp_path: Path, version: str) -> None:
-    with etcd(tmp_path / "old", version) as old, LocalCluster(directory=tmp_path / "new") as cluster:
+    with run_etcd(tmp_path / "old", version) as old, LocalCluster(directory=tmp_path / "new") as cluster:
         fill(old, 1)
-        with following(old, cluster.endpoints) as process:
+        with live_import(old, cluster.endpoints) as process:
             leader = cluster.leader()
-            new = Server(leader.port)
+            new = GatewayClient(leader.port)
             assert "read-only" in new.call("kv/put", key=b"k")["message"]
             assert new.send("/v1/kv/k", method="PUT")[0] == 409
             assert new.send("/v1/snapshot")[0] == 200
@@ -105,18 +105,20 @@ def test_live_import_matches_source_after_leader_crash(tmp_path: Path, version: 
             fill(old, 2)
             leader.start()
             cluster.wait_ready()
-            block_until(lambda: revision_of(new) == revision_of(old))
-            old.call("kv/compaction", revision=revision_of(old) - 10, physical=True)
+            block_until(lambda: get_revision(new) == get_revision(old))
+            old.call("kv/compaction", revision=get_revision(old) - 10, physical=True)
             old.call("lease/grant", TTL=500)
             old.call("kv/put", key=b"last")
             switch_over(process)
-        assert [content(Server(node.port)) for node in cluster.nodes] == [content(old)] * 3
+        assert [fingerprint_store(GatewayClient(node.port)) for node in cluster.nodes] == [
+            fingerprint_store(old)
+        ] * 3
         assert new.send("kv/put", {"key": b"k"}) == old.send("kv/put", {"key": b"k"})
 
 
 @pytest.mark.deep
 def test_import_fails_and_identifies_oversized_key(tmp_path: Path) -> None:
-    with etcd(tmp_path / "old") as old, raftkv(tmp_path / "new") as new:
+    with run_etcd(tmp_path / "old") as old, run_raftkv(tmp_path / "new") as new:
         old.call("kv/put", key=b"long/" + b"k" * 5_000)
         result = run_import(new, "etcd", old.url)
         assert result.returncode == 1
@@ -126,26 +128,26 @@ def test_import_fails_and_identifies_oversized_key(tmp_path: Path) -> None:
 
 @pytest.mark.deep
 def test_interrupted_import_resumes_and_blocks_writes_until_finished(tmp_path: Path) -> None:
-    with etcd(tmp_path / "old") as old, raftkv(tmp_path / "new") as new:
+    with run_etcd(tmp_path / "old") as old, run_raftkv(tmp_path / "new") as new:
         for seed in (1, 2):
             fill(old, seed)
-            with following(old, new.url):
+            with live_import(old, new.url):
                 pass
         assert "raftkv import finish" in new.call("kv/put", key=b"k")["message"]
         assert run_import(new, "finish").returncode == 0
-        assert content(new) == content(old)
+        assert fingerprint_store(new) == fingerprint_store(old)
         assert "header" in new.call("kv/put", key=b"k")
 
 
 @pytest.mark.deep
 def test_imported_users_keep_passwords_and_permissions(tmp_path: Path) -> None:
     root = "--user=root:secret"
-    with etcd(tmp_path / "old") as old, raftkv(tmp_path / "new") as new:
+    with run_etcd(tmp_path / "old") as old, run_raftkv(tmp_path / "new") as new:
         for line in ("put a 1", "del a", "compaction 3", "user add root:secret", "auth enable"):
             old.etcdctl(*line.split())
         assert "--etcd-user" in run_import(new, "etcd", old.url).stderr
-        with following(old, new.url, "--etcd-user", "root:secret") as process:
-            assert revision_of(new) == 3  # although no remaining key has this revision
+        with live_import(old, new.url, "--etcd-user", "root:secret") as process:
+            assert get_revision(new) == 3  # although no remaining key has this revision
             for line in (
                 f"user add ada:{'x' * 80}",
                 "role add app",
@@ -168,7 +170,7 @@ def test_import_authenticates_to_etcd_with_root_client_certificate(tmp_path: Pat
     """etcd's JSON gateway would reject these users' certificates."""
     ca, cert, key = node_files()
     plain, secure, peer = reserve_ports(3)
-    old = Server(plain)
+    old = GatewayClient(plain)
     url = f"https://127.0.0.1:{secure}"
     options = (
         f"--listen-client-urls={old.url},{url} --advertise-client-urls={url} --bcrypt-cost=4 "
@@ -182,12 +184,12 @@ def test_import_authenticates_to_etcd_with_root_client_certificate(tmp_path: Pat
             for option, file in zip(("ca", "cert", "key"), user_files(name), strict=True)
         ]
 
-    with subprocess.Popen([program("etcd"), *options.split(), *files], cwd=tmp_path) as process:
+    with subprocess.Popen([find_etcd_binary("etcd"), *options.split(), *files], cwd=tmp_path) as process:
         try:
             block_until(old.is_healthy)
             for line in ("put a 1", "user add root:secret", "user add ada --no-password", "auth enable"):
                 old.etcdctl(*line.split())
-            with raftkv(tmp_path / "new") as new:
+            with run_raftkv(tmp_path / "new") as new:
                 assert "with the role root" in run_import(new, "etcd", url, *as_user("ada")).stderr
                 result = run_import(new, "etcd", url, "--no-follow", *as_user("root"))
                 assert result.returncode == 0, result.stderr
@@ -200,14 +202,14 @@ def test_import_authenticates_to_etcd_with_root_client_certificate(tmp_path: Pat
 
 @pytest.mark.parametrize(
     ("source_requires", "all_require", "warns"),
-    spread_rows([(True, False, True), (True, True, False), (False, False, False)], 3),
+    sample_case_rows([(True, False, True), (True, True, False), (False, False, False)], 3),
 )
 async def test_import_warns_if_source_requires_client_certs_but_any_target_node_does_not(
     tmp_path: Path, source_requires: bool, all_require: bool, warns: bool
 ) -> None:
     """A raftkv node stands in for etcd as the source."""
-    source = replace(*requiring(tmp_path / "source"), client_cert_auth=source_requires)
-    first, second = requiring(tmp_path / "copy", 2)
+    source = replace(*make_client_cert_configs(tmp_path / "source"), client_cert_auth=source_requires)
+    first, second = make_client_cert_configs(tmp_path / "copy", 2)
     _, cert, key = user_files()
     files = {"ca": node_files().ca, "cert": cert}
     options = [f"--{prefix}{name}={path}" for prefix in ("", "etcd-") for name, path in files.items()]

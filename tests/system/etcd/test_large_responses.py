@@ -16,8 +16,8 @@ import pytest
 from raftkv.api.http import connection_limits
 from raftkv.database.etcd import row_memory
 from tests.support.api.node import RestNode
-from tests.support.etcd.grpc_client import Grpc, fails
-from tests.support.etcd.servers import Server, encoded
+from tests.support.etcd.grpc_client import GrpcClient, raises_rpc_error
+from tests.support.etcd.servers import GatewayClient, encode_body
 from tests.support.state_machine.encoded import encode_puts
 from tests.support.waiting import block_until
 
@@ -48,7 +48,7 @@ def fill(node: RestNode, values: list[bytes]) -> list[tuple[bytes, bytes]]:
     ],
 )
 def test_range_over_memory_budget_is_complete_via_grpc_txn_json_and_stream(
-    node: RestNode, gateway: Server, rpc: Grpc, query: dict[str, Any]
+    node: RestNode, gateway: GatewayClient, rpc: GrpcClient, query: dict[str, Any]
 ) -> None:
     sizes = 0, 1, 127, 128, 15_000
     puts = fill(node, [bytes(sizes[n % 5]) + bytes([n % 7]) * (n % 3) for n in range(1_200)])
@@ -80,18 +80,18 @@ def test_range_over_memory_budget_is_complete_via_grpc_txn_json_and_stream(
     assert merged == response
 
 
-def test_range_stream_returns_small_range_in_single_chunk(node: RestNode, rpc: Grpc) -> None:
+def test_range_stream_returns_small_range_in_single_chunk(node: RestNode, rpc: GrpcClient) -> None:
     fill(node, [b"a", b"b"])
     for query in (ALL, ALL | {"count_only": True}, ALL | {"revision": 2}, {"key": b"k0"}, {"key": b"none"}):
         assert rpc("RangeStream", **query).range_response == rpc("Range", **query)
-    with fails("OUT_OF_RANGE", "future revision"):
+    with raises_rpc_error("OUT_OF_RANGE", "future revision"):
         rpc("RangeStream", **ALL, revision=99)
 
 
 @with_little_memory
 @pytest.mark.parametrize("ranges", [[ALL], [{"key": b"k0"}] * 200], ids=["range", "keys"])
 def test_large_txn_response_is_streamed_with_bounded_memory(
-    node: RestNode, gateway: Server, ranges: list[Any]
+    node: RestNode, gateway: GatewayClient, ranges: list[Any]
 ) -> None:
     fill(node, [bytes(150_000)] * 200)
     tracemalloc.start()
@@ -111,7 +111,7 @@ def test_stall_record_is_cleared_when_client_resumes_reading(
     monkeypatch.setattr(connection_limits, "_CHECK_INTERVAL_S", 3600)
     fill(node, [bytes(150_000)] * 200)
     clients = node._server.connections
-    rpc = Grpc(node.port)
+    rpc = GrpcClient(node.port)
 
     async def is_stalled() -> bool:
         clients._check_for_stalls()
@@ -121,14 +121,14 @@ def test_stall_record_is_cleared_when_client_resumes_reading(
         if over_grpc:
             response = rpc.stream("RangeStream", ALL)
         else:
-            response = stack.enter_context(Server(node.port).open("kv/range", ALL))
+            response = stack.enter_context(GatewayClient(node.port).open("kv/range", ALL))
         block_until(lambda: node.run(is_stalled()))
         assert list(response)
         assert not clients._stalls
 
 
 def test_in_flight_range_response_is_unaffected_by_delete_and_compaction(
-    node: RestNode, gateway: Server, rpc: Grpc
+    node: RestNode, gateway: GatewayClient, rpc: GrpcClient
 ) -> None:
     puts = fill(node, [bytes(150_000)] * 200)
     with gateway.open("kv/range", ALL) as response:
@@ -139,7 +139,7 @@ def test_in_flight_range_response_is_unaffected_by_delete_and_compaction(
 
 @with_little_memory
 def test_deleted_values_still_in_history_do_not_count_against_memory_budget(
-    node: RestNode, rpc: Grpc, monkeypatch: pytest.MonkeyPatch
+    node: RestNode, rpc: GrpcClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(row_memory, "_MIN_RECOUNT_INTERVAL_S", 0)
     monkeypatch.setattr(row_memory, "_RECOUNT_INTERVAL_PER_PAGE_S", 0)
@@ -149,7 +149,7 @@ def test_deleted_values_still_in_history_do_not_count_against_memory_budget(
 
 
 @with_little_memory
-def test_lease_time_to_live_lists_all_keys_of_large_lease(gateway: Server, rpc: Grpc) -> None:
+def test_lease_time_to_live_lists_all_keys_of_large_lease(gateway: GatewayClient, rpc: GrpcClient) -> None:
     rpc("LeaseGrant", ID=1, TTL=600)
     keys = [b"\0%05d" % number for number in range(8_000)]
     for batch in (keys[:4_000], keys[4_000:]):
@@ -160,7 +160,7 @@ def test_lease_time_to_live_lists_all_keys_of_large_lease(gateway: Server, rpc: 
 
 @with_little_memory
 def test_slow_response_is_aborted_when_it_pins_too_many_compacted_values(
-    node: RestNode, gateway: Server, rpc: Grpc, monkeypatch: pytest.MonkeyPatch
+    node: RestNode, gateway: GatewayClient, rpc: GrpcClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(row_memory, "_MIN_RECOUNT_INTERVAL_S", 0.01)
     monkeypatch.setattr(row_memory, "_RECOUNT_INTERVAL_PER_PAGE_S", 0)
@@ -176,13 +176,13 @@ def test_slow_response_is_aborted_when_it_pins_too_many_compacted_values(
 @with_little_memory
 @pytest.mark.parametrize("transport", ["chunks", "websocket"])
 async def test_json_watch_sends_revision_with_large_previous_values_as_single_message(
-    gateway: Server, rpc: Grpc, transport: str
+    gateway: GatewayClient, rpc: GrpcClient, transport: str
 ) -> None:
     values = [bytes([number]) * 200_000 for number in range(10)]
     for number, value in enumerate(values):
         rpc("Put", key=b"k%d" % number, value=value)
     revision = rpc("DeleteRange", **ALL).header.revision
-    request = encoded({"create_request": ALL | {"start_revision": revision, "prev_kv": True}})
+    request = encode_body({"create_request": ALL | {"start_revision": revision, "prev_kv": True}})
     async with aiohttp.ClientSession(read_bufsize=1 << 20) as session:
         if transport == "websocket":
             async with session.ws_connect(f"{gateway.url}/v3/watch") as socket:
@@ -201,7 +201,7 @@ async def test_json_watch_sends_revision_with_large_previous_values_as_single_me
 
 @with_little_memory
 def test_grpc_and_rest_watches_deliver_all_events_of_large_revision(
-    node: RestNode, gateway: Server, rpc: Grpc
+    node: RestNode, gateway: GatewayClient, rpc: GrpcClient
 ) -> None:
     puts = fill(node, [bytes(500)] * 5_000)
     node.store.commit(dict.fromkeys(key for key, _ in puts))

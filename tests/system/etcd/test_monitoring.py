@@ -19,18 +19,20 @@ from raftkv.etcd.api.calls import JSON_METHODS
 from raftkv.launcher import reserve_ports
 from tests.support.api.client import Connection
 from tests.support.api.node import RestNode
-from tests.support.api.statuses import scraped
-from tests.support.etcd.grpc_client import Grpc, fails
-from tests.support.etcd.servers import Server, raftkv
-from tests.support.server.embedded import configs, requiring, status_of
+from tests.support.api.statuses import scrape_leader_metrics
+from tests.support.etcd.grpc_client import GrpcClient, raises_rpc_error
+from tests.support.etcd.servers import GatewayClient, run_raftkv
+from tests.support.server.embedded import fetch_status_code, make_client_cert_configs, make_configs
 from tests.support.waiting import DEADLINE_S, block_until
 
 REMEDY = "etcdctl alarm disarm"
 
 
 def test_nospace_alarm_appears_in_status_and_metrics_until_disarmed(tmp_path: Path) -> None:
-    monitoring = Server(*reserve_ports(1))
-    with raftkv(tmp_path, "--quota-bytes=100000", f"--metrics-listen=127.0.0.1:{monitoring.port}") as server:
+    monitoring = GatewayClient(*reserve_ports(1))
+    with run_raftkv(
+        tmp_path, "--quota-bytes=100000", f"--metrics-listen=127.0.0.1:{monitoring.port}"
+    ) as server:
 
         def alarm_visibility() -> tuple[bool, bool]:
             status = CliRunner().invoke(main, ["status", f"--endpoints={server.url}"])
@@ -48,7 +50,7 @@ def test_nospace_alarm_appears_in_status_and_metrics_until_disarmed(tmp_path: Pa
         assert log.read_text().count(REMEDY) == 1
 
 
-def test_node_exports_metrics_used_by_etcd_alert_rules(node: RestNode, rpc: Grpc) -> None:
+def test_node_exports_metrics_used_by_etcd_alert_rules(node: RestNode, rpc: GrpcClient) -> None:
     service = node.service
     service.database.quota.limit_bytes = 5000
     service.metrics.leader_changes = 3
@@ -57,10 +59,10 @@ def test_node_exports_metrics_used_by_etcd_alert_rules(node: RestNode, rpc: Grpc
     rpc("LeaseKeepAlive", ID=1)
     service.propose_error = service.barrier_error = NoQuorum("there is none")
     for name in ("Put", "Range"):
-        with fails("UNAVAILABLE", ""):
+        with raises_rpc_error("UNAVAILABLE", ""):
             rpc(name, key=b"k")
     with Connection(node) as client:
-        samples = scraped(node, client)
+        samples = scrape_leader_metrics(node, client)
     put = ("Put", "etcdserverpb.KV", "unary")
     expected = {
         ("etcd_server_has_leader",): 1,
@@ -85,7 +87,7 @@ async def test_metrics_port_serves_only_metrics_and_health_endpoints(tmp_path: P
     """The port needs no TLS or credentials. With two members, the cluster isn't bootstrapped yet."""
     (file := tmp_path / "root.token").write_text("0123456789abcdef" * 2)
     address = Address("127.0.0.1", *reserve_ports(1))
-    config, *_ = requiring(tmp_path, members, root_token_file=file, metrics_listen=address)
+    config, *_ = make_client_cert_configs(tmp_path, members, root_token_file=file, metrics_listen=address)
     routes = {(route.method, route.path.replace("{", "").replace("}", "")) for route in ROUTES}
     routes |= {("POST", path) for path in JSON_METHODS}
     served = dict.fromkeys(
@@ -101,15 +103,15 @@ async def test_metrics_port_serves_only_metrics_and_health_endpoints(tmp_path: P
             await client.ready(timeout=DEADLINE_S)
             async with http.get("/metrics", headers={"Host": "pages.example"}) as response:
                 assert response.status == 403
-        assert {path: await status_of(http, "GET", path) for path in served} == served
+        assert {path: await fetch_status_code(http, "GET", path) for path in served} == served
         for method, path in routes - {("GET", path) for path in (*served, "/readyz/check")}:
-            assert await status_of(http, method, path) == 404, path
+            assert await fetch_status_code(http, method, path) == 404, path
     with pytest.raises(ConnectionRefusedError):
         await asyncio.open_connection(address.host, address.port)
 
 
 async def test_startup_fails_if_metrics_address_is_in_use(tmp_path: Path) -> None:
-    (config,) = configs(tmp_path, 1)
+    (config,) = make_configs(tmp_path, 1)
     with pytest.raises(FatalNodeError, match="another address with --metrics-listen"):
         async with Node(replace(config, metrics_listen=config.listen)):
             pass

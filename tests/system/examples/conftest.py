@@ -5,14 +5,14 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.cluster.harness import running
-from tests.support.examples.programs import Site
+from tests.support.cluster.harness import launch_cluster
+from tests.support.examples.programs import ExampleSite
 
 
 @pytest.fixture
-async def site(tmp_path: Path) -> AsyncIterator[Site]:
-    async with running(tmp_path) as cluster:
-        site = Site(cluster)
+async def site(tmp_path: Path) -> AsyncIterator[ExampleSite]:
+    async with launch_cluster(tmp_path) as cluster:
+        site = ExampleSite(cluster)
         try:
             async with site.client:
                 yield site

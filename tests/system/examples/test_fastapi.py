@@ -8,54 +8,54 @@ import signal
 import pytest
 
 from raftkv.client.recipes.base import build_recipe_prefix
-from tests.support.examples.programs import Site, needs
+from tests.support.examples.programs import ExampleSite, requires_program
 from tests.support.waiting import DEADLINE_S, until
 
-pytestmark = [pytest.mark.deep, needs("nginx")]
+pytestmark = [pytest.mark.deep, requires_program("nginx")]
 
 QUOTA = 50
 POLLING = r"\[(\d+)\] INFO Polling with token (\d+)"
 CLEANING = r"Cleaning up for (\S+)"
 
 
-async def test_fastapi_example_keeps_exact_quota_and_single_leader_despite_crashes(site: Site) -> None:
+async def test_fastapi_example_keeps_exact_quota_and_single_leader_despite_crashes(site: ExampleSite) -> None:
     # A worker that is silent for 5 s would be replaced, which can happen on a busy machine. But the limit
     # must be below the test's own: uvicorn 0.58 also waits that long for a worker that dies during a check.
     options = f"--workers 2 --no-access-log --timeout-worker-healthcheck {DEADLINE_S / 2:.0f}"
     uvicorn = site.start(f"uvicorn --port {site.app_port} {options} fastapi_app:app")
     await site.start_nginx()
-    await uvicorn.logs(r"\[(\d+)\] INFO Settings", 2)
-    await site.serves("/", "hello")
-    await uvicorn.logs(CLEANING)
+    await uvicorn.wait_for_log(r"\[(\d+)\] INFO Settings", 2)
+    await site.wait_until_serving("/", "hello")
+    await uvicorn.wait_for_log(CLEANING)
 
     # Each node, the leader first, dies in the middle of one customer's quota.
     leader = await site.cluster.leader()
     for customer, node in enumerate([leader, *site.cluster.others(leader)]):
-        async with site.visitors(*[f"/search?customer={customer}"] * 4) as statuses:
+        async with site.generate_traffic(*[f"/search?customer={customer}"] * 4) as statuses:
             await until(lambda: statuses.total() > 0, "the first response")
             node.kill()
             await site.client.put("config/greeting", f"without {node.name}")
             await until(lambda: statuses.total() > QUOTA + 10, "the quota is used up")
         assert statuses == {200: QUOTA, 429: statuses.total() - QUOTA}
-        await uvicorn.logs(rf"\[(\d+)\] INFO Settings: .*'without {node.name}'", 2)
+        await uvicorn.wait_for_log(rf"\[(\d+)\] INFO Settings: .*'without {node.name}'", 2)
         assert await site.get("/") == (200, f'{{"greeting":"without {node.name}"}}')
         node.start()
-        await site.cluster.caught_up(node)
+        await site.cluster.until_caught_up(node)
 
-    killed, _ = (await until(lambda: uvicorn.find(POLLING), "a leader"))[-1]
+    killed, _ = (await until(lambda: uvicorn.find_in_log(POLLING), "a leader"))[-1]
     os.kill(int(killed), signal.SIGKILL)
     elections = "feed", f"{build_recipe_prefix('schedules', 'clean-up')}leader"
-    await site.expire(int(killed), *[await site.client.leader(name) for name in elections])
-    await until(lambda: uvicorn.find(POLLING)[-1][0] != killed, "another worker takes over")
-    await uvicorn.logs(CLEANING, len(uvicorn.find(CLEANING)) + 1)
-    await until(lambda: len(uvicorn.find("startup complete")) == 3, "the killed worker is replaced")
+    await site.expire_leases(int(killed), *[await site.client.leader(name) for name in elections])
+    await until(lambda: uvicorn.find_in_log(POLLING)[-1][0] != killed, "another worker takes over")
+    await uvicorn.wait_for_log(CLEANING, len(uvicorn.find_in_log(CLEANING)) + 1)
+    await until(lambda: len(uvicorn.find_in_log("startup complete")) == 3, "the killed worker is replaced")
     await uvicorn.stop()
 
-    terms = [(int(token), worker) for worker, token in uvicorn.find(POLLING)]
+    terms = [(int(token), worker) for worker, token in uvicorn.find_in_log(POLLING)]
     assert terms == sorted(terms)  # no leader polled after its successor started
     assert len(set(terms)) == len(dict(terms))
-    instants = uvicorn.find(CLEANING)
+    instants = uvicorn.find_in_log(CLEANING)
     assert instants == sorted(set(instants))
-    assert len(uvicorn.find("Application shutdown complete")) == 2
+    assert len(uvicorn.find_in_log("Application shutdown complete")) == 2
     # the leader resigned at shutdown
     assert (await site.client.elections.info("feed")).holder is None

@@ -7,16 +7,16 @@ import asyncio
 import pytest
 
 from raftkv import AsyncClient, Client, ConnectionState, RaftkvError
-from tests.support.client.stub import LOST, Answer, Stub
-from tests.support.examples.programs import Site, needs
+from tests.support.client.stub import CONNECTION_LOST, StubNode, StubResponse
+from tests.support.examples.programs import ExampleSite, requires_program
 from tests.support.waiting import DEADLINE_S, until
 
-pytestmark = [pytest.mark.deep, needs("nginx")]
+pytestmark = [pytest.mark.deep, requires_program("nginx")]
 
 KEYS = ["a/b", "a//b", "/a", "a/", "a/../b", "../../b", "..", ".", "a b+c", "a%2Fb", "a?b#c", "é", "a\nb"]
 
 
-async def test_special_keys_and_large_values_pass_through_nginx_unchanged(site: Site) -> None:
+async def test_special_keys_and_large_values_pass_through_nginx_unchanged(site: ExampleSite) -> None:
     await site.start_nginx()
     values = {key: key.encode() for key in KEYS} | {"large": bytes(1 << 20)}
     async with AsyncClient(f"{site.url}/raftkv", learn=False, timeout=DEADLINE_S) as client:
@@ -29,7 +29,7 @@ async def test_special_keys_and_large_values_pass_through_nginx_unchanged(site: 
 
 @pytest.mark.parametrize("accept", ["*/*", "application/json"])
 async def test_weak_etag_of_gzipped_response_is_valid_in_conditional_requests(
-    site: Site, accept: str
+    site: ExampleSite, accept: str
 ) -> None:
     await site.start_nginx(compresses=True)
     await site.client.put("key", "value " * 100)
@@ -49,8 +49,8 @@ async def test_weak_etag_of_gzipped_response_is_valid_in_conditional_requests(
     assert await status("GET", "If-None-Match") == 200
 
 
-async def test_nginx_does_not_retry_write_after_losing_upstream_connection(site: Site) -> None:
-    async with Stub([Answer({}), LOST]) as node:
+async def test_nginx_does_not_retry_write_after_losing_upstream_connection(site: ExampleSite) -> None:
+    async with StubNode([StubResponse({}), CONNECTION_LOST]) as node:
         await site.start_nginx(instead=node.url)
         url = f"{site.url}/raftkv"
         async with AsyncClient(url, learn=False, idempotent=False, timeout=DEADLINE_S) as client:
@@ -59,14 +59,14 @@ async def test_nginx_does_not_retry_write_after_losing_upstream_connection(site:
         assert [request.method for request in node.requests] == ["GET", "PUT"]
 
 
-async def test_nginx_sends_no_connection_or_upgrade_header_for_plain_request(site: Site) -> None:
+async def test_nginx_sends_no_connection_or_upgrade_header_for_plain_request(site: ExampleSite) -> None:
     """Without these headers, the upstream connection is kept alive."""
-    async with Stub([Answer({})]) as node:
+    async with StubNode([StubResponse({})]) as node:
         await site.start_nginx(instead=node.url)
         assert not {"Connection", "Upgrade"} & node.requests[0].headers.keys()
 
 
-async def test_watch_view_and_lock_waiter_survive_node_crashes_behind_nginx(site: Site) -> None:
+async def test_watch_view_and_lock_waiter_survive_node_crashes_behind_nginx(site: ExampleSite) -> None:
     await site.start_nginx()
     url = f"{site.url}/raftkv"
     counted = []

@@ -21,7 +21,7 @@ import pytest
 import raftkv
 from raftkv.testing import Sim, SimulationFailed, simulate
 
-once = simulate(seeds=1)
+simulate_once = simulate(seeds=1)
 
 
 async def test_simulation_leaves_outer_event_loop_threads_and_globals_unaffected() -> None:
@@ -35,7 +35,7 @@ async def test_simulation_leaves_outer_event_loop_threads_and_globals_unaffected
     with ThreadPoolExecutor(1) as pool:
         real_s = pool.submit(time.time).result()
 
-        @once
+        @simulate_once
         async def run(sim: Sim) -> None:
             await raftkv.AsyncClient().put("k", "v")
             assert (await sim.client().get("k")).text == "v"
@@ -80,7 +80,7 @@ def test_unsimulated_operation_fails_simulation_even_if_error_is_caught(
         with suppress(Exception):
             await act()
 
-    @once
+    @simulate_once
     async def run(sim: Sim) -> None:
         sim.process("a", worker)
 

@@ -22,12 +22,12 @@ from raftkv.launcher import PROGRAM
 from raftkv.settings import LiveSettings
 from raftkv.state_machine.store.row import unpack_item
 from raftkv.testing import LocalCluster
-from tests.support.releases import expected, is_from, stores
+from tests.support.releases import is_release_at_least, load_expected, parametrize_stores
 from tests.support.waiting import DEADLINE_S
 from tools.release_files import (
     DJANGO_RUN,
     TRACEBACK,
-    celery_beat,
+    create_celery_beat,
     describe_keys,
     maybe_enqueue_for_django,
     paused_apscheduler,
@@ -42,14 +42,14 @@ def running(cluster: LocalCluster) -> Iterator[Client]:
         yield client
 
 
-def exported(source: Path) -> list[tuple[str, str]]:
+def export_backup(source: Path) -> list[tuple[str, str]]:
     output = subprocess.check_output([*PROGRAM, "export", "--backup", source])
     return sorted((record["key"], record["value"]) for record in map(json.loads, output.splitlines()))
 
 
 def check_store(client: Client, store: Path) -> None:
     """Check the keys, the lease, the lock, the schedules and the queues."""
-    facts = expected(store)
+    facts = load_expected(store)
     assert describe_keys(client) == facts["keys"]
     assert client.lease(client.get("leased").lease).lease
     assert client.lock_info("report").holder.fencing_token == facts["fencing_token"]
@@ -59,11 +59,11 @@ def check_store(client: Client, store: Path) -> None:
     assert [(letter.id, letter.error) for letter in queue.dead_letters()] == [("job-1", "no such address")]
     with queue.get(wait=DEADLINE_S) as job:
         assert (job.id, job.value) == ("job-2", b"waiting")
-    if is_from(store, "0.2.0"):
+    if is_release_at_least(store, "0.2.0"):
         check_paused_queue(client)
         check_schedulers(client)
         assert is_sync_message(client.get("synced/"))
-    if is_from(store, "0.3.0"):
+    if is_release_at_least(store, "0.3.0"):
         check_failures_and_workers(client)
         check_enqueued_runs(client)
         check_types_of_settings(client)
@@ -113,14 +113,14 @@ def check_paused_queue(client: Client) -> None:
 def check_schedulers(client: Client) -> None:
     with paused_apscheduler(client) as scheduler:
         assert [(job.id, job.next_run_time.hour) for job in scheduler.get_jobs()] == [("nightly", 3)]
-    beat = celery_beat(client)
+    beat = create_celery_beat(client)
     beat.tick()
     assert beat.schedule["report"].total_run_count > 0
 
 
 def check_accounts(client: Client, store: Path) -> None:
     """Check the users' credentials and permissions. Afterwards, ``client`` has no access."""
-    facts = expected(store)
+    facts = load_expected(store)
     assert {"ada", "bob"} <= {user.name for user in client.users.list()}
     client.roles.set("operator", [Permission(("admin",))])
     client.users.set("operator", roles=["operator"], password="for this test")
@@ -133,20 +133,20 @@ def check_accounts(client: Client, store: Path) -> None:
                 ada.put("config/color", "black")
 
 
-@stores("raft", "paxos")
+@parametrize_stores("raft", "paxos")
 def test_node_serves_all_data_from_data_directory_of_each_release(store: Path, tmp_path: Path) -> None:
     shutil.copytree(store / "n1", tmp_path / "n1")
     options = ("--consensus", store.name, "--no-repair")
     with running(LocalCluster(1, directory=tmp_path, options=options)) as client:
         check_store(client, store)
         retry = client.put("once", "1", idempotency_key="payment 1")
-        assert retry.revision == client.get("once").mod_revision == expected(store)["keys"]["once"][1]
+        assert retry.revision == client.get("once").mod_revision == load_expected(store)["keys"]["once"][1]
         versions = client.history.versions("config/color").versions
         assert [version.item.text for version in versions] == ["blue", "green", "red"]
         check_accounts(client, store)
 
 
-@stores("raft", "paxos")
+@parametrize_stores("raft", "paxos")
 def test_history_archive_of_each_release_is_readable(store: Path, tmp_path: Path) -> None:
     """A node would silently replace an archive that it can't read, so this test opens the file itself."""
     data = shutil.copytree(store / "n1", tmp_path / "n1")
@@ -155,7 +155,7 @@ def test_history_archive_of_each_release_is_readable(store: Path, tmp_path: Path
     with closing(ArchiveFile(path, cluster_id)) as archive:
         changes = archive.read_key_history(b"config/color", before=1_000, limit=10)
     assert [change.old and unpack_item(change.old).value for change in changes] == [b"green", b"red", None]
-    if is_from(store, "0.2.0"):
+    if is_release_at_least(store, "0.2.0"):
         copy = Path(shutil.copy(store / "lost-history.sqlite", tmp_path))
         with closing(ArchiveFile(copy, cluster_id)) as archive:
             archive.read_key_history(b"config/color", before=1_000, limit=10)
@@ -164,13 +164,13 @@ def test_history_archive_of_each_release_is_readable(store: Path, tmp_path: Path
 
 
 @backups
-@stores("paxos")
+@parametrize_stores("paxos")
 def test_backup_of_each_release_passes_verification(store: Path, name: str, tmp_path: Path) -> None:
     backup.verify(shutil.copytree(store, tmp_path / "store") / name)
 
 
 @backups
-@stores("raft")
+@parametrize_stores("raft")
 def test_backup_of_each_release_restores_data_and_accounts(store: Path, name: str, tmp_path: Path) -> None:
     source = shutil.copytree(store, tmp_path / "store") / name
     cluster = LocalCluster(1, directory=tmp_path)
@@ -182,30 +182,30 @@ def test_backup_of_each_release_restores_data_and_accounts(store: Path, name: st
 
 
 @backups
-@stores("sharded")
+@parametrize_stores("sharded")
 def test_sharded_backup_of_each_release_restores_both_groups_and_exports_all_keys(
     store: Path, name: str, tmp_path: Path
 ) -> None:
     source = shutil.copytree(store, tmp_path / "store") / name
     for group in ("g1", "g2"):
         backup.restore(source, tmp_path / group, node_id="n1", cluster="n1=127.0.0.1:9001", group=group)
-    keys = expected(store)["keys"]
-    assert exported(source) == [(key, bytes.fromhex(keys[key][0]).decode()) for key in sorted(keys)]
+    keys = load_expected(store)["keys"]
+    assert export_backup(source) == [(key, bytes.fromhex(keys[key][0]).decode()) for key in sorted(keys)]
 
 
-@stores("raft")
+@parametrize_stores("raft")
 def test_export_of_each_release_imports_with_same_values_and_content_types(store: Path) -> None:
     with running(LocalCluster(1)) as client:
         command = [*PROGRAM, "import", "keys", store / "export.jsonl", "--endpoints", client.endpoints[0]]
         subprocess.run(command, check=True)
         imported = describe_keys(client)
-        keys = expected(store)["keys"]
+        keys = load_expected(store)["keys"]
     assert {"config/text", "count"} <= imported.keys()
     for key, (value, _, content_type) in imported.items():
         assert (value, content_type) == (keys[key][0], keys[key][2])
 
 
-@stores("raft")
+@parametrize_stores("raft")
 def test_view_cache_file_of_each_release_is_readable(store: Path) -> None:
     items = ViewCacheFile(store / "view.json", "config/").read().items
     assert {key: item.text for key, item in items.items()} == {"config/color": "blue", "config/text": "grüße"}

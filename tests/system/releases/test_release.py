@@ -12,12 +12,12 @@ from scripts import release as script
 from scripts.release import (
     CHANGELOG,
     REPOSITORY,
-    VERSIONED,
+    VERSION_PREFIXES,
     ReleaseError,
+    find_release_commit,
     git,
+    list_releases,
     previous_release,
-    release_commit,
-    released,
 )
 
 LOG = "# Changelog\n\n## Unreleased\n\n### Added\n\n- Locks.\n"
@@ -35,7 +35,7 @@ release = partial(script.release, write_samples=write_samples)
 
 @pytest.fixture
 def repository(tmp_path: Path) -> Path:
-    for name in VERSIONED:
+    for name in VERSION_PREFIXES:
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         shutil.copy(REPOSITORY / name, tmp_path / name)
     (tmp_path / ".gitignore").write_text("*.log\n")
@@ -61,20 +61,20 @@ def test_release_creates_tagged_commit_and_requires_changes_and_higher_version(r
         with pytest.raises(ReleaseError):
             release(repository, version, dry_run=False)
     release(repository, "0.10.0", dry_run=False)
-    assert released(repository) == ["0.1.0", "0.10.0"]
+    assert list_releases(repository) == ["0.1.0", "0.10.0"]
     assert '__version__ = "0.10.0"' in (repository / VERSION).read_text()
 
 
 def test_dry_run_leaves_repository_unchanged(repository: Path) -> None:
     release(repository, "0.2.0", dry_run=True)
-    assert (git(repository, "status", "--porcelain"), released(repository)) == ("", [])
+    assert (git(repository, "status", "--porcelain"), list_releases(repository)) == ("", [])
 
 
 def test_release_is_rejected_with_uncommitted_changes(repository: Path) -> None:
     (repository / "notes.txt").touch()
     with pytest.raises(ReleaseError, match=r"notes\.txt"):
         release(repository, "0.2.0", dry_run=False)
-    assert released(repository) == []
+    assert list_releases(repository) == []
 
 
 def test_release_sets_version_in_helm_chart_and_samples(repository: Path) -> None:
@@ -91,7 +91,7 @@ def test_release_commit_is_found_after_its_tag_is_deleted(repository: Path) -> N
     log = repository / CHANGELOG
     log.write_text(log.read_text().replace("## Unreleased\n", "## Unreleased\n\n- Leases.\n"))
     git(repository, "commit", "--quiet", "--all", "--message", "Second")
-    assert release_commit(repository, "0.1.0") == commit
+    assert find_release_commit(repository, "0.1.0") == commit
     with pytest.raises(ReleaseError, match="above the last release"):
         release(repository, "0.1.0", dry_run=False)
 
@@ -119,7 +119,7 @@ def test_release_commit_lookup_in_shallow_clone_fails_with_unshallow_hint(reposi
     git(repository, "commit", "--quiet", "--allow-empty", "--message", "Second")
     git(repository, "clone", "--quiet", "--depth=1", repository.as_uri(), "shallow")
     with pytest.raises(ReleaseError, match="git fetch --unshallow"):
-        release_commit(repository / "shallow", "0.1.0")
+        find_release_commit(repository / "shallow", "0.1.0")
 
 
 def test_previous_release_fails_in_source_archive_inside_another_repository(repository: Path) -> None:
@@ -133,4 +133,4 @@ def test_failed_sample_generation_leaves_repository_unchanged(repository: Path) 
     # The repository has no scripts to run nodes with.
     with pytest.raises(ReleaseError, match="samples"):
         script.release(repository, "7.8.9", dry_run=False)
-    assert (git(repository, "status", "--porcelain"), released(repository)) == ("", [])
+    assert (git(repository, "status", "--porcelain"), list_releases(repository)) == ("", [])

@@ -21,9 +21,9 @@ from raftkv.config import Config
 from raftkv.errors import FatalNodeError
 from raftkv.server.secrets import NodeSecrets
 from raftkv.transport.tls.certificates import TlsFiles
-from tests.support.certificates import DAY_S, HOST, Minimal, install
+from tests.support.certificates import DAY_S, HOST, MinimalCertificate, install_certificates
 from tests.support.logs import capture_logs
-from tests.support.server.embedded import configs, running, secrets_of, shard
+from tests.support.server.embedded import add_group_and_rebalance, get_secrets, make_configs, running_node
 from tests.support.waiting import DEADLINE_S, until
 
 READ = b"GET /v1/kv/k HTTP/1.1\r\nHost: localhost\r\n\r\n"
@@ -35,12 +35,12 @@ def _quickly(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("raftkv.base.secret_files._POLL_INTERVAL_S", 0.01)
 
 
-def with_tls(directory: Path, files: TlsFiles, size: int = 1, **more: Any) -> list[Config]:
+def make_tls_configs(directory: Path, files: TlsFiles, size: int = 1, **more: Any) -> list[Config]:
     tls = {"tls_cert": files.certificate, "tls_key": files.key, "tls_ca": files.ca}
-    return configs(directory, size, client_cert_auth=True, **tls, **more)
+    return make_configs(directory, size, client_cert_auth=True, **tls, **more)
 
 
-def context_of(files: TlsFiles) -> ssl.SSLContext:
+def make_client_context(files: TlsFiles) -> ssl.SSLContext:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.load_verify_locations(files.ca)
     context.load_cert_chain(files.certificate, files.key)
@@ -48,9 +48,11 @@ def context_of(files: TlsFiles) -> ssl.SSLContext:
 
 
 @asynccontextmanager
-async def served(port: int, files: TlsFiles, request: bytes) -> AsyncIterator[asyncio.StreamReader]:
+async def open_served_connection(
+    port: int, files: TlsFiles, request: bytes
+) -> AsyncIterator[asyncio.StreamReader]:
     """Send ``request``, check that it succeeds, and keep the connection open."""
-    reader, writer = await asyncio.open_connection(HOST, port, ssl=context_of(files))
+    reader, writer = await asyncio.open_connection(HOST, port, ssl=make_client_context(files))
     try:
         writer.write(request)
         assert (await reader.readline()).startswith(b"HTTP/1.1 200")
@@ -59,11 +61,13 @@ async def served(port: int, files: TlsFiles, request: bytes) -> AsyncIterator[as
         writer.transport.abort()
 
 
-async def replace(node: Node, directory: Path, chain: list[Minimal], cas: list[Minimal]) -> None:
-    certificates = secrets_of(node).certificates
+async def replace(
+    node: Node, directory: Path, chain: list[MinimalCertificate], cas: list[MinimalCertificate]
+) -> None:
+    certificates = get_secrets(node).certificates
     assert certificates is not None
     before = certificates.current
-    install(directory, chain, cas)
+    install_certificates(directory, chain, cas)
     await until(lambda: certificates.current is not before)
 
 
@@ -73,18 +77,27 @@ async def test_connections_close_when_client_certificate_expires_or_loses_trust(
 ) -> None:
     short = (-DAY_S, DAY_S)
     long = (-DAY_S, 90 * DAY_S)
-    ca = Minimal("ca")
-    users_ca = Minimal("users ca", None, short if reason == "its CA expires" else long)
-    node_cert = Minimal("node", ca)
-    user = install(tmp_path / "u", [Minimal("u", users_ca, short if reason == "it expires" else long)], [ca])
-    (config,) = with_tls(tmp_path, install(tmp_path / "node", [node_cert], [ca, users_ca]), keep_alive_s=3600)
+    ca = MinimalCertificate("ca")
+    users_ca = MinimalCertificate("users ca", None, short if reason == "its CA expires" else long)
+    node_cert = MinimalCertificate("node", ca)
+    user = install_certificates(
+        tmp_path / "u", [MinimalCertificate("u", users_ca, short if reason == "it expires" else long)], [ca]
+    )
+    (config,) = make_tls_configs(
+        tmp_path, install_certificates(tmp_path / "node", [node_cert], [ca, users_ca]), keep_alive_s=3600
+    )
     async with (
-        running(config) as node,
-        served(config.listen.port, user, READ) as idle,
-        served(config.listen.port, user, WATCH) as watch,
+        running_node(config) as node,
+        open_served_connection(config.listen.port, user, READ) as idle,
+        open_served_connection(config.listen.port, user, WATCH) as watch,
     ):
         with capture_logs() as lines:
-            await replace(node, tmp_path / "node", [Minimal("node", ca)], [Minimal("a ca"), users_ca, ca])
+            await replace(
+                node,
+                tmp_path / "node",
+                [MinimalCertificate("node", ca)],
+                [MinimalCertificate("a ca"), users_ca, ca],
+            )
         assert [line["event"] for line in lines if "Closed" in line["event"]] == [], "nothing was removed"
         if reason == "its CA is removed":
             await replace(node, tmp_path / "node", [node_cert], [ca])
@@ -99,10 +112,14 @@ async def test_connections_close_when_client_certificate_expires_or_loses_trust(
 async def test_tls_session_is_not_resumed_with_expired_certificate(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, version: ssl.TLSVersion
 ) -> None:
-    ca = Minimal("ca")
-    context = context_of(install(tmp_path / "u", [Minimal("u", ca, (-DAY_S, DAY_S))], [ca]))
+    ca = MinimalCertificate("ca")
+    context = make_client_context(
+        install_certificates(tmp_path / "u", [MinimalCertificate("u", ca, (-DAY_S, DAY_S))], [ca])
+    )
     context.maximum_version = version
-    (config,) = with_tls(tmp_path, install(tmp_path / "node", [Minimal("node", ca)], [ca]))
+    (config,) = make_tls_configs(
+        tmp_path, install_certificates(tmp_path / "node", [MinimalCertificate("node", ca)], [ca])
+    )
 
     def read(session: ssl.SSLSession | None) -> tuple[bytes, ssl.SSLSession | None]:
         with (
@@ -112,7 +129,7 @@ async def test_tls_session_is_not_resumed_with_expired_certificate(
             connection.sendall(READ)
             return connection.recv(12), connection.session
 
-    async with running(config):
+    async with running_node(config):
         response, session = await asyncio.to_thread(read, None)
         assert response == b"HTTP/1.1 200"
         assert session is not None
@@ -125,13 +142,13 @@ async def test_tls_session_is_not_resumed_with_expired_certificate(
 
 @pytest.mark.deep
 async def test_ca_rotation_keeps_cluster_writable_and_disconnects_unrotated_node(tmp_path: Path) -> None:
-    old_ca = Minimal("old ca")
-    new_ca = Minimal("new ca")
-    old = Minimal("node", old_ca)
-    new = Minimal("node", new_ca)
-    shared = install(tmp_path / "shared", [old], [old_ca])
-    lost = install(tmp_path / "lost", [old], [old_ca, new_ca])
-    *members, last = with_tls(tmp_path, shared, 3)
+    old_ca = MinimalCertificate("old ca")
+    new_ca = MinimalCertificate("new ca")
+    old = MinimalCertificate("node", old_ca)
+    new = MinimalCertificate("node", new_ca)
+    shared = install_certificates(tmp_path / "shared", [old], [old_ca])
+    lost = install_certificates(tmp_path / "lost", [old], [old_ca, new_ca])
+    *members, last = make_tls_configs(tmp_path, shared, 3)
     last = dataclasses.replace(last, tls_cert=lost.certificate, tls_key=lost.key, tls_ca=lost.ca)
     async with asyncio.timeout(DEADLINE_S), AsyncExitStack() as stack:
         nodes = [await stack.enter_async_context(Node(config)) for config in (*members, last)]
@@ -154,54 +171,63 @@ async def test_client_keeps_old_certificate_until_node_accepts_replacement(
 ) -> None:
     """The client must switch even though its connection is never idle for long."""
     monkeypatch.setattr("raftkv.client.http.session._CERT_FALLBACK_S", 0)
-    ca = Minimal("ca")
-    new_ca = Minimal("new ca")
-    node_cert = Minimal("node", ca)
-    user = install(tmp_path / "u", [Minimal("old", ca)], [ca])
-    (config,) = with_tls(tmp_path, install(tmp_path / "node", [node_cert], [ca]))
+    ca = MinimalCertificate("ca")
+    new_ca = MinimalCertificate("new ca")
+    node_cert = MinimalCertificate("node", ca)
+    user = install_certificates(tmp_path / "u", [MinimalCertificate("old", ca)], [ca])
+    (config,) = make_tls_configs(tmp_path, install_certificates(tmp_path / "node", [node_cert], [ca]))
     tls = {"ca": user.ca, "cert": user.certificate, "key": user.key}
     async with (
-        running(config) as node,
+        running_node(config) as node,
         AsyncClient(node.url, learn=False, timeout=DEADLINE_S, **tls) as client,
     ):
 
         async def names() -> list[str]:
             await client.put("k", "v")
-            certificates = secrets_of(node).certificates
+            certificates = get_secrets(node).certificates
             assert certificates is not None
             newest = list(certificates.current.client_port.trust_tracker._connections)[-1:]
             return [get_common_name(transport.get_extra_info("peercert")) for transport in newest]
 
         assert await names() == ["old"]
-        for early in (Minimal("early", ca, (DAY_S, 2 * DAY_S)), Minimal("foreign", new_ca)):
-            install(tmp_path / "u", [early], [ca])
+        for early in (
+            MinimalCertificate("early", ca, (DAY_S, 2 * DAY_S)),
+            MinimalCertificate("foreign", new_ca),
+        ):
+            install_certificates(tmp_path / "u", [early], [ca])
             assert await names() == ["old"]
-        install(tmp_path / "u", [Minimal("new", ca)], [ca])
+        install_certificates(tmp_path / "u", [MinimalCertificate("new", ca)], [ca])
         assert await names() == ["new"]
 
 
 async def test_sharding_succeeds_while_certificate_file_on_disk_is_not_yet_valid(tmp_path: Path) -> None:
     """The node must present its loaded certificate to other groups, not the file on disk."""
-    ca = Minimal("ca")
-    (config,) = with_tls(tmp_path / "a", install(tmp_path / "first", [Minimal("node", ca)], [ca]))
-    (other,) = with_tls(tmp_path / "b", install(tmp_path / "second", [Minimal("node", ca)], [ca]))
+    ca = MinimalCertificate("ca")
+    (config,) = make_tls_configs(
+        tmp_path / "a", install_certificates(tmp_path / "first", [MinimalCertificate("node", ca)], [ca])
+    )
+    (other,) = make_tls_configs(
+        tmp_path / "b", install_certificates(tmp_path / "second", [MinimalCertificate("node", ca)], [ca])
+    )
     async with (
         Node(config) as home,
         Node(other) as node,
         home.client(learn=False, timeout=DEADLINE_S) as client,
     ):
         await client.ready(timeout=DEADLINE_S)
-        install(tmp_path / "first", [Minimal("node", ca, (DAY_S, 2 * DAY_S))], [ca])
-        await shard(node, client)
+        install_certificates(tmp_path / "first", [MinimalCertificate("node", ca, (DAY_S, 2 * DAY_S))], [ca])
+        await add_group_and_rebalance(node, client)
 
 
 async def test_secrets_load_waits_only_briefly_for_certificate_to_become_valid(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    ca = Minimal("ca")
-    (config,) = with_tls(tmp_path, install(tmp_path / "node", [Minimal("node", ca, (2, DAY_S))], [ca]))
+    ca = MinimalCertificate("ca")
+    (config,) = make_tls_configs(
+        tmp_path, install_certificates(tmp_path / "node", [MinimalCertificate("node", ca, (2, DAY_S))], [ca])
+    )
     assert (await NodeSecrets.load(config)).certificates is not None
-    install(tmp_path / "node", [Minimal("node", ca, (DAY_S, 2 * DAY_S))], [ca])
+    install_certificates(tmp_path / "node", [MinimalCertificate("node", ca, (DAY_S, 2 * DAY_S))], [ca])
     monkeypatch.setattr("raftkv.server.secrets._CERTIFICATE_RETRY_DELAY_S", 0)
     with pytest.raises(FatalNodeError, match=r"not yet valid.*\. Check this machine's clock"):
         await NodeSecrets.load(config)

@@ -22,14 +22,14 @@ from raftkv.etcd.api.server import HANDLER_MODULES
 from raftkv.server.bootstrap.discovery import open_http_discovery
 from tests.support.certificates import node_files, user_files
 from tests.support.server.embedded import (
-    ADVICE,
-    configs,
+    CLIENT_CERT_HINT,
+    add_group_and_rebalance,
     create_token,
-    put,
-    requiring,
-    role,
-    shard,
-    status_of,
+    fetch_status_code,
+    make_client_cert_configs,
+    make_configs,
+    make_role_body,
+    put_json,
 )
 from tests.support.waiting import DEADLINE_S
 
@@ -49,7 +49,10 @@ def http_client(url: str, *, has_certificate: bool) -> aiohttp.ClientSession:
 
 @pytest.fixture
 async def node(tmp_path: Path) -> AsyncIterator[Node]:
-    async with Node(*requiring(tmp_path)) as started, started.client(timeout=DEADLINE_S) as client:
+    async with (
+        Node(*make_client_cert_configs(tmp_path)) as started,
+        started.client(timeout=DEADLINE_S) as client,
+    ):
         await client.ready(timeout=DEADLINE_S)
         await client.put("k", "v")  # node.client() has a certificate
         yield started
@@ -61,9 +64,9 @@ async def test_all_routes_except_health_probes_require_client_certificate(node: 
     async with http_client(node.url, has_certificate=False) as stranger:
         for method, path in sorted(routes.difference(PROBES)):
             if (method, path) != ("GET", "/readyz/check"):
-                assert await status_of(stranger, method, path) == 401, path
+                assert await fetch_status_code(stranger, method, path) == 401, path
         for method, path in PROBES:
-            assert await status_of(stranger, method, path) == 200, path
+            assert await fetch_status_code(stranger, method, path) == 200, path
 
 
 @pytest.mark.parametrize(
@@ -75,8 +78,8 @@ async def test_client_certificate_is_checked_per_connection(node: Node, request_
         http_client(node.url, has_certificate=False) as stranger,
     ):
         for _ in range(3):
-            assert await status_of(known, *request_) == 200
-            assert await status_of(stranger, *request_) == 401
+            assert await fetch_status_code(known, *request_) == 200
+            assert await fetch_status_code(stranger, *request_) == 401
 
 
 async def test_all_grpc_methods_require_client_certificate(node: Node) -> None:
@@ -86,7 +89,7 @@ async def test_all_grpc_methods_require_client_certificate(node: Node) -> None:
     def call_all() -> None:
         with grpc.secure_channel(address, grpc.ssl_channel_credentials(ca)) as stranger:
             for path in GRPC_METHODS:
-                with pytest.raises(grpc.RpcError, match=ADVICE):
+                with pytest.raises(grpc.RpcError, match=CLIENT_CERT_HINT):
                     next(stranger.unary_stream(path.decode())(b"", timeout=DEADLINE_S))
         with grpc.secure_channel(address, grpc.ssl_channel_credentials(ca, key, cert)) as known:
             assert known.unary_unary("/etcdserverpb.Maintenance/Status")(b"", timeout=DEADLINE_S)
@@ -98,12 +101,12 @@ async def test_valid_token_without_client_certificate_is_rejected(tmp_path: Path
     token = "0123456789abcdef" * 2
     ca, cert, key = user_files()
     (file := tmp_path / "root.token").write_text(token)
-    async with Node(*requiring(tmp_path, root_token_file=file)) as node:
+    async with Node(*make_client_cert_configs(tmp_path, root_token_file=file)) as node:
         async with AsyncClient(node.url, ca=ca, cert=cert, key=key, token=token, timeout=DEADLINE_S) as both:
             await both.ready(timeout=DEADLINE_S)
             await both.put("k", "v")
         async with AsyncClient(node.url, ca=ca, token=token, timeout=DEADLINE_S) as only_token:
-            with pytest.raises(Unauthenticated, match=ADVICE):
+            with pytest.raises(Unauthenticated, match=CLIENT_CERT_HINT):
                 await only_token.get("k")
 
 
@@ -111,10 +114,10 @@ async def test_token_identity_takes_precedence_over_node_certificate(tmp_path: P
     """CLI commands in a pod present both."""
     ca, cert, key = node_files()
     (file := tmp_path / "root.token").write_text("0123456789abcdef" * 2)
-    async with Node(*requiring(tmp_path, root_token_file=file)) as node:
+    async with Node(*make_client_cert_configs(tmp_path, root_token_file=file)) as node:
         async with AsyncClient(node.url, ca=ca, cert=cert, key=key, timeout=DEADLINE_S) as admin:
             await admin.ready(timeout=DEADLINE_S)
-            await put(admin, "/v1/users/ada", {"roles": []})
+            await put_json(admin, "/v1/users/ada", {"roles": []})
             token = await create_token(admin, "ada")
         for credential, error in ((token, PermissionDenied), ("x" * 30, Unauthenticated)):
             async with AsyncClient(
@@ -126,13 +129,13 @@ async def test_token_identity_takes_precedence_over_node_certificate(tmp_path: P
 
 async def test_bootstrapping_node_requires_certificate_except_for_health_probes(tmp_path: Path) -> None:
     async with (
-        Node(requiring(tmp_path, 2)[0]) as node,
+        Node(make_client_cert_configs(tmp_path, 2)[0]) as node,
         node.client(learn=False, timeout=DEADLINE_S) as known,
         http_client(node.url, has_certificate=False) as stranger,
     ):
         assert (await known.status())["role"] == "bootstrapping"
-        assert await status_of(stranger, "GET", "/v1/status") == 401
-        assert await status_of(stranger, "GET", "/livez") == 200
+        assert await fetch_status_code(stranger, "GET", "/v1/status") == 401
+        assert await fetch_status_code(stranger, "GET", "/livez") == 200
         async with stranger.get("/readyz") as response:
             assert await response.json() == {"status": "waiting for members", "node": "n1"}
 
@@ -140,14 +143,16 @@ async def test_bootstrapping_node_requires_certificate_except_for_health_probes(
 async def test_sharded_groups_forward_requests_with_client_cert_auth_enabled(tmp_path: Path) -> None:
     ca, cert, key = user_files()
     async with asyncio.timeout(DEADLINE_S), AsyncExitStack() as stack:
-        home, other = [await stack.enter_async_context(Node(*requiring(tmp_path / name))) for name in "ab"]
+        home, other = [
+            await stack.enter_async_context(Node(*make_client_cert_configs(tmp_path / name))) for name in "ab"
+        ]
         clients = [
             AsyncClient(node.url, ca=ca, cert=cert, key=key, learn=False, timeout=DEADLINE_S)
             for node in (home, other)
         ]
         for client in clients:
             await (await stack.enter_async_context(client)).ready(timeout=DEADLINE_S)
-        await shard(other, clients[0])
+        await add_group_and_rebalance(other, clients[0])
         for number in range(20):
             await clients[0].put(f"k{number}", "v", timeout=DEADLINE_S)
             assert await clients[1].get(f"k{number}", timeout=DEADLINE_S) is not None
@@ -155,7 +160,7 @@ async def test_sharded_groups_forward_requests_with_client_cert_auth_enabled(tmp
 
 def test_client_cert_auth_without_tls_is_rejected(tmp_path: Path) -> None:
     with pytest.raises(FatalNodeError, match="--client-cert-auth needs TLS"):
-        configs(tmp_path, 1, client_cert_auth=True)
+        make_configs(tmp_path, 1, client_cert_auth=True)
 
 
 async def test_client_gets_permissions_of_user_named_in_its_certificate(tmp_path: Path) -> None:
@@ -163,7 +168,7 @@ async def test_client_gets_permissions_of_user_named_in_its_certificate(tmp_path
     files = node_files()
     alice = user_files("alice")
     tls = {"tls_cert": files.certificate, "tls_key": files.key, "tls_ca": files.ca}
-    (config,) = configs(tmp_path, 1, root_token_file=token_file, **tls)
+    (config,) = make_configs(tmp_path, 1, root_token_file=token_file, **tls)
     own = {"ca": files.ca, "cert": alice.certificate, "key": alice.key, "learn": False, "timeout": DEADLINE_S}
     async with (
         Node(config) as node,
@@ -173,8 +178,8 @@ async def test_client_gets_permissions_of_user_named_in_its_certificate(tmp_path
         await admin.ready(timeout=DEADLINE_S)
         with pytest.raises(Unauthenticated, match="the certificate names user 'alice', who doesn't exist"):
             await client.get("app/k")
-        await put(admin, "/v1/roles/app", role("app/"))
-        await put(admin, "/v1/users/alice", {"roles": ["app"]})
+        await put_json(admin, "/v1/roles/app", make_role_body("app/"))
+        await put_json(admin, "/v1/users/alice", {"roles": ["app"]})
         for _ in range(3):
             await client.put("app/k", "v")
         with pytest.raises(PermissionDenied, match="user alice lacks the permission write:k"):

@@ -14,14 +14,14 @@ from raftkv.errors import FatalNodeError
 from raftkv.transport.hello import LINK_PATH
 from raftkv.transport.wire.control_frames import encode_hello
 from tests.support.certificates import certificates, node_files, user_files
-from tests.support.server.embedded import configs
-from tests.support.transport.nodes import hello
+from tests.support.server.embedded import make_configs
+from tests.support.transport.nodes import make_hello
 from tests.support.waiting import DEADLINE_S
 
 
 async def test_cluster_conflict_stops_node_only_if_peer_has_node_certificate(tmp_path: Path) -> None:
     ca, cert, key = node_files()
-    (config,) = configs(tmp_path, 1, tls_cert=cert, tls_key=key, tls_ca=ca)
+    (config,) = make_configs(tmp_path, 1, tls_cert=cert, tls_key=key, tls_ca=ca)
     anonymous = ssl.create_default_context(cafile=ca)
     user = ssl.create_default_context(cafile=ca)
     user.load_cert_chain(user_files().certificate, user_files().key)
@@ -29,7 +29,7 @@ async def test_cluster_conflict_stops_node_only_if_peer_has_node_certificate(tmp
     async def send_hello(scheme: str, context: ssl.SSLContext, sender: str) -> None:
         url = f"{scheme}://{config.peer_address}{LINK_PATH}"
         async with aiohttp.ClientSession() as session, session.ws_connect(url, ssl=context) as link:
-            await link.send_bytes(encode_hello(hello(sender)))
+            await link.send_bytes(encode_hello(make_hello(sender)))
             await link.receive()
 
     async def run_node() -> None:

@@ -15,7 +15,7 @@ from raftkv.launcher import reserve_ports
 from tests.support.waiting import DEADLINE_S
 
 # Runs in a subprocess, because pytest has already configured logging in this process.
-QUIET = """
+LOGGING_PROGRAM = """
 import asyncio, logging, sys
 from raftkv import Node, node_config
 
@@ -34,7 +34,7 @@ asyncio.run(main(*sys.argv[1:]))
 def test_embedded_node_is_silent_until_application_configures_logging(tmp_path: Path) -> None:
     listen, peer = (f"127.0.0.1:{port}" for port in reserve_ports(2))
     result = subprocess.run(
-        [sys.executable, "-c", QUIET, str(tmp_path), listen, peer],
+        [sys.executable, "-c", LOGGING_PROGRAM, str(tmp_path), listen, peer],
         capture_output=True,
         text=True,
         timeout=DEADLINE_S,

@@ -14,13 +14,13 @@ from raftkv.client.http.proxies import Proxy
 from raftkv.client.http.transport import NoResponse, RequestNotSent
 from raftkv.database.sharding.locator import ForwardedRequest
 from raftkv.server.sharding.group_connections import GroupConnectionPool
-from tests.support.server.other_group import GET, PUT, Node
+from tests.support.server.other_group import GET, PUT, FakeGroupNode
 from tests.support.waiting import DEADLINE_S, until
 
 
 @pytest.fixture
-async def node() -> AsyncIterator[Node]:
-    async with Node().listening() as node:
+async def node() -> AsyncIterator[FakeGroupNode]:
+    async with FakeGroupNode().listening() as node:
         yield node
 
 
@@ -32,25 +32,27 @@ async def connections() -> AsyncIterator[GroupConnectionPool]:
     await connections.close()
 
 
-async def body_of(connections: GroupConnectionPool, node: Node, request: ForwardedRequest) -> bytes:
+async def fetch_body(
+    connections: GroupConnectionPool, node: FakeGroupNode, request: ForwardedRequest
+) -> bytes:
     with closing(await connections.send_request(node.url, request, DEADLINE_S)) as response:
         return await response.read()
 
 
 @pytest.mark.parametrize("method", ["PUT", "DELETE"])
 async def test_forwarded_write_is_not_retried_after_connection_breaks(
-    connections: GroupConnectionPool, node: Node, method: str
+    connections: GroupConnectionPool, node: FakeGroupNode, method: str
 ) -> None:
     """aiohttp would retry it by default. The write must not reuse the idle connection either."""
-    await body_of(connections, node, GET)
+    await fetch_body(connections, node, GET)
     node.status = 0
     with pytest.raises(NoResponse):
-        await body_of(connections, node, PUT._replace(method=method))
-    assert (len(node.asked), len(node.writers)) == (2, 2)
+        await fetch_body(connections, node, PUT._replace(method=method))
+    assert (len(node.received_requests), len(node.writers)) == (2, 2)
 
 
 async def test_pool_keeps_at_most_quarter_of_its_connections_idle(
-    connections: GroupConnectionPool, node: Node
+    connections: GroupConnectionPool, node: FakeGroupNode
 ) -> None:
     # Each response is incomplete, and so keeps its connection, until all are open.
     responses = [
@@ -65,13 +67,13 @@ async def test_pool_keeps_at_most_quarter_of_its_connections_idle(
 
 
 async def test_pool_ignores_environment_proxy_settings(
-    connections: GroupConnectionPool, node: Node, monkeypatch: pytest.MonkeyPatch
+    connections: GroupConnectionPool, node: FakeGroupNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Local addresses never have a proxy, so the test must replace the function that finds it."""
-    async with Node().listening() as proxy:
+    async with FakeGroupNode().listening() as proxy:
         monkeypatch.setattr("raftkv.client.http.aiohttp_transport.find_proxy", lambda _: Proxy(proxy.url, {}))
-        await body_of(connections, node, GET)
-    assert (len(node.asked), proxy.asked) == (1, [])
+        await fetch_body(connections, node, GET)
+    assert (len(node.received_requests), proxy.received_requests) == (1, [])
 
 
 async def test_pool_rejects_node_with_untrusted_certificate(
@@ -82,9 +84,9 @@ async def test_pool_rejects_node_with_untrusted_certificate(
     incoming.load_cert_chain(issued.certificate, issued.key)
     outgoing = ssl.create_default_context(cafile=issued.ca)
     trusting = GroupConnectionPool(lambda: outgoing, 4)
-    async with Node().listening(incoming) as node:
-        assert await body_of(trusting, node, GET) == b"\x07"
+    async with FakeGroupNode().listening(incoming) as node:
+        assert await fetch_body(trusting, node, GET) == b"\x07"
         await trusting.close()
         with pytest.raises(RequestNotSent, match="certificate is rejected") as rejected:
-            await body_of(connections, node, PUT)
+            await fetch_body(connections, node, PUT)
     assert "--ca" not in str(rejected.value), "that option is for clients"

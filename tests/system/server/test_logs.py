@@ -11,7 +11,7 @@ from tests.support.waiting import DEADLINE_S
 
 ROOT = Path(__file__).parents[3]
 # Runs in a subprocess, because configuring logging is global and permanent.
-TALK = """
+LOGGING_PROGRAM = """
 import logging, sys, threading
 from raftkv.base import logs
 
@@ -36,9 +36,9 @@ logging.getLogger("asyncio").warning("slow: %d ms", 7)
 """
 
 
-def said(level: str, log_format: str) -> list[str]:
+def capture_log_lines(level: str, log_format: str) -> list[str]:
     result = subprocess.run(
-        [sys.executable, "-c", TALK, level, log_format],
+        [sys.executable, "-c", LOGGING_PROGRAM, level, log_format],
         cwd=ROOT,
         capture_output=True,
         timeout=DEADLINE_S,
@@ -50,7 +50,7 @@ def said(level: str, log_format: str) -> list[str]:
 
 
 def test_json_log_has_object_per_line_with_level_node_and_timestamp() -> None:
-    lines = [json.loads(line) for line in said("info", "json")]
+    lines = [json.loads(line) for line in capture_log_lines("info", "json")]
     assert [(line["event"], line["level"]) for line in lines] == [
         ("info", "info"),
         ("from a thread", "warning"),
@@ -68,12 +68,12 @@ def test_json_log_has_object_per_line_with_level_node_and_timestamp() -> None:
 
 
 def test_error_level_hides_lower_raftkv_events_but_keeps_library_warnings() -> None:
-    events = [json.loads(line)["event"] for line in said("error", "json")]
+    events = [json.loads(line)["event"] for line in capture_log_lines("error", "json")]
     assert events == ["failed", "the node stops", "a library failed", "slow: 7 ms"]
 
 
 def test_console_log_is_plain_text_and_omits_local_variables_from_tracebacks() -> None:
-    text = "\n".join(said("debug", "console"))
+    text = "\n".join(capture_log_lines("debug", "console"))
     for words in ("debug", "from a thread", "the reason", "a library failed"):
         assert words in text
     assert not text.startswith("{")
@@ -81,4 +81,4 @@ def test_console_log_is_plain_text_and_omits_local_variables_from_tracebacks() -
 
 
 def test_redirected_console_log_has_no_color_codes() -> None:
-    assert not [line for line in said("info", "console") if "\x1b" in line]
+    assert not [line for line in capture_log_lines("info", "console") if "\x1b" in line]

@@ -16,7 +16,7 @@ from raftkv.errors import FatalNodeError
 from raftkv.launcher import reserve_ports
 from tests.support.certificates import HOST, ca
 from tests.support.logs import capture_logs
-from tests.support.server.embedded import configs
+from tests.support.server.embedded import make_configs
 from tests.support.waiting import DEADLINE_S, until
 
 CLIENTS = 2
@@ -44,7 +44,7 @@ async def test_cluster_rotates_certificates_under_load_without_tls_failures(
             written += 1
 
     async with asyncio.timeout(DEADLINE_S), AsyncExitStack() as stack:
-        members = configs(tmp_path, 3, **tls)
+        members = make_configs(tmp_path, 3, **tls)
         nodes = [await stack.enter_async_context(Node(config)) for config in members]
         assert all(node.url.startswith("https://") for node in nodes)
         async with AsyncClient([node.url for node in nodes], ca=files.ca, timeout=DEADLINE_S) as client:
@@ -83,7 +83,7 @@ def _count(lines: Sequence[Mapping[str, object]], event: str) -> int:
 
 async def test_startup_fails_with_user_certificate_as_node_certificate(tmp_path: Path) -> None:
     user = ca().issue_user_cert("bob")
-    (config,) = configs(tmp_path, 1, tls_cert=user.certificate, tls_key=user.key, tls_ca=user.ca)
+    (config,) = make_configs(tmp_path, 1, tls_cert=user.certificate, tls_key=user.key, tls_ca=user.ca)
     with pytest.raises(FatalNodeError, match=r"tls\.crt can't be used") as error:
         await Node(config).start()
     assert error.value.exit_code == 78

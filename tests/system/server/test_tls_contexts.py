@@ -15,8 +15,8 @@ from raftkv.cli import main
 from raftkv.client.http.tls import TlsSettings
 from raftkv.etcd.importing.source import EtcdSourceClient
 from raftkv.server.bootstrap.discovery import open_http_discovery
-from tests.support.certificates import Minimal, install
-from tests.support.server.embedded import configs
+from tests.support.certificates import MinimalCertificate, install_certificates
+from tests.support.server.embedded import make_configs
 from tests.support.waiting import DEADLINE_S
 
 
@@ -25,13 +25,16 @@ async def test_ca_without_key_usage_is_accepted_by_peers_client_cli_and_importer
     tmp_path: Path, is_intermediate: bool
 ) -> None:
     """The intermediate CA's root isn't in any file."""
-    ca = Minimal("ca", Minimal("root ca") if is_intermediate else None)
-    files, user = (install(tmp_path / name, [Minimal(name, ca)], [ca]) for name in ("node", "alice"))
+    ca = MinimalCertificate("ca", MinimalCertificate("root ca") if is_intermediate else None)
+    files, user = (
+        install_certificates(tmp_path / name, [MinimalCertificate(name, ca)], [ca])
+        for name in ("node", "alice")
+    )
     tls = {"tls_cert": files.certificate, "tls_key": files.key, "tls_ca": files.ca, "client_cert_auth": True}
     settings = TlsSettings(str(user.ca), str(user.certificate), str(user.key))
     async with AsyncExitStack() as stack:
         first, second = [
-            await stack.enter_async_context(Node(config)) for config in configs(tmp_path, 2, **tls)
+            await stack.enter_async_context(Node(config)) for config in make_configs(tmp_path, 2, **tls)
         ]
         async with first.client() as client:
             await client.ready(timeout=DEADLINE_S)
@@ -48,10 +51,10 @@ async def test_join_discovery_without_tls_config_trusts_intermediate_system_ca(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A node without certificates may join through a TLS proxy, for example."""
-    ca = Minimal("ca", Minimal("root ca"))
-    files = install(tmp_path / "node", [Minimal("node", ca)], [ca])
+    ca = MinimalCertificate("ca", MinimalCertificate("root ca"))
+    files = install_certificates(tmp_path / "node", [MinimalCertificate("node", ca)], [ca])
     monkeypatch.setenv("SSL_CERT_FILE", str(files.ca))
-    (config,) = configs(tmp_path, 1, tls_cert=files.certificate, tls_key=files.key, tls_ca=files.ca)
+    (config,) = make_configs(tmp_path, 1, tls_cert=files.certificate, tls_key=files.key, tls_ca=files.ca)
     async with Node(config) as node, node.client() as client:
         await client.ready(timeout=DEADLINE_S)
         async with open_http_discovery(

@@ -24,12 +24,12 @@ RUNS = (
 )
 
 # The clients of this seed use WebSockets, with tokens, at a sharded store.
-SHARED = 3
+SHARED_CLIENT_SEED = 3
 DIGESTS = f"""
 from raftkv.sim import simulate_seed
 from tools.shared_client import queue_run, run as shared_clients
 digests = [simulate_seed(*run).digest for run in {RUNS}]
-print(digests + [each.play({SHARED}).digest for each in (shared_clients, queue_run)])
+print(digests + [each.play({SHARED_CLIENT_SEED}).digest for each in (shared_clients, queue_run)])
 """
 
 
@@ -46,7 +46,7 @@ def test_seed_gives_same_digest_in_process_with_different_hash_seed() -> None:
         timeout=DEADLINE_S,
     )
     digests = [simulate_seed(*run).digest for run in RUNS] + [
-        module.play(SHARED).digest for module in (shared_clients, queue_run)
+        module.play(SHARED_CLIENT_SEED).digest for module in (shared_clients, queue_run)
     ]
     assert result.stdout == f"{digests}\n"
     assert len(set(digests)) == len(digests)

@@ -7,7 +7,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from tests.support.state_machine.dump import dump
+from tests.support.state_machine.dump import dump_random_run
 from tests.support.waiting import DEADLINE_S
 
 
@@ -26,6 +26,6 @@ def test_state_machine_results_do_not_depend_on_python_hash_seed() -> None:
     ]
     first, second = (process.communicate(timeout=DEADLINE_S)[0] for process in processes)
     assert first == second
-    assert first.rstrip("\n") == dump(7)
+    assert first.rstrip("\n") == dump_random_run(7)
     assert "MalformedResult" in first
     assert "ConditionNotMet" in first

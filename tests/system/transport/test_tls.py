@@ -28,9 +28,24 @@ from raftkv.transport.tls.connection import TlsConnection
 from raftkv.transport.tls.listener import MAX_HANDSHAKES, TlsProtocolFactory
 from raftkv.transport.tls.reloading import CertificateReloader
 from raftkv.transport.tls.trust import CaBundle
-from tests.support.certificates import DAY_S, HOST, Minimal, ca, certificates, install, user_files
+from tests.support.certificates import (
+    DAY_S,
+    HOST,
+    MinimalCertificate,
+    ca,
+    certificates,
+    install_certificates,
+    user_files,
+)
 from tests.support.logs import capture_logs
-from tests.support.transport.nodes import NOWHERE, Node, envelope, pair, running, silent_server
+from tests.support.transport.nodes import (
+    UNREACHABLE_ADDRESS,
+    RecordingPeer,
+    make_envelope,
+    make_peer_pair,
+    running_peers,
+    silent_server,
+)
 from tests.support.waiting import DEADLINE_S, until
 
 Lines = list[MutableMapping[str, Any]]
@@ -43,7 +58,7 @@ def log_lines() -> Iterator[Lines]:
         yield lines
 
 
-def unchecked(issued: CertificatePaths, monkeypatch: pytest.MonkeyPatch) -> CertificateReloader:
+def load_unverified(issued: CertificatePaths, monkeypatch: pytest.MonkeyPatch) -> CertificateReloader:
     """Load certificates without the validation that a node would apply."""
     valid = {"notBefore": "Jan  1 00:00:00 2020 GMT", "notAfter": "Jan  1 00:00:00 2099 GMT"}
     valid |= {"issuer": "", "subject": ""}
@@ -53,11 +68,11 @@ def unchecked(issued: CertificatePaths, monkeypatch: pytest.MonkeyPatch) -> Cert
 
 
 async def test_messages_arrive_in_order_over_tls_link() -> None:
-    one = Node("n1", {"n2": NOWHERE}, certificates=certificates())
-    two = Node("n2", {"n1": NOWHERE}, certificates=certificates())
-    async with running(one, two):
-        await until(lambda: one.connected() and two.connected() and one.bulk_up and two.bulk_up)
-        one.network.send([envelope("n1", "n2", number) for number in range(3000)])
+    one = RecordingPeer("n1", {"n2": UNREACHABLE_ADDRESS}, certificates=certificates())
+    two = RecordingPeer("n2", {"n1": UNREACHABLE_ADDRESS}, certificates=certificates())
+    async with running_peers(one, two):
+        await until(lambda: one.is_connected() and two.is_connected() and one.bulk_up and two.bulk_up)
+        one.network.send([make_envelope("n1", "n2", number) for number in range(3000)])
         # The link was idle, so nothing waits for a later pass of the event loop.
         assert one.network._outgoing_links[two.name].main_sender.queue.pop_frame() is None
         await until(lambda: len(two.rounds) == 3000)
@@ -66,11 +81,11 @@ async def test_messages_arrive_in_order_over_tls_link() -> None:
 
 @pytest.mark.parametrize("path", [LINK_PATH, BULK_PATH, SNAPSHOT_PATH, BOOTSTRAP_PATH, "/"])
 async def test_peer_port_rejects_user_certificate_signed_by_same_ca(log_lines: Lines, path: str) -> None:
-    one = Node("n1", {"n2": NOWHERE}, certificates=certificates())
+    one = RecordingPeer("n1", {"n2": UNREACHABLE_ADDRESS}, certificates=certificates())
     tls = certificates().current.outgoing
     tls.load_cert_chain(user_files().certificate, user_files().key)
     method = "POST" if path in (SNAPSHOT_PATH, BOOTSTRAP_PATH) else "GET"
-    async with running(one), aiohttp.ClientSession() as session:
+    async with running_peers(one), aiohttp.ClientSession() as session:
         response = await session.request(method, f"https://{one.address}{path}", ssl=tls)
         assert response.status == 403
         assert "The certificate of 'alice' isn't a node's" in await response.text()
@@ -89,7 +104,7 @@ CASES = {  # the second node's defect: (reason logged when connecting, reason lo
 }
 
 
-def wrong(case: str, monkeypatch: pytest.MonkeyPatch) -> CertificateReloader | None:
+def make_invalid_certificates(case: str, monkeypatch: pytest.MonkeyPatch) -> CertificateReloader | None:
     """The certificates of a node that others must reject."""
     if case == "no TLS":
         return None
@@ -97,18 +112,20 @@ def wrong(case: str, monkeypatch: pytest.MonkeyPatch) -> CertificateReloader | N
         return certificates(ca("another").issue_node_cert([HOST]))
     if case == "another host":
         monkeypatch.setattr("raftkv.cli.admin.certificates.LOOPBACK_HOSTS", ())
-        return unchecked(ca().issue_node_cert(["10.1.2.3"]), monkeypatch)
+        return load_unverified(ca().issue_node_cert(["10.1.2.3"]), monkeypatch)
     if case == "not a node's":
         monkeypatch.setattr("raftkv.cli.admin.certificates.NODE_URI", "urn:another")
-    return unchecked(ca().issue_node_cert(["wrong"], -0.01 if case == "expired" else 1), monkeypatch)
+    return load_unverified(ca().issue_node_cert(["wrong"], -0.01 if case == "expired" else 1), monkeypatch)
 
 
 @pytest.mark.parametrize("case", CASES)
 async def test_peer_with_invalid_tls_setup_stays_disconnected_and_reason_is_logged(
     log_lines: Lines, case: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    one = Node("n1", {"n2": NOWHERE}, certificates=certificates())
-    two = Node("n2", {"n1": NOWHERE}, certificates=wrong(case, monkeypatch))
+    one = RecordingPeer("n1", {"n2": UNREACHABLE_ADDRESS}, certificates=certificates())
+    two = RecordingPeer(
+        "n2", {"n1": UNREACHABLE_ADDRESS}, certificates=make_invalid_certificates(case, monkeypatch)
+    )
     connect_reason, accept_reason = CASES[case]
 
     def is_logged() -> bool:
@@ -118,10 +135,10 @@ async def test_peer_with_invalid_tls_setup_stays_disconnected_and_reason_is_logg
             accept_reason in message for message in ["", *logged]
         )
 
-    async with running(one, two):
+    async with running_peers(one, two):
         await until(is_logged)
-        assert not one.connected()
-        assert not two.connected()
+        assert not one.is_connected()
+        assert not two.is_connected()
 
 
 async def test_listener_yields_to_event_loop_between_handshakes(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -170,17 +187,17 @@ async def test_stalled_handshakes_are_evicted_or_time_out_without_blocking_peers
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("raftkv.transport.tls.listener._HANDSHAKE_TIMEOUT_S", DEADLINE_S)
-    one = Node("n1", {"n2": NOWHERE}, certificates=certificates())
-    two = Node("n2", {"n1": NOWHERE}, certificates=certificates())
-    async with running(one):
+    one = RecordingPeer("n1", {"n2": UNREACHABLE_ADDRESS}, certificates=certificates())
+    two = RecordingPeer("n2", {"n1": UNREACHABLE_ADDRESS}, certificates=certificates())
+    async with running_peers(one):
         idle = [await asyncio.open_connection(HOST, one.port) for _ in range(MAX_HANDSHAKES + 10)]
         with suppress(ConnectionResetError):
             assert await idle[0][0].read() == b""
         assert not idle[-1][0].at_eof()
-        async with running(two):
+        async with running_peers(two):
             one.set_peers(two)
             two.set_peers(one)
-            await until(lambda: one.connected() and two.connected())
+            await until(lambda: one.is_connected() and two.is_connected())
         monkeypatch.setattr("raftkv.transport.tls.listener._HANDSHAKE_TIMEOUT_S", 0.01)
         reader, writer = await asyncio.open_connection(HOST, one.port)
         with suppress(ConnectionResetError):
@@ -215,18 +232,18 @@ def test_outgoing_link_closes_when_peer_certificate_expires_or_loses_trust(run: 
         errors: list[str] = []
         asyncio.get_running_loop().set_exception_handler(lambda _, context: errors.append(context["message"]))
         reloader = certificates()
-        one = Node("n1", {"n2": NOWHERE}, certificates=reloader)
-        two = Node("n2", {"n1": NOWHERE}, certificates=certificates())
-        async with running(one, two):
-            await until(lambda: one.bulk_up and one.connected())
+        one = RecordingPeer("n1", {"n2": UNREACHABLE_ADDRESS}, certificates=reloader)
+        two = RecordingPeer("n2", {"n1": UNREACHABLE_ADDRESS}, certificates=certificates())
+        async with running_peers(one, two):
+            await until(lambda: one.bulk_up and one.is_connected())
             trust = reloader.current.outgoing.trust_tracker
             trust.untrack(one.network._listener._main_links[two.name].request.transport)  # type: ignore[arg-type]
             if reason == "it expires":
                 trust.close_expired(inf)
             else:
                 trust.set_trusted_cas(CaBundle(frozenset(), ()))
-            one.network.send([envelope("n1", "n2")])
-            await until(lambda: ("n2", "out", False) in one.changes)
+            one.network.send([make_envelope("n1", "n2")])
+            await until(lambda: ("n2", "out", False) in one.link_changes)
             assert two.rounds == []
         assert errors == []
 
@@ -238,16 +255,16 @@ def test_send_on_just_reset_link_causes_no_event_loop_error(passes: int) -> None
     async def check() -> None:
         errors: list[str] = []
         asyncio.get_running_loop().set_exception_handler(lambda _, context: errors.append(context["message"]))
-        one, two = pair(certificates=certificates())
-        async with running(one, two):
-            await until(lambda: one.connected() and two.connected())
+        one, two = make_peer_pair(certificates=certificates())
+        async with running_peers(one, two):
+            await until(lambda: one.is_connected() and two.is_connected())
             two.network._listener.disconnect(one.name)
             for _ in range(passes):
                 await asyncio.sleep(0)
             for _ in range(10):
-                one.network.send([envelope("n1", "n2", message=Propose((bytes(200_000),)))] * 3)
+                one.network.send([make_envelope("n1", "n2", message=Propose((bytes(200_000),)))] * 3)
                 await asyncio.sleep(0)
-            await until(lambda: ("n2", "out", False) in one.changes)
+            await until(lambda: ("n2", "out", False) in one.link_changes)
         assert errors == []
 
     uvloop.run(check())
@@ -259,10 +276,12 @@ async def test_not_yet_valid_certificate_is_loaded_once_it_becomes_valid(
     """The CA's clock is ahead. The failure is logged at most once."""
     monkeypatch.setattr("raftkv.base.secret_files._POLL_INTERVAL_S", 0.02)
     monkeypatch.setattr("raftkv.transport.tls.reloading._CLOCK_SKEW_S", 0)
-    authority = Minimal("ca")
-    reloader = CertificateReloader(install(tmp_path, [Minimal("node", authority)], [authority]), HOST)
-    new = Minimal("node", authority, (2, 50 * DAY_S))
-    install(tmp_path, [new], [authority])
+    authority = MinimalCertificate("ca")
+    reloader = CertificateReloader(
+        install_certificates(tmp_path, [MinimalCertificate("node", authority)], [authority]), HOST
+    )
+    new = MinimalCertificate("node", authority, (2, 50 * DAY_S))
+    install_certificates(tmp_path, [new], [authority])
     with capture_logs() as lines:
         watcher = asyncio.create_task(reloader.watch_files())
         await until(lambda: reloader.current.expires_at_s == new.expires_at_s)

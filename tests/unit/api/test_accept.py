@@ -76,15 +76,20 @@ def test_multiple_accept_headers_are_combined_into_single_list(client: Connectio
     assert client.request("GET", "/v1/kv/a", lines).body == b"blue"
 
 
-FORMS = [[], [("Accept", "application/json")], [("Accept", "application/msgpack")], [("Accept", "text/html")]]
+REPRESENTATIONS = [
+    [],
+    [("Accept", "application/json")],
+    [("Accept", "application/msgpack")],
+    [("Accept", "text/html")],
+]
 
 
 def test_each_representation_has_distinct_etag_usable_in_write_conditions(client: Connection) -> None:
     """A browser revalidates with the ETag of whichever representation it has cached, and reuses it on 304."""
     client.request("PUT", "/v1/kv/a", body=b"blue")
-    tags = [client.request("GET", "/v1/kv/a", accept).headers["etag"] for accept in FORMS]
-    assert len(set(tags)) == len(FORMS)
-    for accept, matching_tag in zip(FORMS, tags, strict=True):
+    tags = [client.request("GET", "/v1/kv/a", accept).headers["etag"] for accept in REPRESENTATIONS]
+    assert len(set(tags)) == len(REPRESENTATIONS)
+    for accept, matching_tag in zip(REPRESENTATIONS, tags, strict=True):
         for tag in tags:
             reply = client.request("GET", "/v1/kv/a", [*accept, ("If-None-Match", tag)])
             assert reply.status == (304 if tag == matching_tag else 200)
@@ -97,9 +102,9 @@ def test_each_representation_has_distinct_etag_usable_in_write_conditions(client
 @pytest.mark.parametrize("changed", ['W/"{}"', '"{}-gzip"', '"{}--gzip"', '"{}-br"', 'W/"{}-zstd"'])
 def test_etag_rewritten_by_compressing_proxy_still_matches(client: Connection, changed: str) -> None:
     client.request("PUT", "/v1/kv/a", body=b"blue")
-    for original_accept in FORMS:
+    for original_accept in REPRESENTATIONS:
         tag = changed.format(client.request("GET", "/v1/kv/a", original_accept).headers["etag"].strip('"'))
-        for accept in FORMS:
+        for accept in REPRESENTATIONS:
             reply = client.request("GET", "/v1/kv/a", [*accept, ("If-None-Match", tag)])
             assert reply.status == (304 if accept == original_accept else 200)
         assert client.request("PUT", "/v1/kv/a", [("If-Match", tag)], b"red").status == 200

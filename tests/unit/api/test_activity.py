@@ -20,10 +20,10 @@ from raftkv.base.metrics import NodeMetrics
 from raftkv.client.async_client import AsyncClient
 from tests.support.api.accounts import ROOT_TOKEN, bearer, create_accounts
 from tests.support.api.client import Connection
-from tests.support.api.groups import KEY, Groups
+from tests.support.api.groups import KEY, GroupPair
 from tests.support.api.node import LIMITS, RestNode
 from tests.support.api.statuses import LEADER_STATUS
-from tests.support.api.stream import Stream
+from tests.support.api.watch_stream import RawWatchStream
 from tests.support.virtual_time import MemoryLoop
 
 ROOT = bearer(ROOT_TOKEN)
@@ -49,11 +49,13 @@ def send(node: RestNode, method: str, path: str, body: Any = None, headers: Any 
         return client.request(method, path, [*headers, *JSON], data)
 
 
-def report(node: RestNode) -> Any:
+def fetch_activity(node: RestNode) -> Any:
     return json.loads(send(node, "GET", "/v1/activity").body)
 
 
-def end(stats: RequestStats, key: bytes, address: str = "", *, record: AuditRecord | None = None) -> bool:
+def finish_request(
+    stats: RequestStats, key: bytes, address: str = "", *, record: AuditRecord | None = None
+) -> bool:
     """Record a finished request, and return whether it was sampled."""
     record = record or AuditRecord("", "PUT", "/", started_at_s=perf_counter() + 3600)
     if (weight := stats.sample_request(record.started_at_s)) is not None:
@@ -92,7 +94,7 @@ def test_request_is_counted_once_per_user_client_and_prefix(
     node: RestNode, method: str, path: str, body: Any, prefixes: dict[str, int]
 ) -> None:
     assert send(node, method, path, body, [*ROOT, ("X-Forwarded-For", "10.0.0.7")]).status in (200, 201, 404)
-    activity = report(node)
+    activity = fetch_activity(node)
     requests = max(prefixes.values())
     assert activity["prefixes"] == prefixes
     assert (activity["users"], activity["clients"]) == ({"root": requests}, {"10.0.0.7": requests})
@@ -115,7 +117,7 @@ def test_client_is_last_untrusted_forwarded_address_or_else_socket_peer(
     node: RestNode, header: str, client: str
 ) -> None:
     send(node, "GET", "/v1/kv/k", headers=[*ROOT, ("X-Forwarded-For", header)])
-    assert report(node)["clients"] == {client: 1}
+    assert fetch_activity(node)["clients"] == {client: 1}
 
 
 async def test_ipv6_zone_is_stripped_from_forwarded_address() -> None:
@@ -132,7 +134,7 @@ def test_forwarding_headers_from_untrusted_client_do_not_change_counted_address(
         writer = create_accounts(node).headers["writer"]
         send(node, "PUT", "/v1/kv/k", 1, [*writer, ("X-Forwarded-For", "1.1.1.1")])
         send(node, "PUT", "/v1/kv/k", 1, [*writer, (FORWARDED_HEADER, "1.1.1.1")])
-        activity = report(node)
+        activity = fetch_activity(node)
     assert (activity["users"], activity["clients"]) == ({"writer": 1, "(none)": 1}, {"127.0.0.1": 2})
 
 
@@ -142,11 +144,11 @@ def test_long_polls_and_watches_are_not_listed_as_slow_requests(node: RestNode) 
     send(node, "GET", "/v1/kv/a/k?wait=1s&since=0")
     assert send(node, "POST", "/v1/locks/a%2Fl?wait=1s", {"lease": lease}).status < 300
     assert send(node, "POST", "/v1/queues/q/take?wait=1s", {"lease": lease}).status < 300
-    stream = Stream(node, "?prefix=a/", ROOT)
-    stream.event()
+    stream = RawWatchStream(node, "?prefix=a/", ROOT)
+    stream.read_event()
     stream.close()
     node.wait(lambda: node.is_idle)
-    activity = report(node)
+    activity = fetch_activity(node)
     assert activity["nodes"] == {"n1": 5}
     assert [entry["request"] for entry in activity["slow"]] == ["POST /v1/leases"]
 
@@ -166,16 +168,16 @@ def test_key_and_user_names_appear_in_activity_but_not_in_metrics_or_status(node
 def test_request_forwarded_to_another_group_is_counted_only_on_entry_node(
     loop: MemoryLoop, token: str | None
 ) -> None:
-    with closing(Groups(loop, token)) as groups:
+    with closing(GroupPair(loop, token)) as groups:
         groups.move("g2")
         loop.skip(70)
-        assert groups.ask(groups.home, "PUT", f"/v1/kv/{KEY}", b"v").status == 201
-        activity = json.loads(groups.ask(groups.other, "GET", "/v1/activity").body)
+        assert groups.request(groups.home, "PUT", f"/v1/kv/{KEY}", b"v").status == 201
+        activity = json.loads(groups.request(groups.other, "GET", "/v1/activity").body)
         assert (activity["prefixes"][KEY], activity["nodes"]["g1/n1"], activity["warnings"]) == (1, 1, [])
         assert [entry["node"] for entry in activity["slow"] if entry["key"] == KEY] == ["g1/n1"]
 
         groups.other.close()
-        activity = json.loads(groups.ask(groups.home, "GET", "/v1/activity").body)
+        activity = json.loads(groups.request(groups.home, "GET", "/v1/activity").body)
         assert activity["prefixes"][KEY] == 1
         assert [
             f"{groups.other.url} of group g2 are missing" in warning for warning in activity["warnings"]
@@ -191,9 +193,9 @@ async def test_sampling_finds_busiest_prefix_and_client_with_bounded_memory(
     for number in range(120_000):
         # The flood begins late, and has a regular pattern.
         if number >= 40_000 and number % 4 == 0:
-            sampled_count += end(stats, b"flood/%d/k" % number, "10.0.0.7")
+            sampled_count += finish_request(stats, b"flood/%d/k" % number, "10.0.0.7")
         else:
-            sampled_count += end(stats, b"%d/%s/" % (number, b"\xff" * 500), f"noise {number}")
+            sampled_count += finish_request(stats, b"%d/%s/" % (number, b"\xff" * 500), f"noise {number}")
     assert sampled_count < 2_000
     assert stats.count_recent_requests() == pytest.approx(120_000, rel=0.01)
     for kind, name in (("prefixes", "flood/"), ("clients", "10.0.0.7")):
@@ -208,20 +210,22 @@ async def test_sampling_finds_busiest_prefix_and_client_with_bounded_memory(
 
     # After the flood, every request is sampled again, with a weight of 1.
     for _ in range(3):
-        end(stats, b"quiet/k")
+        finish_request(stats, b"quiet/k")
     assert stats.get_top_counts("prefixes") == {"quiet/": 3}
 
 
 async def test_slow_requests_bypass_sampling_but_are_rate_limited_and_capped() -> None:
     stats = RequestStats("n1", NodeMetrics(), ())
     for _ in range(10_000):
-        end(stats, b"fast")
+        finish_request(stats, b"fast")
     for age_s in [1000] * 50 + [9000]:
-        end(stats, b"%d" % age_s, record=AuditRecord("", "", "", started_at_s=perf_counter() - age_s))
+        finish_request(
+            stats, b"%d" % age_s, record=AuditRecord("", "", "", started_at_s=perf_counter() - age_s)
+        )
     assert [entry.key for entry in stats.slow_requests] == ["1000"] * 5 + ["9000"]
     for _ in range(2 * MAX_SLOW_REQUESTS):
         await asyncio.sleep(1)
-        end(stats, b"k", record=AuditRecord("", "", "", started_at_s=perf_counter() - 1))
+        finish_request(stats, b"k", record=AuditRecord("", "", "", started_at_s=perf_counter() - 1))
     assert len(stats.slow_requests) == MAX_SLOW_REQUESTS
 
 
@@ -232,5 +236,7 @@ async def test_slow_request_duration_is_split_into_login_commit_and_busy_phases(
     histograms = NodeMetrics()
     histograms.loop_stalls += [(1.0, 2.0), (10.2, 10.4)]
     stats = RequestStats("n1", histograms, ())
-    end(stats, b"k", record=AuditRecord("", "", "", started_at_s=10.0, phase_end_times=(("login", 10.25),)))
+    finish_request(
+        stats, b"k", record=AuditRecord("", "", "", started_at_s=10.0, phase_end_times=(("login", 10.25),))
+    )
     assert stats.slow_requests[0].phases_ms == {"commit": 600, "busy": 200, "login": 200}

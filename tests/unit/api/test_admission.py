@@ -12,16 +12,16 @@ import pytest
 from raftkv.api.http.authenticator import HttpCredentials
 from raftkv.errors import NoQuorum, Unauthenticated
 from raftkv.replica.pending import make_replica_lag_error
-from tests.support.api.accounts import ROOT_TOKEN, Accounts, bearer, create_accounts
+from tests.support.api.accounts import ROOT_TOKEN, AccountHeaders, bearer, create_accounts
 from tests.support.api.barriers import HeldBarriers
-from tests.support.api.client import Connection, request_bytes
+from tests.support.api.client import Connection, encode_http_request
 from tests.support.api.node import RestNode
 from tests.support.virtual_time import MemoryLoop
 
-Sent = tuple[str, str, bytes]
+RequestParts = tuple[str, str, bytes]
 
-PUT: Sent = ("PUT", "/v1/kv/k", b"v")
-ETCD_PUT: Sent = ("POST", "/v3/kv/put", b'{"key": "aw=="}')
+PUT: RequestParts = ("PUT", "/v1/kv/k", b"v")
+ETCD_PUT: RequestParts = ("POST", "/v3/kv/put", b'{"key": "aw=="}')
 
 in_each_api = pytest.mark.parametrize("sent", [PUT, ETCD_PUT], ids=["REST", "etcd"])
 
@@ -33,20 +33,20 @@ def node(loop: MemoryLoop) -> Iterator[RestNode]:
 
 
 @pytest.fixture
-def accounts(node: RestNode) -> Accounts:
+def accounts(node: RestNode) -> AccountHeaders:
     return create_accounts(node)
 
 
-def limit(node: RestNode, user: str, **limits: int) -> None:
+def set_user_limits(node: RestNode, user: str, **limits: int) -> None:
     accounts = node.service.database.accounts
     node.run(accounts.put_user(user, roles=None, password_hash=None, limits=limits, deadline=inf))
 
 
 @in_each_api
 def test_rest_and_etcd_requests_share_per_user_rate_limit(
-    node: RestNode, accounts: Accounts, sent: Sent
+    node: RestNode, accounts: AccountHeaders, sent: RequestParts
 ) -> None:
-    limit(node, "everywhere", requests_per_s=2)
+    set_user_limits(node, "everywhere", requests_per_s=2)
     method, path, body = sent
     user = accounts.headers["everywhere"]
     with Connection(node) as client:
@@ -56,7 +56,7 @@ def test_rest_and_etcd_requests_share_per_user_rate_limit(
 
 
 @pytest.mark.parametrize("sent", [PUT, ETCD_PUT, ("GET", "/metrics", b"")])
-def test_lagging_node_returns_503_for_unknown_token(node: RestNode, sent: Sent) -> None:
+def test_lagging_node_returns_503_for_unknown_token(node: RestNode, sent: RequestParts) -> None:
     method, path, body = sent
     node.service.staleness = 60_000.0
     node.service.barrier_error = make_replica_lag_error(None)
@@ -70,7 +70,7 @@ def test_lagging_node_returns_503_for_unknown_token(node: RestNode, sent: Sent) 
 
 @in_each_api
 def test_newly_partitioned_node_returns_503_instead_of_401_for_unknown_token(
-    node: RestNode, sent: Sent
+    node: RestNode, sent: RequestParts
 ) -> None:
     """The other nodes acknowledge a new token without waiting for a disconnected node."""
     method, path, body = sent
@@ -103,9 +103,9 @@ def test_slow_authentication_does_not_exhaust_read_barrier_deadline(
 
 @in_each_api
 def test_disconnect_during_admission_does_not_leak_user_connection_slot(
-    node: RestNode, accounts: Accounts, monkeypatch: pytest.MonkeyPatch, sent: Sent
+    node: RestNode, accounts: AccountHeaders, monkeypatch: pytest.MonkeyPatch, sent: RequestParts
 ) -> None:
-    limit(node, "everywhere", connections=1)
+    set_user_limits(node, "everywhere", connections=1)
     method, path, body = sent
     user = accounts.headers["everywhere"]
 
@@ -114,7 +114,7 @@ def test_disconnect_during_admission_does_not_leak_user_connection_slot(
     with monkeypatch.context() as patches:
         barriers = HeldBarriers(node, patches)
         with Connection(node) as client:
-            client.send(request_bytes(method, path, user, body))
+            client.send(encode_http_request(method, path, user, body))
             barriers.wait_for(1)
             (lost,) = node.connections
             node.loop.call(lost.transport.abort)

@@ -15,7 +15,7 @@ from raftkv.api.http.audit import AuditLog, AuditRecord
 from tests.support.api.accounts import PASSWORD, ROOT_TOKEN, basic, bearer, create_accounts
 from tests.support.api.client import Connection
 from tests.support.api.node import RestNode
-from tests.support.api.stream import Stream
+from tests.support.api.watch_stream import RawWatchStream
 from tests.support.logs import capture_logs
 from tests.support.virtual_time import MemoryLoop
 
@@ -72,8 +72,8 @@ def test_audit_log_records_user_request_and_status_without_secrets(
         assert client.request("PUT", "/v1/users/ada", admin, b'{"password": "very secret"}').status == 201
         assert client.request("POST", "/v1/tokens", admin, b'{"user": "ada"}').status == 201
         assert client.request("GET", "/livez").status == 200
-        stream = Stream(node, "?key=k", admin)
-        assert stream.event()["event"] == "progress"
+        stream = RawWatchStream(node, "?key=k", admin)
+        assert stream.read_event()["event"] == "progress"
     logged = records()
     stream.close()
     assert [

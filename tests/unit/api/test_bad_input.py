@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from raftkv.config import MAX_KEY_BYTES
-from tests.support.api.client import Connection, Headers, chunked, request_bytes
+from tests.support.api.client import Connection, Headers, encode_chunked, encode_http_request
 from tests.support.api.node import LIMITS, RestNode
 from tests.support.virtual_time import MemoryLoop
 
@@ -30,16 +30,16 @@ def _node_is_unharmed(
     assert caplog.get_records("call") == []
 
 
-def refused(client: Connection, status: int, code: str, method: str = "PUT") -> None:
-    reply = client.reply(method)
+def assert_rejected(client: Connection, status: int, code: str, method: str = "PUT") -> None:
+    reply = client.read_response(method)
     assert (reply.status, reply.json["code"]) == (status, code), reply.body
     assert reply.headers["content-type"] == "application/problem+json"
     assert set(reply.json) == PROBLEM_FIELDS
     assert reply.json["outcome"] == "not_applied"
 
 
-def refused_by_aiohttp(client: Connection) -> None:
-    assert client.reply().status == 400
+def assert_rejected_by_aiohttp(client: Connection) -> None:
+    assert client.read_response().status == 400
     assert client.is_closed()
 
 
@@ -52,47 +52,49 @@ def test_key_at_size_limit_is_accepted_and_longer_key_gets_413(node: RestNode, c
         assert client.request(method, "/v1/kv/" + "k" * longest).status in (200, 201)
         assert client.request(method, "/v1/kv/" + "%6b" * longest).status in (200, 201, 404)
         for too_long in ("k" * (longest + 1), "%C3%A9" * (longest // 2 + 1), "k" * 20_000):
-            client.send(request_bytes(method, f"/v1/kv/{too_long}"))
-            refused(client, 413, "too_large", method)
+            client.send(encode_http_request(method, f"/v1/kv/{too_long}"))
+            assert_rejected(client, 413, "too_large", method)
 
 
 def test_value_at_size_limit_is_accepted_and_larger_value_gets_413(client: Connection) -> None:
     largest = b"v" * LIMITS.max_value_bytes
     assert client.request("PUT", "/v1/kv/a", body=largest).status == 201
-    assert client.request("PUT", "/v1/kv/b", CHUNKED, chunked(largest[:100], largest[100:])).status == 201
-    for headers, body in (([], largest + b"x"), (CHUNKED, chunked(largest, b"x"))):
-        client.send(request_bytes("PUT", "/v1/kv/c", headers, body))
-        refused(client, 413, "too_large")
+    assert (
+        client.request("PUT", "/v1/kv/b", CHUNKED, encode_chunked(largest[:100], largest[100:])).status == 201
+    )
+    for headers, body in (([], largest + b"x"), (CHUNKED, encode_chunked(largest, b"x"))):
+        client.send(encode_http_request("PUT", "/v1/kv/c", headers, body))
+        assert_rejected(client, 413, "too_large")
     assert client.request("GET", "/v1/kv/c").status == 404
     assert client.request("GET", "/v1/kv/b").body == largest
 
 
 def test_oversized_chunked_body_gets_413_before_final_chunk(node: RestNode) -> None:
     with Connection(node) as client:
-        client.send(request_bytes("PUT", "/v1/kv/a", CHUNKED, b""))
+        client.send(encode_http_request("PUT", "/v1/kv/a", CHUNKED, b""))
         client.send(b"1000\r\n" + b"v" * 0x1000 + b"\r\n")
         for _ in range(LIMITS.max_request_bytes // 0x1000):
             client.send(b"1000\r\n" + b"v" * 0x1000 + b"\r\n")
-        refused(client, 413, "too_large")
+        assert_rejected(client, 413, "too_large")
 
 
 def test_oversized_content_length_gets_413_before_body_is_sent(node: RestNode) -> None:
     with Connection(node) as client:
-        client.send(request_bytes("PUT", "/v1/kv/a", [("Content-Length", "99999999999")]))
-        refused(client, 413, "too_large")
+        client.send(encode_http_request("PUT", "/v1/kv/a", [("Content-Length", "99999999999")]))
+        assert_rejected(client, 413, "too_large")
 
 
 def test_delete_body_over_value_size_limit_gets_413(client: Connection) -> None:
-    client.send(request_bytes("DELETE", "/v1/kv/a", [], b"v" * (LIMITS.max_value_bytes + 1)))
-    refused(client, 413, "too_large", "DELETE")
+    client.send(encode_http_request("DELETE", "/v1/kv/a", [], b"v" * (LIMITS.max_value_bytes + 1)))
+    assert_rejected(client, 413, "too_large", "DELETE")
 
 
 def test_value_may_fill_entire_request_size_limit(loop: MemoryLoop) -> None:
     node = RestNode(loop, replace(LIMITS, max_value_bytes=1000, max_request_bytes=1000))
     with Connection(node) as client:
-        for headers, body in (([], b"v" * 1000), (CHUNKED, chunked(b"v" * 1000))):
+        for headers, body in (([], b"v" * 1000), (CHUNKED, encode_chunked(b"v" * 1000))):
             assert client.request("PUT", "/v1/kv/a", headers, body).status in (200, 201)
-        for headers, body in (([], b"v" * 1001), (CHUNKED, chunked(b"v" * 1001))):
+        for headers, body in (([], b"v" * 1001), (CHUNKED, encode_chunked(b"v" * 1001))):
             assert client.request("PUT", "/v1/kv/a", headers, body).status == 413
     node.close()
 
@@ -105,8 +107,8 @@ def test_longest_percent_encoded_key_fits_in_request_line(loop: MemoryLoop) -> N
 
 
 def test_overlong_request_line_gets_400_and_closes_connection(client: Connection) -> None:
-    client.send(request_bytes("GET", "/v1/kv/" + "k" * 40_000))
-    refused_by_aiohttp(client)
+    client.send(encode_http_request("GET", "/v1/kv/" + "k" * 40_000))
+    assert_rejected_by_aiohttp(client)
 
 
 @pytest.mark.parametrize(
@@ -115,8 +117,8 @@ def test_overlong_request_line_gets_400_and_closes_connection(client: Connection
 def test_overlong_or_too_many_headers_get_400_and_close_connection(
     client: Connection, headers: Headers
 ) -> None:
-    client.send(request_bytes("GET", "/v1/kv/a", headers))
-    refused_by_aiohttp(client)
+    client.send(encode_http_request("GET", "/v1/kv/a", headers))
+    assert_rejected_by_aiohttp(client)
 
 
 # -- keys ------------------------------------------------------------------------------------------------
@@ -125,21 +127,21 @@ def test_overlong_or_too_many_headers_get_400_and_close_connection(
 @pytest.mark.parametrize("target", ["/v1/kv/", "/v1/kv/?timeout=1s"])
 def test_empty_key_is_rejected_with_400(client: Connection, target: str) -> None:
     for method in ("PUT", "GET", "DELETE"):
-        client.send(request_bytes(method, target))
-        refused(client, 400, "bad_request", method)
+        client.send(encode_http_request(method, target))
+        assert_rejected(client, 400, "bad_request", method)
 
 
 @pytest.mark.parametrize("path", ["%", "a%2", "%zz", "%%41", "a%G0", "%u0041", "100%"])
 def test_invalid_percent_encoding_in_key_is_rejected_with_400(client: Connection, path: str) -> None:
     for method in ("PUT", "GET", "DELETE"):
-        client.send(request_bytes(method, f"/v1/kv/{path}"))
-        refused(client, 400, "bad_request", method)
+        client.send(encode_http_request(method, f"/v1/kv/{path}"))
+        assert_rejected(client, 400, "bad_request", method)
 
 
 @pytest.mark.parametrize("path", ["a#b", "#b"])
 def test_url_with_fragment_is_rejected_with_400(client: Connection, path: str) -> None:
-    client.send(request_bytes("PUT", f"/v1/kv/{path}", body=b"v"))
-    refused(client, 400, "bad_request")
+    client.send(encode_http_request("PUT", f"/v1/kv/{path}", body=b"v"))
+    assert_rejected(client, 400, "bad_request")
 
 
 @pytest.mark.parametrize(
@@ -148,14 +150,14 @@ def test_url_with_fragment_is_rejected_with_400(client: Connection, path: str) -
 def test_unescaped_non_ascii_bytes_in_url_are_rejected_with_400(node: RestNode, target: bytes) -> None:
     """RFC 3986 forbids these bytes, but curl sends them as typed."""
     with Connection(node) as client:
-        client.send(request_bytes("PUT", target, body=b"v"))
-        assert client.reply().status == 400
+        client.send(encode_http_request("PUT", target, body=b"v"))
+        assert client.read_response().status == 400
     assert len(node.store) == 0
 
 
 # -- broken requests -------------------------------------------------------------------------------------
 
-BROKEN = {
+MALFORMED_REQUESTS = {
     "control bytes": b"\x00\x01\x02\x03\r\n\r\n",
     "a TLS hello": b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03" + bytes(100),
     "text": b"hello, is anybody there?\r\n\r\n",
@@ -178,28 +180,28 @@ BROKEN = {
     "chunked twice": b"PUT /v1/kv/a HTTP/1.1\r\nHost: x\r\n"
     b"Transfer-Encoding: chunked, chunked\r\n\r\n0\r\n\r\n",
     "an unknown transfer encoding": b"PUT /v1/kv/a HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: zip\r\n\r\n",
-    "a chunk size that is none": request_bytes("PUT", "/v1/kv/a", CHUNKED, b"xyz\r\nabc\r\n0\r\n\r\n"),
-    "a chunk size too large": request_bytes("PUT", "/v1/kv/a", CHUNKED, b"f" * 20 + b"\r\nabc\r\n"),
-    "a chunk longer than it says": request_bytes("PUT", "/v1/kv/a", CHUNKED, b"1\r\nabc\r\n0\r\n\r\n"),
+    "a chunk size that is none": encode_http_request("PUT", "/v1/kv/a", CHUNKED, b"xyz\r\nabc\r\n0\r\n\r\n"),
+    "a chunk size too large": encode_http_request("PUT", "/v1/kv/a", CHUNKED, b"f" * 20 + b"\r\nabc\r\n"),
+    "a chunk longer than it says": encode_http_request("PUT", "/v1/kv/a", CHUNKED, b"1\r\nabc\r\n0\r\n\r\n"),
     "two hosts": b"GET /livez HTTP/1.1\r\nHost: x\r\nHost: y\r\n\r\n",
 }
 
 
-@pytest.mark.parametrize("name", BROKEN)
+@pytest.mark.parametrize("name", MALFORMED_REQUESTS)
 def test_malformed_http_gets_400_and_closes_connection(node: RestNode, name: str) -> None:
     with Connection(node) as client:
-        client.send(BROKEN[name])
-        refused_by_aiohttp(client)
+        client.send(MALFORMED_REQUESTS[name])
+        assert_rejected_by_aiohttp(client)
     assert len(node.store) == 0
 
 
 def test_malformed_chunk_after_handler_starts_reading_gets_408(node: RestNode) -> None:
     """The parser's error doesn't reach a handler that is reading the body, so the request times out."""
     with Connection(node) as client, Connection(node) as other:
-        client.send(request_bytes("PUT", "/v1/kv/a?timeout=50ms", CHUNKED, b"3\r\nabc\r\n"))
+        client.send(encode_http_request("PUT", "/v1/kv/a?timeout=50ms", CHUNKED, b"3\r\nabc\r\n"))
         assert other.request("GET", "/livez").status == 200
         client.send(b"no size\r\n")
-        refused(client, 408, "request_timeout")
+        assert_rejected(client, 408, "request_timeout")
     assert len(node.store) == 0
 
 
@@ -209,45 +211,45 @@ def test_body_timeout_returns_408_and_closes_connection(
     node: RestNode, method: str, headers: Headers
 ) -> None:
     with Connection(node) as client:
-        client.send(request_bytes(method, "/v1/kv/a?timeout=20ms", headers))
-        refused(client, 408, "request_timeout", method)
+        client.send(encode_http_request(method, "/v1/kv/a?timeout=20ms", headers))
+        assert_rejected(client, 408, "request_timeout", method)
         assert client.is_closed()
     assert len(node.store) == 0
 
 
 def test_time_waiting_for_body_counts_against_request_timeout(node: RestNode) -> None:
     with Connection(node) as client, Connection(node) as other:
-        client.send(request_bytes("PUT", "/v1/kv/a?timeout=4s", [("Content-Length", "1")]))
+        client.send(encode_http_request("PUT", "/v1/kv/a?timeout=4s", [("Content-Length", "1")]))
         assert other.request("GET", "/livez").status == 200
         client.send(b"v")
-        assert client.reply("PUT").status == 201
+        assert client.read_response("PUT").status == 201
     (left_ms,) = node.service.timeouts_ms
     assert 0 < left_ms < 4000
 
 
-CUT = {
+TRUNCATED_REQUESTS = {
     "in the request line": b"PUT /v1/k",
     "in the headers": b"PUT /v1/kv/a HTTP/1.1\r\nHost: x\r\nConte",
-    "before the body": request_bytes("PUT", "/v1/kv/a", [("Content-Length", "10")]),
-    "in the body": request_bytes("PUT", "/v1/kv/a", [("Content-Length", "10")]) + b"abc",
-    "in a chunk": request_bytes("PUT", "/v1/kv/a", CHUNKED, b"10\r\nabc"),
-    "between chunks": request_bytes("PUT", "/v1/kv/a", CHUNKED, b"3\r\nabc\r\n"),
-    "before the last line": request_bytes("PUT", "/v1/kv/a", CHUNKED, b"3\r\nabc\r\n0\r\n"),
-    "while it waits for leave": request_bytes(
+    "before the body": encode_http_request("PUT", "/v1/kv/a", [("Content-Length", "10")]),
+    "in the body": encode_http_request("PUT", "/v1/kv/a", [("Content-Length", "10")]) + b"abc",
+    "in a chunk": encode_http_request("PUT", "/v1/kv/a", CHUNKED, b"10\r\nabc"),
+    "between chunks": encode_http_request("PUT", "/v1/kv/a", CHUNKED, b"3\r\nabc\r\n"),
+    "before the last line": encode_http_request("PUT", "/v1/kv/a", CHUNKED, b"3\r\nabc\r\n0\r\n"),
+    "while it waits for leave": encode_http_request(
         "PUT", "/v1/kv/a", [("Content-Length", "10"), ("Expect", "100-continue")]
     ),
     "at once": b"",
 }
 
 
-@pytest.mark.parametrize("name", CUT)
+@pytest.mark.parametrize("name", TRUNCATED_REQUESTS)
 @pytest.mark.parametrize("half", [True, False], ids=["half-closed", "closed"])
 def test_truncated_request_leaves_store_unchanged(node: RestNode, name: str, half: bool) -> None:
     with Connection(node) as client:
-        client.send(CUT[name])
+        client.send(TRUNCATED_REQUESTS[name])
         if half:
-            client.end()
-            if "Expect" not in CUT[name].decode():
+            client.half_close()
+            if "Expect" not in TRUNCATED_REQUESTS[name].decode():
                 assert client.is_closed()
     node.wait_for_no_connections()
     assert len(node.store) == 0

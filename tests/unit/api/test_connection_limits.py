@@ -8,27 +8,27 @@ from dataclasses import replace
 import pytest
 
 from tests.support.api.barriers import HeldBarriers
-from tests.support.api.client import Connection, request_bytes
+from tests.support.api.client import Connection, encode_http_request
 from tests.support.api.node import LIMITS, RestNode
 from tests.support.etcd.node import etcd_node
 from tests.support.virtual_time import MemoryLoop
 
 pytestmark = pytest.mark.usefixtures("with_and_without_tls")
 
-MOST = 4
+MAX_CONNECTIONS = 4
 
 
 @pytest.fixture
 def small(loop: MemoryLoop, monkeypatch: pytest.MonkeyPatch) -> Iterator[RestNode]:
     """A node with a low connection limit, which evicts one idle connection at a time."""
     monkeypatch.setattr("raftkv.api.http.connection_limits._CLOSE_BATCH_SIZE", 1)
-    node = RestNode(loop, replace(LIMITS, max_connections=MOST))
+    node = RestNode(loop, replace(LIMITS, max_connections=MAX_CONNECTIONS))
     yield node
     node.close()
 
 
 def test_longest_idle_connection_is_evicted_at_connection_limit(small: RestNode, loop: MemoryLoop) -> None:
-    idle = [Connection(small) for _ in range(MOST)]
+    idle = [Connection(small) for _ in range(MAX_CONNECTIONS)]
     for client in (*idle, idle[0]):  # leaves the second connection idle the longest
         assert client.request("GET", "/livez").status == 200
     loop.skip(1)
@@ -45,7 +45,7 @@ def test_never_used_connection_is_evicted_after_short_idle_time_at_limit(
     small: RestNode, loop: MemoryLoop
 ) -> None:
     with Connection(small) as leaked:
-        used = [Connection(small) for _ in range(MOST - 1)]
+        used = [Connection(small) for _ in range(MAX_CONNECTIONS - 1)]
         for client in used:
             assert client.request("GET", "/livez").status == 200
         loop.skip(0.1)
@@ -60,10 +60,10 @@ def test_connection_awaiting_body_of_rejected_request_is_evicted_for_new_client(
     small: RestNode, loop: MemoryLoop
 ) -> None:
     """The body may never arrive, and announcing it requires no credentials."""
-    slow = [Connection(small) for _ in range(MOST)]
+    slow = [Connection(small) for _ in range(MAX_CONNECTIONS)]
     for client in slow:
         client.send(b"PUT /nowhere HTTP/1.1\r\nHost: x\r\nContent-Length: 9\r\n\r\n")
-        assert client.reply().status == 404
+        assert client.read_response().status == 404
     loop.skip(1)
     with Connection(small) as late:
         assert late.request("PUT", "/v1/kv/a", body=b"v").status == 201
@@ -75,13 +75,13 @@ def test_connection_awaiting_body_of_rejected_request_is_evicted_for_new_client(
 def test_connection_with_incomplete_headers_is_evicted_with_408_for_new_client(
     small: RestNode, loop: MemoryLoop
 ) -> None:
-    slow = [Connection(small) for _ in range(MOST)]
+    slow = [Connection(small) for _ in range(MAX_CONNECTIONS)]
     for client in slow:
         client.send(b"GET /livez HTTP/1.1\r\nHost:")
     loop.skip(1)
     with Connection(small) as late:
         assert late.request("PUT", "/v1/kv/a", body=b"v").status == 201
-    assert slow[0].reply().status == 408
+    assert slow[0].read_response().status == 408
     for client in slow:
         client.close()
 
@@ -90,21 +90,21 @@ def test_evicted_connection_completing_its_request_gets_503_at_limit(
     small: RestNode, loop: MemoryLoop
 ) -> None:
     """Otherwise, repeating this sequence would grow the connection count without bound."""
-    waiting = request_bytes("GET", "/v1/kv/a?wait=60s")
-    slow = [Connection(small) for _ in range(MOST)]
+    waiting = encode_http_request("GET", "/v1/kv/a?wait=60s")
+    slow = [Connection(small) for _ in range(MAX_CONNECTIONS)]
     for client in slow:
         client.send(waiting[:20])
     loop.skip(1)
-    late = [Connection(small) for _ in range(MOST)]
+    late = [Connection(small) for _ in range(MAX_CONNECTIONS)]
     for client in late:
         client.send(waiting)
     loop.skip(0.02)
     for client in slow:
         client.send(waiting[20:])
     loop.skip(1)
-    assert len(small.connections) == len(small.service.hub) == MOST
+    assert len(small.connections) == len(small.service.hub) == MAX_CONNECTIONS
     for client in slow:
-        reply = client.reply()
+        reply = client.read_response()
         assert (reply.status, reply.json["outcome"]) == (503, "not_applied")
         assert client.is_closed()
     for client in slow + late:
@@ -127,10 +127,10 @@ def test_new_client_gets_503_at_limit_if_no_connection_is_idle(
 ) -> None:
     """This client sends its whole request before it reads."""
     held = HeldBarriers(small, monkeypatch)
-    busy = [Connection(small) for _ in range(MOST)]
+    busy = [Connection(small) for _ in range(MAX_CONNECTIONS)]
     for client in busy:
-        client.send(request_bytes("GET", "/v1/kv"))
-    held.wait_for(MOST)
+        client.send(encode_http_request("GET", "/v1/kv"))
+    held.wait_for(MAX_CONNECTIONS)
     loop.skip(1)
     with Connection(small) as late:
         reply = late.request("PUT", "/v1/kv/a", body=bytes(100_000))
@@ -139,7 +139,7 @@ def test_new_client_gets_503_at_limit_if_no_connection_is_idle(
         assert late.is_closed()
     for number, client in enumerate(busy):
         held.release(number)
-        assert client.reply().status == 200
+        assert client.read_response().status == 200
         client.close()
 
 
@@ -164,7 +164,7 @@ def test_trickled_headers_get_408_after_keep_alive_timeout(
         client.send(b"x")
         loop.skip(LIMITS.keep_alive_s / 9.9)
     assert not node.connections
-    reply = client.reply()
+    reply = client.read_response()
     assert (reply.status, reply.json["code"], reply.json["outcome"]) == (
         408,
         "request_timeout",
@@ -178,12 +178,14 @@ def test_request_with_huge_total_header_size_gets_408_and_is_not_executed(
     node: RestNode, client: Connection, loop: MemoryLoop
 ) -> None:
     """aiohttp's own limits would accept these headers."""
-    request = request_bytes("PUT", "/v1/kv/a", [(f"X-{number}", "x" * 16_000) for number in range(15)], b"v")
+    request = encode_http_request(
+        "PUT", "/v1/kv/a", [(f"X-{number}", "x" * 16_000) for number in range(15)], b"v"
+    )
     client.send(request[:150_000])
     loop.skip(1)
     client.send(request[150_000:])
     loop.skip(LIMITS.keep_alive_s)
-    assert client.reply().status == 408
+    assert client.read_response().status == 408
     assert node.store.revision == 0
 
 
@@ -200,7 +202,7 @@ def test_stalled_reader_is_disconnected_and_its_buffers_are_released(
     node: RestNode, client: Connection, loop: MemoryLoop, target: str
 ) -> None:
     node.store.put(b"a", b"v" * (1 << 20), None)
-    client.send(request_bytes("GET", target) * 20)
+    client.send(encode_http_request("GET", target) * 20)
     loop.skip(LIMITS.max_stall_ms / 1000 - 1)
     assert node.connections
     assert node.budget.used_bytes > 0
@@ -230,10 +232,10 @@ def test_exhausted_memory_budget_rejects_data_requests_but_not_liveness_or_statu
 def test_partial_body_counts_against_memory_budget_until_request_finishes(
     node: RestNode, client: Connection
 ) -> None:
-    client.send(request_bytes("PUT", "/v1/kv/a", [("Content-Length", "3000")]) + bytes(1000))
+    client.send(encode_http_request("PUT", "/v1/kv/a", [("Content-Length", "3000")]) + bytes(1000))
     node.wait(lambda: node.budget.used_bytes == 1000)
     client.send(bytes(2000))
-    assert client.reply().status == 201
+    assert client.read_response().status == 201
     node.wait(lambda: node.budget.used_bytes == 0)
 
 

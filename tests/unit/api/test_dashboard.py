@@ -8,7 +8,7 @@ from raftkv.replica.interfaces import PeerView
 from tests.support.api.client import Connection
 from tests.support.api.node import N2, RestNode
 
-LINK = [("Sec-Fetch-Site", "cross-site"), ("Sec-Fetch-Mode", "navigate")]
+CROSS_SITE_LINK_HEADERS = [("Sec-Fetch-Site", "cross-site"), ("Sec-Fetch-Mode", "navigate")]
 
 
 @pytest.mark.parametrize(
@@ -35,9 +35,12 @@ def test_origin_is_allowed_only_if_member_advertises_matching_url(
 
 def test_cross_site_link_opens_dashboard_but_not_api_assets_or_iframe(client: Connection) -> None:
     assert [
-        client.request("GET", path, LINK).status for path in ("/ui", "/ui/", "/v1/overview", "/ui/dom.js")
+        client.request("GET", path, CROSS_SITE_LINK_HEADERS).status
+        for path in ("/ui", "/ui/", "/v1/overview", "/ui/dom.js")
     ] == [200, 200, 403, 403]
-    assert client.request("GET", "/ui", [*LINK, ("Sec-Fetch-Dest", "iframe")]).status == 403
+    assert (
+        client.request("GET", "/ui", [*CROSS_SITE_LINK_HEADERS, ("Sec-Fetch-Dest", "iframe")]).status == 403
+    )
 
 
 def test_asset_route_serves_script_but_not_index_html_or_parent_directory(client: Connection) -> None:

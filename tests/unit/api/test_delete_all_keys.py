@@ -12,7 +12,7 @@ import pytest
 from raftkv import AsyncClient, BadRequest, DeleteRange
 from tests.support.api.client import Connection, Reply
 from tests.support.api.node import RestNode
-from tests.support.client.stub import Answer, Stub
+from tests.support.client.stub import StubNode, StubResponse
 from tests.support.virtual_time import MemoryLoop
 
 KEYS = [b"\0", b"\0\0", b"a", b"\xff\xff"]
@@ -75,7 +75,10 @@ def test_rest_deletes_all_keys_with_flag(client: Connection, fields: dict[str, A
 
 @pytest.mark.parametrize("fields", REJECTED)
 async def test_client_rejects_missing_or_contradictory_flag_before_sending(fields: dict[str, Any]) -> None:
-    async with Stub([Answer({"deleted": 1, "revision": 1})]) as node, AsyncClient(node.url) as client:
+    async with (
+        StubNode([StubResponse({"deleted": 1, "revision": 1})]) as node,
+        AsyncClient(node.url) as client,
+    ):
         for call in client_calls(client, fields):
             with pytest.raises(BadRequest, match="all_keys"):
                 await call()
@@ -94,7 +97,10 @@ async def test_client_deletes_all_keys_with_flag(loop: MemoryLoop, fields: dict[
 
 async def test_client_sends_start_key_instead_of_all_keys_flag() -> None:
     """Old nodes reject the flag."""
-    async with Stub([Answer({"deleted": 1, "revision": 1})]) as node, AsyncClient(node.url) as client:
+    async with (
+        StubNode([StubResponse({"deleted": 1, "revision": 1})]) as node,
+        AsyncClient(node.url) as client,
+    ):
         await client.delete_range(all_keys=True)
         assert set(node.requests[0].query) == {"start", "timeout"}
     assert DeleteRange(all_keys=True).document() == {"delete": {"start": "\0"}}

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.support.api.barriers import HeldBarriers
-from tests.support.api.client import Connection, request_bytes
+from tests.support.api.client import Connection, encode_http_request
 from tests.support.api.node import RestNode
 from tests.support.virtual_time import MemoryLoop
 
@@ -48,18 +48,20 @@ def test_drain_waits_for_request_in_progress(
     node: RestNode, client: Connection, loop: MemoryLoop, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     held = HeldBarriers(node, monkeypatch)
-    client.send(request_bytes("GET", "/v1/kv"))
+    client.send(encode_http_request("GET", "/v1/kv"))
     held.wait_for(1)
     drained = node.drain(60.0)
     loop.skip(3)
     assert not drained.done()
     held.release(0)
-    reply = client.reply()
+    reply = client.read_response()
     assert (reply.status, reply.headers["connection"]) == (200, "close")
     assert client.is_closed()
     drained.result(0.1)
 
 
 def test_drain_finishes_by_timeout_despite_stalled_request(node: RestNode, client: Connection) -> None:
-    client.send(request_bytes("PUT", "/v1/kv/slow?timeout=60s", [("Content-Length", "1000")]) + b"half of it")
+    client.send(
+        encode_http_request("PUT", "/v1/kv/slow?timeout=60s", [("Content-Length", "1000")]) + b"half of it"
+    )
     node.drain(1.0).result(1.1)

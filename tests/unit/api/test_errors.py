@@ -18,7 +18,7 @@ from tests.support.api.error_codes import STATUS
 from tests.support.api.node import RestNode
 
 
-def ask_all(client: Connection, *, writes: bool) -> list[Reply]:
+def send_kv_requests(client: Connection, *, writes: bool) -> list[Reply]:
     if writes:
         return [client.request("PUT", "/v1/kv/a", body=b"v"), client.request("DELETE", "/v1/kv/a")]
     return [client.request("GET", "/v1/kv/a"), client.request("GET", "/v1/kv")]
@@ -40,7 +40,7 @@ def test_service_error_becomes_problem_document_with_matching_status(
     error = kind("what happened", outcome=outcome, leader="n3", retry_after_ms=1500, extra={"more": [1]})
     node.service.propose_error = node.service.barrier_error = error
     status, code = STATUS[kind]
-    for reply in ask_all(client, writes=True) + ask_all(client, writes=False):
+    for reply in send_kv_requests(client, writes=True) + send_kv_requests(client, writes=False):
         assert reply.status == status
         assert reply.headers["content-type"] == "application/problem+json"
         assert reply.headers["retry-after"] == "2", "in seconds, rounded up"
@@ -73,7 +73,7 @@ def test_unexpected_exception_is_logged_and_gets_500_with_unknown_outcome(
     error: Exception,
 ) -> None:
     node.service.propose_error = node.service.barrier_error = error
-    for reply in ask_all(client, writes=True) + ask_all(client, writes=False):
+    for reply in send_kv_requests(client, writes=True) + send_kv_requests(client, writes=False):
         assert (reply.status, reply.json["code"]) == (500, "internal")
         assert reply.json["outcome"] == "unknown"
         assert "secret" not in reply.body.decode()

@@ -16,7 +16,7 @@ from raftkv.state_machine.idempotency import keys as idempotency_keys
 from raftkv.state_machine.idempotency import numbered_keys as idempotency_numbers
 from raftkv.state_machine.store.locks import LOCK, LockId, LockQueue
 from tests.support.api.accounts import ROOT_TOKEN, bearer, create_accounts
-from tests.support.api.client import Connection, Reply, request_bytes
+from tests.support.api.client import Connection, Reply, encode_http_request
 from tests.support.api.node import LIMITS, RestNode
 from tests.support.virtual_time import MemoryLoop
 
@@ -24,7 +24,7 @@ JSON = [("Content-Type", "application/json")]
 TTL = {"ttl": "1h"}
 
 
-class Secured:
+class SecuredNode:
     def __init__(self, node: RestNode, stack: ExitStack) -> None:
         self.node = node
         self._stack = stack
@@ -33,26 +33,28 @@ class Secured:
     def begin(self, user: str, method: str, path: str, body: Any = None, key: str = "") -> Connection:
         headers = [*self.headers[user], *JSON, *([("Idempotency-Key", key)] if key else [])]
         client = self._stack.enter_context(Connection(self.node))
-        client.send(request_bytes(method, path, headers, None if body is None else json.dumps(body).encode()))
+        client.send(
+            encode_http_request(method, path, headers, None if body is None else json.dumps(body).encode())
+        )
         return client
 
     def ask(self, user: str, method: str, path: str, body: Any = None, key: str = "") -> Reply:
         with self.begin(user, method, path, body, key) as client:
-            return client.reply()
+            return client.read_response()
 
 
-Start = Callable[..., Secured]
+NodeFactory = Callable[..., SecuredNode]
 
 
 @pytest.fixture
-def start(loop: MemoryLoop) -> Iterator[Start]:
+def start(loop: MemoryLoop) -> Iterator[NodeFactory]:
     with ExitStack() as stack:
 
-        def start(**limits: Any) -> Secured:
+        def start(**limits: Any) -> SecuredNode:
             node_limits = replace(LIMITS, request_timeout_ms=60_000, max_request_timeout_ms=60_000, **limits)
             node = RestNode(loop, node_limits, root_token=ROOT_TOKEN)
             stack.callback(node.close)
-            return Secured(node, stack)
+            return SecuredNode(node, stack)
 
         yield start
 
@@ -62,7 +64,7 @@ def start(loop: MemoryLoop) -> Iterator[Start]:
     [("/v1/txn", {}), ("/v1/txn", {"then": [{"txn": {}}]}), ("/v1/batch", {"ops": []})],
 )
 def test_empty_request_without_permissions_gets_403_and_stores_no_idempotency_key(
-    start: Start, path: str, body: Any
+    start: NodeFactory, path: str, body: Any
 ) -> None:
     secured = start()
     assert secured.ask("state", "POST", path, body, "key").status == 403
@@ -87,7 +89,14 @@ def test_empty_request_without_permissions_gets_403_and_stores_no_idempotency_ke
     ],
 )
 def test_write_over_user_share_gets_429_while_root_still_succeeds(
-    start: Start, monkeypatch: pytest.MonkeyPatch, *, method: str, path: str, body: Any, key: str, code: str
+    start: NodeFactory,
+    monkeypatch: pytest.MonkeyPatch,
+    *,
+    method: str,
+    path: str,
+    body: Any,
+    key: str,
+    code: str,
 ) -> None:
     monkeypatch.setattr(idempotency_keys, "MAX_BYTES", 1_000)
     monkeypatch.setattr(idempotency_numbers, "MAX_CLIENTS", 4)
@@ -100,7 +109,7 @@ def test_write_over_user_share_gets_429_while_root_still_succeeds(
     assert secured.ask("root", method, path.format(9), body, key.format(9)).status in (200, 201)
 
 
-def test_reusing_another_users_idempotency_key_does_not_acquire_their_lock(start: Start) -> None:
+def test_reusing_another_users_idempotency_key_does_not_acquire_their_lock(start: NodeFactory) -> None:
     secured = start()
     assert secured.ask("writer", "POST", "/v1/locks/k", TTL, "same").status == 200
     for user, path in (("everywhere", "/v1/locks/k"), ("root", "/v1/locks/k?wait=1ms")):
@@ -109,7 +118,7 @@ def test_reusing_another_users_idempotency_key_does_not_acquire_their_lock(start
 
 
 @pytest.mark.parametrize("path", ["/v1/watch?key=k", "/v1/kv/k?wait=1m"])
-def test_user_at_watch_share_is_rejected_until_watch_closes(start: Start, path: str) -> None:
+def test_user_at_watch_share_is_rejected_until_watch_closes(start: NodeFactory, path: str) -> None:
     secured = start(max_watches=4)
     hub = secured.node.service.hub
     shares = secured.node.service.database.watch_quota
@@ -123,7 +132,7 @@ def test_user_at_watch_share_is_rejected_until_watch_closes(start: Start, path: 
 
 
 def test_lock_waiters_are_limited_per_user_and_do_not_count_as_watches(
-    start: Start, monkeypatch: pytest.MonkeyPatch
+    start: NodeFactory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(locks, "MAX_WAITERS_PER_NODE", 4)
     secured = start(max_watches=4)
@@ -137,7 +146,7 @@ def test_lock_waiters_are_limited_per_user_and_do_not_count_as_watches(
     assert secured.ask("root", "GET", "/v1/kv/k?wait=1ms").status != 429, "they don't count as watches"
 
 
-def test_concurrent_requests_are_limited_per_user(start: Start) -> None:
+def test_concurrent_requests_are_limited_per_user(start: NodeFactory) -> None:
     secured = start(max_connections=8)
     for _ in range(4):
         secured.begin("watcher", "GET", "/v1/watch?key=k")
@@ -146,20 +155,20 @@ def test_concurrent_requests_are_limited_per_user(start: Start) -> None:
     assert secured.ask("reader", "GET", "/v1/status").status == 200
 
 
-def test_buffered_request_body_bytes_are_limited_per_user(start: Start) -> None:
+def test_buffered_request_body_bytes_are_limited_per_user(start: NodeFactory) -> None:
     secured = start(max_buffer_bytes=1_000, max_request_bytes=10_000)
     node = secured.node
 
     def send_partial_body(client: Connection, user: str) -> None:
         client.send(
-            request_bytes("POST", "/v1/txn", [*secured.headers[user], *JSON], b" " * 600 + b"{}")[:-2]
+            encode_http_request("POST", "/v1/txn", [*secured.headers[user], *JSON], b" " * 600 + b"{}")[:-2]
         )
 
     with Connection(node) as first, Connection(node) as second, Connection(node) as third:
         send_partial_body(first, "state")
         node.wait(lambda: node.budget.used_bytes == 600)
         send_partial_body(second, "state")
-        assert second.reply().json["code"] == "user_limit"
+        assert second.read_response().json["code"] == "user_limit"
         send_partial_body(third, "reader")
         node.wait(lambda: node.budget.used_bytes == 1_200)
     node.wait(lambda: node.budget.used_bytes == 0)

@@ -8,9 +8,16 @@ import pytest
 from hypothesis import assume, given
 from hypothesis import strategies as st
 
-from tests.support.api.client import Connection, request_bytes
+from tests.support.api.client import Connection, encode_http_request
 from tests.support.api.node import RestNode
-from tests.support.api.random_requests import BODIES, HEADERS, METHODS, PATHS, QUERIES, check
+from tests.support.api.random_requests import (
+    BODIES,
+    HEADERS,
+    METHODS,
+    PATHS,
+    QUERIES,
+    check_response_invariants,
+)
 from tests.support.scale import examples
 from tests.support.virtual_time import MemoryLoop
 
@@ -39,14 +46,15 @@ def test_random_request_gets_no_5xx_and_kept_alive_connection_stays_usable(
     with Connection(fuzzed) as client:
         reply = client.request(method, target, headers, body)
         if reply.status == 100:
-            reply = client.reply(method)
-        check(reply)
+            reply = client.read_response(method)
+        check_response_invariants(reply)
         if reply.headers.get("connection") != "close" and not reply.is_from_aiohttp:
             assert client.request("GET", "/livez").status == 200, "out of step"
 
 
 @given(
-    st.binary(max_size=100) | st.binary(max_size=60).map(lambda junk: request_bytes("PUT", "/v1/kv/k") + junk)
+    st.binary(max_size=100)
+    | st.binary(max_size=60).map(lambda junk: encode_http_request("PUT", "/v1/kv/k") + junk)
 )
 @examples(200)
 def test_random_bytes_get_no_5xx_and_node_stays_live(fuzzed: RestNode, data: bytes) -> None:
@@ -56,10 +64,10 @@ def test_random_bytes_get_no_5xx_and_node_stays_live(fuzzed: RestNode, data: byt
     with Connection(fuzzed) as client:
         client.send(data + b"\r\n\r\n")
         fuzzed.loop.skip(0.01)
-        client.end()
+        client.half_close()
         statuses = []
         while not client.is_closed():
-            statuses.append(client.reply().status)
+            statuses.append(client.read_response().status)
     assert all(status < 500 for status in statuses)
     with Connection(fuzzed) as client:
         assert client.request("GET", "/livez").status == 200
@@ -69,12 +77,14 @@ def test_random_bytes_get_no_5xx_and_node_stays_live(fuzzed: RestNode, data: byt
 @examples(200)
 def test_corrupted_or_truncated_request_gets_no_5xx(fuzzed: RestNode, cut: int, at: int, byte: int) -> None:
     data = bytearray(
-        request_bytes("PUT", "/v1/kv/k?timeout=1s", [("If-Match", '"1"'), ("Content-Type", "a/b")], b"value")
+        encode_http_request(
+            "PUT", "/v1/kv/k?timeout=1s", [("If-Match", '"1"'), ("Content-Type", "a/b")], b"value"
+        )
     )
     data[at % len(data)] = byte
     with Connection(fuzzed) as client:
         client.send(bytes(data[: cut % len(data) + 1] if cut % 3 == 0 else data))
         fuzzed.loop.skip(0.01)
-        client.end()
+        client.half_close()
         while not client.is_closed():
-            assert client.reply().status < 500
+            assert client.read_response().status < 500

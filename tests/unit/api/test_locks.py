@@ -18,8 +18,8 @@ from tests.support.api.client import Connection, Reply
 from tests.support.api.node import RestNode
 
 TTL = b'{"ttl": "10s"}'
-PATHS = pytest.mark.parametrize("path", ["/v1/locks", "/v1/elections"])
-BOTH = pytest.mark.parametrize(
+BOTH_PATHS = pytest.mark.parametrize("path", ["/v1/locks", "/v1/elections"])
+LOCK_AND_ELECTION = pytest.mark.parametrize(
     ("path", "kind", "holder"), [("/v1/locks", LOCK, "holder"), ("/v1/elections", ELECTION, "leader")]
 )
 
@@ -32,7 +32,7 @@ def acquire(client: Connection, path: str, body: bytes = TTL) -> dict[str, Any]:
 
 
 @contextmanager
-def waiting(node: RestNode, queue: LockId, path: str, body: bytes = TTL) -> Iterator[Connection]:
+def waiting_client(node: RestNode, queue: LockId, path: str, body: bytes = TTL) -> Iterator[Connection]:
     """Yield a client whose request has joined the wait queue."""
     before = len(list(LockQueue(node.store, queue)))
     with Connection(node) as client:
@@ -42,7 +42,7 @@ def waiting(node: RestNode, queue: LockId, path: str, body: bytes = TTL) -> Iter
         yield client
 
 
-@BOTH
+@LOCK_AND_ELECTION
 def test_release_passes_lock_to_waiter_with_next_fencing_token(
     node: RestNode, client: Connection, path: str, kind: bytes, holder: str
 ) -> None:
@@ -59,7 +59,7 @@ def test_release_passes_lock_to_waiter_with_next_fencing_token(
         "value": "me",
         "key": entry.key.decode(),
     }
-    with waiting(node, queue, f"{path}/{name}", b'{"ttl": "10s", "value_base64": "/w=="}') as other:
+    with waiting_client(node, queue, f"{path}/{name}", b'{"ttl": "10s", "value_base64": "/w=="}') as other:
         state = client.request("GET", f"{path}/{name}").json
         assert state == {
             "name": "a/b",
@@ -69,7 +69,7 @@ def test_release_passes_lock_to_waiter_with_next_fencing_token(
         }
         reply = client.request("DELETE", f"{path}/{name}?lease=1")
         assert (reply.status, reply.json) == (200, {"deleted": 1, "revision": 3})
-        granted = other.reply()
+        granted = other.read_response()
         assert (granted.status, granted.json["fencing_token"]) == (200, 2)
         assert granted.json["value_base64"] == "/w=="
     assert client.request("DELETE", f"{path}/{name}?fencing_token=1").json["deleted"] == 0
@@ -77,7 +77,7 @@ def test_release_passes_lock_to_waiter_with_next_fencing_token(
     assert len(node.store) == 0
 
 
-@BOTH
+@LOCK_AND_ELECTION
 def test_acquiring_held_lock_gets_409_and_leaves_no_waiter(
     client: Connection, path: str, kind: bytes, holder: str
 ) -> None:
@@ -90,7 +90,7 @@ def test_acquiring_held_lock_gets_409_and_leaves_no_waiter(
     assert client.request("GET", f"{path}/x").json["waiters"] == 0
 
 
-@BOTH
+@LOCK_AND_ELECTION
 def test_lock_held_error_includes_holder_value(
     client: Connection, path: str, kind: bytes, holder: str
 ) -> None:
@@ -116,11 +116,14 @@ def test_lock_with_existing_lease_is_idempotent_and_released_on_revoke(client: C
 def test_disconnected_waiter_is_removed_from_wait_queue(node: RestNode, client: Connection) -> None:
     acquire(client, "/v1/locks/x")
     queue = LockId(LOCK, b"x")
-    with waiting(node, queue, "/v1/locks/x") as other, waiting(node, queue, "/v1/locks/x") as last:
+    with (
+        waiting_client(node, queue, "/v1/locks/x") as other,
+        waiting_client(node, queue, "/v1/locks/x") as last,
+    ):
         other.close()
         node.wait(lambda: len(list(LockQueue(node.store, queue))) == 2)
         assert client.request("DELETE", "/v1/locks/x?lease=1").json["deleted"] == 1
-        assert last.reply().status == 200
+        assert last.read_response().status == 200
 
 
 def test_acquire_retried_with_idempotency_key_returns_same_fencing_token(client: Connection) -> None:
@@ -142,45 +145,49 @@ def test_only_election_leader_can_proclaim_new_value(client: Connection) -> None
     assert (reply.status, reply.headers["allow"]) == (405, "DELETE, GET, HEAD, POST")
 
 
-def once(
+def send_idempotent(
     client: Connection, method: str, path: str, idempotency_key: str, body: bytes = b""
 ) -> tuple[int, Any]:
     reply = client.request(method, path, [("Idempotency-Key", idempotency_key)], body)
     return reply.status, reply.json
 
 
-@PATHS
+@BOTH_PATHS
 def test_retried_release_returns_first_result_and_keeps_reacquired_lock(
     client: Connection, path: str
 ) -> None:
     lease = client.request("POST", "/v1/leases", body=TTL).json["lease"]
     body = b'{"lease": %d}' % lease
     release_path = f"{path}/l?lease={lease}"
-    noop_result = once(client, "DELETE", release_path, "early")
+    noop_result = send_idempotent(client, "DELETE", release_path, "early")
     assert noop_result == (200, {"deleted": 0, "revision": 0})
     acquire(client, f"{path}/l", body)
-    assert once(client, "DELETE", release_path, "early") == noop_result, "as it was answered the first time"
-    release_result = once(client, "DELETE", release_path, "a")
+    assert send_idempotent(client, "DELETE", release_path, "early") == noop_result, (
+        "as it was answered the first time"
+    )
+    release_result = send_idempotent(client, "DELETE", release_path, "a")
     assert release_result == (200, {"deleted": 1, "revision": 2})
     reacquired = acquire(client, f"{path}/l", body)
-    assert once(client, "DELETE", release_path, "a") == release_result
+    assert send_idempotent(client, "DELETE", release_path, "a") == release_result
     assert client.request("GET", f"{path}/l").json["revision"] == reacquired["fencing_token"] == 3
-    assert once(client, "DELETE", f"{path}/other?lease={lease}", "a")[0] == 422
-    assert once(client, "DELETE", release_path, "b") == (200, {"deleted": 1, "revision": 4})
+    assert send_idempotent(client, "DELETE", f"{path}/other?lease={lease}", "a")[0] == 422
+    assert send_idempotent(client, "DELETE", release_path, "b") == (200, {"deleted": 1, "revision": 4})
 
 
 def test_retried_proclaim_returns_first_result_without_reapplying_value(client: Connection) -> None:
     leader = acquire(client, "/v1/elections/e", b'{"ttl": "10s", "value": "me"}')
     path = f"/v1/elections/e?lease={leader['lease']}"
-    first = once(client, "PUT", path, "a", b'{"value": "one"}')
+    first = send_idempotent(client, "PUT", path, "a", b'{"value": "one"}')
     assert first == (200, {**leader, "value": "one"})
-    assert once(client, "PUT", path, "b", b'{"value": "two"}')[0] == 200
-    assert once(client, "PUT", path, "a", b'{"value": "one"}') == first
+    assert send_idempotent(client, "PUT", path, "b", b'{"value": "two"}')[0] == 200
+    assert send_idempotent(client, "PUT", path, "a", b'{"value": "one"}') == first
     assert client.request("GET", "/v1/elections/e").json["leader"]["value"] == "two"
-    assert once(client, "PUT", path, "a", b'{"value": "three"}')[0] == 422
+    assert send_idempotent(client, "PUT", path, "a", b'{"value": "three"}')[0] == 422
     assert client.request("DELETE", path).json["deleted"] == 1
-    assert once(client, "PUT", path, "a", b'{"value": "one"}') == first, "also when nobody leads any more"
-    assert once(client, "PUT", path, "c", b'{"value": "one"}')[0] == 409
+    assert send_idempotent(client, "PUT", path, "a", b'{"value": "one"}') == first, (
+        "also when nobody leads any more"
+    )
+    assert send_idempotent(client, "PUT", path, "c", b'{"value": "one"}')[0] == 409
 
 
 def test_locks_elections_and_keys_have_separate_namespaces(client: Connection) -> None:
@@ -191,7 +198,7 @@ def test_locks_elections_and_keys_have_separate_namespaces(client: Connection) -
     assert client.request("GET", "/v1/locks/x").json["holder"] is not None
 
 
-@PATHS
+@BOTH_PATHS
 def test_fencing_token_comparison_succeeds_only_while_lock_is_held(client: Connection, path: str) -> None:
     held = acquire(client, f"{path}/x")
     fence = {"key": held["key"], "target": "fencing_token", "value": held["fencing_token"]}
@@ -205,7 +212,7 @@ def test_fencing_token_comparison_succeeds_only_while_lock_is_held(client: Conne
     assert not transact(**{"if": [{**fence, "target": "create_revision"}]}).json["succeeded"]  # another key
     assert transact(then=[{"delete": {"key": held["key"]}}]).json["results"] == [{"delete": {"deleted": 0}}]
     for other in ({"key": "\0service/x\0i"}, {"key": "\0auth/changed"}, {"key": "k"}, {"end": "z"}):
-        check_refused(transact(**{"if": [fence | other]}))
+        assert_bad_request(transact(**{"if": [fence | other]}))
     everything = {"key": held["key"], "end": "", "target": "exists", "value": False}
     assert client.request("DELETE", "/v1/kv/k").status == 200
     assert transact(**{"if": [everything]}).json["succeeded"]  # No range includes the lock's key.
@@ -213,11 +220,11 @@ def test_fencing_token_comparison_succeeds_only_while_lock_is_held(client: Conne
     assert not transact(**{"if": [fence], "then": [put]}).json["succeeded"]
 
 
-def check_refused(reply: Reply) -> None:
+def assert_bad_request(reply: Reply) -> None:
     assert (reply.status, reply.json["code"], reply.json["outcome"]) == (400, "bad_request", "not_applied")
 
 
-@PATHS
+@BOTH_PATHS
 @pytest.mark.parametrize(
     ("method", "rest", "body"),
     [
@@ -248,14 +255,14 @@ def check_refused(reply: Reply) -> None:
 def test_invalid_lock_request_gets_400_and_proposes_nothing(
     node: RestNode, client: Connection, *, path: str, method: str, rest: str, body: bytes | None
 ) -> None:
-    check_refused(client.request(method, path + rest, body=body))
+    assert_bad_request(client.request(method, path + rest, body=body))
     assert node.service.commands == []
 
 
 def test_proclaim_without_lease_or_with_ttl_gets_400(client: Connection) -> None:
     acquire(client, "/v1/elections/e")
-    check_refused(client.request("PUT", "/v1/elections/e", body=b"{}"))
-    check_refused(client.request("PUT", "/v1/elections/e?lease=1", body=b'{"ttl": "1s"}'))
+    assert_bad_request(client.request("PUT", "/v1/elections/e", body=b"{}"))
+    assert_bad_request(client.request("PUT", "/v1/elections/e?lease=1", body=b'{"ttl": "1s"}'))
 
 
 def test_overlong_lock_name_gets_413(client: Connection) -> None:
@@ -263,10 +270,10 @@ def test_overlong_lock_name_gets_413(client: Connection) -> None:
 
 
 def test_overlong_idempotency_key_gets_400(client: Connection) -> None:
-    check_refused(client.request("POST", "/v1/locks/x", [("Idempotency-Key", "k" * 257)], TTL))
+    assert_bad_request(client.request("POST", "/v1/locks/x", [("Idempotency-Key", "k" * 257)], TTL))
 
 
-@PATHS
+@BOTH_PATHS
 def test_lock_read_and_release_require_quorum_but_stale_read_does_not(
     node: RestNode, client: Connection, path: str
 ) -> None:
@@ -276,7 +283,7 @@ def test_lock_read_and_release_require_quorum_but_stale_read_does_not(
     assert client.request("DELETE", f"{path}/x?lease=1").status == 503
 
 
-@BOTH
+@LOCK_AND_ELECTION
 def test_keep_place_retains_queue_position_after_wait_times_out(
     node: RestNode, client: Connection, path: str, kind: bytes, holder: str
 ) -> None:

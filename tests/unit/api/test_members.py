@@ -22,7 +22,7 @@ from tests.support.api.node import RestNode
 PATH = "/v1/cluster/members"
 N4 = NodeId("n4")
 
-GOOD: list[tuple[str, str, bytes, MembershipChange, bool]] = [
+VALID_CHANGES: list[tuple[str, str, bytes, MembershipChange, bool]] = [
     ("POST", PATH, b'{"id": "n4", "address": "d:4"}', AddLearner(N4, "d:4", True, None), False),
     (
         "POST",
@@ -39,7 +39,7 @@ GOOD: list[tuple[str, str, bytes, MembershipChange, bool]] = [
 ]
 
 
-@pytest.mark.parametrize("case", GOOD)
+@pytest.mark.parametrize("case", VALID_CHANGES)
 def test_valid_request_passes_membership_change_to_service(
     node: RestNode, client: Connection, case: tuple[str, str, bytes, MembershipChange, bool]
 ) -> None:
@@ -62,7 +62,7 @@ def test_service_gets_95_percent_of_request_timeout(node: RestNode, client: Conn
     assert node.service.timeouts_ms == [950, 4750]
 
 
-BODIES = [
+INVALID_BODIES = [
     b"",
     b"{}",
     b"[]",
@@ -82,7 +82,7 @@ BODIES = [
 ]
 
 
-@pytest.mark.parametrize("body", BODIES)
+@pytest.mark.parametrize("body", INVALID_BODIES)
 def test_add_member_with_invalid_body_is_rejected(node: RestNode, client: Connection, body: bytes) -> None:
     reply = client.request("POST", PATH, body=body)
     assert (reply.status, reply.json["code"], reply.json["outcome"]) == (400, "bad_request", "not_applied")

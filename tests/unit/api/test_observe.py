@@ -10,13 +10,13 @@ from typing import Any
 import pytest
 
 from raftkv.errors import NoQuorum
-from tests.support.api.client import Connection, streamed
+from tests.support.api.client import Connection, open_streaming_response
 from tests.support.api.node import RestNode
 
 
 @contextmanager
-def lines(node: RestNode, path: str) -> Iterator[Iterator[dict[str, Any]]]:
-    with streamed(node, path, [("Accept", "application/x-ndjson")]) as response:
+def open_event_stream(node: RestNode, path: str) -> Iterator[Iterator[dict[str, Any]]]:
+    with open_streaming_response(node, path, [("Accept", "application/x-ndjson")]) as response:
         assert response.status == 200
         yield (json.loads(line) for line in response)
 
@@ -26,7 +26,7 @@ def test_election_stream_sends_current_leader_then_each_change(node: RestNode, c
         body = b'{"ttl": "10s", "value": "%s"}' % value.encode()
         assert client.request("POST", "/v1/elections/e", body=body).status == 200
 
-    with lines(node, "/v1/elections/e/observe") as events:
+    with open_event_stream(node, "/v1/elections/e/observe") as events:
         assert next(events) == {"event": "leader", "name": "e", "leader": None}
         campaign("one")
         assert next(events)["leader"] == {"lease": 1, "fencing_token": 1, "value": "one"}
@@ -37,7 +37,7 @@ def test_election_stream_sends_current_leader_then_each_change(node: RestNode, c
         assert next(events)["leader"] is None
         campaign("two")
         assert next(events)["leader"]["value"] == "two"
-    with lines(node, "/v1/elections/e/observe") as events:
+    with open_event_stream(node, "/v1/elections/e/observe") as events:
         assert next(events)["leader"]["value"] == "two"
 
 
@@ -46,7 +46,7 @@ def test_service_stream_sends_instance_list_after_changes(node: RestNode, client
         assert (event["event"], event["name"]) == ("instances", "web")
         return [instance["id"] for instance in event["instances"]]
 
-    with lines(node, "/v1/services/web?watch=true") as events:
+    with open_event_stream(node, "/v1/services/web?watch=true") as events:
         assert instances(next(events)) == []
         for name in ("a", "b"):
             body = b'{"id": "%s", "address": "x:1", "ttl": "10s"}' % name.encode()
@@ -64,7 +64,7 @@ def test_opening_stream_needs_quorum_unless_consistency_is_stale(
     node.service.barrier_error = NoQuorum("no leader")
     assert client.request("GET", path).status == 503
     stale = f"{path}{'&' if '?' in path else '?'}consistency=stale"
-    with lines(node, stale) as events:
+    with open_event_stream(node, stale) as events:
         assert next(events)["event"] in ("leader", "instances")
 
 

@@ -28,7 +28,7 @@ def compact(client: Connection, revision: object) -> Reply:
     return client.request("POST", "/v1/compact", body=json.dumps({"revision": revision}).encode())
 
 
-def keys_of(page: Reply) -> list[str]:
+def page_keys(page: Reply) -> list[str]:
     assert page.status == 200, page.body
     return [item["key"] for item in page.json["items"]]
 
@@ -70,7 +70,7 @@ def test_cursor_pins_listing_to_revision_of_first_page(client: Connection) -> No
         revision = first.json["revision"]
         cursor = first.json["cursor"]
         second = client.request("GET", f"/v1/kv?limit=9{query}&cursor={cursor}&count=true")
-        assert keys_of(first) + keys_of(second) == expected
+        assert page_keys(first) + page_keys(second) == expected
         assert second.json["revision"] == revision
         assert second.json["count"] == 3
         again = client.request("GET", f"/v1/kv?{query}&cursor={cursor}&revision={revision + 1}")
@@ -92,7 +92,7 @@ def test_cursor_at_compacted_revision_returns_410(client: Connection) -> None:
 def test_delimiter_groups_nested_keys_into_prefixes(client: Connection) -> None:
     put(client, "a", "b/1", "b/2/x", "c", "d/1", "%FF/1")
     page = client.request("GET", "/v1/kv?delimiter=/")
-    assert keys_of(page) == ["a", "c"]
+    assert page_keys(page) == ["a", "c"]
     assert page.json["prefixes"] == ["b/", "d/", {"prefix_base64": "/y8="}]
     inner = client.request("GET", "/v1/kv?prefix=b/&delimiter=/&count=true").json
     assert ([item["key"] for item in inner["items"]], inner["prefixes"]) == (["b/1"], ["b/2/"])
@@ -109,7 +109,7 @@ def test_paging_with_delimiter_returns_each_key_and_prefix_once(client: Connecti
     while True:
         page = client.request("GET", f"/v1/kv?delimiter=/&limit=1&reverse={reverse}{cursor}")
         assert len(page.json["items"]) + len(page.json["prefixes"]) == 1
-        seen += keys_of(page) + page.json["prefixes"]
+        seen += page_keys(page) + page.json["prefixes"]
         if page.json["cursor"] is None:
             break
         cursor = f"&cursor={page.json['cursor']}"
@@ -145,7 +145,7 @@ def test_range_deletion_removes_matching_keys_in_single_revision(
     deleted = 4 - len(left)
     assert (reply.status, reply.json) == (200, {"deleted": deleted, "revision": 4 + bool(deleted)})
     assert reply.headers["raftkv-revision"] == str(4 + bool(deleted))
-    assert keys_of(client.request("GET", "/v1/kv")) == left
+    assert page_keys(client.request("GET", "/v1/kv")) == left
 
 
 @pytest.mark.parametrize("query", ["", "?timeout=5s", "?prefix=a&start=b", "?prefix=a&limit=0"])
@@ -163,8 +163,8 @@ def test_clients_cannot_read_list_or_delete_reserved_keys(node: RestNode, client
     for method, status in (("GET", 404), ("PUT", 201), ("DELETE", 200)):
         assert client.request(method, "/v1/kv/%00lock/x", body=b"").status == status
     for query in ("", "start=", "start=%00", "prefix="):
-        assert keys_of(client.request("GET", f"/v1/kv?{query}")) == ["a"]
-        assert keys_of(client.request("GET", f"/v1/kv?{query}&reverse=true")) == ["a"]
+        assert page_keys(client.request("GET", f"/v1/kv?{query}")) == ["a"]
+        assert page_keys(client.request("GET", f"/v1/kv?{query}&reverse=true")) == ["a"]
         assert client.request("GET", f"/v1/kv?{query}&count=true&limit=0").json["count"] == 1
     assert client.request("DELETE", "/v1/kv?end=b").json["deleted"] == 1
     assert node.store.get(b"\0lock/x") is not None

@@ -18,17 +18,17 @@ from raftkv.api.http.request import Request
 from raftkv.api.http.routes import RouteTable, json_response_spec
 from raftkv.errors import BadRequest
 from tests.support.api.client import Connection
-from tests.support.api.described import DOCUMENT, SCHEMA
 from tests.support.api.error_codes import STATUS
 from tests.support.api.node import LIMITS
+from tests.support.api.openapi_conformance import DOCUMENT, SCHEMA
 
 PATHS: dict[str, dict[str, Any]] = DOCUMENT["paths"]
 OPERATIONS = [(method.upper(), path) for path, methods in PATHS.items() for method in methods]
 UNROUTED = {"method_not_allowed"}  # error codes that belong to no operation
-TAKES = re.compile(r"unknown query parameter 'nonsense'; this request takes (.*)")
+UNKNOWN_PARAMETER_ERROR = re.compile(r"unknown query parameter 'nonsense'; this request takes (.*)")
 
 
-def filled(path: str) -> str:
+def fill_path_template(path: str) -> str:
     """Fill a path template with example values."""
     return path.format(
         check="linearizable_read",
@@ -84,7 +84,7 @@ def test_different_parameters_with_same_name_raise_value_error() -> None:
 
 @pytest.mark.parametrize("path", PATHS)
 def test_allow_header_of_405_lists_exactly_the_documented_methods(client: Connection, path: str) -> None:
-    reply = client.request("PATCH", filled(path))
+    reply = client.request("PATCH", fill_path_template(path))
     assert reply.status == 405
     assert set(reply.headers["allow"].split(", ")) == {method.upper() for method in PATHS[path]}
 
@@ -94,13 +94,13 @@ def test_documented_query_parameters_match_accepted_parameters(
     client: Connection, method: str, path: str
 ) -> None:
     if path.startswith(("/livez", "/ui")):  # these routes ignore unknown parameters
-        assert client.request(method, f"{filled(path)}?nonsense=1").status == 200
+        assert client.request(method, f"{fill_path_template(path)}?nonsense=1").status == 200
         return
-    reply = client.request(method, f"{filled(path)}?nonsense=1")
+    reply = client.request(method, f"{fill_path_template(path)}?nonsense=1")
     assert reply.status == 400
     if method == "HEAD":  # no body to check; the GET case covers the parameters
         return
-    match = TAKES.fullmatch(reply.json["detail"])
+    match = UNKNOWN_PARAMETER_ERROR.fullmatch(reply.json["detail"])
     assert match is not None, reply.json
     accepted = set() if match[1] == "none" else set(match[1].split(", "))
     described = {parameter["name"] for parameter in parameters(method, path) if parameter["in"] == "query"}

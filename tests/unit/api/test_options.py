@@ -20,7 +20,7 @@ def test_options_on_root_or_asterisk_reports_readiness(
         assert client.request("OPTIONS", target).status == client.request("GET", "/readyz").status == status
         with Connection(node) as balancer:
             balancer.send(plain)
-            assert balancer.reply().status == status
+            assert balancer.read_response().status == status
     node.service.barrier_error = None
     node.service.stopping = True
     assert client.request("OPTIONS", target).status == 503

@@ -11,7 +11,7 @@ PACKED = [("Prefer", "raftkv-packed")]
 STANDARD = {"content-length", "content-type", "date", "server"}
 
 
-def own_headers(reply: Reply) -> dict[str, str]:
+def raftkv_headers(reply: Reply) -> dict[str, str]:
     return {
         name: value for name, value in unpack_headers(reply.headers).items() if name.startswith("raftkv-")
     }
@@ -29,14 +29,14 @@ def test_packed_read_has_same_metadata_in_single_header_and_disables_caching(
     assert (packed.status, packed.body) == (plain.status, plain.body)
     assert set(packed.headers) == STANDARD | {"cache-control", "raftkv-packed"}
     assert packed.headers["cache-control"] == "no-store"
-    assert own_headers(packed) == own_headers(plain) | {"raftkv-socket": "true"}
+    assert raftkv_headers(packed) == raftkv_headers(plain) | {"raftkv-socket": "true"}
     assert {"raftkv-cluster", "raftkv-members", "raftkv-revision"} <= set(plain.headers)
 
 
 def test_packed_write_response_has_revision_but_no_cache_headers(client: Connection) -> None:
     reply = client.request("PUT", "/v1/kv/a", PACKED, b"1")
     assert set(reply.headers) == STANDARD | {"raftkv-packed"}
-    assert own_headers(reply)["raftkv-revision"] == str(reply.json["revision"])
+    assert raftkv_headers(reply)["raftkv-revision"] == str(reply.json["revision"])
 
 
 def test_packed_value_response_keeps_content_security_policy(client: Connection) -> None:

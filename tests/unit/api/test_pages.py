@@ -19,11 +19,11 @@ KEYS = st.binary(min_size=1, max_size=3).map(lambda key: bytes(b"\x01a+\xff"[byt
 BOUNDS = st.none() | st.just(b"") | KEYS
 
 
-def key_of(item: dict[str, Any]) -> bytes:
+def decode_item_key(item: dict[str, Any]) -> bytes:
     return item["key"].encode() if "key" in item else b64decode(item["key_base64"])
 
 
-def walk(client: Connection, query: str) -> list[dict[str, Any]]:
+def read_all_pages(client: Connection, query: str) -> list[dict[str, Any]]:
     """Follow the cursors and return the items of all pages."""
     items: list[dict[str, Any]] = []
     cursor = ""
@@ -85,8 +85,8 @@ def test_pagination_returns_each_key_in_range_once_in_order(
             expected = [key for key in expected if key < end]
     query += ["reverse=true"] * reverse + ["keys_only=true"] * keys_only
     with Connection(pages) as client:
-        items = walk(client, "&".join(query))
-    assert [key_of(item) for item in items] == expected
+        items = read_all_pages(client, "&".join(query))
+    assert [decode_item_key(item) for item in items] == expected
     assert all(("value" in item or "value_base64" in item) is not keys_only for item in items)
 
 
@@ -151,7 +151,7 @@ def test_cursor_from_another_listing_returns_no_keys_outside_prefix(
         node.store.put(key, b"", None)
     for limit in (1, 2, 3, 4):
         cursor = client.request("GET", f"/v1/kv?limit={limit}&reverse={reverse}").json["cursor"]
-        items = walk(client, f"prefix=b&reverse={reverse}&cursor={cursor}")
+        items = read_all_pages(client, f"prefix=b&reverse={reverse}&cursor={cursor}")
         assert {item["key"] for item in items} <= {"b1", "b2"}
 
 
@@ -159,8 +159,8 @@ def test_plus_in_query_is_decoded_as_space(node: RestNode, client: Connection) -
     for key in (b"a b", b"a+b"):
         node.store.put(key, b"", None)
     # curl encodes a space as a plus.
-    assert [item["key"] for item in walk(client, "prefix=a+")] == ["a b"]
-    assert [item["key"] for item in walk(client, "prefix=a%2B")] == ["a+b"]
+    assert [item["key"] for item in read_all_pages(client, "prefix=a+")] == ["a b"]
+    assert [item["key"] for item in read_all_pages(client, "prefix=a%2B")] == ["a+b"]
 
 
 @pytest.mark.parametrize(

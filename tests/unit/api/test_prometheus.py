@@ -1,6 +1,6 @@
 """Tests for Prometheus service discovery at ``/v1/prometheus/services``.
 
-``tests/system/deploy/test_discovery.py`` runs against a real Prometheus.
+``tests/system/deploy/test_prometheus_discovery.py`` runs against a real Prometheus.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ import pytest
 
 from tests.support.api.accounts import ROOT_TOKEN
 from tests.support.api.client import Connection
-from tests.support.api.groups import KEY, Groups
+from tests.support.api.groups import KEY, GroupPair
 from tests.support.api.node import RestNode
 from tests.support.state_machine.encoded import encode_tick
 from tests.support.virtual_time import MemoryLoop
@@ -82,14 +82,14 @@ def test_large_target_list_is_not_truncated(client: Connection) -> None:
 
 
 def test_each_node_of_secured_sharded_store_lists_targets_of_all_groups(loop: MemoryLoop) -> None:
-    groups = Groups(loop, ROOT_TOKEN)
+    groups = GroupPair(loop, ROOT_TOKEN)
     try:
         groups.move("g2")
         for service, address in (("web", "w:80"), (KEY, "k:80")):
             body = {"id": "i", "address": address, "ttl": "1h"}
-            assert groups.ask(groups.home, "POST", f"/v1/services/{service}", body).status == 201
+            assert groups.request(groups.home, "POST", f"/v1/services/{service}", body).status == 201
         for node in (groups.home, groups.other):
-            assert targets(groups.ask(node, "GET", ALL).json) == ["k:80", "w:80"]
-            assert targets(groups.ask(node, "GET", f"{ALL}/{KEY}").json) == ["k:80"]
+            assert targets(groups.request(node, "GET", ALL).json) == ["k:80", "w:80"]
+            assert targets(groups.request(node, "GET", f"{ALL}/{KEY}").json) == ["k:80"]
     finally:
         groups.close()

@@ -14,7 +14,7 @@ from tests.support.api.node import RestNode
 from tests.support.state_machine.encoded import encode_grant, encode_level
 from tests.support.virtual_time import MemoryLoop
 
-KEY = [("Idempotency-Key", "0f1e-1")]
+IDEMPOTENCY_HEADERS = [("Idempotency-Key", "0f1e-1")]
 BATCH = b'{"ops": [{"increment": {"key": "n"}}]}'
 TXN = b'{"then": [{"increment": {"key": "n"}}]}'
 
@@ -37,10 +37,10 @@ def test_write_repeated_with_idempotency_key_applies_once_with_same_response(
     node: RestNode, client: Connection, method: str, path: str, body: bytes | None
 ) -> None:
     client.request("PUT", "/v1/kv/b", body=b"")
-    first = client.request(method, path, KEY, body)
+    first = client.request(method, path, IDEMPOTENCY_HEADERS, body)
     revision = node.store.revision
     client.request("PUT", "/v1/kv/meanwhile", body=b"")
-    again = client.request(method, path, KEY, body)
+    again = client.request(method, path, IDEMPOTENCY_HEADERS, body)
     assert (again.status, again.body) == (first.status, first.body)
     assert node.store.revision == revision + 1, "the one meanwhile"
 
@@ -48,13 +48,13 @@ def test_write_repeated_with_idempotency_key_applies_once_with_same_response(
 def test_reusing_idempotency_key_for_different_request_returns_422(
     node: RestNode, client: Connection
 ) -> None:
-    assert client.request("PUT", "/v1/kv/a", KEY, b"1").status == 201
+    assert client.request("PUT", "/v1/kv/a", IDEMPOTENCY_HEADERS, b"1").status == 201
     for method, path, body in (
         ("PUT", "/v1/kv/a", b"2"),
         ("DELETE", "/v1/kv/a", None),
         ("POST", "/v1/txn", TXN),
     ):
-        reply = client.request(method, path, KEY, body)
+        reply = client.request(method, path, IDEMPOTENCY_HEADERS, body)
         assert (reply.status, reply.json["code"], reply.json["outcome"]) == (
             422,
             "token_reused",
@@ -134,10 +134,10 @@ def test_lagging_node_rechecks_quota_after_read_barrier(
 
 def test_idempotent_retry_returns_original_response_when_store_is_full(full: RestNode) -> None:
     with Connection(full) as client:
-        first = client.request("PUT", "/v1/kv/a", KEY, b"v" * 50)
+        first = client.request("PUT", "/v1/kv/a", IDEMPOTENCY_HEADERS, b"v" * 50)
         assert first.status == 201
         assert client.request("PUT", "/v1/kv/b", body=b"v" * 50).status == 507
-        again = client.request("PUT", "/v1/kv/a", KEY, b"v" * 50)
+        again = client.request("PUT", "/v1/kv/a", IDEMPOTENCY_HEADERS, b"v" * 50)
         assert (again.status, again.body) == (201, first.body)
 
 
@@ -161,7 +161,7 @@ def test_full_store_rejects_writes_over_quota_but_allows_reads_and_deletes(full:
     ]
     with Connection(full) as client:
         for method, path, body in writes:
-            for headers in ([], KEY):
+            for headers in ([], IDEMPOTENCY_HEADERS):
                 reply = client.request(method, path, headers, body)
                 assert (reply.status, reply.json["code"]) == (507, "quota_exceeded"), path
                 assert "--quota-bytes" in reply.json["detail"]

@@ -11,36 +11,36 @@ from typing import Any
 import pytest
 
 from tests.support.api.accounts import ROOT_TOKEN, bearer
-from tests.support.api.hold import Hold
 from tests.support.api.node import RestNode
-from tests.support.api.queues import Curl
+from tests.support.api.paused_call import PausedCall
+from tests.support.api.queues import RestQueueClient
 from tests.support.virtual_time import MemoryLoop
 
 PREFIX = "queues/{k}/"
 
 
 @pytest.fixture
-def root(loop: MemoryLoop) -> Iterator[Curl]:
+def root(loop: MemoryLoop) -> Iterator[RestQueueClient]:
     with closing(RestNode(loop, root_token=ROOT_TOKEN)) as node:
-        yield Curl(node, headers=tuple(bearer(ROOT_TOKEN)))
+        yield RestQueueClient(node, headers=tuple(bearer(ROOT_TOKEN)))
 
 
-def grant(root: Curl, name: str, actions: str) -> None:
-    root.do(f"PUT /v1/roles/{name}", permissions=[{"actions": actions.split(","), "prefix": PREFIX}])
+def grant(root: RestQueueClient, name: str, actions: str) -> None:
+    root.request_ok(f"PUT /v1/roles/{name}", permissions=[{"actions": actions.split(","), "prefix": PREFIX}])
 
 
-def user_with(root: Curl, actions: str, name: str = "ada") -> Curl:
+def user_with(root: RestQueueClient, actions: str, name: str = "ada") -> RestQueueClient:
     grant(root, name, actions)
-    root.do(f"PUT /v1/users/{name}", roles=[name])
-    return replace(root, headers=tuple(bearer(root.do("POST /v1/tokens", user=name)["token"])))
+    root.request_ok(f"PUT /v1/users/{name}", roles=[name])
+    return replace(root, headers=tuple(bearer(root.request_ok("POST /v1/tokens", user=name)["token"])))
 
 
 @pytest.mark.parametrize("actions", ["read", "write", "read,write"])
-def test_queue_routes_require_permission_and_name_it_when_denied(root: Curl, actions: str) -> None:
+def test_queue_routes_require_permission_and_name_it_when_denied(root: RestQueueClient, actions: str) -> None:
     user = user_with(root, actions)
     root.put(*"abcdef")
     receipts = [{"receipt": root.take()["receipt"]} for _ in range(4)]
-    lease = root.do("POST /v1/leases", ttl="1h")["lease"]
+    lease = root.request_ok("POST /v1/leases", ttl="1h")["lease"]
     requests: list[tuple[str, str, dict[str, Any]]] = [
         *(("read", f"GET {path}", {}) for path in ("", "?wait=1s", "/jobs", "/jobs/a", "/jobs?lease=1")),
         ("write", "POST /jobs", {"id": "new", "value": "", "priority": 1, "delay": "1s"}),
@@ -53,9 +53,9 @@ def test_queue_routes_require_permission_and_name_it_when_denied(root: Curl, act
         *(("write", f"{method} /paused", {}) for method in ("PUT", "DELETE")),
     ]
     for needed, route, body in requests:
-        missing = user.ask(route, **body).json.get("permission")
+        missing = user.request(route, **body).json.get("permission")
         assert missing == (None if needed in actions else f"{needed}:{PREFIX}*"), route
-        assert replace(user, name="other").refusal(route, **body) == "permission_denied"
+        assert replace(user, name="other").request_error_code(route, **body) == "permission_denied"
 
 
 @pytest.mark.parametrize(
@@ -67,41 +67,41 @@ def test_queue_routes_require_permission_and_name_it_when_denied(root: Curl, act
     ],
 )
 def test_operations_and_conditions_attached_to_put_or_ack_need_caller_permission(
-    root: Curl, own: dict[str, Any], permission: str
+    root: RestQueueClient, own: dict[str, Any], permission: str
 ) -> None:
     user = user_with(root, "write")
     root.put("a")
-    assert user.ask("POST /ack", receipt=root.take()["receipt"], **own).json["permission"] == permission
-    assert user.ask("POST /jobs", value="", **own).json["permission"] == permission
+    assert user.request("POST /ack", receipt=root.take()["receipt"], **own).json["permission"] == permission
+    assert user.request("POST /jobs", value="", **own).json["permission"] == permission
     assert root.counts() == {"running": 1}
 
 
-def test_take_with_lease_of_inaccessible_key_is_denied(root: Curl) -> None:
-    lease = root.do("PUT /v1/kv/secret?ttl=1h")["lease"]
+def test_take_with_lease_of_inaccessible_key_is_denied(root: RestQueueClient) -> None:
+    lease = root.request_ok("PUT /v1/kv/secret?ttl=1h")["lease"]
     root.put("a")
-    assert user_with(root, "read,write").refusal("POST /take", lease=lease) == "permission_denied"
+    assert user_with(root, "read,write").request_error_code("POST /take", lease=lease) == "permission_denied"
 
 
-def test_revoking_permission_ends_waiting_requests_with_403(root: Curl) -> None:
+def test_revoking_permission_ends_waiting_requests_with_403(root: RestQueueClient) -> None:
     user = user_with(root, "read,write")
-    waiting = [user.send("GET ?wait=1h"), user.waiter(), user.waiter()]
+    waiting = [user.send("GET ?wait=1h"), user.start_long_poll(), user.start_long_poll()]
     grant(root, "ada", "write")
-    assert [request.reply().status for request in waiting] == [403] * 3
+    assert [request.read_response().status for request in waiting] == [403] * 3
 
 
-def test_permissions_are_rechecked_before_job_is_claimed(root: Curl) -> None:
+def test_permissions_are_rechecked_before_job_is_claimed(root: RestQueueClient) -> None:
     user = user_with(root, "read,write")
-    with Hold(root.node, root.node.service, "read_barrier") as hold:
+    with PausedCall(root.node, root.node.service, "read_barrier") as hold:
         sent = user.send("POST /take", ttl="1h")
         hold.wait()
         grant(root, "ada", "write")
         root.put("a")
-    assert (sent.reply().status, root.counts()) == (403, {"waiting": 1})
+    assert (sent.read_response().status, root.counts()) == (403, {"waiting": 1})
 
 
 def test_anonymous_waiters_get_401_after_authentication_is_enabled(node: RestNode) -> None:
-    waiting = [Curl(node).waiter(), Curl(node).send("GET ?wait=1h")]
+    waiting = [RestQueueClient(node).start_long_poll(), RestQueueClient(node).send("GET ?wait=1h")]
     node.run(asyncio.sleep(0.1))
     node.loop.call(node.service.database.accounts.set_root_tokens, [ROOT_TOKEN])
-    Curl(node, headers=tuple(bearer(ROOT_TOKEN))).put("a")
-    assert [request.reply().status for request in waiting] == [401, 401]
+    RestQueueClient(node, headers=tuple(bearer(ROOT_TOKEN))).put("a")
+    assert [request.read_response().status for request in waiting] == [401, 401]

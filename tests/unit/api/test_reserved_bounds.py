@@ -14,7 +14,7 @@ from raftkv.database.history.reading import KeyStatesPageQuery
 from raftkv.state_machine.store.locks import ELECTION, LOCK, SERVICE
 from raftkv.state_machine.store.row import ACCOUNTS_PREFIX, FIRST_CLIENT_KEY
 from tests.support.api.accounts import create_accounts
-from tests.support.api.history import Store
+from tests.support.api.history import HistoryStore
 from tests.support.virtual_time import MemoryLoop
 
 RESERVED = [
@@ -40,12 +40,12 @@ def test_formatted_permission_never_contains_reserved_prefix() -> None:
 def test_unauthorized_history_query_ending_at_reserved_key_returns_403(
     loop: MemoryLoop, tmp_path: Path, is_sharded: bool
 ) -> None:
-    store = Store(loop, tmp_path, is_sharded=is_sharded)
+    store = HistoryStore(loop, tmp_path, is_sharded=is_sharded)
     reader = create_accounts(store.nodes[0]).headers["reader"]
     del store.nodes[1:]
     for end, moment in product(RESERVED, (NOW, PointInTime(revision=1))):
         body = msgspec.msgpack.encode(KeyStatesPageQuery(b"a", end, (moment,), 5, False, False))
-        denied = store.ask("POST /v1/history/part", body, reader)
+        denied = store.request("POST /v1/history/part", body, reader)
         assert (denied.status, denied.json["permission"]) == (403, "read:a..a")
-        assert store.ask("POST /v1/history/part", body).status in (200, 400, 410)
+        assert store.request("POST /v1/history/part", body).status in (200, 400, 410)
     store.close()

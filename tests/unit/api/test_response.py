@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.support.api.client import Connection, request_bytes
+from tests.support.api.client import Connection, encode_http_request
 from tests.support.api.node import RestNode
 
 
@@ -17,7 +17,7 @@ def test_response_headers_have_cluster_id_and_no_server_version(node: RestNode, 
 def test_http_1_0_keep_alive_request_gets_keep_alive_header(client: Connection) -> None:
     for _ in range(2):
         client.send(b"GET /v1/kv/a HTTP/1.0\r\nConnection: keep-alive\r\n\r\n")
-        assert client.reply().headers["connection"] == "keep-alive"
+        assert client.read_response().headers["connection"] == "keep-alive"
 
 
 def test_non_ascii_content_type_is_returned_unchanged(node: RestNode, client: Connection) -> None:
@@ -66,7 +66,7 @@ def test_head_content_length_matches_get_body_for_large_listing(node: RestNode, 
 def test_unsent_response_counts_toward_memory_budget_until_disconnect(node: RestNode) -> None:
     node.store.put(b"a", b"v" * (4 << 20), None)
     with Connection(node) as stuck:
-        stuck.send(request_bytes("GET", "/v1/kv"))
+        stuck.send(encode_http_request("GET", "/v1/kv"))
         node.wait(lambda: node.connections[0].transport.get_write_buffer_size() > 0)
         node.wait(lambda: node.budget.used_bytes > 2 << 20)
     node.wait(lambda: node.budget.used_bytes == 0)

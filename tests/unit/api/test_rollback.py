@@ -10,28 +10,28 @@ import pytest
 
 from raftkv.api.rest import rollback
 from raftkv.errors import NoQuorum, QuotaExceeded
-from tests.support.api.history import Store
+from tests.support.api.history import HistoryStore
 from tests.support.virtual_time import MemoryLoop
 
 
 @pytest.fixture(params=["single", pytest.param("sharded", marks=pytest.mark.deep)])
 def store(
     request: pytest.FixtureRequest, loop: MemoryLoop, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> Iterator[Store]:
+) -> Iterator[HistoryStore]:
     """A store whose rollbacks process two keys per page."""
     monkeypatch.setattr(rollback, "_PAGE_KEYS", 2)
-    store = Store(loop, tmp_path, is_sharded=request.param == "sharded")
+    store = HistoryStore(loop, tmp_path, is_sharded=request.param == "sharded")
     yield store
     store.close()
 
 
-def reasons_of(store: Store, **query: str) -> set[str]:
-    return {skipped["reason"] for skipped in store.all("skipped", "POST /v1/rollback", **query)}
+def rollback_skip_reasons(store: HistoryStore, **query: str) -> set[str]:
+    return {skipped["reason"] for skipped in store.fetch_all("skipped", "POST /v1/rollback", **query)}
 
 
 @pytest.mark.parametrize("store", ["single"], indirect=True)
 def test_repeating_interrupted_rollback_restores_remaining_keys(
-    store: Store, monkeypatch: pytest.MonkeyPatch
+    store: HistoryStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     store.set("a", "good")
     time = store.set("b", "good")
@@ -48,21 +48,21 @@ def test_repeating_interrupted_rollback_restores_remaining_keys(
         return await apply(*arguments, **options)
 
     monkeypatch.setattr(rollback, "execute_batch_request", fail_or_apply)
-    preview = store.ask("GET /v1/diff", prefix="", from_=time).json
+    preview = store.request("GET /v1/diff", prefix="", from_=time).json
     query = {"prefix": "", "to": preview["from_moment"], "unchanged_since": preview["to_moment"]}
-    assert store.ask("POST /v1/rollback", **query).json["outcome"] == "unknown"
+    assert store.request("POST /v1/rollback", **query).json["outcome"] == "unknown"
     assert store.values(prefix="") == {"a": "good", "b": "bad"}
-    assert not reasons_of(store, **query)
+    assert not rollback_skip_reasons(store, **query)
     assert store.values(prefix="") == {"a": "good", "b": "good"}
 
 
-def fill(store: Store, room_bytes: int = 0) -> None:
+def limit_free_space(store: HistoryStore, room_bytes: int = 0) -> None:
     for node in store.nodes:
         database = node.service.database
         database.quota.limit_bytes = database.statistics().size_bytes + room_bytes
 
 
-def test_rollback_in_full_store_uses_space_freed_by_later_pages(store: Store) -> None:
+def test_rollback_in_full_store_uses_space_freed_by_later_pages(store: HistoryStore) -> None:
     for number in range(3):
         time = store.set(f"{{k}}/a{number}", "good" * 20)
     good = store.values(prefix="")
@@ -71,30 +71,30 @@ def test_rollback_in_full_store_uses_space_freed_by_later_pages(store: Store) ->
         store.set(f"{{k}}/a{number}", None)
     for number in range(6):
         store.set(f"{{k}}/junk{number}", "x" * 100)
-    fill(store)
-    pages = store.pages("POST /v1/rollback", prefix="", to=time)
+    limit_free_space(store)
+    pages = store.fetch_pages("POST /v1/rollback", prefix="", to=time)
     assert [sum(page[name] for page in pages) for name in ("restored", "deleted")] == [3, 6]
     assert store.values(prefix="") == good
 
 
 @pytest.mark.parametrize(("bad", "room_bytes"), [((110, 100, 120), -50), ((99, 103, 100), 0)])
 def test_rollback_in_full_store_succeeds_if_total_size_does_not_grow(
-    store: Store, bad: tuple[int, ...], room_bytes: int
+    store: HistoryStore, bad: tuple[int, ...], room_bytes: int
 ) -> None:
     for number in range(3):
         time = store.set(f"{{k}}/{number}", "g" * 100)
     store.move("g2")
     for number, size in enumerate(bad):
         store.set(f"{{k}}/{number}", "b" * size)
-    fill(store, room_bytes)
-    assert not reasons_of(store, prefix="", to=time)
+    limit_free_space(store, room_bytes)
+    assert not rollback_skip_reasons(store, prefix="", to=time)
     assert set(store.values(prefix="").values()) == {"g" * 100}
 
 
-def test_rollback_that_would_exceed_quota_fails_with_unknown_outcome(store: Store) -> None:
+def test_rollback_that_would_exceed_quota_fails_with_unknown_outcome(store: HistoryStore) -> None:
     time = store.set("{k}/a", "good" * 100)
     store.set("{k}/a", None)
     store.set("{k}/b", "junk")
-    fill(store)
-    problem = store.ask("POST /v1/rollback", prefix="{k}", to=time).json
+    limit_free_space(store)
+    problem = store.request("POST /v1/rollback", prefix="{k}", to=time).json
     assert (problem["code"], problem["outcome"], store.values(prefix="")) == ("quota_exceeded", "unknown", {})

@@ -14,11 +14,11 @@ from aiohttp import web
 from raftkv.api.http.call_socket import MAX_CALLS
 from raftkv.base.socket_messages import MAX_MESSAGE_BYTES, STATUS_USE_REST
 from tests.support.api.barriers import HeldBarriers
-from tests.support.api.call_socket import Socket
+from tests.support.api.call_socket import RawCallSocket
 from tests.support.api.client import Connection
-from tests.support.api.groups import Groups
-from tests.support.api.hold import Hold
+from tests.support.api.groups import GroupPair
 from tests.support.api.node import LIMITS, RestNode
+from tests.support.api.paused_call import PausedCall
 from tests.support.virtual_time import MemoryLoop
 
 GET = (1, "GET", "/v1/kv/k", {}, b"")
@@ -42,33 +42,33 @@ INVALID = {
 @pytest.mark.parametrize("name", INVALID)
 def test_invalid_message_closes_socket_with_1003_and_reason(node: RestNode, name: str) -> None:
     message, expected = INVALID[name]
-    with Socket(node) as socket:
+    with RawCallSocket(node) as socket:
         socket.send_message(message)
-        code, reason = socket.closing() or (0, "")
+        code, reason = socket.wait_for_close() or (0, "")
     assert (code, expected in reason) == (1003, True), reason
     assert node.is_idle
     assert "internal" not in node.service.metrics.errors
 
 
 def test_text_message_closes_socket_with_1003(node: RestNode) -> None:
-    with Socket(node) as socket:
+    with RawCallSocket(node) as socket:
         socket.protocol.send_text(b"[]")
         socket.flush()
-        assert socket.closing() == (1003, "messages must be binary, in msgpack")
+        assert socket.wait_for_close() == (1003, "messages must be binary, in msgpack")
 
 
 def test_fragmented_message_is_accepted_only_below_size_limit(node: RestNode) -> None:
-    with Socket(node) as socket:
+    with RawCallSocket(node) as socket:
         first, *rest = msgspec.msgpack.encode([GET])
         socket.protocol.send_binary(bytes([first]), fin=False)
         socket.protocol.send_continuation(bytes(rest), fin=True)
         socket.protocol.send_binary(b"", fin=False)
         socket.flush()
-        assert socket.answer(1).status == 404
+        assert socket.read_call_response(1).status == 404
         for _ in range(4):
             socket.protocol.send_continuation(bytes(MAX_MESSAGE_BYTES // 4), fin=False)
         socket.flush()
-        assert socket.closing() == (1009, "")
+        assert socket.wait_for_close() == (1009, "")
 
 
 @pytest.mark.parametrize("kind", ["pings", "cancellations"])
@@ -92,7 +92,7 @@ def test_flood_of_pings_or_cancellations_does_not_starve_event_loop(
         return message
 
     monkeypatch.setattr(web.WebSocketResponse, "receive", counted)
-    with Socket(node) as socket:
+    with RawCallSocket(node) as socket:
         for _ in range(300):
             if kind == "pings":
                 socket.protocol.send_ping(b"")
@@ -113,10 +113,11 @@ def test_calls_started_per_loop_iteration_are_capped_across_sockets(
 
     monkeypatch.setattr(node.service, "read_barrier", barrier)
     with ExitStack() as stack:
-        sockets = [stack.enter_context(Socket(node)) for _ in range(12)]
-        sent = [socket.begin_many(64, "GET", "/v1/kv/k") for socket in sockets]
+        sockets = [stack.enter_context(RawCallSocket(node)) for _ in range(12)]
+        sent = [socket.start_calls(64, "GET", "/v1/kv/k") for socket in sockets]
         assert all(
-            socket.answer(numbers[-1]).status == 404 for socket, numbers in zip(sockets, sent, strict=True)
+            socket.read_call_response(numbers[-1]).status == 404
+            for socket, numbers in zip(sockets, sent, strict=True)
         )
 
     # The virtual clock advances with each pass of the event loop.
@@ -127,25 +128,25 @@ def test_calls_over_socket_or_node_limit_return_use_rest_status(
     loop: MemoryLoop, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     limits = replace(LIMITS, max_connections=MAX_CALLS + 1)
-    with closing(RestNode(loop, limits)) as node, Socket(node) as one, Socket(node) as other:
+    with closing(RestNode(loop, limits)) as node, RawCallSocket(node) as one, RawCallSocket(node) as other:
         held = HeldBarriers(node, monkeypatch)
-        *admitted, last = one.begin_many(one.max_calls + 1, "GET", "/v1/kv/k")
-        assert one.answer(last).status == STATUS_USE_REST
-        assert other.answer(other.begin_many(2, "GET", "/v1/kv/k")[1]).status == STATUS_USE_REST
+        *admitted, last = one.start_calls(one.max_calls + 1, "GET", "/v1/kv/k")
+        assert one.read_call_response(last).status == STATUS_USE_REST
+        assert other.read_call_response(other.start_calls(2, "GET", "/v1/kv/k")[1]).status == STATUS_USE_REST
         held.wait_for(limits.max_connections)
         for number in range(limits.max_connections):
             held.release(number)
-        assert {one.answer(number).status for number in admitted} == {404}
+        assert {one.read_call_response(number).status for number in admitted} == {404}
         assert one.call("PUT", "/v1/kv/k").status == 201
 
 
 def test_call_body_counts_toward_memory_budget_until_response(node: RestNode) -> None:
-    with Socket(node) as socket:
-        with Hold(node, node.service, "propose") as held:
-            number = socket.begin("PUT", "/v1/kv/k", body=bytes(4000))
+    with RawCallSocket(node) as socket:
+        with PausedCall(node, node.service, "propose") as held:
+            number = socket.start_call("PUT", "/v1/kv/k", body=bytes(4000))
             held.wait()
             assert node.budget.used_bytes == 4000
-        assert (socket.answer(number).status, node.budget.used_bytes) == (201, 0)
+        assert (socket.read_call_response(number).status, node.budget.used_bytes) == (201, 0)
 
 
 # -- clients that don't read ---------------------------------------------------------------------------------
@@ -153,19 +154,19 @@ def test_call_body_counts_toward_memory_budget_until_response(node: RestNode) ->
 
 @pytest.mark.parametrize("call", ["get", "forwarded get", "transaction"])
 def test_unread_responses_of_single_socket_use_bounded_memory(loop: MemoryLoop, call: str) -> None:
-    with closing(Groups(loop)) as groups, Socket(groups.home) as socket:
+    with closing(GroupPair(loop)) as groups, RawCallSocket(groups.home) as socket:
         owner = groups.home
         if call == "forwarded get":
             groups.move("g2")
             owner = groups.other
         owner.store.put(b"k", VALUE, None)
         if call == "transaction":
-            numbers = socket.begin_many(100, "POST", "/v1/txn", b'{"then": [{"get": {"key": "k"}}]}')
+            numbers = socket.start_calls(100, "POST", "/v1/txn", b'{"then": [{"get": {"key": "k"}}]}')
         else:
-            numbers = socket.begin_many(100, "GET", "/v1/kv/k")
+            numbers = socket.start_calls(100, "GET", "/v1/kv/k")
         loop.skip(1)
         assert 0 < groups.home.budget.used_bytes < 3 << 20
-        assert {socket.answer(number).status for number in numbers} == {200, STATUS_USE_REST}
+        assert {socket.read_call_response(number).status for number in numbers} == {200, STATUS_USE_REST}
         assert socket.call("GET", "/v1/kv/k").body == VALUE
         assert groups.home.budget.used_bytes == 0
 
@@ -173,11 +174,11 @@ def test_unread_responses_of_single_socket_use_bounded_memory(loop: MemoryLoop, 
 @pytest.mark.usefixtures("with_and_without_tls")
 def test_client_that_never_reads_is_ignored_then_disconnected(node: RestNode, loop: MemoryLoop) -> None:
     node.store.put(b"k", bytes(4000), None)
-    with Socket(node) as socket:
+    with RawCallSocket(node) as socket:
         for _ in range(5):
-            socket.begin_many(100, "GET", "/v1/kv/k")
+            socket.start_calls(100, "GET", "/v1/kv/k")
             loop.skip(0.1)
-        socket.begin("PUT", "/v1/kv/ignored")
+        socket.start_call("PUT", "/v1/kv/ignored")
         loop.skip(LIMITS.max_stall_ms / 1000 - 5)
 
         # Messages that may still be queued also count toward the budget.
@@ -192,17 +193,17 @@ def test_disconnect_with_unread_responses_cancels_waiting_calls(
     node: RestNode, loop: MemoryLoop, how: str
 ) -> None:
     node.store.put(b"k", bytes(4000), None)
-    with Socket(node) as socket:
+    with RawCallSocket(node) as socket:
         assert socket.call("POST", "/v1/locks/l", body=TTL).status == 200
-        socket.begin("POST", "/v1/locks/l?wait=1m", body=TTL)
-        socket.begin_many(200, "GET", "/v1/kv/k")
+        socket.start_call("POST", "/v1/locks/l?wait=1m", body=TTL)
+        socket.start_calls(200, "GET", "/v1/kv/k")
         loop.skip(1)
         assert not node.is_idle
         if how == "close frame":
             socket.protocol.send_close()
             socket.flush()
         else:
-            socket.end()
+            socket.half_close()
         loop.skip(1)
         assert node.is_idle
 
@@ -211,50 +212,50 @@ def test_disconnect_with_unread_responses_cancels_waiting_calls(
 
 
 def test_pending_call_prevents_idle_timeout_but_ping_does_not(loop: MemoryLoop) -> None:
-    with closing(RestNode(loop, replace(LIMITS, keep_alive_s=5.0))) as node, Socket(node) as socket:
+    with closing(RestNode(loop, replace(LIMITS, keep_alive_s=5.0))) as node, RawCallSocket(node) as socket:
         assert socket.call("POST", "/v1/locks/l", body=TTL).status == 200
         assert socket.call("POST", "/v1/locks/l?wait=20s", body=TTL).json["code"] == "lock_held"
         loop.skip(4)
         socket.protocol.send_ping(b"1")
         socket.flush()
-        assert socket.frame().data == b"1"
+        assert socket.read_frame().data == b"1"
         loop.skip(1.5)
         assert not node.connections
 
 
 def test_connection_limit_evicts_idle_socket_and_keeps_busy_socket(loop: MemoryLoop) -> None:
     limits = replace(LIMITS, max_connections=2)
-    with closing(RestNode(loop, limits)) as node, Socket(node) as in_use, Socket(node) as idle:
-        with Hold(node, node.service, "propose"):
-            number = in_use.begin("PUT", "/v1/kv/k")
+    with closing(RestNode(loop, limits)) as node, RawCallSocket(node) as in_use, RawCallSocket(node) as idle:
+        with PausedCall(node, node.service, "propose"):
+            number = in_use.start_call("PUT", "/v1/kv/k")
             loop.skip(1)
             with Connection(node) as client:
                 assert client.request("GET", "/livez").status == 200
             assert idle.is_closed()
-        assert in_use.answer(number).status == 201
+        assert in_use.read_call_response(number).status == 201
 
 
 def test_call_racing_with_idle_close_still_succeeds(node: RestNode) -> None:
-    with Socket(node) as socket:
+    with RawCallSocket(node) as socket:
         assert node.loop.call(node.connections[0].close_if_idle)
-        with Hold(node, node.service, "propose"):
-            number = socket.begin("PUT", "/v1/kv/k")
+        with PausedCall(node, node.service, "propose"):
+            number = socket.start_call("PUT", "/v1/kv/k")
             node.run(asyncio.sleep(1))
-        assert socket.answer(number).status == 201
+        assert socket.read_call_response(number).status == 201
 
 
 # -- stopping ------------------------------------------------------------------------------------------------
 
 
 def test_drain_waits_for_calls_but_not_for_idle_sockets(node: RestNode, loop: MemoryLoop) -> None:
-    with Socket(node) as socket, Socket(node) as idle:
-        with Hold(node, node.service, "propose") as held:
-            number = socket.begin("PUT", "/v1/kv/k")
+    with RawCallSocket(node) as socket, RawCallSocket(node) as idle:
+        with PausedCall(node, node.service, "propose") as held:
+            number = socket.start_call("PUT", "/v1/kv/k")
             held.wait()
             drained = node.drain(60.0)
             loop.skip(3)
             assert not drained.done()
-        reply = socket.answer(number)
+        reply = socket.read_call_response(number)
         assert (reply.status, reply.headers["connection"]) == (201, "close")
         drained.result(0.3)
         loop.start(node.aclose()).result(0.1)
@@ -265,14 +266,14 @@ def test_shutdown_reports_pending_read_as_not_applied_and_write_as_unknown(
     node: RestNode, loop: MemoryLoop
 ) -> None:
     with (
-        Socket(node) as socket,
-        Hold(node, node.service, "propose"),
-        Hold(node, node.service, "read_barrier"),
+        RawCallSocket(node) as socket,
+        PausedCall(node, node.service, "propose"),
+        PausedCall(node, node.service, "read_barrier"),
     ):
-        numbers = [socket.begin(method, "/v1/kv/k") for method in ("GET", "PUT")]
+        numbers = [socket.start_call(method, "/v1/kv/k") for method in ("GET", "PUT")]
         loop.skip(0.1)
         loop.start(node.aclose()).result(0.3)
-        errors = [socket.answer(number).json for number in numbers]
+        errors = [socket.read_call_response(number).json for number in numbers]
     assert [(error["code"], error["outcome"]) for error in errors] == [
         ("shutting_down", "not_applied"),
         ("shutting_down", "unknown"),

@@ -6,18 +6,20 @@ import asyncio
 
 import pytest
 
-from tests.support.api.client import Connection, chunked, request_bytes
+from tests.support.api.client import Connection, encode_chunked, encode_http_request
 from tests.support.api.node import RestNode
 
-EVIL = request_bytes("PUT", "/v1/kv/evil", body=b"v")
+SMUGGLED_REQUEST = encode_http_request("PUT", "/v1/kv/evil", body=b"v")
 
 
 @pytest.mark.parametrize(
     "whole",
     [
-        request_bytes("PUT", "/v1/kv/a", body=EVIL),
-        b"\r\n" + request_bytes("PUT", "/v1/kv/a", body=EVIL),
-        request_bytes("PUT", "/v1/kv/a", [("Transfer-Encoding", "chunked")], chunked(EVIL)),
+        encode_http_request("PUT", "/v1/kv/a", body=SMUGGLED_REQUEST),
+        b"\r\n" + encode_http_request("PUT", "/v1/kv/a", body=SMUGGLED_REQUEST),
+        encode_http_request(
+            "PUT", "/v1/kv/a", [("Transfer-Encoding", "chunked")], encode_chunked(SMUGGLED_REQUEST)
+        ),
     ],
     ids=["length", "blank line", "chunked"],
 )
@@ -35,8 +37,8 @@ def test_body_is_never_parsed_as_request_at_any_packet_boundary(
 
     for cut in range(1, len(whole)):
         node.run(deliver(whole[:cut], whole[cut:]))
-        assert client.reply().status == 200
-    assert client.request("GET", "/v1/kv/a").body == EVIL
+        assert client.read_response().status == 200
+    assert client.request("GET", "/v1/kv/a").body == SMUGGLED_REQUEST
     assert node.store.get(b"evil") is None
 
 
@@ -44,10 +46,10 @@ def test_connect_with_content_length_cannot_smuggle_request(node: RestNode, clie
     """A CONNECT request has no body, regardless of its Content-Length."""
     start = b"PUT /v1/kv/good HTTP/1.1\r\nX-Note: "
     client.send(b"CONNECT a:80 HTTP/1.1\r\nHost: x\r\nContent-Length: %d\r\n\r\n" % len(start))
-    assert client.reply().status == 404
-    client.send(start + EVIL)
-    client.end()
-    client.lines()
+    assert client.read_response().status == 404
+    client.send(start + SMUGGLED_REQUEST)
+    client.half_close()
+    client.read_lines()
     assert node.store.get(b"evil") is None
 
 
@@ -60,11 +62,11 @@ def test_http1_request_is_served_when_first_packet_matches_http2_preface(
         node.connections[0].data_received(b"P")
 
     node.run(deliver())
-    client.send(request_bytes("PUT", "/v1/kv/a", body=b"v")[1:])
-    assert client.reply().status == 201
+    client.send(encode_http_request("PUT", "/v1/kv/a", body=b"v")[1:])
+    assert client.read_response().status == 201
 
 
 @pytest.mark.parametrize(("method", "target"), [("GET", "/livez"), ("GET", "/v1/kv/a"), ("PUT", "/v1/kv/a")])
 def test_content_length_of_5000_zeros_is_accepted(client: Connection, method: str, target: str) -> None:
     client.send(f"{method} {target} HTTP/1.1\r\nHost: x\r\nContent-Length: {'0' * 5000}\r\n\r\n".encode())
-    assert client.reply().status in (200, 201, 404)
+    assert client.read_response().status in (200, 201, 404)

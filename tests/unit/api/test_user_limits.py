@@ -9,10 +9,10 @@ import pytest
 
 from raftkv.database.auth.usage import UsageLimiter, UserLimits
 from raftkv.errors import UserLimitExceeded
-from tests.support.api.accounts import ROOT_TOKEN, Accounts, create_accounts
+from tests.support.api.accounts import ROOT_TOKEN, AccountHeaders, create_accounts
 from tests.support.api.client import Connection
 from tests.support.api.node import RestNode
-from tests.support.api.stream import Stream
+from tests.support.api.watch_stream import RawWatchStream
 from tests.support.virtual_time import MemoryLoop
 
 
@@ -25,11 +25,11 @@ def node(loop: MemoryLoop) -> Iterator[RestNode]:
 
 
 @pytest.fixture
-def accounts(node: RestNode) -> Accounts:
+def accounts(node: RestNode) -> AccountHeaders:
     return create_accounts(node)
 
 
-def limit(node: RestNode, user: str, **limits: int) -> None:
+def set_user_limits(node: RestNode, user: str, **limits: int) -> None:
     accounts = node.service.database.accounts
     node.run(accounts.put_user(user, roles=None, password_hash=None, limits=limits, deadline=inf))
 
@@ -46,9 +46,9 @@ def test_limiter_allows_burst_then_refills_at_configured_rate() -> None:
 
 
 def test_user_over_rate_limit_gets_429_without_affecting_other_users(
-    node: RestNode, accounts: Accounts
+    node: RestNode, accounts: AccountHeaders
 ) -> None:
-    limit(node, "reader", requests_per_s=1)
+    set_user_limits(node, "reader", requests_per_s=1)
     with Connection(node) as client:
         statuses = [client.request("GET", "/v1/kv/k", accounts.headers["reader"]).status for _ in range(20)]
         assert statuses[0] == 200
@@ -56,12 +56,14 @@ def test_user_over_rate_limit_gets_429_without_affecting_other_users(
         reply = client.request("GET", "/v1/kv/k?timeout=1s", accounts.headers["reader"])
         assert (reply.json["code"], reply.headers["retry-after"]) == ("user_limit", "1")
         assert client.request("GET", "/v1/kv/k", accounts.headers["watcher"]).status == 200
-        limit(node, "reader", requests_per_s=0)
+        set_user_limits(node, "reader", requests_per_s=0)
         assert client.request("GET", "/v1/kv/k", accounts.headers["reader"]).status == 200
 
 
-def test_accepted_and_invalid_requests_are_not_double_counted(node: RestNode, accounts: Accounts) -> None:
-    limit(node, "writer", requests_per_s=3)
+def test_accepted_and_invalid_requests_are_not_double_counted(
+    node: RestNode, accounts: AccountHeaders
+) -> None:
+    set_user_limits(node, "writer", requests_per_s=3)
     writer = accounts.headers["writer"]
     with Connection(node) as client:
         assert client.request("PUT", "/v1/kv/k", writer, b"v").status == 200
@@ -70,9 +72,9 @@ def test_accepted_and_invalid_requests_are_not_double_counted(node: RestNode, ac
 
 
 def test_connection_counts_toward_limit_until_closed_or_used_by_another_user(
-    node: RestNode, accounts: Accounts
+    node: RestNode, accounts: AccountHeaders
 ) -> None:
-    limit(node, "reader", connections=2)
+    set_user_limits(node, "reader", connections=2)
     reader = accounts.headers["reader"]
     watcher = accounts.headers["watcher"]
     with Connection(node) as first, Connection(node) as third:
@@ -85,17 +87,17 @@ def test_connection_counts_toward_limit_until_closed_or_used_by_another_user(
         assert usage is not None
         node.wait(lambda: len(usage._connections) == 1)
         assert third.request("GET", "/v1/kv/k", reader).status == 200
-        limit(node, "watcher", connections=5)
+        set_user_limits(node, "watcher", connections=5)
         assert first.request("GET", "/v1/kv/k", watcher).status == 200  # now counts for "watcher"
         with Connection(node) as fourth:
             assert fourth.request("GET", "/v1/kv/k", reader).status == 200
 
 
-def test_watch_counts_toward_user_limit_until_closed(node: RestNode, accounts: Accounts) -> None:
-    limit(node, "watcher", watches=1)
+def test_watch_counts_toward_user_limit_until_closed(node: RestNode, accounts: AccountHeaders) -> None:
+    set_user_limits(node, "watcher", watches=1)
     watcher = accounts.headers["watcher"]
-    stream = Stream(node, "?key=k", watcher)
-    assert stream.event()["event"] == "progress"
+    stream = RawWatchStream(node, "?key=k", watcher)
+    assert stream.read_event()["event"] == "progress"
     with Connection(node) as client:
         for path in ("/v1/watch?key=k", "/v1/kv/k?wait=1ms", "/v1/services/k?watch=true"):
             assert client.request("GET", path, watcher).json["code"] == "user_limit"

@@ -12,13 +12,13 @@ import pytest
 from raftkv.api.http.connection import HttpConnection as ServerConnection
 from raftkv.errors import ShuttingDown
 from tests.support.api.barriers import HeldBarriers
-from tests.support.api.client import Connection, request_bytes
+from tests.support.api.client import Connection, encode_http_request
 from tests.support.api.node import LIMITS, RestNode
 from tests.support.state_machine.encoded import encode_put
-from tests.support.virtual_time import MemoryLoop, stand_still
+from tests.support.virtual_time import MemoryLoop, simulate_process_pause
 
 
-def prepare(node: RestNode) -> None:
+def put_sample_keys(node: RestNode) -> None:
     """Put a plain key, an empty value, a value with a content type, and a leased key."""
     service = node.service
     for command in (
@@ -50,30 +50,33 @@ def test_put_over_storage_quota_returns_507(node: RestNode) -> None:
 
 @pytest.fixture
 def held(node: RestNode, monkeypatch: pytest.MonkeyPatch) -> HeldBarriers:
-    prepare(node)
+    put_sample_keys(node)
     return HeldBarriers(node, monkeypatch)
 
 
 def test_pipelined_responses_do_not_overtake_waiting_request(node: RestNode, held: HeldBarriers) -> None:
     with Connection(node) as client:
-        client.send(request_bytes("GET", "/v1/kv/text"))
+        client.send(encode_http_request("GET", "/v1/kv/text"))
         held.wait_for(1)
-        client.send(request_bytes("GET", "/v1/kv/empty?consistency=stale") * 2)
-        client.send(request_bytes("GET", "/livez"))
+        client.send(encode_http_request("GET", "/v1/kv/empty?consistency=stale") * 2)
+        client.send(encode_http_request("GET", "/livez"))
         with Connection(node) as another:
             # lets the pipelined requests arrive
             assert another.request("GET", "/livez").status == 200
         held.release(0)
-        assert [client.reply().body for _ in range(3)] == [b"hello\r\n", b"", b""]
-        assert client.reply().status == 200
+        assert [client.read_response().body for _ in range(3)] == [b"hello\r\n", b"", b""]
+        assert client.read_response().status == 200
 
 
 @pytest.mark.parametrize(
     ("ahead", "statuses"),
     [
-        (request_bytes("GET", "/livez", [("X-Note", "x" * 10_000)]) * 20, [200] * 20),
-        (request_bytes("GET", "/livez", [(f"X-{number}", "x" * 10_000) for number in range(20)]), [200]),
-        (request_bytes("PUT", "/nowhere", body=bytes(200_000)), [404]),
+        (encode_http_request("GET", "/livez", [("X-Note", "x" * 10_000)]) * 20, [200] * 20),
+        (
+            encode_http_request("GET", "/livez", [(f"X-{number}", "x" * 10_000) for number in range(20)]),
+            [200],
+        ),
+        (encode_http_request("PUT", "/nowhere", body=bytes(200_000)), [404]),
     ],
     ids=["requests", "headers", "body"],
 )
@@ -82,23 +85,23 @@ def test_read_ahead_pauses_behind_waiting_request_and_then_resumes(
 ) -> None:
     """aiohttp alone would read all of this, and much more."""
     with Connection(node) as client:
-        client.send(request_bytes("GET", "/v1/kv/text"))
+        client.send(encode_http_request("GET", "/v1/kv/text"))
         held.wait_for(1)
         client.send(ahead[:-1])
         node.wait(lambda: not node.connections[0].transport.is_reading())
         client.send(ahead[-1:])
         held.release(0)
-        assert client.reply().body == b"hello\r\n"
-        assert [client.reply().status for _ in statuses] == statuses
+        assert client.read_response().body == b"hello\r\n"
+        assert [client.read_response().status for _ in statuses] == statuses
         assert client.request("GET", "/livez").status == 200
 
 
 def test_reading_stays_paused_while_pipelined_requests_wait(
     node: RestNode, client: Connection, loop: MemoryLoop, held: HeldBarriers
 ) -> None:
-    client.send(request_bytes("GET", "/v1/kv/text"))
+    client.send(encode_http_request("GET", "/v1/kv/text"))
     held.wait_for(1)
-    client.send(request_bytes("GET", "/v1/kv/text", [("X-Note", "x" * 10_000)]) * 20)
+    client.send(encode_http_request("GET", "/v1/kv/text", [("X-Note", "x" * 10_000)]) * 20)
     loop.skip(0.1)
     held.release(0)
     loop.skip(0.1)
@@ -109,8 +112,8 @@ def test_reading_stays_paused_while_pipelined_requests_wait(
 @pytest.mark.parametrize(
     "first",
     [
-        request_bytes("PUT", "/v1/kv/a", body=b"v"),
-        request_bytes("POST", "/v3/kv/put", body=b'{"key": "YQ=="}'),
+        encode_http_request("PUT", "/v1/kv/a", body=b"v"),
+        encode_http_request("POST", "/v3/kv/put", body=b'{"key": "YQ=="}'),
     ],
     ids=["REST", "etcd"],
 )
@@ -127,7 +130,7 @@ def test_read_ahead_stays_bounded_for_pipelined_requests_with_bodies(
 
     async def serve_while_busy(connection: ServerConnection, *arguments: Any) -> Any:
         response = await serve(connection, *arguments)
-        stand_still(20 * is_busy)
+        simulate_process_pause(20 * is_busy)
         return response
 
     serve = ServerConnection.serve_request
@@ -139,9 +142,9 @@ def test_read_ahead_stays_bounded_for_pipelined_requests_with_bodies(
         lambda connection, data: (received.append(len(data)), data_received(connection, data)),
     )
     loop.sockets.window_bytes = 200_000
-    large = request_bytes("PUT", "/v1/kv/b", body=bytes(200_000))
+    large = encode_http_request("PUT", "/v1/kv/b", body=bytes(200_000))
     transport, _ = loop.run(loop.create_connection(asyncio.Protocol, port=node.port))
-    loop.call(transport.write, first * 10 + request_bytes("GET", "/v1/kv/c?wait=1m") + large * 15)
+    loop.call(transport.write, first * 10 + encode_http_request("GET", "/v1/kv/c?wait=1m") + large * 15)
     loop.skip(3)
     assert len(node.service.commands) >= 10
     assert sum(received) < 500_000
@@ -149,23 +152,23 @@ def test_read_ahead_stays_bounded_for_pipelined_requests_with_bodies(
 
 
 def test_requests_sent_together_get_responses_in_order(node: RestNode, client: Connection) -> None:
-    prepare(node)
+    put_sample_keys(node)
     targets = ["text", "empty", "leased", "absent", "text"]
-    client.send(b"".join(request_bytes("GET", f"/v1/kv/{target}") for target in targets))
-    assert [client.reply().status for _ in targets] == [200, 200, 200, 404, 200]
+    client.send(b"".join(encode_http_request("GET", f"/v1/kv/{target}") for target in targets))
+    assert [client.read_response().status for _ in targets] == [200, 200, 200, 404, 200]
 
 
 def test_later_read_waits_for_separate_read_barrier(node: RestNode, held: HeldBarriers) -> None:
     with Connection(node) as early, Connection(node) as late:
-        early.send(request_bytes("GET", "/v1/kv/text"))
+        early.send(encode_http_request("GET", "/v1/kv/text"))
         held.wait_for(1)
-        late.send(request_bytes("GET", "/v1/kv/text"))
+        late.send(encode_http_request("GET", "/v1/kv/text"))
         held.wait_for(2)
         node.run(node.service.propose(encode_put(b"text", b"new")))
         held.release(1)
-        assert late.reply().body == b"new"
+        assert late.read_response().body == b"new"
         held.release(0)
-        assert early.reply().body == b"new"
+        assert early.read_response().body == b"new"
 
 
 def test_request_of_disconnected_client_finishes_without_warning(
@@ -175,7 +178,7 @@ def test_request_of_disconnected_client_finishes_without_warning(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     with Connection(node) as client:
-        client.send(request_bytes("GET", "/v1/kv/text"))
+        client.send(encode_http_request("GET", "/v1/kv/text"))
         held.wait_for(1)
     held.release(0)
     node.wait_for_no_connections()
@@ -220,10 +223,10 @@ def test_idle_timeout_does_not_close_connection_with_waiting_request(
     node: RestNode, loop: MemoryLoop, held: HeldBarriers
 ) -> None:
     with Connection(node) as client:
-        client.send(request_bytes("GET", "/v1/kv/text"))
+        client.send(encode_http_request("GET", "/v1/kv/text"))
         held.wait_for(1)
         loop.skip(2 * LIMITS.keep_alive_s)
         with Connection(node) as another:
             assert another.request("GET", "/livez").status == 200
         held.release(0)
-        assert client.reply().body == b"hello\r\n"
+        assert client.read_response().body == b"hello\r\n"

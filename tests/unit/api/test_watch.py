@@ -15,11 +15,11 @@ from raftkv.state_machine.store.history import ChangeHistory
 from raftkv.state_machine.store.row import Item
 from tests.support.api.client import Connection, Headers
 from tests.support.api.node import LIMITS, RestNode
-from tests.support.api.stream import Stream, compact
+from tests.support.api.watch_stream import RawWatchStream, compact
 from tests.support.state_machine.encoded import encode_put, encode_txn
 from tests.support.virtual_time import MemoryLoop
 
-Watch = Callable[..., Stream]
+Watch = Callable[..., RawWatchStream]
 
 
 @pytest.fixture
@@ -27,10 +27,10 @@ def watch(node: RestNode) -> Iterator[Watch]:
     """Yield a function that opens watch streams, and close the streams afterwards."""
     with Connection(node) as client:
         assert client.request("GET", "/v1/kv/none?wait=1ms").status == 304
-    streams: list[Stream] = []
+    streams: list[RawWatchStream] = []
 
-    def open_stream(query: str = "?prefix=", headers: Headers = ()) -> Stream:
-        streams.append(Stream(node, query, headers))
+    def open_stream(query: str = "?prefix=", headers: Headers = ()) -> RawWatchStream:
+        streams.append(RawWatchStream(node, query, headers))
         return streams[-1]
 
     yield open_stream
@@ -43,7 +43,7 @@ def put(client: Connection, key: str, value: str = "v") -> int:
     return revision
 
 
-def names(events: list[dict[str, Any]]) -> list[tuple[str, str | None, str]]:
+def summarize_events(events: list[dict[str, Any]]) -> list[tuple[str, str | None, str]]:
     return [(event["event"], event["id"], event.get("key", "")) for event in events]
 
 
@@ -52,26 +52,26 @@ def test_watch_streams_puts_and_deletes_as_server_sent_events(client: Connection
     assert stream.status == 200
     assert stream.headers["content-type"] == "text/event-stream; charset=utf-8"
     assert stream.headers["cache-control"] == "no-store"
-    assert stream.event() == {"event": "progress", "id": "0", "revision": 0}
+    assert stream.read_event() == {"event": "progress", "id": "0", "revision": 0}
     put(client, "a", "x")
     item = {"key": "a", "value": "x", "create_revision": 1, "mod_revision": 1, "version": 1}
-    event = stream.event()
+    event = stream.read_event()
     assert {**event, **item} == event
     assert (event["event"], event["id"], event["revision"]) == ("put", "1", 1)
     assert "prev" not in event
     client.request("DELETE", "/v1/kv/a")
-    assert stream.event() == {"event": "delete", "id": "2", "revision": 2, "key": "a"}
+    assert stream.read_event() == {"event": "delete", "id": "2", "revision": 2, "key": "a"}
 
 
 def test_prev_option_adds_previous_item_to_events(client: Connection, watch: Watch) -> None:
     stream = watch("?key=a&prev=true")
-    stream.event()
+    stream.read_event()
     put(client, "a", "x")
-    assert stream.event()["prev"] is None
+    assert stream.read_event()["prev"] is None
     put(client, "a", "y")
-    assert stream.event()["prev"]["value"] == "x"
+    assert stream.read_event()["prev"]["value"] == "x"
     client.request("DELETE", "/v1/kv/a")
-    prev = stream.event()["prev"]
+    prev = stream.read_event()["prev"]
     assert (prev["value"], prev["mod_revision"], prev["version"]) == ("y", 2, 2)
 
 
@@ -90,33 +90,33 @@ def test_live_and_replayed_events_are_filtered_by_key_prefix_or_range(
     client: Connection, watch: Watch, query: str, keys: list[str]
 ) -> None:
     live = watch(query)
-    live.event()
+    live.read_event()
     revisions = {key: put(client, key) for key in ("b", "abc", "ab", "a")}
     order = sorted(keys, key=revisions.__getitem__)
     past = watch(f"{query}&from=1")
-    past.event()
+    past.read_event()
     for stream in (live, past):
         received_keys: list[str] = []
         while len(received_keys) < len(keys):
-            received_keys += [event["key"] for event in stream.events()]
+            received_keys += [event["key"] for event in stream.read_events()]
         assert received_keys == order
 
 
 def test_watch_streams_ndjson_when_accept_header_requests_ndjson(client: Connection, watch: Watch) -> None:
     stream = watch("?key=a", [("Accept", "application/x-ndjson")])
     assert stream.headers["content-type"] == "application/x-ndjson"
-    assert json.loads(stream.chunk()) == {"event": "progress", "id": "0", "revision": 0}
+    assert json.loads(stream.read_chunk()) == {"event": "progress", "id": "0", "revision": 0}
     put(client, "a")
-    line = stream.chunk()
+    line = stream.read_chunk()
     assert line.endswith(b"}\n")
     assert json.loads(line)["event"] == "put"
 
 
 def test_binary_key_and_value_are_base64_encoded(client: Connection, watch: Watch) -> None:
     stream = watch("?key=%ff")
-    stream.event()
+    stream.read_event()
     client.request("PUT", "/v1/kv/%FF", body=b"\x00\xff")
-    event = stream.event()
+    event = stream.read_event()
     assert (event["key_base64"], event["value_base64"]) == ("/w==", "AP8=")
 
 
@@ -130,10 +130,10 @@ def test_events_of_same_revision_arrive_in_single_chunk(
     node: RestNode, loop: MemoryLoop, watch: Watch
 ) -> None:
     stream = watch("?prefix=k")
-    stream.event()
+    stream.read_event()
     transact(node, loop, "k1", "other", "k2", "k3")
     expected = [("put", "1.1", "k1"), ("put", "1.2", "k2"), ("put", "1", "k3")]
-    assert names(stream.events()) == expected
+    assert summarize_events(stream.read_events()) == expected
 
 
 @pytest.mark.parametrize(
@@ -148,9 +148,9 @@ def test_last_event_id_resumes_without_gaps_or_duplicates(
     transact(node, loop, "k1", "other", "k2", "k3")
     transact(node, loop, "k4")
     stream = watch("?prefix=k&from=1", [("Last-Event-ID", after)])
-    first = stream.event()
+    first = stream.read_event()
     assert (first["event"], first["id"], first["revision"]) == ("progress", after, int(after == "1"))
-    events = stream.events()
+    events = stream.read_events()
     assert [event["key"] for event in events] == rest
     assert [event["id"] for event in events][-2:] == ["1", "2"][-len(rest) :]
 
@@ -160,19 +160,19 @@ def test_watch_resumes_within_revision_that_node_has_not_applied_yet(
 ) -> None:
     """This happens when a node that was further ahead crashes while sending the revision."""
     stream = watch("?prefix=k", [("Last-Event-ID", "1.2")])
-    assert stream.event() == {"event": "progress", "id": "1.2", "revision": 0}
+    assert stream.read_event() == {"event": "progress", "id": "1.2", "revision": 0}
     loop.call_soon(node.service.hub.wake_all_with_heartbeat)
-    assert stream.event() == {"event": "progress", "id": "1.2", "revision": 0}
+    assert stream.read_event() == {"event": "progress", "id": "1.2", "revision": 0}
     transact(node, loop, "k1", "other", "k2", "k3")
-    assert names(stream.events()) == [("put", "1", "k3")]
+    assert summarize_events(stream.read_events()) == [("put", "1", "k3")]
 
 
 def test_watch_from_future_revision_skips_earlier_changes(client: Connection, watch: Watch) -> None:
     stream = watch("?prefix=&from=3")
-    assert stream.event() == {"event": "progress", "id": "2", "revision": 2}
+    assert stream.read_event() == {"event": "progress", "id": "2", "revision": 2}
     for key in ("a", "b", "c"):
         put(client, key)
-    assert names(stream.events()) == [("put", "3", "c")]
+    assert summarize_events(stream.read_events()) == [("put", "3", "c")]
 
 
 def test_large_backlog_arrives_in_order_across_multiple_chunks(client: Connection, watch: Watch) -> None:
@@ -180,11 +180,11 @@ def test_large_backlog_arrives_in_order_across_multiple_chunks(client: Connectio
     for number in range(40):
         put(client, f"k{number}", "x" * 4000)
     stream = watch("?prefix=&from=1")
-    stream.event()
+    stream.read_event()
     event_ids: list[str | None] = []
     chunk_count = 0
     while len(event_ids) < 40:
-        event_ids += [event["id"] for event in stream.events()]
+        event_ids += [event["id"] for event in stream.read_events()]
         chunk_count += 1
     assert event_ids == [str(number + 1) for number in range(40)]
     assert chunk_count > 1
@@ -201,8 +201,8 @@ def test_watch_from_compacted_revision_returns_410_with_oldest_revision(
         reply = client.request("GET", f"/v1/watch{query}", headers)
         assert (reply.status, reply.json["code"], reply.json["oldest"]) == (410, "compacted", 3)
     stream = watch("?prefix=&from=3")
-    stream.event()
-    assert stream.event()["key"] == "c"
+    stream.read_event()
+    assert stream.read_event()["key"] == "c"
 
 
 def test_compaction_ends_only_watches_with_undelivered_changes(
@@ -210,7 +210,7 @@ def test_compaction_ends_only_watches_with_undelivered_changes(
 ) -> None:
     late = watch("?key=a")
     idle = watch("?key=b")
-    late.event(), idle.event()
+    late.read_event(), idle.read_event()
 
     async def put_and_compact() -> None:
         node.store.put(b"a", b"v", None)
@@ -220,19 +220,19 @@ def test_compaction_ends_only_watches_with_undelivered_changes(
         history.compact(1)
 
     loop.run(put_and_compact())
-    last = late.event()
+    last = late.read_event()
     assert (last["event"], last["id"], last["oldest"]) == ("compacted", None, 2)
-    assert late.chunk() == b""
+    assert late.read_chunk() == b""
     assert late.is_closed()
     put(client, "b")
-    assert idle.event()["id"] == "2"
+    assert idle.read_event()["id"] == "2"
 
 
 def test_heartbeat_sends_progress_event_with_current_revision(
     node: RestNode, client: Connection, loop: MemoryLoop, watch: Watch
 ) -> None:
     stream = watch("?key=a")
-    stream.event()
+    stream.read_event()
     put(client, "b")
     node.wait(lambda: node.service.hub.revision == 1)
 
@@ -240,7 +240,7 @@ def test_heartbeat_sends_progress_event_with_current_revision(
         node.service.hub.wake_all_with_heartbeat()
 
     loop.run(send_heartbeat())
-    assert stream.event() == {"event": "progress", "id": "1", "revision": 1}
+    assert stream.read_event() == {"event": "progress", "id": "1", "revision": 1}
 
 
 @pytest.mark.parametrize(
@@ -252,7 +252,7 @@ def test_stale_node_ends_watch_unless_stale_consistency_is_requested(
     """A partitioned or paused node receives no changes, so its watches would stay silent."""
     stream = watch("?key=a")
     stale = watch("?key=a&consistency=stale")
-    stream.event(), stale.event()
+    stream.read_event(), stale.read_event()
     node.service.staleness = 10_001.0
     node.service.leader = leader
 
@@ -260,27 +260,27 @@ def test_stale_node_ends_watch_unless_stale_consistency_is_requested(
         node.service.hub.wake_all_with_heartbeat()
 
     loop.run(send_heartbeat())
-    assert stream.event() == {
+    assert stream.read_event() == {
         "event": "progress",
         "id": "0",
         "revision": 0,
         "end": f"this node {reason}",
     }
-    assert stream.chunk() == b""
-    assert stale.event() == {"event": "progress", "id": "0", "revision": 0}
+    assert stream.read_chunk() == b""
+    assert stale.read_event() == {"event": "progress", "id": "0", "revision": 0}
 
 
 def test_drain_ends_watch_with_resume_id_and_rejects_new_watches(
     node: RestNode, client: Connection, watch: Watch
 ) -> None:
     stream = watch("?key=a")
-    stream.event()
+    stream.read_event()
     put(client, "b")
     client.close()
     drained = node.drain(60.0)
-    last = stream.event()
+    last = stream.read_event()
     assert (last["event"], last["id"], last["end"]) == ("progress", "1", "this node is stopping")
-    assert stream.chunk() == b""
+    assert stream.read_chunk() == b""
     assert stream.is_closed()
     drained.result()
     again = watch("?key=a")
@@ -289,7 +289,7 @@ def test_drain_ends_watch_with_resume_id_and_rejects_new_watches(
 
 def test_client_disconnect_unregisters_watch(node: RestNode, watch: Watch) -> None:
     stream = watch("?key=a")
-    stream.event()
+    stream.read_event()
     assert len(node.service.hub) == 1
     stream.close()
     node.wait(lambda: not len(node.service.hub))
@@ -299,8 +299,8 @@ def test_watches_and_long_polls_over_max_watches_get_429(loop: MemoryLoop) -> No
     node = RestNode(loop, replace(LIMITS, max_watches=1))
     with Connection(node) as client:
         client.request("GET", "/v1/kv/none?wait=1ms")
-        stream = Stream(node, "?key=a")
-        stream.event()
+        stream = RawWatchStream(node, "?key=a")
+        stream.read_event()
         for path in ("/v1/watch?key=a", "/v1/kv/a?wait=1s"):
             reply = client.request("GET", path)
             assert (reply.status, reply.json["code"]) == (429, "too_many_requests")
@@ -314,8 +314,8 @@ def test_watch_is_dropped_after_stall_timeout_when_client_stops_reading(loop: Me
     node = RestNode(loop, replace(LIMITS, max_watch_stall_ms=10_000.0))
     with Connection(node) as client:
         client.request("GET", "/v1/kv/none?wait=1ms")
-        stream = Stream(node, "?prefix=")
-        stream.event()
+        stream = RawWatchStream(node, "?prefix=")
+        stream.read_event()
         value = "x" * 4096
         for number in range(200):
             put(client, f"k{number % 10}", value)
@@ -336,11 +336,11 @@ def test_internal_error_aborts_stream_and_is_logged(
 ) -> None:
     """An error response is no longer possible, and the stream must not appear to end normally."""
     stream = watch("?key=a")
-    stream.event()
+    stream.read_event()
     monkeypatch.setattr("raftkv.api.rest.watch.KeyValueItem", None)
     transact(node, loop, "a")
     with pytest.raises((ConnectionResetError, ValueError)):
-        stream.chunk()
+        stream.read_chunk()
     node.wait(lambda: not len(node.service.hub))
     assert "Stream failed" in [line["event"] for line in log_lines]
     assert node.service.metrics.errors == {"internal": 1}
@@ -378,10 +378,10 @@ def test_malformed_last_event_id_returns_400(client: Connection, event_id: str) 
 def test_range_watches_omit_internal_keys(node: RestNode, loop: MemoryLoop, watch: Watch) -> None:
     streams = [watch("?prefix="), watch("?start="), watch("?end=b")]
     for stream in streams:
-        stream.event()
+        stream.read_event()
     transact(node, loop, "\0lock", "a")
     for stream in streams:
-        assert names(stream.events()) == [("put", "1", "a")]
+        assert summarize_events(stream.read_events()) == [("put", "1", "a")]
 
 
 def test_event_is_encoded_once_for_all_watchers_with_same_options(
@@ -398,8 +398,8 @@ def test_event_is_encoded_once_for_all_watchers_with_same_options(
     monkeypatch.setattr(KeyValueItem, "from_item", counted)
     streams = [watch("?key=a") for _ in range(5)] + [watch("?prefix=&prev=true") for _ in range(5)]
     for stream in streams:
-        stream.event()
+        stream.read_event()
     put(client, "a", "1")
     for stream in streams:
-        assert stream.event()["value"] == "1"
+        assert stream.read_event()["value"] == "1"
     assert encoded_keys == [b"a"] * 2

@@ -26,16 +26,16 @@ from raftkv.state_machine.commands.commands import (
 )
 from raftkv.state_machine.commands.operations import Delete, DeleteRange, Put, Txn
 from tests.support.api.node import FakeService
-from tests.support.archive.archived import DAY_MS, NEVER, START_MS, Archived, fetching
-from tests.support.scale import spread
-from tests.support.server.in_memory import MemoryWorker
-from tests.support.state_machine.driven import restored
-from tests.support.virtual_time import advance, after
+from tests.support.archive.archived_machine import DAY_MS, NEVER, START_MS, ArchivedMachine, start_backfill
+from tests.support.scale import sample_cases
+from tests.support.server.in_memory import FakeIoThread
+from tests.support.state_machine.harness import copy_via_snapshot
+from tests.support.virtual_time import advance, deadline_after
 
 
 @pytest.fixture
-def node(tmp_path: Path) -> Iterator[Archived]:
-    yield (node := Archived(tmp_path / "archive"))
+def node(tmp_path: Path) -> Iterator[ArchivedMachine]:
+    yield (node := ArchivedMachine(tmp_path / "archive"))
     node.file.close()
 
 
@@ -64,7 +64,7 @@ def random_command(rng: random.Random) -> Command:
     return rng.choice([*puts, *other_commands])
 
 
-async def pages(view: RangeView, limit: int, **options: Any) -> list[Any]:
+async def read_all_pages(view: RangeView, limit: int, **options: Any) -> list[Any]:
     results = [await view.count()]
     bound = None
     while True:
@@ -75,8 +75,8 @@ async def pages(view: RangeView, limit: int, **options: Any) -> list[Any]:
 
 
 @pytest.mark.usefixtures("small_steps")
-@pytest.mark.parametrize("seed", spread(range(5), 5))
-async def test_archive_reads_and_watches_match_in_memory_history(node: Archived, seed: int) -> None:
+@pytest.mark.parametrize("seed", sample_cases(range(5), 5))
+async def test_archive_reads_and_watches_match_in_memory_history(node: ArchivedMachine, seed: int) -> None:
     rng = random.Random(seed)
     node.run(*(random_command(rng) for _ in range(60)))
     last = node.store.revision
@@ -87,8 +87,8 @@ async def test_archive_reads_and_watches_match_in_memory_history(node: Archived,
         revision = rng.randrange(1, last)
         limit = rng.choice((1, 2, 5, 100))
         expected = (
-            await pages(node.view(revision, *keys), limit, **options),
-            await node.watched(revision, *keys),
+            await read_all_pages(node.view(revision, *keys), limit, **options),
+            await node.collect_watch_changes(revision, *keys),
         )
         cases.append((revision, keys, limit, options, expected))
 
@@ -102,12 +102,14 @@ async def test_archive_reads_and_watches_match_in_memory_history(node: Archived,
     node.trim()
     writing = asyncio.create_task(keep_writing())
     for revision, keys, limit, options, (listed, watched) in cases:
-        assert await pages(node.view(revision, *keys), limit, **options) == listed
-        assert [change for change in await node.watched(revision, *keys) if change[0] <= last] == watched
+        assert await read_all_pages(node.view(revision, *keys), limit, **options) == listed
+        assert [
+            change for change in await node.collect_watch_changes(revision, *keys) if change[0] <= last
+        ] == watched
     writing.cancel()
 
 
-async def test_archive_records_user_and_wall_time_of_each_change(node: Archived) -> None:
+async def test_archive_records_user_and_wall_time_of_each_change(node: ArchivedMachine) -> None:
     node.run(
         UserCommand("ada", Put(b"k", b"1")), Put(b"k", b"2"), UserCommand("bob", BatchCommand([Delete(b"k")]))
     )
@@ -130,21 +132,21 @@ async def test_archive_records_user_and_wall_time_of_each_change(node: Archived)
     ]
 
 
-async def test_compaction_blocks_reads_by_revision_but_not_by_time(node: Archived) -> None:
+async def test_compaction_blocks_reads_by_revision_but_not_by_time(node: ArchivedMachine) -> None:
     node.run(Put(b"k", b"1"), Put(b"k", b"2"), Put(b"k", b"3"), Put(b"k", b"4"), Compact(3))
     node.trim()
     assert await node.values(3) == {b"k": b"3"}
     with pytest.raises(RevisionCompacted, match="oldest that can still be read is 3"):
         await node.values(2)
     with pytest.raises(CompactedError):
-        await node.watched(1)
+        await node.collect_watch_changes(1)
     former = await node.archive.read_range_at(
         b"k", None, await node.archive.revision_at(START_MS + 1000, NEVER), 9
     )
     assert former.records[0].old.endswith(b"1")
 
 
-async def test_changes_expire_by_cluster_time_not_wall_clock(node: Archived) -> None:
+async def test_changes_expire_by_cluster_time_not_wall_clock(node: ArchivedMachine) -> None:
     node.run(Put(b"k", b"1"), Put(b"k", b"2"))
     node.wall_ms += 365 * DAY_MS
     node.time_ms += 6 * DAY_MS
@@ -168,7 +170,7 @@ async def test_changes_expire_by_cluster_time_not_wall_clock(node: Archived) -> 
 async def test_hot_key_history_is_evicted_before_history_of_quiet_keys(
     tmp_path: Path, is_disk_full: bool
 ) -> None:
-    node = Archived(tmp_path / "archive", max_bytes=1 << 30 if is_disk_full else 300_000)
+    node = ArchivedMachine(tmp_path / "archive", max_bytes=1 << 30 if is_disk_full else 300_000)
     before = node.run(Put(b"busy", b"0"), Put(b"quiet", b"precious"))
     node.run(Delete(b"quiet"), *[Put(b"busy", bytes(5000))] * 400)
     node.trim()
@@ -182,7 +184,7 @@ async def test_hot_key_history_is_evicted_before_history_of_quiet_keys(
     with pytest.raises(RevisionCompacted, match="'busy'"):
         await node.values(before)
     with pytest.raises(CompactedError):
-        await node.watched(before)
+        await node.collect_watch_changes(before)
     node.archive.free_disk_bytes = 0
     for _ in range(10):
         await node.archive.prune()
@@ -190,7 +192,7 @@ async def test_hot_key_history_is_evicted_before_history_of_quiet_keys(
     assert node.file.path.stat().st_size < 50_000
 
 
-async def test_purge_erases_old_values_from_all_archive_files(node: Archived) -> None:
+async def test_purge_erases_old_values_from_all_archive_files(node: ArchivedMachine) -> None:
     secret = b"hunter2" * 900
     node.run(Put(b"key", secret), Put(b"key", b"hunter2"), Put(b"key", b"new"), Put(b"other", b"1"))
     await node.archive.flush()
@@ -203,42 +205,42 @@ async def test_purge_erases_old_values_from_all_archive_files(node: Archived) ->
     assert await node.values(3) == {b"key": b"new"}
 
 
-async def test_log_replay_after_restart_neither_duplicates_nor_loses_changes(node: Archived) -> None:
+async def test_log_replay_after_restart_neither_duplicates_nor_loses_changes(node: ArchivedMachine) -> None:
     node.run(Put(b"k", b"1"), Put(b"k", b"2"))
     await node.archive.close()
     node.run(Put(b"k", b"3"), Delete(b"k"))  # only the log has these
-    expected = await node.watched(0)
-    restarted = Archived(node.file.path)
+    expected = await node.collect_watch_changes(0)
+    restarted = ArchivedMachine(node.file.path)
     for time_ms, data in node.log:
         restarted.machine.apply(time_ms, data)
     restarted.seq = node.seq
     restarted.trim()
-    assert await restarted.watched(0) == expected
+    assert await restarted.collect_watch_changes(0) == expected
     restarted.file.close()
 
 
 @pytest.mark.usefixtures("small_steps")
 @pytest.mark.parametrize("has_earlier_part", [False, True])
 async def test_member_backfills_missed_history_without_purged_values(
-    node: Archived, tmp_path: Path, has_earlier_part: bool
+    node: ArchivedMachine, tmp_path: Path, has_earlier_part: bool
 ) -> None:
     rng = random.Random(1)
     path = tmp_path / "other" / "archive"
     path.parent.mkdir()
     node.run(Put(b"secret", b"hunter2"), Delete(b"secret"), *(random_command(rng) for _ in range(20)))
     if has_earlier_part:
-        early = Archived(path)
+        early = ArchivedMachine(path)
         for time_ms, data in node.log:
             early.machine.apply(time_ms, data)
         await early.archive.close()
     node.run(PurgeKeyHistory(b"secret"), *(random_command(rng) for _ in range(40)), Compact(3))
     node.trim()
-    late = Archived(path, restored(node.machine))
+    late = ArchivedMachine(path, copy_via_snapshot(node.machine))
     with pytest.raises(TimedOut, match="still fetching"):
         await late.archive.revision_at(START_MS + 2000, 0)
-    task = fetching(late, None, node)
+    task = start_backfill(late, None, node)
     assert await late.archive.revision_at(START_MS, NEVER) == 0
-    assert await late.watched(3) == await node.watched(3)
+    assert await late.collect_watch_changes(3) == await node.collect_watch_changes(3)
     assert late.archive.oldest_revision == 3
     assert not any(b"hunter2" in entry.read_bytes() for entry in path.parent.iterdir())
     task.cancel()
@@ -247,32 +249,32 @@ async def test_member_backfills_missed_history_without_purged_values(
 
 @pytest.mark.parametrize("is_one_down", [False, True])
 async def test_read_of_history_that_no_reachable_member_has_raises_compacted(
-    node: Archived, tmp_path: Path, is_one_down: bool
+    node: ArchivedMachine, tmp_path: Path, is_one_down: bool
 ) -> None:
     node.run(Put(b"k", b"1"), Put(b"k", b"2"))
-    one, other = (Archived(tmp_path / name, restored(node.machine)) for name in "ab")
+    one, other = (ArchivedMachine(tmp_path / name, copy_via_snapshot(node.machine)) for name in "ab")
     await one.archive.flush()
-    task = fetching(one, other, *[None] * is_one_down)
+    task = start_backfill(one, other, *[None] * is_one_down)
     with pytest.raises(RevisionCompacted, match="no longer kept"):
         await one.archive.revision_at(START_MS - 1, NEVER)
     assert one.archive.status()["fetching"] == is_one_down
     task.cancel()
 
 
-async def test_corrupt_archive_file_is_rebuilt_by_backfill(node: Archived, tmp_path: Path) -> None:
+async def test_corrupt_archive_file_is_rebuilt_by_backfill(node: ArchivedMachine, tmp_path: Path) -> None:
     node.run(Put(b"k", b"1"), Put(b"k", b"2"))
     node.trim()
     (tmp_path / "damaged").write_bytes(b"no database" * 1000)
-    other = Archived(tmp_path / "damaged", restored(node.machine))
+    other = ArchivedMachine(tmp_path / "damaged", copy_via_snapshot(node.machine))
     await other.archive.flush()
-    task = fetching(other, node)
+    task = start_backfill(other, node)
     assert await other.archive.revision_at(START_MS - 1, NEVER) == 0
     assert (await other.values(1), other.archive.corruption_count) == ({b"k": b"1"}, 1)
     task.cancel()
 
 
 async def test_unwritten_changes_over_memory_limit_are_dropped(
-    node: Archived, monkeypatch: pytest.MonkeyPatch
+    node: ArchivedMachine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(archive, "_MAX_PENDING_BYTES", 10_000)
     node.run(*[Put(b"k", bytes(1000))] * 50, Tick())
@@ -284,7 +286,7 @@ async def test_unwritten_changes_over_memory_limit_are_dropped(
 
 @pytest.mark.parametrize("is_stalled", [False, True])
 async def test_backpressure_delays_puts_until_archive_catches_up_or_stalls(
-    node: Archived, monkeypatch: pytest.MonkeyPatch, is_stalled: bool
+    node: ArchivedMachine, monkeypatch: pytest.MonkeyPatch, is_stalled: bool
 ) -> None:
     """Otherwise, a bulk load would lose all earlier history. But a hung disk must not block writes."""
     monkeypatch.setattr(archive, "_BACKPRESSURE_BYTES", 10_000)
@@ -293,12 +295,12 @@ async def test_backpressure_delays_puts_until_archive_catches_up_or_stalls(
     await node.archive.flush()
     node.run(*[Put(b"k", bytes(1000))] * 20)
     for _ in range(3):  # so far, the load has come through another node
-        await database.execute(Put(b"k", b"v"), deadline=after(1000))
-    await database.execute(Put(b"k", bytes(1000)), deadline=after(1000))
+        await database.execute(Put(b"k", b"v"), deadline=deadline_after(1000))
+    await database.execute(Put(b"k", bytes(1000)), deadline=deadline_after(1000))
     with pytest.raises(Overloaded, match="history"):
-        await database.execute(Put(b"k", b"v"), deadline=after(1000))
-    await database.execute(Delete(b"k"), deadline=after(1000))
-    waiting = asyncio.ensure_future(database.execute(Put(b"k", b"v"), deadline=after(60_000)))
+        await database.execute(Put(b"k", b"v"), deadline=deadline_after(1000))
+    await database.execute(Delete(b"k"), deadline=deadline_after(1000))
+    waiting = asyncio.ensure_future(database.execute(Put(b"k", b"v"), deadline=deadline_after(60_000)))
     await advance(5_000)
     assert not waiting.done()
     await (advance(5_000) if is_stalled else node.archive.flush())
@@ -310,8 +312,8 @@ async def test_backpressure_ends_when_archive_thread_stalls(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(archive, "_BACKPRESSURE_BYTES", 10_000)
-    thread = MemoryWorker()
-    node = Archived(tmp_path / "archive", thread=thread)
+    thread = FakeIoThread()
+    node = ArchivedMachine(tmp_path / "archive", thread=thread)
     await node.archive.flush()
     thread.pause()
     flushing = asyncio.create_task(node.archive.flush())
@@ -328,7 +330,7 @@ async def test_backpressure_ends_when_archive_thread_stalls(
 
 @pytest.mark.parametrize("are_keys_new", [False, True])
 async def test_deletion_larger_than_pending_limit_is_still_archived(
-    node: Archived, monkeypatch: pytest.MonkeyPatch, are_keys_new: bool
+    node: ArchivedMachine, monkeypatch: pytest.MonkeyPatch, are_keys_new: bool
 ) -> None:
     """If it were mistaken for a slow disk's backlog, every member would drop it and all earlier history."""
     monkeypatch.setattr(archive, "_MAX_PENDING_BYTES", 20_000)
@@ -342,19 +344,19 @@ async def test_deletion_larger_than_pending_limit_is_still_archived(
     assert await node.values(before) == values
 
 
-async def test_empty_range_end_matches_no_keys(node: Archived) -> None:
+async def test_empty_range_end_matches_no_keys(node: ArchivedMachine) -> None:
     node.run(Put(b"k", b"1"), Delete(b"k"))
     assert not (await node.archive.read_range_at(b"a", b"", 1, 9)).records
     assert not (await node.archive.read_deletions(b"a", b"", 9, NEVER)).records
     assert await node.archive.read_changes(b"a", b"", 0) == ([], 2)
 
 
-async def test_deleted_key_listing_waits_for_backfill(node: Archived, tmp_path: Path) -> None:
+async def test_deleted_key_listing_waits_for_backfill(node: ArchivedMachine, tmp_path: Path) -> None:
     node.run(Put(b"k", b"1"), Delete(b"k"))
-    late = Archived(tmp_path / "late", restored(node.machine))
+    late = ArchivedMachine(tmp_path / "late", copy_via_snapshot(node.machine))
     with pytest.raises(TimedOut, match="still fetching"):
         await late.archive.read_deletions(b"k", None, 9, 0)
-    task = fetching(late, node)
+    task = start_backfill(late, node)
     assert [record.key for record in (await late.archive.read_deletions(b"k", None, 9, NEVER)).records] == [
         b"k"
     ]
@@ -362,12 +364,12 @@ async def test_deleted_key_listing_waits_for_backfill(node: Archived, tmp_path: 
 
 
 async def test_read_retries_backfill_before_reporting_history_as_compacted(
-    node: Archived, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    node: ArchivedMachine, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """This happens after startup, if no member was connected during the first attempt."""
     monkeypatch.setattr(backfill, "_RETRY_DELAY_S", 1e6)
     node.run(Put(b"k", b"1"), Put(b"k", b"2"))
-    late = Archived(tmp_path / "late", restored(node.machine))
+    late = ArchivedMachine(tmp_path / "late", copy_via_snapshot(node.machine))
     is_up = False
 
     async def send(_: NodeId, request: bytes) -> bytes:
@@ -386,19 +388,19 @@ async def test_read_retries_backfill_before_reporting_history_as_compacted(
 
 @pytest.mark.parametrize("has_donor", [True, False])
 async def test_member_that_missed_only_purge_erases_purged_value(
-    node: Archived, tmp_path: Path, has_donor: bool
+    node: ArchivedMachine, tmp_path: Path, has_donor: bool
 ) -> None:
     path = tmp_path / "other" / "archive"
     path.parent.mkdir()
     node.run(Put(b"secret", b"hunter2"), Put(b"secret", b"new"))
-    early = Archived(path)
+    early = ArchivedMachine(path)
     for time_ms, data in node.log:
         early.machine.apply(time_ms, data)
     await early.archive.close()
     node.run(PurgeKeyHistory(b"secret"))
-    late = Archived(path, restored(node.machine))
+    late = ArchivedMachine(path, copy_via_snapshot(node.machine))
     await late.archive.flush()
-    task = fetching(late, *[node] * has_donor)
+    task = start_backfill(late, *[node] * has_donor)
     await late.archive.read_deletions(b"a", None, 1, NEVER)  # waits for the backfill
     assert not any(b"hunter2" in entry.read_bytes() for entry in path.parent.iterdir())
     task.cancel()
@@ -406,23 +408,23 @@ async def test_member_that_missed_only_purge_erases_purged_value(
 
 
 async def test_new_member_of_restored_cluster_backfills_to_restored_revision(
-    node: Archived, tmp_path: Path
+    node: ArchivedMachine, tmp_path: Path
 ) -> None:
     restored_revision = node.store.restored_revision = node.run(Put(b"k", b"1"))
     node.machine.timeline.start_history_at(restored_revision)
     await node.archive.flush()
     node.run(Tick(), Delete(b"k"))
-    late = Archived(tmp_path / "late", restored(node.machine))
+    late = ArchivedMachine(tmp_path / "late", copy_via_snapshot(node.machine))
     late.wall_ms += DAY_MS
     await late.archive.flush()
-    task = fetching(late, node)
+    task = start_backfill(late, node)
     await late.archive.read_deletions(b"a", None, 1, NEVER)  # waits for the backfill
     assert await late.archive.revision_at(START_MS + 2000, NEVER) == restored_revision
     task.cancel()
 
 
 @pytest.mark.parametrize("is_scrubbed", [False, True])
-async def test_corrupt_value_is_detected_by_read_or_scrub(node: Archived, is_scrubbed: bool) -> None:
+async def test_corrupt_value_is_detected_by_read_or_scrub(node: ArchivedMachine, is_scrubbed: bool) -> None:
     node.run(Put(b"k", b"precious"), Put(b"k", b"2"))
     node.trim()
     await node.archive.close()
@@ -435,7 +437,7 @@ async def test_corrupt_value_is_detected_by_read_or_scrub(node: Archived, is_scr
     assert node.archive.corruption_count == 1
 
 
-async def test_reverse_page_before_first_key_is_empty(node: Archived) -> None:
+async def test_reverse_page_before_first_key_is_empty(node: ArchivedMachine) -> None:
     revision = node.run(Put(b"k", b"1"))
     node.run(Put(b"k", b"2"))
     node.trim()
@@ -444,7 +446,7 @@ async def test_reverse_page_before_first_key_is_empty(node: Archived) -> None:
 
 @pytest.mark.parametrize("reverse", [False, True])
 async def test_read_rows_returns_past_revision_from_memory_and_from_archive(
-    node: Archived, reverse: bool
+    node: ArchivedMachine, reverse: bool
 ) -> None:
     revision = node.run(*(Put(b"k%03d" % number, b"old") for number in range(0, 200, 2)))
     expected = list(node.store.iter_rows(b"k", None, reverse=reverse))
@@ -460,7 +462,7 @@ async def test_read_rows_returns_past_revision_from_memory_and_from_archive(
         node.trim()
 
 
-def with_large_revision(node: Archived) -> int:
+def write_large_revision(node: ArchivedMachine) -> int:
     """Delete 30 keys, unsorted, in a single revision. Return the preceding revision."""
     keys = [b"k%02d" % (number * 7 % 30) for number in range(30)]
     before = node.run(Txn([], [Put(key, b"value of " + key + bytes(100)) for key in keys], []))
@@ -471,9 +473,9 @@ def with_large_revision(node: Archived) -> int:
 
 @pytest.mark.usefixtures("small_steps")
 async def test_large_revision_is_backfilled_in_small_pages_from_alternating_members(
-    node: Archived, tmp_path: Path
+    node: ArchivedMachine, tmp_path: Path
 ) -> None:
-    with_large_revision(node)
+    write_large_revision(node)
     donors = [node]
     sizes = []
 
@@ -485,22 +487,22 @@ async def test_large_revision_is_backfilled_in_small_pages_from_alternating_memb
         return response
 
     for name in "ab":
-        late = Archived(tmp_path / name, restored(node.machine))
+        late = ArchivedMachine(tmp_path / name, copy_via_snapshot(node.machine))
         await late.archive.flush()
         task = asyncio.create_task(backfill.run_backfill_loop(late.archive, lambda: [NodeId("0")], send))
         await late.archive.wait_until_backfilled_to(0, NEVER)
         task.cancel()
-        assert await late.watched(0) == await node.watched(0)
+        assert await late.collect_watch_changes(0) == await node.collect_watch_changes(0)
         donors.append(late)
     assert max(sizes) < 1000
 
 
 @pytest.mark.usefixtures("small_steps")
 async def test_scrub_detects_corruption_in_last_row_of_large_revision(
-    node: Archived, monkeypatch: pytest.MonkeyPatch
+    node: ArchivedMachine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(archive, "_SCRUB_DELAY_S", 0)
-    with_large_revision(node)
+    write_large_revision(node)
     await node.archive.close()
     node.file.path.write_bytes(node.file.path.read_bytes().replace(b"value of k23", b"value of k2x"))
     await node.archive.scrub()
@@ -508,8 +510,8 @@ async def test_scrub_detects_corruption_in_last_row_of_large_revision(
 
 
 @pytest.mark.usefixtures("small_steps")
-async def test_large_revision_expires_in_steps_and_is_not_served_partially(node: Archived) -> None:
-    before = with_large_revision(node)
+async def test_large_revision_expires_in_steps_and_is_not_served_partially(node: ArchivedMachine) -> None:
+    before = write_large_revision(node)
     await node.archive.flush()
     assert all(node.file.delete_expired_changes(NEVER) for _ in range(6))
     with pytest.raises(RevisionCompacted):
@@ -519,13 +521,13 @@ async def test_large_revision_expires_in_steps_and_is_not_served_partially(node:
 
 
 async def test_watch_replays_oversized_deletion_only_without_previous_values(
-    node: Archived, monkeypatch: pytest.MonkeyPatch
+    node: ArchivedMachine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(file, "_MAX_OLD_VALUES_BYTES", 2000)
-    before = with_large_revision(node)
-    assert len(await node.watched(before, b"k0", b"k1")) == 10
+    before = write_large_revision(node)
+    assert len(await node.collect_watch_changes(before, b"k0", b"k1")) == 10
     with pytest.raises(CompactedError) as error:
-        await node.watched(0)
+        await node.collect_watch_changes(0)
     assert error.value.oldest_revision == before + 1
     with Watch(node.hub, b"k", None, before, node.archive) as watch:
         await watch.prefetch_from_archive(with_previous=False)

@@ -17,7 +17,7 @@ FUTURE = 1_900_000_000_000
 PAST = 1_000
 
 
-def stamp(local_ms: int, *others_ms: int | None, last_ms: int = NOW - 500) -> int:
+def median_now_ms(local_ms: int, *others_ms: int | None, last_ms: int = NOW - 500) -> int:
     """Return the timestamp for the given clocks. None stands for a voter that has never reported."""
     peers = [
         PeerView(
@@ -42,13 +42,13 @@ def stamp(local_ms: int, *others_ms: int | None, last_ms: int = NOW - 500) -> in
 
 @pytest.mark.parametrize("wrong", [FUTURE, PAST])
 def test_median_clock_tolerates_single_wrong_clock(wrong: int) -> None:
-    assert stamp(wrong, NOW, NOW) == stamp(NOW, wrong, NOW) == NOW
+    assert median_now_ms(wrong, NOW, NOW) == median_now_ms(NOW, wrong, NOW) == NOW
     for clocks in ((wrong, NOW, None), (NOW, wrong, None)):
-        assert abs(stamp(*clocks) - NOW) <= 500
+        assert abs(median_now_ms(*clocks) - NOW) <= 500
 
 
 def test_local_clock_is_used_unchanged_when_close_to_median() -> None:
-    assert stamp(NOW, NOW - 300, NOW - 400) == stamp(NOW) == NOW
+    assert median_now_ms(NOW, NOW - 300, NOW - 400) == median_now_ms(NOW) == NOW
 
 
 def test_parse_time_or_age_accepts_local_time_rfc3339_and_duration() -> None:

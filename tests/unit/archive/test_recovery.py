@@ -22,29 +22,29 @@ from raftkv.errors import RevisionCompacted, TimedOut
 from raftkv.state_machine.commands.commands import PurgeKeyHistory
 from raftkv.state_machine.commands.operations import Delete, Put, Txn
 from tests.support.api.statuses import warnings_with
-from tests.support.archive.archived import DAY_MS, NEVER, Archived, fetching
+from tests.support.archive.archived_machine import DAY_MS, NEVER, ArchivedMachine, start_backfill
 from tests.support.logs import capture_logs
-from tests.support.scale import spread
-from tests.support.server.in_memory import MemoryWorker
-from tests.support.state_machine.driven import restored
+from tests.support.scale import sample_cases
+from tests.support.server.in_memory import FakeIoThread
+from tests.support.state_machine.harness import copy_via_snapshot
 from tests.support.virtual_time import advance
 
-Member = Callable[..., Archived]
+MemberFactory = Callable[..., ArchivedMachine]
 
 
 @pytest.fixture
-def node(tmp_path: Path) -> Iterator[Archived]:
-    yield (node := Archived(tmp_path / "archive"))
+def node(tmp_path: Path) -> Iterator[ArchivedMachine]:
+    yield (node := ArchivedMachine(tmp_path / "archive"))
     node.file.close()
 
 
 @pytest.fixture
-def member(node: Archived, tmp_path: Path) -> Iterator[Member]:
+def member(node: ArchivedMachine, tmp_path: Path) -> Iterator[MemberFactory]:
     """A factory for members that have replayed the log of ``node``."""
-    made: list[Archived] = []
+    made: list[ArchivedMachine] = []
 
-    def member(max_bytes: int = 1 << 30) -> Archived:
-        made.append(other := Archived(tmp_path / str(len(made)), max_bytes=max_bytes))
+    def member(max_bytes: int = 1 << 30) -> ArchivedMachine:
+        made.append(other := ArchivedMachine(tmp_path / str(len(made)), max_bytes=max_bytes))
         for time_ms, data in node.log:
             other.machine.apply(time_ms, data)
         other.wall_ms = node.wall_ms
@@ -57,11 +57,11 @@ def member(node: Archived, tmp_path: Path) -> Iterator[Member]:
         created.file.close()
 
 
-def warnings(node: Archived) -> dict[str, str]:
+def warnings(node: ArchivedMachine) -> dict[str, str]:
     return warnings_with({"node": "n1", "archive": node.archive.status()})
 
 
-def contents(node: Archived) -> list[Any]:
+def contents(node: ArchivedMachine) -> list[Any]:
     changes = node.file._fetch_all(f"SELECT {file._COLUMNS} FROM changes ORDER BY revision, position")
     return [
         node.file.state.current_span.after_revision,
@@ -72,7 +72,7 @@ def contents(node: Archived) -> list[Any]:
 
 
 @contextmanager
-def failing_commits(node: Archived, error: Exception) -> Iterator[None]:
+def failing_commits(node: ArchivedMachine, error: Exception) -> Iterator[None]:
     """Make every transaction fail just before it commits. The file stays readable."""
 
     @contextmanager
@@ -86,7 +86,7 @@ def failing_commits(node: Archived, error: Exception) -> Iterator[None]:
         yield
 
 
-async def shortage(node: Archived, share: float) -> None:
+async def simulate_disk_shortage(node: ArchivedMachine, share: float) -> None:
     """Shrink the archive to the fraction ``share`` of its size by limiting disk space, then free the disk."""
     await node.archive.flush()
     target_bytes = share * node.file.size_bytes
@@ -112,7 +112,7 @@ class FailedRead(apsw.IOError):
     ],
 )
 async def test_transient_error_blocks_archive_without_losing_history(
-    node: Archived, error: Exception, cause: str
+    node: ArchivedMachine, error: Exception, cause: str
 ) -> None:
     node.run(Put(b"k", b"1"), Put(b"k", b"2"))
     await node.archive.flush()
@@ -132,7 +132,7 @@ async def test_transient_error_blocks_archive_without_losing_history(
 
 @pytest.mark.parametrize("kind", [apsw.SQLError, TypeError, msgspec.DecodeError])
 async def test_unexpected_error_keeps_history_and_defers_purge_until_recovery(
-    node: Archived, kind: type[Exception]
+    node: ArchivedMachine, kind: type[Exception]
 ) -> None:
     node.run(Put(b"k", b"1"), Put(b"secret", b"hunter2"), Put(b"secret", b"new"), PurgeKeyHistory(b"other"))
     await node.archive.flush()
@@ -159,7 +159,7 @@ async def test_unexpected_error_keeps_history_and_defers_purge_until_recovery(
         task.cancel()
 
 
-async def test_recurring_prune_error_stays_reported_although_flushes_succeed(node: Archived) -> None:
+async def test_recurring_prune_error_stays_reported_although_flushes_succeed(node: ArchivedMachine) -> None:
     node.run(Put(b"k", b"1"))
     await node.archive.flush()
     node.time_ms += 8 * DAY_MS
@@ -171,7 +171,7 @@ async def test_recurring_prune_error_stays_reported_although_flushes_succeed(nod
         await advance(1000)
 
 
-async def test_full_disk_is_recognized_after_sqlite_rolls_back(node: Archived) -> None:
+async def test_full_disk_is_recognized_after_sqlite_rolls_back(node: ArchivedMachine) -> None:
     await node.archive.flush()
     node.file._fetch_all("PRAGMA max_page_count = 1")
 
@@ -184,12 +184,12 @@ async def test_full_disk_is_recognized_after_sqlite_rolls_back(node: Archived) -
 
 
 @pytest.mark.parametrize("begin", ["BEGIN", "BEGIN EXCLUSIVE"])
-async def test_archive_locked_at_startup_catches_up_after_unlock(node: Archived, begin: str) -> None:
+async def test_archive_locked_at_startup_catches_up_after_unlock(node: ArchivedMachine, begin: str) -> None:
     node.run(Put(b"k", b"1"), Put(b"k", b"2"))
     await node.archive.close()
     with closing(apsw.Connection(str(node.file.path))) as tool:
         tool.execute(f"{begin}; SELECT count(*) FROM changes").fetchall()
-        restarted = Archived(node.file.path, node.machine)
+        restarted = ArchivedMachine(node.file.path, node.machine)
         restarted.seq = node.seq
         restarted.run(Put(b"k", b"3"))
         restarted.trim()
@@ -202,7 +202,7 @@ async def test_archive_locked_at_startup_catches_up_after_unlock(node: Archived,
     restarted.file.close()
 
 
-async def test_pending_purge_blocks_history_reads_and_backfill_responses(node: Archived) -> None:
+async def test_pending_purge_blocks_history_reads_and_backfill_responses(node: ArchivedMachine) -> None:
     node.run(Put(b"k", b"hunter2"), Put(b"k", b"new"))
     await node.archive.flush()
     purged = node.run(PurgeKeyHistory(b"k"))
@@ -217,7 +217,7 @@ async def test_pending_purge_blocks_history_reads_and_backfill_responses(node: A
 
 
 async def test_blocked_archive_bounds_memory_and_refetches_dropped_changes(
-    node: Archived, member: Member
+    node: ArchivedMachine, member: MemberFactory
 ) -> None:
     node.run(Put(b"secret", b"hunter2"), Put(b"secret", b"new"))
     await node.archive.flush()
@@ -232,7 +232,7 @@ async def test_blocked_archive_bounds_memory_and_refetches_dropped_changes(
     await node.archive.flush()
     assert b"hunter2" not in node.file.path.read_bytes()
     assert "couldn't write its archive" in warnings(node)["n1/history_missing"]
-    task = fetching(node, other := member())
+    task = start_backfill(node, other := member())
     await advance(1000)
     assert (contents(node), warnings(node)) == (contents(other), {})
     task.cancel()
@@ -240,7 +240,7 @@ async def test_blocked_archive_bounds_memory_and_refetches_dropped_changes(
 
 @pytest.mark.parametrize("is_freed", [True, False])
 async def test_changes_wait_for_disk_space_and_are_dropped_after_timeout(
-    node: Archived, is_freed: bool
+    node: ArchivedMachine, is_freed: bool
 ) -> None:
     node.run(Put(b"k", bytes(500_000)), Delete(b"k"))
     node.archive.free_disk_bytes = 100_000
@@ -257,7 +257,7 @@ async def test_changes_wait_for_disk_space_and_are_dropped_after_timeout(
 
 @pytest.mark.parametrize("is_log_waiting", [False, True])
 async def test_unprunable_archive_is_deleted_only_if_log_needs_space(
-    node: Archived, member: Member, is_log_waiting: bool, monkeypatch: pytest.MonkeyPatch
+    node: ArchivedMachine, member: MemberFactory, is_log_waiting: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     node.run(*[Put(b"k", bytes(1000))] * 5)
     await node.archive.flush()
@@ -271,13 +271,13 @@ async def test_unprunable_archive_is_deleted_only_if_log_needs_space(
         assert node.file.path.exists() != is_log_waiting
     node.archive.free_disk_bytes = NEVER
     await node.archive.flush()
-    task = fetching(node, member())
+    task = start_backfill(node, member())
     await advance(1000)
     assert (contents(node), warnings(node)) == (before, {})
     task.cancel()
 
 
-async def test_blocked_archive_is_logged_once_although_flushes_succeed(node: Archived) -> None:
+async def test_blocked_archive_is_logged_once_although_flushes_succeed(node: ArchivedMachine) -> None:
     node.run(*[Put(b"k", bytes(1000))] * 5)
     await node.archive.flush()
     node.archive.free_disk_bytes = 0
@@ -294,15 +294,15 @@ async def test_blocked_archive_is_logged_once_although_flushes_succeed(node: Arc
     assert [entry["event"] for entry in logs[1:]] == ["The archive has caught up"]
 
 
-async def test_history_below_minimum_size_is_kept_on_full_disk(node: Archived) -> None:
+async def test_history_below_minimum_size_is_kept_on_full_disk(node: ArchivedMachine) -> None:
     node.archive._min_bytes = 100_000
     node.run(Put(b"k", b"1"), Put(b"k", b"2"))
     node.trim()
-    await shortage(node, 0)
+    await simulate_disk_shortage(node, 0)
     assert await node.values(1) == {b"k": b"1"}
 
 
-def write_a_mix(node: Archived, rng: random.Random) -> None:
+def write_mixed_workload(node: ArchivedMachine, rng: random.Random) -> None:
     """Write hot, quiet and low-priority keys, purges, and revisions that span several pages."""
 
     def put() -> Put:
@@ -316,20 +316,20 @@ def write_a_mix(node: Archived, rng: random.Random) -> None:
 
 
 @pytest.mark.parametrize("share", [0.0, 0.5, 0.65, 0.9])
-@pytest.mark.parametrize("seed", spread(range(2), 2))
+@pytest.mark.parametrize("seed", sample_cases(range(2), 2))
 async def test_evicted_history_is_refetched_once_disk_space_is_free(
-    node: Archived, member: Member, monkeypatch: pytest.MonkeyPatch, seed: int, share: float
+    node: ArchivedMachine, member: MemberFactory, monkeypatch: pytest.MonkeyPatch, seed: int, share: float
 ) -> None:
     """The first donor has gaps too."""
     monkeypatch.setattr(file, "_PAGE_BYTES", 7_000)
-    write_a_mix(node, random.Random(seed))
+    write_mixed_workload(node, random.Random(seed))
     short = member()
     thinned = member()
     await node.archive.flush()
-    await shortage(thinned, 0.6)
-    await shortage(short, share)
+    await simulate_disk_shortage(thinned, 0.6)
+    await simulate_disk_shortage(short, share)
     assert contents(short) != contents(node)
-    task = fetching(short, thinned, node)
+    task = start_backfill(short, thinned, node)
     await advance(3000)
     task.cancel()
     purged = {key for key, _, is_purged in contents(node)[2] if is_purged}
@@ -340,7 +340,7 @@ async def test_evicted_history_is_refetched_once_disk_space_is_free(
         assert contents(short) == contents(node)
 
 
-def free_the_disk_during(node: Archived, method: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def free_disk_during(node: ArchivedMachine, method: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """End the disk shortage while the archive thread runs the given ArchiveFile method."""
     original = getattr(node.file, method)
 
@@ -352,16 +352,16 @@ def free_the_disk_during(node: Archived, method: str, monkeypatch: pytest.Monkey
 
 
 async def test_history_is_refetched_if_space_is_freed_during_eviction(
-    node: Archived, member: Member, monkeypatch: pytest.MonkeyPatch
+    node: ArchivedMachine, member: MemberFactory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     node.run(*[Put(b"k", bytes(3000))] * 60)
     short = member()
     await short.archive.flush()
     short.archive.free_disk_bytes = 0
-    free_the_disk_during(short, "evict_hot_key_changes", monkeypatch)
+    free_disk_during(short, "evict_hot_key_changes", monkeypatch)
     await short.archive.prune()
     assert list(warnings(short)) == ["n1/history_cut_short"]
-    task = fetching(short, node)
+    task = start_backfill(short, node)
     await advance(1000)
     task.cancel()
     assert warnings(short) == {}
@@ -369,14 +369,14 @@ async def test_history_is_refetched_if_space_is_freed_during_eviction(
 
 
 async def test_history_is_refetched_if_space_is_freed_while_filling_gaps(
-    node: Archived, member: Member, monkeypatch: pytest.MonkeyPatch
+    node: ArchivedMachine, member: MemberFactory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     node.run(*[Put(b"k", bytes(3000))] * 60)
     short = member()
-    await shortage(short, 0.6)
+    await simulate_disk_shortage(short, 0.6)
     short.archive.free_disk_bytes = 1.8 * short.file.size_bytes
-    free_the_disk_during(short, "fill_gaps", monkeypatch)
-    task = fetching(short, node)
+    free_disk_during(short, "fill_gaps", monkeypatch)
+    task = start_backfill(short, node)
     await advance(1000)
     task.cancel()
     assert warnings(short) == {}
@@ -384,14 +384,14 @@ async def test_history_is_refetched_if_space_is_freed_while_filling_gaps(
 
 
 async def test_backfill_resumes_if_space_is_freed_while_aborting(
-    node: Archived, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    node: ArchivedMachine, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     node.run(*[Put(b"k", bytes(3000))] * 60)
-    new = Archived(tmp_path / "new", restored(node.machine))
+    new = ArchivedMachine(tmp_path / "new", copy_via_snapshot(node.machine))
     await new.archive.flush()
     new.archive.free_disk_bytes = 0
-    free_the_disk_during(new, "end_backfill", monkeypatch)
-    task = fetching(new, node)
+    free_disk_during(new, "end_backfill", monkeypatch)
+    task = start_backfill(new, node)
     await advance(1000)
     task.cancel()
     assert warnings(new) == {}
@@ -399,8 +399,8 @@ async def test_backfill_resumes_if_space_is_freed_while_aborting(
     new.file.close()
 
 
-async def test_history_over_size_limit_is_not_refetched(node: Archived, member: Member) -> None:
-    write_a_mix(node, random.Random(0))
+async def test_history_over_size_limit_is_not_refetched(node: ArchivedMachine, member: MemberFactory) -> None:
+    write_mixed_workload(node, random.Random(0))
     small = member(max_bytes=150_000)
     requests = []
 
@@ -418,34 +418,36 @@ async def test_history_over_size_limit_is_not_refetched(node: Archived, member: 
 
 @pytest.mark.parametrize("share", [0.0, 0.6])
 async def test_history_lost_warning_clears_once_peer_regains_history(
-    node: Archived, member: Member, share: float
+    node: ArchivedMachine, member: MemberFactory, share: float
 ) -> None:
     node.run(*[Put(b"k", bytes(3000))] * 60)
     one = member()
     other = member()
     for archived in (one, other):
-        await shortage(archived, share)
-    tasks = [fetching(one, other)]
+        await simulate_disk_shortage(archived, share)
+    tasks = [start_backfill(one, other)]
     await advance(1000)
     assert list(warnings(one)) == ["history_lost"]
     assert "n1 was short of space" in warnings(one)["history_lost"]
-    tasks.append(fetching(other, node))
+    tasks.append(start_backfill(other, node))
     await advance(1000)
     assert (contents(one), warnings(one)) == (contents(node), {})
     for task in tasks:
         task.cancel()
 
 
-async def test_history_is_not_reported_lost_while_member_is_down(node: Archived) -> None:
+async def test_history_is_not_reported_lost_while_member_is_down(node: ArchivedMachine) -> None:
     node.run(*[Put(b"k", bytes(3000))] * 60)
-    await shortage(node, 0.6)
-    task = fetching(node, None)
+    await simulate_disk_shortage(node, 0.6)
+    task = start_backfill(node, None)
     await advance(5000)
     assert list(warnings(node)) == ["n1/history_cut_short"]
     task.cancel()
 
 
-async def test_new_member_does_not_report_expired_history_as_lost(node: Archived, tmp_path: Path) -> None:
+async def test_new_member_does_not_report_expired_history_as_lost(
+    node: ArchivedMachine, tmp_path: Path
+) -> None:
     """All changes have expired, but the last batch is new."""
     node.run(Put(b"k", b"1"), Put(b"k", b"2"))
     node.wall_ms += 8 * DAY_MS
@@ -453,18 +455,18 @@ async def test_new_member_does_not_report_expired_history_as_lost(node: Archived
     node.trim()
     await node.archive.flush()
     await node.archive.prune()
-    new = Archived(tmp_path / "new", restored(node.machine))
+    new = ArchivedMachine(tmp_path / "new", copy_via_snapshot(node.machine))
     new.wall_ms = node.wall_ms
     new.time_ms = node.time_ms
     await new.archive.flush()
-    task = fetching(new, node)
+    task = start_backfill(new, node)
     await advance(1000)
     assert (new.archive.status()["fetching"], warnings(new)) == (False, {})
     task.cancel()
     new.file.close()
 
 
-async def test_history_lost_warning_survives_restart_until_retention_ends(node: Archived) -> None:
+async def test_history_lost_warning_survives_restart_until_retention_ends(node: ArchivedMachine) -> None:
     node.run(Put(b"k", b"1"), Put(b"k", b"2"))
     await node.archive.close()
     node.file.path.write_bytes(b"no database" * 1000)
@@ -472,12 +474,12 @@ async def test_history_lost_warning_survives_restart_until_retention_ends(node: 
         await node.archive.read_range_at(b"k", None, 1, 9)
     await node.archive.flush()
     assert "damaged" in warnings(node)["n1/history_missing"]
-    task = fetching(node)
+    task = start_backfill(node)
     await advance(1000)
     task.cancel()
     await node.archive.close()
 
-    restarted = Archived(node.file.path, restored(node.machine))
+    restarted = ArchivedMachine(node.file.path, copy_via_snapshot(node.machine))
     await restarted.archive.flush()
     assert "damaged" in warnings(restarted)["history_lost"]
     # Release 0.1.0 reads the first row, and accepts exactly these fields.
@@ -488,7 +490,7 @@ async def test_history_lost_warning_survives_restart_until_retention_ends(node: 
     restarted.file.close()
 
 
-def purge_and_overwrite(node: Archived) -> int:
+def purge_and_overwrite(node: ArchivedMachine) -> int:
     """Purge a key, then make it hot, so that eviction extends its gap. Return the purge's revision."""
     purged = node.run(Put(b"k", b"hunter2"), Put(b"k", b"new"), PurgeKeyHistory(b"k"))
     node.run(*[Put(b"k", b"%3000d" % number) for number in range(60)])
@@ -497,13 +499,13 @@ def purge_and_overwrite(node: Archived) -> int:
 
 @pytest.mark.parametrize("has_room_at_once", [True, False])
 async def test_evicted_history_of_previously_purged_key_is_refetched(
-    node: Archived, member: Member, has_room_at_once: bool
+    node: ArchivedMachine, member: MemberFactory, has_room_at_once: bool
 ) -> None:
     purge_and_overwrite(node)
     short = member()
-    await shortage(short, 0.6)
+    await simulate_disk_shortage(short, 0.6)
     short.archive.free_disk_bytes = NEVER if has_room_at_once else short.file.size_bytes
-    task = fetching(short, node)
+    task = start_backfill(short, node)
     await advance(1000)
     assert list(warnings(short)) == ([] if has_room_at_once else ["n1/history_cut_short"])
     short.archive.free_disk_bytes = NEVER
@@ -514,19 +516,19 @@ async def test_evicted_history_of_previously_purged_key_is_refetched(
 
 
 async def test_history_is_reported_lost_if_all_peers_evict_previously_purged_key(
-    node: Archived, member: Member, tmp_path: Path
+    node: ArchivedMachine, member: MemberFactory, tmp_path: Path
 ) -> None:
     purge_and_overwrite(node)
     one = member()
     other = member()
     for archived in (one, other):
-        await shortage(archived, 0.6)
-    new = Archived(tmp_path / "new", restored(node.machine))
+        await simulate_disk_shortage(archived, 0.6)
+    new = ArchivedMachine(tmp_path / "new", copy_via_snapshot(node.machine))
     await new.archive.flush()
-    tasks = [fetching(one, other), fetching(new, other)]
+    tasks = [start_backfill(one, other), start_backfill(new, other)]
     await advance(1000)
     assert [list(warnings(archived)) for archived in (one, new)] == [["history_lost"]] * 2
-    tasks.append(fetching(other, node))
+    tasks.append(start_backfill(other, node))
     await advance(1000)
     assert [(contents(archived), warnings(archived)) for archived in (one, new)] == [(contents(node), {})] * 2
     for task in tasks:
@@ -534,50 +536,50 @@ async def test_history_is_reported_lost_if_all_peers_evict_previously_purged_key
     new.file.close()
 
 
-async def test_replayed_purge_does_not_hide_later_history_loss(node: Archived) -> None:
+async def test_replayed_purge_does_not_hide_later_history_loss(node: ArchivedMachine) -> None:
     purge_and_overwrite(node)
-    await shortage(node, 0.6)
+    await simulate_disk_shortage(node, 0.6)
     await node.archive.close()
-    restarted = Archived(node.file.path)
+    restarted = ArchivedMachine(node.file.path)
     for time_ms, data in node.log:
         restarted.machine.apply(time_ms, data)
     await restarted.archive.flush()
-    task = fetching(restarted)
+    task = start_backfill(restarted)
     await advance(1000)
     task.cancel()
     assert list(warnings(restarted)) == ["history_lost"]
     restarted.file.close()
 
 
-async def test_history_purged_after_eviction_is_not_reported_lost(node: Archived) -> None:
+async def test_history_purged_after_eviction_is_not_reported_lost(node: ArchivedMachine) -> None:
     node.run(*[Put(b"k", bytes(3000))] * 60)
-    await shortage(node, 0.6)
+    await simulate_disk_shortage(node, 0.6)
     node.run(PurgeKeyHistory(b"k"))
     await node.archive.flush()
-    task = fetching(node)
+    task = start_backfill(node)
     await advance(1000)
     task.cancel()
     assert warnings(node) == {}
 
 
 async def test_backfill_keeps_post_purge_versions_that_donor_has_evicted(
-    node: Archived, member: Member, tmp_path: Path
+    node: ArchivedMachine, member: MemberFactory, tmp_path: Path
 ) -> None:
     """The new member's snapshot ends with the last change before the purge."""
     node.run(Put(b"k", b"hunter2"), Put(b"k", b"new"))
-    new = Archived(tmp_path / "new", restored(node.machine))
+    new = ArchivedMachine(tmp_path / "new", copy_via_snapshot(node.machine))
     known = len(node.log)
     node.run(PurgeKeyHistory(b"k"), *[Put(b"k", b"%3000d" % number) for number in range(60)])
     for time_ms, data in node.log[known:]:
         new.machine.apply(time_ms, data)
-    await shortage(thinned := member(), 0.6)
+    await simulate_disk_shortage(thinned := member(), 0.6)
     await new.archive.flush()
     await node.archive.flush()
-    task = fetching(new, thinned)
+    task = start_backfill(new, thinned)
     await advance(1000)
     task.cancel()
     assert contents(new)[3][-60:] == contents(node)[3][-60:]
-    task = fetching(new, node)
+    task = start_backfill(new, node)
     await advance(1000)
     task.cancel()
     assert (contents(new), warnings(new)) == (contents(node), {})
@@ -586,12 +588,12 @@ async def test_backfill_keeps_post_purge_versions_that_donor_has_evicted(
 
 @pytest.mark.parametrize("is_disk_full", [False, True])
 async def test_missed_purge_is_reported_until_history_is_refetched(
-    node: Archived, member: Member, is_disk_full: bool
+    node: ArchivedMachine, member: MemberFactory, is_disk_full: bool
 ) -> None:
     node.run(Put(b"k", b"hunter2"), Put(b"k", b"new"), Put(b"other", b"1"), Put(b"other", b"2"))
     await node.archive.close()
     node.run(PurgeKeyHistory(b"k"))
-    restarted = Archived(node.file.path, restored(node.machine))
+    restarted = ArchivedMachine(node.file.path, copy_via_snapshot(node.machine))
     if is_disk_full:
         with failing_commits(restarted, apsw.FullError()):
             for _ in range(2):
@@ -599,7 +601,7 @@ async def test_missed_purge_is_reported_until_history_is_refetched(
     await restarted.archive.flush()
     assert b"hunter2" not in restarted.file.path.read_bytes()
     assert "missed a purge" in warnings(restarted)["n1/history_missing"]
-    task = fetching(restarted, other := member())
+    task = start_backfill(restarted, other := member())
     await advance(1000)
     task.cancel()
     assert (contents(restarted), warnings(restarted)) == (contents(other), {})
@@ -607,13 +609,13 @@ async def test_missed_purge_is_reported_until_history_is_refetched(
 
 
 async def test_refetch_restores_old_value_of_change_at_end_of_purged_gap(
-    node: Archived, member: Member
+    node: ArchivedMachine, member: MemberFactory
 ) -> None:
     """The node first fetches that change while the gap still covers it, and so clears its old value."""
     purged = purge_and_overwrite(node)
     whole = member()
     thinned = member()
-    await shortage(thinned, 0.6)
+    await simulate_disk_shortage(thinned, 0.6)
     ((_, end, _),) = thinned.file._query_key_gaps("revision > ?", 0)
     # In release 0.1.0, a gap stays purged when it gets longer.
     thinned.file._fetch_all("UPDATE gaps SET is_purged = 1")
@@ -621,7 +623,7 @@ async def test_refetch_restores_old_value_of_change_at_end_of_purged_gap(
     with node.file._transaction():
         node.file._delete_through_revision(end - 1, node.wall_ms)
         node.file._record_loss(LossCause.NO_SPACE, node.wall_ms)
-    task = fetching(node, thinned, whole)
+    task = start_backfill(node, thinned, whole)
     await advance(3000)
     task.cancel()
     for archived in (node, whole):
@@ -632,8 +634,8 @@ async def test_refetch_restores_old_value_of_change_at_end_of_purged_gap(
 
 
 async def test_hung_archive_thread_is_reported_and_catches_up_after_resuming(tmp_path: Path) -> None:
-    thread = MemoryWorker()
-    node = Archived(tmp_path / "archive", thread=thread)
+    thread = FakeIoThread()
+    node = ArchivedMachine(tmp_path / "archive", thread=thread)
     node.run(Put(b"k", b"1"), Put(b"k", b"2"))
     node.trim()
     await node.archive.flush()
@@ -663,7 +665,7 @@ async def test_hung_archive_thread_is_reported_and_catches_up_after_resuming(tmp
     node.file.close()
 
 
-async def test_writes_and_long_statements_advance_progress_count(node: Archived) -> None:
+async def test_writes_and_long_statements_advance_progress_count(node: ArchivedMachine) -> None:
     await node.archive.flush()
     steps = node.file.progress_count
     node.run(*[Put(b"k", b"v")] * 2_000)
@@ -675,7 +677,7 @@ async def test_writes_and_long_statements_advance_progress_count(node: Archived)
 
 
 async def test_nearly_full_archive_does_not_report_purged_changes_as_missing(
-    node: Archived, member: Member
+    node: ArchivedMachine, member: MemberFactory
 ) -> None:
     purge_and_overwrite(node)
     await node.archive.flush()
@@ -686,7 +688,7 @@ async def test_nearly_full_archive_does_not_report_purged_changes_as_missing(
     await full.archive.scrub()
     await full.archive.flush()
     assert list(warnings(full)) == ["n1/history_missing"]
-    task = fetching(full, node)
+    task = start_backfill(full, node)
     await advance(1000)
     task.cancel()
     assert not full.archive.has_space_to_refetch
@@ -695,12 +697,12 @@ async def test_nearly_full_archive_does_not_report_purged_changes_as_missing(
 
 @pytest.mark.parametrize(("has_room", "warning"), [(True, "history_lost"), (False, "n1/history_cut_short")])
 async def test_purging_key_with_evicted_history_clears_warning(
-    node: Archived, has_room: bool, warning: str
+    node: ArchivedMachine, has_room: bool, warning: str
 ) -> None:
     node.run(*[Put(b"k", bytes(3000))] * 60)
-    await shortage(node, 0.6)
+    await simulate_disk_shortage(node, 0.6)
     node.archive.free_disk_bytes = NEVER if has_room else 0
-    task = fetching(node)
+    task = start_backfill(node)
     await advance(1000)
     assert list(warnings(node)) == [warning]
     node.run(PurgeKeyHistory(b"k"))

@@ -16,7 +16,7 @@ from raftkv.backup.continuous.bucket import BackupBucket
 from raftkv.backup.download import open_destination
 from raftkv.backup.receipts import write_restore_receipt
 from raftkv.backup.schedule import run_backup_schedule
-from tests.support.backup.files import failing_with
+from tests.support.backup.files import make_failing_syscall
 
 
 @pytest.mark.parametrize("number", [errno.EPERM, errno.ENOTSUP, errno.ENOSYS])
@@ -31,7 +31,7 @@ def test_create_without_hard_links_renames_under_lock_and_never_overwrites(
             fcntl.flock(other, fcntl.LOCK_EX | fcntl.LOCK_NB)
         rename(*names, **options)
 
-    monkeypatch.setattr(os, "link", failing_with(number))
+    monkeypatch.setattr(os, "link", make_failing_syscall(number))
     monkeypatch.setattr(os, "rename", rename_while_locked)
     bucket = BackupBucket.from_url(str(tmp_path))
     bucket.create("one", b"first")
@@ -51,8 +51,8 @@ def test_create_without_hard_links_does_not_overwrite_if_stat_fails(
     bucket = BackupBucket.from_url(str(tmp_path))
     bucket.create("one", b"first")
     with monkeypatch.context() as failing:
-        failing.setattr(os, "link", failing_with(errno.EPERM))
-        failing.setattr(os, "stat", failing_with(errno.EIO))
+        failing.setattr(os, "link", make_failing_syscall(errno.EPERM))
+        failing.setattr(os, "stat", make_failing_syscall(errno.EIO))
         failing.setattr(os, "access", lambda *_, **__: False)
         with pytest.raises(BackupError, match=os.strerror(errno.EIO)):
             bucket.create("one", b"second")
@@ -62,7 +62,7 @@ def test_create_without_hard_links_does_not_overwrite_if_stat_fails(
 def test_backup_error_names_missing_file_lock_support(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(fcntl, "flock", failing_with(errno.ENOTSUP))
+    monkeypatch.setattr(fcntl, "flock", make_failing_syscall(errno.ENOTSUP))
     unused: Any = pytest.fail
     with pytest.raises(BackupError, match="has no file locks"):
         run_backup_schedule(unused, tmp_path, 1, 1, exit_if_signaled=unused, inform=unused, warn=unused)
@@ -70,7 +70,7 @@ def test_backup_error_names_missing_file_lock_support(
     # A continuous backup needs either hard links or locks.
     bucket = BackupBucket.from_url(str(tmp_path))
     bucket.create("one", b"")
-    monkeypatch.setattr(os, "link", failing_with(errno.EPERM))
+    monkeypatch.setattr(os, "link", make_failing_syscall(errno.EPERM))
     with pytest.raises(BackupError, match="has no file locks"):
         bucket.create("two", b"")
 
@@ -82,7 +82,7 @@ def test_unsupported_directory_fsync_is_ignored_but_io_error_raises(
 ) -> None:
     def fsync(descriptor: int) -> None:
         if stat.S_ISDIR(os.fstat(descriptor).st_mode):
-            failing_with(number)()
+            make_failing_syscall(number)()
 
     def write() -> None:
         if kind == "single":

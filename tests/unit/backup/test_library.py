@@ -9,14 +9,20 @@ from pathlib import Path
 import pytest
 
 from raftkv import backup
-from tests.support.backup.files import CLUSTER, KEYS, content, sample, started
-from tests.support.state_machine.dump import seen
+from tests.support.backup.files import (
+    CLUSTER,
+    SAMPLE_KEY_COUNT,
+    encode_backup,
+    load_restored_state,
+    make_sample_machine,
+)
+from tests.support.state_machine.dump import get_visible_state
 
 
 @pytest.fixture
 def file(tmp_path: Path) -> Path:
     path = tmp_path / "today.snap"
-    path.write_bytes(content(sample()))
+    path.write_bytes(encode_backup(make_sample_machine()))
     return path
 
 
@@ -26,8 +32,15 @@ def test_verify_and_restore_return_backup_summary_without_printing(
     summary = backup.verify(file)
     restored = backup.restore(str(file), str(tmp_path / "n1"), node_id="n1", cluster=CLUSTER, bump_revision=7)
     assert capsys.readouterr() == ("", "")
-    assert (summary["keys"], summary["bytes"], restored["backup"]) == (KEYS, file.stat().st_size, summary)
-    assert seen(started(tmp_path / "n1").machine) == (KEYS + 7, seen(sample())[1])
+    assert (summary["keys"], summary["bytes"], restored["backup"]) == (
+        SAMPLE_KEY_COUNT,
+        file.stat().st_size,
+        summary,
+    )
+    assert get_visible_state(load_restored_state(tmp_path / "n1").machine) == (
+        SAMPLE_KEY_COUNT + 7,
+        get_visible_state(make_sample_machine())[1],
+    )
 
 
 def test_restore_reports_monotonic_progress_until_each_step_completes(file: Path, tmp_path: Path) -> None:
@@ -37,7 +50,7 @@ def test_restore_reports_monotonic_progress_until_each_step_completes(file: Path
     )
     steps = {unit: [call[1:] for call in step] for unit, step in groupby(calls, lambda call: call[0])}
     assert list(steps) == ["keys", "bytes written"]
-    assert (steps["keys"][0], steps["keys"][-1]) == ((0, None), (KEYS, KEYS))
+    assert (steps["keys"][0], steps["keys"][-1]) == ((0, None), (SAMPLE_KEY_COUNT, SAMPLE_KEY_COUNT))
     for step in steps.values():
         amounts = [done for done, _ in step]
         assert amounts == sorted(amounts)

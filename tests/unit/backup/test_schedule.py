@@ -18,8 +18,8 @@ from raftkv.backup.schedule import (
 from raftkv.consensus.types import Index, SnapshotMeta
 from raftkv.storage.segment import OwningNode
 from raftkv.storage.snapshot import SnapshotEncoder
-from tests.support.api.node import BACKED_UP, OWNER
-from tests.support.backup.files import tar_file
+from tests.support.api.node import BACKUP_META, OWNER
+from tests.support.backup.files import write_tar_backup
 
 NOON = datetime(2026, 3, 1, 12, tzinfo=UTC)
 HOUR_S = 3600.0
@@ -29,7 +29,7 @@ class Stopped(Exception):
     """Ends ``run_backup_schedule``, which otherwise never returns."""
 
 
-class Clock:
+class FakeClock:
     """A clock whose ``sleep`` only advances the time, and raises ``Stopped`` at ``end``."""
 
     def __init__(self, end: datetime) -> None:
@@ -61,14 +61,14 @@ def repeat_until_stopped(save: Callable[[Path], None], directory: Path, keep: in
 def snapshot(cluster: str, index: int = 7) -> bytes:
     """Return an empty snapshot of the cluster whose id is the digit ``cluster``, repeated."""
     owner = OwningNode(cluster_id=cluster * 16, node_id=OWNER.node_id)
-    encoder = SnapshotEncoder(owner, SnapshotMeta(Index(index), BACKED_UP.term, 0))
+    encoder = SnapshotEncoder(owner, SnapshotMeta(Index(index), BACKUP_META.term, 0))
     return encoder.encode_header(b"") + encoder.encode_trailer()
 
 
-def add(directory: Path, data: bytes | dict[str, bytes]) -> Path:
+def add_backup(directory: Path, data: bytes | dict[str, bytes]) -> Path:
     """Write the next backup in ``directory``: a single snapshot, or one per group."""
     path = next_backup_path(directory, NOON)
-    path.write_bytes(data if isinstance(data, bytes) else tar_file(directory, **data).read_bytes())
+    path.write_bytes(data if isinstance(data, bytes) else write_tar_backup(directory, **data).read_bytes())
     return path
 
 
@@ -90,15 +90,15 @@ def test_rotation_deletes_oldest_backups_and_ignores_other_files(tmp_path: Path)
     others = {"raftkv-monday.snap", "raftkv-20200101T000000Z.snap.tmp", "a.snap", ".lock"}
     for name in others:
         (tmp_path / name).write_bytes(snapshot("a"))
-    paths = [add(tmp_path, snapshot("a")) for _ in range(5)]
+    paths = [add_backup(tmp_path, snapshot("a")) for _ in range(5)]
     for keep, left in ((None, paths), (6, paths), (2, paths[-2:]), (1, paths[-1:])):
         rotate_backups(tmp_path, paths[-1], keep, pytest.fail)
         assert {path.name for path in tmp_path.iterdir()} == others | {path.name for path in left}
 
 
 def test_rotation_keeps_newer_backup_written_by_concurrent_command(tmp_path: Path) -> None:
-    first = add(tmp_path, snapshot("a"))
-    second = add(tmp_path, snapshot("a"))
+    first = add_backup(tmp_path, snapshot("a"))
+    second = add_backup(tmp_path, snapshot("a"))
     rotate_backups(tmp_path, first, 1, pytest.fail)
     assert sorted(tmp_path.glob("raftkv-*")) == [first, second]
     rotate_backups(tmp_path, second, 1, pytest.fail)
@@ -133,9 +133,9 @@ def test_rotation_keeps_and_warns_about_backup_that_is_not_superseded(
     warning: str,
     tmp_path: Path,
 ) -> None:
-    first = add(tmp_path, old)
+    first = add_backup(tmp_path, old)
     for _ in range(3):
-        last = add(tmp_path, new)
+        last = add_backup(tmp_path, new)
         warnings: list[str] = []
         rotate_backups(tmp_path, last, 1, warnings.append)
         output = "\n".join(warnings)
@@ -146,7 +146,7 @@ def test_rotation_keeps_and_warns_about_backup_that_is_not_superseded(
 def test_failed_backup_is_reported_and_retried_with_backoff(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    clock = Clock(NOON + timedelta(hours=4.5))
+    clock = FakeClock(NOON + timedelta(hours=4.5))
     monkeypatch.setattr(schedule.time, "sleep", clock.sleep)
     monkeypatch.setattr(schedule, "_utc_now", lambda: clock.now)
     (tmp_path / "raftkv-20260101T000000Z.snap.tmp").touch()  # left by a killed process
@@ -172,7 +172,7 @@ def test_failed_backup_is_reported_and_retried_with_backoff(
 def test_schedule_warns_and_keeps_interval_if_listing_omits_new_backup(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    clock = Clock(NOON + timedelta(hours=1.5))
+    clock = FakeClock(NOON + timedelta(hours=1.5))
     monkeypatch.setattr(schedule.time, "sleep", clock.sleep)
     monkeypatch.setattr(schedule, "_utc_now", lambda: clock.now)
     monkeypatch.setattr(schedule, "list_backups", lambda _: [])
@@ -186,7 +186,7 @@ def test_schedule_warns_and_keeps_interval_if_listing_omits_new_backup(
 
 
 def test_future_dated_backup_does_not_delay_retry(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    clock = Clock(NOON + timedelta(hours=1.5))
+    clock = FakeClock(NOON + timedelta(hours=1.5))
     monkeypatch.setattr(schedule.time, "sleep", clock.sleep)
     monkeypatch.setattr(schedule, "_utc_now", lambda: clock.now)
     next_backup_path(tmp_path, NOON + timedelta(days=365)).write_bytes(A)

@@ -16,15 +16,15 @@ from raftkv.state_machine.engine.restore import convert_for_new_cluster
 from raftkv.state_machine.engine.shards import LocalShardState, ShardStage
 from raftkv.storage.segment import OwningNode
 from raftkv.storage.snapshot import SnapshotEncoder
-from tests.support.api.groups import KEY, SHARD, Groups
-from tests.support.api.node import BACKED_UP, OWNER, RestNode
-from tests.support.backup.commands import restore, run
-from tests.support.backup.files import started, tar_file
+from tests.support.api.groups import KEY, SHARD, GroupPair
+from tests.support.api.node import BACKUP_META, OWNER, RestNode
+from tests.support.backup.commands import run_cli, run_restore
+from tests.support.backup.files import load_restored_state, write_tar_backup
 from tests.support.database.sharded import ShardedStore
 from tests.support.logs import capture_logs
 from tests.support.virtual_time import MemoryLoop
 
-STAYS = "stays"  # a key of a shard that doesn't move
+UNMOVED_KEY = "stays"  # a key of a shard that doesn't move
 
 
 @pytest.fixture(autouse=True)
@@ -34,21 +34,21 @@ def _quiet() -> Iterator[None]:
 
 
 @pytest.fixture
-def groups(loop: MemoryLoop) -> Iterator[Groups]:
+def groups(loop: MemoryLoop) -> Iterator[GroupPair]:
     """Two groups with one key each."""
-    groups = Groups(loop)
-    for key in (KEY, STAYS):
-        assert groups.ask(groups.home, "PUT", f"/v1/kv/{key}", b"v").status == 201
+    groups = GroupPair(loop)
+    for key in (KEY, UNMOVED_KEY):
+        assert groups.request(groups.home, "PUT", f"/v1/kv/{key}", b"v").status == 201
     groups.move("g2")
     yield groups
     groups.close()
 
 
 @pytest.fixture
-def file(groups: Groups, tmp_path: Path) -> Path:
+def file(groups: GroupPair, tmp_path: Path) -> Path:
     """A backup that was requested from g2, so that g2's part comes first."""
     (directory := tmp_path / "parts").mkdir()
-    return tar_file(directory, g2=snapshot_of(groups.other), g1=snapshot_of(groups.home))
+    return write_tar_backup(directory, g2=snapshot_of(groups.other), g1=snapshot_of(groups.home))
 
 
 def snapshot_of(node: RestNode) -> bytes:
@@ -56,13 +56,13 @@ def snapshot_of(node: RestNode) -> bytes:
 
 
 def restored_keys(file: Path, directory: Path, *options: str) -> list[str]:
-    result = restore(file, directory, *options)
+    result = run_restore(file, directory, *options)
     assert result.exit_code == 0, result.output
-    store = started(directory).machine.store
-    return [key for key in (KEY, STAYS) if store.get(key.encode())]
+    store = load_restored_state(directory).machine.store
+    return [key for key in (KEY, UNMOVED_KEY) if store.get(key.encode())]
 
 
-class Moment(NamedTuple):
+class ShardInterval(NamedTuple):
     """A group's state of the shard from time ``begin`` to ``end``. The key's value is its write time."""
 
     begin: int
@@ -75,8 +75,8 @@ class Moment(NamedTuple):
 async def test_parts_taken_during_moves_contain_all_earlier_writes_or_are_rejected() -> None:
     """The shard moves around, and its key is written whenever a group begins to serve it."""
     store = ShardedStore()
-    await store.begin()
-    intervals: dict[str, list[Moment]] = {name: [] for name in store.services}
+    await store.add_groups()
+    intervals: dict[str, list[ShardInterval]] = {name: [] for name in store.services}
     written: list[int] = []  # at each time, the value that was acknowledged last
 
     def record_states() -> bool:
@@ -98,7 +98,7 @@ async def test_parts_taken_during_moves_contain_all_earlier_writes_or_are_reject
             if intervals[name] and intervals[name][-1][2:] == state:
                 intervals[name][-1] = intervals[name][-1]._replace(end=now)
             else:
-                intervals[name].append(Moment(now, now, *state))
+                intervals[name].append(ShardInterval(now, now, *state))
         return False
 
     store.fails = record_states
@@ -122,15 +122,15 @@ async def test_parts_taken_during_moves_contain_all_earlier_writes_or_are_reject
 # -- verify ------------------------------------------------------------------------------------------------
 
 
-def test_verify_counts_key_present_in_two_parts_once(groups: Groups, tmp_path: Path) -> None:
+def test_verify_counts_key_present_in_two_parts_once(groups: GroupPair, tmp_path: Path) -> None:
     g2 = snapshot_of(groups.other)
     groups.move("g1")
-    summary = verify(tar_file(tmp_path, g1=snapshot_of(groups.home), g2=g2))
+    summary = verify(write_tar_backup(tmp_path, g1=snapshot_of(groups.home), g2=g2))
     shares = [(group["group"], group["shards"], group["keys"]) for group in summary["groups"]]
     assert (summary["keys"], shares) == (2, [("g1", 256, 2), ("g2", 0, 0)])
 
 
-def test_verify_fails_if_group_or_shard_is_missing(groups: Groups, tmp_path: Path) -> None:
+def test_verify_fails_if_group_or_shard_is_missing(groups: GroupPair, tmp_path: Path) -> None:
     g1 = snapshot_of(groups.home)
     g2 = snapshot_of(groups.other)
     groups.move("g1")
@@ -140,20 +140,22 @@ def test_verify_fails_if_group_or_shard_is_missing(groups: Groups, tmp_path: Pat
         ({"g1": g1, "g2": g1}, "it is not a snapshot of group g2"),
         ({"g1": g1, "g2": snapshot_of(groups.other)}, f"the current keys of 1 shard: {SHARD}"),
     ):
-        result = run("snapshot", "verify", tar_file(tmp_path, **parts))
+        result = run_cli("snapshot", "verify", write_tar_backup(tmp_path, **parts))
         assert (result.exit_code, problem in result.output) == (1, True), result.output
 
 
-def test_verify_rejects_part_of_unconfirmed_restored_group(groups: Groups, tmp_path: Path) -> None:
+def test_verify_rejects_part_of_unconfirmed_restored_group(groups: GroupPair, tmp_path: Path) -> None:
     """The home cluster lists a restored group before that group learns which shards it still owns."""
     service = groups.other.service
-    encoder = SnapshotEncoder(OwningNode(cluster_id=service.cluster_id, node_id=OWNER.node_id), BACKED_UP)
+    encoder = SnapshotEncoder(OwningNode(cluster_id=service.cluster_id, node_id=OWNER.node_id), BACKUP_META)
     chunks = [
         encoder.encode_header(b""),
         *map(encoder.encode_chunk, convert_for_new_cluster(service.machine.export(), 10**6)),
     ]
-    path = tar_file(tmp_path, g1=snapshot_of(groups.home), g2=b"".join([*chunks, encoder.encode_trailer()]))
-    result = run("snapshot", "verify", path)
+    path = write_tar_backup(
+        tmp_path, g1=snapshot_of(groups.home), g2=b"".join([*chunks, encoder.encode_trailer()])
+    )
+    result = run_cli("snapshot", "verify", path)
     assert (result.exit_code, "group g2 wasn't confirmed" in result.output) == (1, True)
 
 
@@ -165,7 +167,10 @@ def test_corrupt_part_is_detected_and_earlier_part_stays_restorable(file: Path, 
     variants += [intact[:at] + b"\xff" + intact[at + 1 :] for at in (last.offset, last.offset_data + 100)]
     for number, content in enumerate(variants):
         file.write_bytes(content)
-        for result in (run("snapshot", "verify", file), restore(file, tmp_path / "g1", "--group", "g1")):
+        for result in (
+            run_cli("snapshot", "verify", file),
+            run_restore(file, tmp_path / "g1", "--group", "g1"),
+        ):
             assert (result.exit_code, result.output.startswith(f"Error: {file}")) == (1, True)
         assert restored_keys(file, tmp_path / f"{number}") == [KEY]
 
@@ -175,26 +180,28 @@ def test_corrupt_part_is_detected_and_earlier_part_stays_restorable(file: Path, 
 
 def test_restore_uses_first_group_unless_group_option_selects_another(file: Path, tmp_path: Path) -> None:
     assert restored_keys(file, tmp_path / "default") == [KEY]
-    assert restored_keys(file, tmp_path / "g1", "--group", "g1") == [STAYS]
-    result = restore(file, tmp_path / "g3", "--group", "g3")
+    assert restored_keys(file, tmp_path / "g1", "--group", "g1") == [UNMOVED_KEY]
+    result = run_restore(file, tmp_path / "g3", "--group", "g3")
     assert (result.exit_code, result.output) == (1, f"Error: {file} has no group g3. Its groups are g2, g1\n")
     assert not (tmp_path / "g3").exists()
 
 
 def test_restore_and_recover_print_shards_confirm_command(file: Path, tmp_path: Path) -> None:
-    restored = restore(file, tmp_path / "old", cluster="n1=127.0.0.1:9001")
-    started(tmp_path / "old")
+    restored = run_restore(file, tmp_path / "old", cluster="n1=127.0.0.1:9001")
+    load_restored_state(tmp_path / "old")
     new = ("--new-data-dir", tmp_path / "new", "--id", "n1", "--cluster", "n1=127.0.0.1:9001")
-    recovered = run("recover", "--data-dir", tmp_path / "old", *new, "--force-new-cluster")
+    recovered = run_cli("recover", "--data-dir", tmp_path / "old", *new, "--force-new-cluster")
     for result in (restored, recovered):
         assert "to replace the old group g2: raftkv shards confirm --replace\n" in result.output
         assert "Add --group NAME=URLS for each other group" in result.output
 
 
-def test_verify_and_restore_report_that_snapshot_has_only_one_group(groups: Groups, tmp_path: Path) -> None:
+def test_verify_and_restore_report_that_snapshot_has_only_one_group(
+    groups: GroupPair, tmp_path: Path
+) -> None:
     path = tmp_path / "g2.snap"
     path.write_bytes(snapshot_of(groups.other))
-    for result in (run("snapshot", "verify", path), restore(path, tmp_path / "g2", "--group", "g2")):
+    for result in (run_cli("snapshot", "verify", path), run_restore(path, tmp_path / "g2", "--group", "g2")):
         assert (result.exit_code, "only group g2 of a sharded store" in result.output) == (0, True)
-    result = restore(path, tmp_path / "g1", "--group", "g1")
+    result = run_restore(path, tmp_path / "g1", "--group", "g1")
     assert (result.exit_code, "it contains only group g2" in result.output) == (1, True)

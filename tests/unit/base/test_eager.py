@@ -9,7 +9,7 @@ import pytest
 from raftkv.base.eager import start_eagerly
 
 
-async def note_steps(steps: list[str], gate: asyncio.Future[None]) -> None:
+async def record_steps(steps: list[str], gate: asyncio.Future[None]) -> None:
     steps.append("began")
     try:
         await gate
@@ -21,7 +21,7 @@ async def test_coroutine_that_never_suspends_completes_without_task() -> None:
     steps: list[str] = []
     gate = asyncio.get_running_loop().create_future()
     gate.set_result(None)
-    assert start_eagerly(note_steps(steps, gate)) is None
+    assert start_eagerly(record_steps(steps, gate)) is None
     assert steps == ["began", "ended"]
 
 
@@ -33,7 +33,7 @@ async def test_suspended_coroutine_continues_in_task_until_result_error_or_cance
     """With no event loop iteration in between, the wait ends before the task's first step."""
     steps: list[str] = []
     gate = asyncio.get_running_loop().create_future()
-    task = start_eagerly(note_steps(steps, gate))
+    task = start_eagerly(record_steps(steps, gate))
     assert task is not None
     for _ in range(passes):
         await asyncio.sleep(0)

@@ -9,12 +9,12 @@ from pathlib import Path
 import raftkv
 from raftkv.client.http.tls import TlsContextLoader, TlsSettings
 from raftkv.transport.tls.certificates import load_tls_contexts
-from tests.support.certificates import files_of, node_files
+from tests.support.certificates import node_files, to_tls_files
 
 
 def test_all_tls_contexts_use_fixed_verify_flags_and_minimum_version() -> None:
     """Python's defaults vary by version, so a test with real connections would only fail on some."""
-    contexts = load_tls_contexts(files_of(node_files()))
+    contexts = load_tls_contexts(to_tls_files(node_files()))
     client_contexts = [TlsContextLoader(TlsSettings(ca)).get_context() for ca in ("", str(node_files().ca))]
     for context in (
         contexts.client_port,

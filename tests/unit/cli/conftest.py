@@ -9,7 +9,7 @@ import pytest
 
 from tests.support.api.node import RestNode
 from tests.support.cli.faults import Fault, FaultyNode, StartNode
-from tests.support.cli.in_memory import FakeChildren, block_on
+from tests.support.cli.in_memory import FakeChildren, patch_blocking_client
 from tests.support.logs import capture_logs
 from tests.support.virtual_time import MemoryLoop
 
@@ -18,7 +18,7 @@ from tests.support.virtual_time import MemoryLoop
 def command_loop(loop: MemoryLoop) -> Iterator[MemoryLoop]:
     """The event loop that runs commands. Node logs are captured, to keep them out of command output."""
     with pytest.MonkeyPatch.context() as patch, capture_logs():
-        block_on(loop, patch)
+        patch_blocking_client(loop, patch)
         yield loop
 
 

@@ -13,11 +13,11 @@ from click.testing import CliRunner
 from raftkv.cli import ambient_options, main
 from raftkv.cli.config_file import get_config_key
 from raftkv.server import process
-from tests.support.cli.contexts import ALL
+from tests.support.cli.contexts import ALL_CONTEXTS
 from tests.support.cli.faults import DEAD_URL
 from tests.support.cli.run_commands import run_at
 
-COMMANDS = {context.command_path.removeprefix("raftkv "): context for context in ALL}
+COMMANDS = {context.command_path.removeprefix("raftkv "): context for context in ALL_CONTEXTS}
 OPTIONS = {
     (name, get_config_key(option)): option
     for name, context in COMMANDS.items()

@@ -11,7 +11,7 @@ import pytest
 from tests.support.api.node import RestNode
 from tests.support.cli.faults import DEAD_URL
 from tests.support.cli.run_commands import run_at
-from tests.support.scale import spread
+from tests.support.scale import sample_cases
 from tests.support.virtual_time import MemoryLoop
 
 
@@ -21,7 +21,7 @@ def _in_virtual_time(command_loop: MemoryLoop, monkeypatch: pytest.MonkeyPatch) 
     monkeypatch.setattr(time, "perf_counter", command_loop.time)
 
 
-@pytest.mark.parametrize("keys", spread(["10", "1400"], 2))
+@pytest.mark.parametrize("keys", sample_cases(["10", "1400"], 2))
 def test_bench_reports_put_and_get_statistics_and_deletes_its_keys(node: RestNode, keys: str) -> None:
     """1400 keys are more than the run has time to write, and more than one request can delete."""
     result = run_at(node.url, "bench", "--time", "5ms", "--clients", "4", "--keys", keys, "--output", "json")

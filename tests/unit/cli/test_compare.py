@@ -18,7 +18,7 @@ from raftkv.consensus.types import RaftTiming
 from raftkv.sim.explain.compare import ALGORITHMS, SCENARIOS, play_scenario
 from raftkv.sim.explain.recording import ProtocolRecording
 
-SHOWN = Path(__file__).parent / "compare"
+GOLDEN_DIR = Path(__file__).parent / "compare"
 DOC = Path(__file__).parents[3] / "docs" / "internals" / "paxos.md"
 
 
@@ -34,7 +34,7 @@ def recordings(scenario: str) -> dict[str, ProtocolRecording]:
 @pytest.mark.parametrize("scenario", SCENARIOS)
 def test_scenario_output_matches_golden_file(scenario: str, rewrite: bool) -> None:
     output = run(scenario).stdout
-    path = SHOWN / f"{scenario}.txt"
+    path = GOLDEN_DIR / f"{scenario}.txt"
     if rewrite:
         path.write_text(output, encoding="utf-8")
     assert output == path.read_text(encoding="utf-8"), "pytest --rewrite shows the difference in git diff"

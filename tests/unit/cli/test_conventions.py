@@ -22,21 +22,21 @@ from raftkv.base.timestamps import parse_time_or_age
 from raftkv.cli import main
 from raftkv.errors import BadRequest
 from tests.support.api.node import RestNode
-from tests.support.cli.contexts import ALL
+from tests.support.cli.contexts import ALL_CONTEXTS
 from tests.support.cli.run_commands import run
 from tests.support.pages import DOCS
 
-COMMANDS = {context.command_path.removeprefix("raftkv "): context for context in ALL}
+COMMANDS = {context.command_path.removeprefix("raftkv "): context for context in ALL_CONTEXTS}
 
 
-def parsed(name: str, line: str) -> dict[str, Any]:
+def parse_params(name: str, line: str) -> dict[str, Any]:
     """Return the parameters that a command would receive."""
     context = COMMANDS[name]
     with context.command.make_context(name, shlex.split(line), parent=context.parent) as command_context:
         return command_context.params
 
 
-OTHERS = {
+REQUIRED_ARGUMENTS = {
     "delete": "",
     "list": "",
     "watch": "",
@@ -47,7 +47,7 @@ OTHERS = {
 }
 
 
-@pytest.mark.parametrize("name", OTHERS)
+@pytest.mark.parametrize("name", REQUIRED_ARGUMENTS)
 def test_prefix_is_accepted_as_option_value_or_as_argument_with_flag(name: str) -> None:
     for line, prefix in {
         "--prefix a/": b"a/",
@@ -59,20 +59,20 @@ def test_prefix_is_accepted_as_option_value_or_as_argument_with_flag(name: str) 
         "--prefix=--a": b"--a",
         "--prefix -- --prefix": b"--prefix",
     }.items():
-        params = parsed(name, f"{OTHERS[name]} {line}")
+        params = parse_params(name, f"{REQUIRED_ARGUMENTS[name]} {line}")
         assert (params["prefix"], params.get("key")) == (prefix, None), line
 
 
 @pytest.mark.parametrize("name", ["list", "watch", "du"])
 def test_argument_of_list_watch_and_du_is_parsed_as_prefix(name: str) -> None:
-    assert (parsed(name, "a/")["prefix"], parsed(name, "")["prefix"]) == (b"a/", b"")
+    assert (parse_params(name, "a/")["prefix"], parse_params(name, "")["prefix"]) == (b"a/", b"")
 
 
-@pytest.mark.parametrize("name", OTHERS)
+@pytest.mark.parametrize("name", REQUIRED_ARGUMENTS)
 def test_missing_or_ambiguous_prefix_is_usage_error(name: str) -> None:
     for line in ("", "--output json", "a b", "'' b", "a --prefix b", "-- ''", "--dry-run"):
         with pytest.raises(click.UsageError):
-            parsed(name, f"{OTHERS[name]} --prefix {line}")
+            parse_params(name, f"{REQUIRED_ARGUMENTS[name]} --prefix {line}")
 
 
 @pytest.mark.parametrize("line", ["--prefix ''", "--prefix=", "'' --prefix", "''", ""])
@@ -81,7 +81,7 @@ def test_delete_with_empty_key_or_prefix_is_usage_error(node: RestNode, line: st
 
 
 def test_prefix_flag_used_as_value_of_another_option_sets_no_prefix() -> None:
-    assert parsed("delete", "a --idempotency-key --prefix")["prefix"] is None
+    assert parse_params("delete", "a --idempotency-key --prefix")["prefix"] is None
 
 
 @pytest.mark.parametrize("value", ["true", "a/", ""])
@@ -92,16 +92,16 @@ def test_ambient_prefix_applies_to_export_but_not_delete_or_rollback(
     file.write_text(f'prefix = "{value}"\nend = "z"\n')
     monkeypatch.setenv("RAFTKV_PREFIX", value)
     monkeypatch.setenv("RAFTKV_END", "z")
-    params = parsed("delete", f"a --config {file}")
+    params = parse_params("delete", f"a --config {file}")
     assert (params["key"], params["prefix"], params["end"]) == (b"a", None, None)
-    assert parsed("export", f"--config {file}")["prefix"] == value.encode()
+    assert parse_params("export", f"--config {file}")["prefix"] == value.encode()
     with pytest.raises(click.UsageError, match="either KEY or --prefix"):
-        parsed("rollback", f"--to 5s --config {file}")
+        parse_params("rollback", f"--to 5s --config {file}")
 
 
 OPTIONS = [
     (context, option)
-    for context in ALL
+    for context in ALL_CONTEXTS
     for option in context.command.params
     if isinstance(option, click.Option) and not option.hidden and not option.is_flag
 ]
@@ -172,7 +172,7 @@ def test_all_point_in_time_options_accept_same_formats() -> None:
 def test_future_time_of_day_is_rejected_by_rollback_and_restore() -> None:
     for name, line in (("rollback", "a"), ("restore", "s3://b/p --id n1 --cluster c --data-dir d")):
         with pytest.raises(click.UsageError, match=r"15:00 is in the future.* as in '[0-9-]{10} 15:00'"):
-            parsed(name, f"{line} --to 15:00")
+            parse_params(name, f"{line} --to 15:00")
 
     # A node that was restored must still start on a later morning with the same options.
     addresses = {"listen": "127.0.0.1:1", "peer_listen": "127.0.0.1:2", "cluster": "n1=127.0.0.1:2"}

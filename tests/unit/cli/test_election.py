@@ -7,8 +7,8 @@ import json
 from raftkv import AsyncClient
 from raftkv.errors import NoQuorum
 from tests.support.api.node import RestNode
-from tests.support.cli.holders import CRON, hold, leases_in
 from tests.support.cli.in_memory import FakeChildren
+from tests.support.cli.lock_holders import CRON, acquire_as_other_client, list_queued_leases
 from tests.support.cli.run_commands import run
 from tests.support.state_machine.encoded import encode_revoke
 from tests.support.virtual_time import MemoryLoop, advance
@@ -26,11 +26,11 @@ def test_campaign_runs_command_as_leader_and_then_releases_lease(
     result = run(node, "election", "campaign", "cron", "--value", "me", "--", "work")
     assert (result.exit_code, result.output) == (7, "")
     assert children[0].variables == {"RAFTKV_FENCING_TOKEN": "1", "RAFTKV_HELD_LEASE": "1"}
-    assert (leases_in(node, CRON), len(node.service.machine.leases)) == ([], 0)
+    assert (list_queued_leases(node, CRON), len(node.service.machine.leases)) == ([], 0)
 
 
 def test_election_leader_prints_leader_as_table_or_json(node: RestNode) -> None:
-    node.run(hold(node, CRON, b"a\tb"))
+    node.run(acquire_as_other_client(node, CRON, b"a\tb"))
     assert run(node, "election", "leader", "cron").output.splitlines()[1].split() == ["a\\tb", "1", "1", "0"]
     shown = json.loads(run(node, "election", "leader", "cron", "--output", "json").output)
     assert shown["leader"]["value"] == "a\tb"
@@ -80,7 +80,7 @@ def test_missing_or_conflicting_lease_and_command_are_usage_errors(node: RestNod
 
 
 def test_no_quorum_exits_with_4_and_unknown_outcome_with_3(node: RestNode) -> None:
-    lease = str(node.run(hold(node, CRON, b"")))
+    lease = str(node.run(acquire_as_other_client(node, CRON, b"")))
     node.service.barrier_error = NoQuorum("no leader")
     assert run(node, "election", "leader", "cron", "--timeout", "1s").exit_code == 4
     node.service.barrier_error = None
@@ -89,16 +89,16 @@ def test_no_quorum_exits_with_4_and_unknown_outcome_with_3(node: RestNode) -> No
 
 
 def test_candidate_leaves_queue_when_wait_expires(node: RestNode) -> None:
-    node.run(hold(node, CRON, b"other"))
+    node.run(acquire_as_other_client(node, CRON, b"other"))
     run(node, "lease", "grant", "1h", "--id", "7")
     assert run(node, "election", "campaign", "cron", "--lease", "7", "--wait", "20ms").exit_code == 1
-    assert leases_in(node, CRON) == [1]
+    assert list_queued_leases(node, CRON) == [1]
 
 
 def test_election_observe_prints_each_leader_change(loop: MemoryLoop, node: RestNode) -> None:
     async def lead_for_a_while() -> None:
         await advance(1_000)
-        lease = await hold(node, CRON, b"one")
+        lease = await acquire_as_other_client(node, CRON, b"one")
         await advance(1_000)
         await node.service.propose(encode_revoke(lease))
 

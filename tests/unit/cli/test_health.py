@@ -5,7 +5,14 @@ from __future__ import annotations
 import pytest
 
 from raftkv.errors import NoQuorum
-from tests.support.cli.faults import CUT, DEAD_URL, HANG, Fault, StartNode, page
+from tests.support.cli.faults import (
+    CLOSE_BEFORE_EXECUTING,
+    DEAD_URL,
+    HANG,
+    Fault,
+    StartNode,
+    build_proxy_response,
+)
 from tests.support.cli.run_commands import run_at
 
 
@@ -24,7 +31,7 @@ def test_node_without_quorum_is_running_but_not_ready(start_node: StartNode) -> 
     assert one.requests == ["GET /livez", "GET /readyz"]
 
 
-@pytest.mark.parametrize("fault", [CUT, HANG, page(500, b"")], ids=str)
+@pytest.mark.parametrize("fault", [CLOSE_BEFORE_EXECUTING, HANG, build_proxy_response(500, b"")], ids=str)
 def test_health_fails_on_faulty_node_without_trying_next_endpoint(
     start_node: StartNode, fault: Fault
 ) -> None:

@@ -22,7 +22,7 @@ from raftkv.errors import NoQuorum
 
 
 @dataclass
-class World:
+class FakeRelease:
     """The namespace and the cluster of the release "kv". ``replicas`` is None before its installation."""
 
     replicas: int | None
@@ -73,7 +73,7 @@ class World:
 
 
 def test_install_creates_missing_secrets_and_keeps_existing_ones() -> None:
-    world = World(None, secrets={"kv-root-token": {"root.token": "mine"}})
+    world = FakeRelease(None, secrets={"kv-root-token": {"root.token": "mine"}})
     world.prepare(HelmReleaseChange(3, certificate_hosts=["kv", "*.kv-peers"]))
     assert world.secrets["kv-root-token"] == {"root.token": "mine"}
     assert world.secrets["kv-tls"].keys() == {"ca.crt", "tls.crt", "tls.key"}
@@ -83,13 +83,13 @@ def test_install_creates_missing_secrets_and_keeps_existing_ones() -> None:
 
 
 def test_install_without_certificate_hosts_creates_no_tls_secret() -> None:
-    world = World(None)
+    world = FakeRelease(None)
     world.prepare(HelmReleaseChange(3))
     assert world.secrets.keys() == {"kv-root-token"}
 
 
 def test_install_is_rejected_with_fewer_members_than_leftover_volumes() -> None:
-    world = World(5)
+    world = FakeRelease(5)
     world.replicas = None
     with pytest.raises(CliError, match="--set members=5"):
         world.prepare(HelmReleaseChange(3))
@@ -101,7 +101,7 @@ def test_install_is_rejected_with_fewer_members_than_leftover_volumes() -> None:
     [HelmReleaseChange(3), HelmReleaseChange(3, may_scale=True), HelmReleaseChange(5, may_scale=True)],
 )
 def test_upgrade_of_healthy_cluster_removes_no_members_or_volumes(change: HelmReleaseChange) -> None:
-    world = World(3)
+    world = FakeRelease(3)
     world.prepare(change)
     assert not world.changes
     assert not world.secrets
@@ -124,7 +124,7 @@ OBSTACLES = {
 @pytest.mark.parametrize("replicas", [5, 3])
 @pytest.mark.parametrize("obstacle", OBSTACLES)
 def test_upgrade_is_rejected_while_cluster_is_unhealthy(obstacle: str, replicas: int) -> None:
-    world = World(5, restore="left in place")
+    world = FakeRelease(5, restore="left in place")
     OBSTACLES[obstacle](world)
     with pytest.raises(CliError, match=f"Upgrade refused: .*{obstacle}.*--no-hooks"):
         world.prepare(HelmReleaseChange(replicas, may_scale=True, restore_digest="left in place"))
@@ -132,7 +132,7 @@ def test_upgrade_is_rejected_while_cluster_is_unhealthy(obstacle: str, replicas:
 
 
 def test_scale_down_removes_unhealthy_members_first_and_volumes_last() -> None:
-    world = World(5)
+    world = FakeRelease(5)
     world.fail("kv-4")
     world.prepare(HelmReleaseChange(3, may_scale=True))
     assert world.changes == ["remove kv-4", "remove kv-3", "delete data-kv-3", "delete data-kv-4"]
@@ -142,7 +142,7 @@ def test_scale_down_removes_unhealthy_members_first_and_volumes_last() -> None:
 
 
 def test_scale_up_keeps_members_whose_pods_were_stopped_manually() -> None:
-    world = World(5)
+    world = FakeRelease(5)
     world.fail("kv-3")
     world.fail("kv-4")
     world.replicas = 3
@@ -154,7 +154,7 @@ def test_scale_up_keeps_members_whose_pods_were_stopped_manually() -> None:
     "change", [HelmReleaseChange(3), HelmReleaseChange(7), HelmReleaseChange(3, is_rollback=True)]
 )
 def test_member_count_change_is_rejected_unless_scaling_is_allowed(change: HelmReleaseChange) -> None:
-    world = World(5)
+    world = FakeRelease(5)
     with pytest.raises(CliError, match="would change the number of members from 5"):
         world.prepare(change)
     assert not world.changes
@@ -168,19 +168,21 @@ def test_member_count_change_is_rejected_unless_scaling_is_allowed(change: HelmR
     ],
 )
 def test_restore_and_rollback_are_allowed_while_cluster_is_down(change: HelmReleaseChange) -> None:
-    world = World(3, restore="old", answers=False)
+    world = FakeRelease(3, restore="old", answers=False)
     world.pods.clear()
     world.prepare(change)
 
 
 def test_rollback_that_would_trigger_restore_is_rejected() -> None:
     with pytest.raises(CliError, match="would replace the data"):
-        World(3, restore="second").prepare(HelmReleaseChange(3, restore_digest="first", is_rollback=True))
+        FakeRelease(3, restore="second").prepare(
+            HelmReleaseChange(3, restore_digest="first", is_rollback=True)
+        )
 
 
 def test_restore_combined_with_scale_down_is_rejected() -> None:
     with pytest.raises(CliError, match="scale down afterwards"):
-        World(5).prepare(HelmReleaseChange(3, may_scale=True, restore_digest="new"))
+        FakeRelease(5).prepare(HelmReleaseChange(3, may_scale=True, restore_digest="new"))
 
 
 def verify_backup(source: Path, moment: str) -> Result:

@@ -19,8 +19,8 @@ from raftkv.cli.coordination.supervision import CommandAborted, SupervisionLimit
 from raftkv.errors import NoQuorum
 from tests.support.api.node import RestNode
 from tests.support.cli.faults import DEAD_URL
-from tests.support.cli.holders import JOB, hold, leases_in
 from tests.support.cli.in_memory import FakeChildren
+from tests.support.cli.lock_holders import JOB, acquire_as_other_client, list_queued_leases
 from tests.support.cli.run_commands import run, run_at
 from tests.support.state_machine.encoded import encode_keep_alive, encode_put, encode_revoke, encode_tick
 from tests.support.virtual_time import MemoryLoop, advance
@@ -34,16 +34,16 @@ def test_command_receives_fencing_token_and_lock_is_released_on_exit(
         result = run(node, "lock", "job", "--", "work")
         assert (result.exit_code, result.output) == (7, "")
         assert children[-1].variables == {"RAFTKV_FENCING_TOKEN": token, "RAFTKV_HELD_LEASE": lease}
-        assert (leases_in(node, JOB), len(node.service.machine.leases)) == ([], 0)
+        assert (list_queued_leases(node, JOB), len(node.service.machine.leases)) == ([], 0)
 
 
 def test_wait_timeout_exits_1_without_running_command(node: RestNode, children: FakeChildren) -> None:
-    node.run(hold(node, JOB))
+    node.run(acquire_as_other_client(node, JOB))
     for wait in ("0s", "50ms"):
         result = run(node, "lock", "job", "--wait", wait, "--", "work")
         assert result.exit_code == 1
         assert result.output.startswith("Error: the lock 'job' is held by lease 1")
-    assert (children, leases_in(node, JOB), len(node.service.machine.leases)) == ([], [1], 1)
+    assert (children, list_queued_leases(node, JOB), len(node.service.machine.leases)) == ([], [1], 1)
 
 
 @pytest.mark.parametrize("is_terminal", [False, True])
@@ -51,7 +51,7 @@ def test_waiting_message_is_printed_only_on_terminal(
     node: RestNode, monkeypatch: pytest.MonkeyPatch, is_terminal: bool
 ) -> None:
     monkeypatch.setattr("click.testing._NamedTextIOWrapper.isatty", lambda _: is_terminal)
-    node.run(hold(node, JOB))
+    node.run(acquire_as_other_client(node, JOB))
     result = run(node, "lock", "job", "--wait", "10ms", "--", "true")
     assert result.exit_code == 1
     assert result.output.startswith("Waiting for the lock job, for up to 0.01 s\n") == is_terminal
@@ -60,7 +60,7 @@ def test_waiting_message_is_printed_only_on_terminal(
 def test_show_prints_lock_holder_or_exits_1_if_not_held(node: RestNode) -> None:
     result = run(node, "lock", "job", "--show")
     assert (result.exit_code, result.output) == (1, "Error: the lock job is not held\n")
-    node.run(hold(node, JOB))
+    node.run(acquire_as_other_client(node, JOB))
     result = run(node, "lock", "job", "--show")
     expected = "HOLDER  FENCING TOKEN  LEASE  WAITING\n-       1              1      0\n"
     assert (result.exit_code, result.output) == (0, expected)
@@ -82,11 +82,11 @@ def test_lease_is_renewed_while_waiting_for_lock(
 ) -> None:
     async def release_later() -> None:
         await advance(20_000)
-        assert (children, leases_in(node, JOB)) == ([], [1, 2])
+        assert (children, list_queued_leases(node, JOB)) == ([], [1, 2])
         assert node.service.commands.count(encode_keep_alive(2)) > 3
         await node.service.propose(encode_revoke(1))
 
-    node.run(hold(node, JOB))
+    node.run(acquire_as_other_client(node, JOB))
     releasing = loop.start(release_later())
     result = run(node, "lock", "job", "--ttl", "6s", "--", "work")
     releasing.result()

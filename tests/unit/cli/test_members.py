@@ -8,27 +8,34 @@ from typing import Any
 import pytest
 
 from raftkv.errors import BadRequest, ChangeRefused, NoQuorum, Outcome, TimedOut
-from tests.support.cli.faults import CUT, DEAD_URL, Fault, FaultyNode, StartNode, page
-from tests.support.cli.reports import member, members
+from tests.support.cli.faults import (
+    CLOSE_BEFORE_EXECUTING,
+    DEAD_URL,
+    Fault,
+    FaultyNode,
+    StartNode,
+    build_proxy_response,
+)
+from tests.support.cli.reports import make_member_list, make_member_row
 from tests.support.cli.run_commands import run_at
 
 PATH = "/v1/cluster/members"
 
 
-LIST = [
-    member("n1", "leader", version="0.1.0"),
-    member("n2", "voter", match_index=None, lag=None, healthy=False),
-    member("n4", "learner", match_index=3, lag=4, promote=True, replaces="n2"),
-    member("n5", "learner", promote=False, replaces=None),
-    member("n6", "learner", promote=True, replaces=None),
-    member("n7", "learner", promote=False, replaces=None, healthy=False),
+MEMBER_LIST = [
+    make_member_row("n1", "leader", version="0.1.0"),
+    make_member_row("n2", "voter", match_index=None, lag=None, healthy=False),
+    make_member_row("n4", "learner", match_index=3, lag=4, promote=True, replaces="n2"),
+    make_member_row("n5", "learner", promote=False, replaces=None),
+    make_member_row("n6", "learner", promote=True, replaces=None),
+    make_member_row("n7", "learner", promote=False, replaces=None, healthy=False),
 ]
 
 
 @pytest.fixture
 def node(start_node: StartNode, monkeypatch: pytest.MonkeyPatch) -> FaultyNode:
     node = start_node()
-    monkeypatch.setattr(node.service, "members", lambda: members(*LIST))
+    monkeypatch.setattr(node.service, "members", lambda: make_member_list(*MEMBER_LIST))
     return node
 
 
@@ -51,7 +58,9 @@ def test_members_warns_of_stale_list_when_no_leader_is_known(
     node: FaultyNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(
-        node.service, "members", lambda: members(member("n1", "voter"), member("n2", "voter"))
+        node.service,
+        "members",
+        lambda: make_member_list(make_member_row("n1", "voter"), make_member_row("n2", "voter")),
     )
     result = run_at(node.url, "members")
     assert (result.exit_code, len(result.stdout.splitlines())) == (0, 3)
@@ -63,17 +72,23 @@ def test_members_warns_of_stale_list_when_no_leader_is_known(
 
 def test_members_json_output_contains_unmodified_member_list(node: FaultyNode) -> None:
     result = run_at(node.url, "members", "--output", "json")
-    assert (result.exit_code, json.loads(result.output)["members"]) == (0, LIST)
+    assert (result.exit_code, json.loads(result.output)["members"]) == (0, MEMBER_LIST)
 
 
-def successor(**fields: Any) -> dict[str, Any]:
-    return members(member("n1", "leader"), member("n4", "learner", promote=True, replaces="n1", **fields))
+def members_with_replacement(**fields: Any) -> dict[str, Any]:
+    return make_member_list(
+        make_member_row("n1", "leader"),
+        make_member_row("n4", "learner", promote=True, replaces="n1", **fields),
+    )
 
 
 def test_replace_waits_while_new_member_fetches_history(
     node: FaultyNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    lists = [*[successor(waiting="n4 is fetching")] * 4, members(member("n4", "leader"))]
+    lists = [
+        *[members_with_replacement(waiting="n4 is fetching")] * 4,
+        make_member_list(make_member_row("n4", "leader")),
+    ]
     monkeypatch.setattr(node.service, "members", lambda: lists.pop(0))
     result = run_at(node.url, "member", "replace", "n1", "n4", "d:4")
     assert (result.exit_code, lists, result.stderr.count("Waiting: n4 is fetching")) == (0, [], 1)
@@ -82,7 +97,7 @@ def test_replace_waits_while_new_member_fetches_history(
 def test_replace_exits_1_with_reason_if_new_member_is_blocked(
     node: FaultyNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(node.service, "members", lambda: successor(blocked="no room"))
+    monkeypatch.setattr(node.service, "members", lambda: members_with_replacement(blocked="no room"))
     result = run_at(node.url, "member", "replace", "n1", "n4", "d:4")
     assert result.exit_code == 1
     assert result.stderr == "Error: n4 is a learner, but doesn't replace n1 yet: no room\n"
@@ -148,20 +163,23 @@ def test_add_fails_for_rejected_member_but_not_for_unreachable_member(
     node: FaultyNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     reason = "n1 rejects n2: another data directory is registered for it"
-    rejected = [member("n1", "leader"), member("n2", "voter", healthy=False, rejected=reason)]
-    monkeypatch.setattr(node.service, "members", lambda: members(*rejected))
+    rejected = [
+        make_member_row("n1", "leader"),
+        make_member_row("n2", "voter", healthy=False, rejected=reason),
+    ]
+    monkeypatch.setattr(node.service, "members", lambda: make_member_list(*rejected))
     result = run_at(node.url, "member", "add", "n2", "b:2")
     assert result.exit_code == 1
     assert f"rejected: {reason}" in result.output
     assert "run raftkv member remove n2" in result.output
-    monkeypatch.setattr(node.service, "members", lambda: members(*LIST))
+    monkeypatch.setattr(node.service, "members", lambda: make_member_list(*MEMBER_LIST))
     result = run_at(node.url, "member", "add", "n2", "b:2")
     assert (result.exit_code, result.output.splitlines()[0][:14]) == (0, "n2 is a member"), "not started yet"
 
 
 def test_remove_json_output_contains_members_and_log_index(node: FaultyNode) -> None:
     result = run_at(node.url, "member", "remove", "n4", "--output", "json")
-    assert json.loads(result.output) == members(*LIST) | {"index": 8}
+    assert json.loads(result.output) == make_member_list(*MEMBER_LIST) | {"index": 8}
 
 
 @pytest.mark.parametrize(
@@ -170,8 +188,8 @@ def test_remove_json_output_contains_members_and_log_index(node: FaultyNode) -> 
         (ChangeRefused("n4 has not caught up"), 1, "n4 has not caught up"),
         (NoQuorum("no majority"), 4, "no majority"),
         (TimedOut("not decided in time", outcome=Outcome.UNKNOWN), 3, "safe to run this again"),
-        (CUT, 3, "see raftkv members"),
-        (page(200, b"<html>"), 3, "may not be a raftkv node"),
+        (CLOSE_BEFORE_EXECUTING, 3, "see raftkv members"),
+        (build_proxy_response(200, b"<html>"), 3, "may not be a raftkv node"),
     ],
     ids=["refused", "no quorum", "unknown", "cut", "no node"],
 )

@@ -13,7 +13,17 @@ from raftkv.cli.output import escape_bytes
 from raftkv.client.encoding import build_key_path
 from raftkv.errors import NoQuorum, Outcome, TimedOut
 from tests.support.api.node import RestNode
-from tests.support.cli.faults import CUT, DEAD_URL, GARBAGE, HALF, HANG, Fault, FaultyNode, StartNode, page
+from tests.support.cli.faults import (
+    CLOSE_BEFORE_EXECUTING,
+    DEAD_URL,
+    GARBAGE,
+    HANG,
+    TRUNCATE_RESPONSE,
+    Fault,
+    FaultyNode,
+    StartNode,
+    build_proxy_response,
+)
 from tests.support.cli.run_commands import run, run_at
 from tests.support.scale import examples
 
@@ -44,7 +54,15 @@ def test_consistency_options_are_sent_as_query_parameters(start_node: StartNode)
 
 @pytest.mark.parametrize(
     "fault",
-    [CUT, HALF, GARBAGE, HANG, NO_LEADER, page(502, b"?"), TimedOut("late", outcome=Outcome.UNKNOWN)],
+    [
+        CLOSE_BEFORE_EXECUTING,
+        TRUNCATE_RESPONSE,
+        GARBAGE,
+        HANG,
+        NO_LEADER,
+        build_proxy_response(502, b"?"),
+        TimedOut("late", outcome=Outcome.UNKNOWN),
+    ],
     ids=str,
 )
 def test_get_fails_over_to_next_endpoint_after_node_fault(start_node: StartNode, fault: Fault) -> None:

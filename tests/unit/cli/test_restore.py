@@ -14,30 +14,35 @@ from raftkv.consensus.membership import decode_membership
 from raftkv.consensus.types import Index
 from raftkv.state_machine.engine.snapshot import VERSION as MACHINE_VERSION
 from raftkv.storage.snapshot import SnapshotEncoder
-from tests.support.api.node import BACKED_UP, OWNER
-from tests.support.backup.commands import restore, run
-from tests.support.backup.files import KEYS, content, sample, started
-from tests.support.state_machine.dump import seen
+from tests.support.api.node import BACKUP_META, OWNER
+from tests.support.backup.commands import run_cli, run_restore
+from tests.support.backup.files import (
+    SAMPLE_KEY_COUNT,
+    encode_backup,
+    load_restored_state,
+    make_sample_machine,
+)
+from tests.support.state_machine.dump import get_visible_state
 
 
 @pytest.fixture
 def file(tmp_path: Path) -> Path:
     path = tmp_path / "today.snap"
-    path.write_bytes(content(sample()))
+    path.write_bytes(encode_backup(make_sample_machine()))
     return path
 
 
 def test_every_restored_member_has_backup_data_and_same_checksum(file: Path, tmp_path: Path) -> None:
     checksums = set()
     for node in ("n1", "n2", "n3"):
-        result = restore(file, tmp_path / node, "--output", "json", node=node)
+        result = run_restore(file, tmp_path / node, "--output", "json", node=node)
         assert result.exit_code == 0, result.output
         checksums.add(json.loads(result.output)["checksum"])
-        startup = started(tmp_path / node, node)
-        assert startup.last_applied == BACKED_UP
-        revision, items = seen(startup.machine)
-        assert items == seen(sample())[1]
-        assert revision >= json.loads(result.output)["revision"] >= KEYS + 1_000_000_000
+        startup = load_restored_state(tmp_path / node, node)
+        assert startup.last_applied == BACKUP_META
+        revision, items = get_visible_state(startup.machine)
+        assert items == get_visible_state(make_sample_machine())[1]
+        assert revision >= json.loads(result.output)["revision"] >= SAMPLE_KEY_COUNT + 1_000_000_000
         entry = startup.log.slice(Index(startup.last_applied.index + 1), 1 << 20)[0]
         cluster_ids = decode_membership(entry.data).cluster_ids
         assert cluster_ids == (startup.identity.cluster_id, OWNER.cluster_id)
@@ -45,33 +50,33 @@ def test_every_restored_member_has_backup_data_and_same_checksum(file: Path, tmp
 
 
 def test_restore_prints_key_count_and_bumped_revision(file: Path, tmp_path: Path) -> None:
-    result = restore(file, tmp_path / "n1", "--bump-revision", 7)
+    result = run_restore(file, tmp_path / "n1", "--bump-revision", 7)
     assert result.exit_code == 0
     assert (
         "starts with 3,000 keys, and continues after revision 3007 (the backup ends at revision 3000)"
         in result.output
     )
     assert "Restart clients that have used a later cluster" in result.output
-    assert started(tmp_path / "n1").machine.store.revision == 3_007
+    assert load_restored_state(tmp_path / "n1").machine.store.revision == 3_007
 
 
 def test_restore_checksum_depends_on_backup_file_and_revision_bump(file: Path, tmp_path: Path) -> None:
     """The initial members compare checksums before they bootstrap the new cluster."""
     other = tmp_path / "other.snap"
-    other.write_bytes(content(sample(KEYS - 1)))
+    other.write_bytes(encode_backup(make_sample_machine(SAMPLE_KEY_COUNT - 1)))
     variants: list[tuple[Path, list[Any]]] = [(file, []), (other, []), (file, ["--bump-revision", 1])]
     checksums = set()
     for number, (source, options) in enumerate(variants):
-        result = restore(source, tmp_path / f"{number}", *options, "--output", "json")
+        result = run_restore(source, tmp_path / f"{number}", *options, "--output", "json")
         checksums.add(json.loads(result.output)["checksum"])
     assert len(checksums) == len(variants)
 
 
 def test_non_empty_data_directory_is_rejected_and_left_unchanged(file: Path, tmp_path: Path) -> None:
     directory = tmp_path / "n1"
-    assert restore(file, directory).exit_code == 0
+    assert run_restore(file, directory).exit_code == 0
     before = {path: path.read_bytes() for path in directory.rglob("*") if path.is_file()}
-    result = restore(file, directory)
+    result = run_restore(file, directory)
     assert result.exit_code == 1
     assert f"{directory}: the directory isn't empty" in result.output
     assert {path: path.read_bytes() for path in directory.rglob("*") if path.is_file()} == before
@@ -92,13 +97,13 @@ def test_corrupt_backup_is_rejected_with_checksum_error(
     data = bytearray(file.read_bytes())
     data[at] ^= 1
     file.write_bytes(data)
-    refused(file, what, command, tmp_path)
+    assert_backup_rejected(file, what, command, tmp_path)
 
 
 @pytest.mark.parametrize("command", ["restore", "verify"])
 def test_truncated_backup_is_rejected_with_byte_offset(command: str, file: Path, tmp_path: Path) -> None:
     file.write_bytes(file.read_bytes()[:-28])
-    refused(
+    assert_backup_rejected(
         file,
         f"damaged at byte {file.stat().st_size}: the file ends without its end record",
         command,
@@ -114,13 +119,13 @@ def test_backup_with_newer_format_or_snapshot_version_is_rejected(
     data[8] = 4
     data[508:512] = google_crc32c.value(bytes(data[:508])).to_bytes(4, "little")
     file.write_bytes(data)
-    refused(file, "format version 4 was written by a newer version", command, tmp_path)
-    encoder = SnapshotEncoder(OWNER, BACKED_UP)
+    assert_backup_rejected(file, "format version 4 was written by a newer version", command, tmp_path)
+    encoder = SnapshotEncoder(OWNER, BACKUP_META)
     machine = msgpack.packb([MACHINE_VERSION + 1, 0, 0, 0])
     file.write_bytes(
         b"".join([encoder.encode_header(b""), encoder.encode_chunk(machine), encoder.encode_trailer()])
     )
-    refused(
+    assert_backup_rejected(
         file,
         f"snapshot version {MACHINE_VERSION + 1} (this release reads {MACHINE_VERSION}) was written by",
         command,
@@ -130,17 +135,17 @@ def test_backup_with_newer_format_or_snapshot_version_is_rejected(
 
 @pytest.mark.parametrize("command", ["restore", "verify"])
 def test_backup_with_missing_keys_is_rejected(command: str, file: Path, tmp_path: Path) -> None:
-    encoder = SnapshotEncoder(OWNER, BACKED_UP)
-    head, *_ = sample().export()
+    encoder = SnapshotEncoder(OWNER, BACKUP_META)
+    head, *_ = make_sample_machine().export()
     file.write_bytes(
         b"".join([encoder.encode_header(b""), encoder.encode_chunk(head), encoder.encode_trailer()])
     )
-    refused(file, "only 0 of 3000 changes", command, tmp_path)
+    assert_backup_rejected(file, "only 0 of 3000 changes", command, tmp_path)
 
 
-def refused(file: Path, message: str, command: str, tmp_path: Path) -> None:
+def assert_backup_rejected(file: Path, message: str, command: str, tmp_path: Path) -> None:
     directory = tmp_path / "n1"
-    result = restore(file, directory) if command == "restore" else run("snapshot", "verify", file)
+    result = run_restore(file, directory) if command == "restore" else run_cli("snapshot", "verify", file)
     assert result.exit_code == 1
     assert str(file) in result.output
     assert message in result.output
@@ -148,14 +153,14 @@ def refused(file: Path, message: str, command: str, tmp_path: Path) -> None:
 
 
 def test_dry_run_prints_key_count_without_creating_data_directory(file: Path, tmp_path: Path) -> None:
-    result = restore(file, tmp_path / "n1", "--dry-run")
+    result = run_restore(file, tmp_path / "n1", "--dry-run")
     assert result.exit_code == 0
     assert "would start with 3,000 keys" in result.output
     assert not (tmp_path / "n1").exists()
 
 
 def test_node_id_outside_initial_members_is_rejected(file: Path, tmp_path: Path) -> None:
-    result = restore(file, tmp_path / "n4", node="n4")
+    result = run_restore(file, tmp_path / "n4", node="n4")
     assert result.exit_code == 1
     assert "not --id n4" in result.output
     assert not (tmp_path / "n4").exists()
@@ -163,14 +168,14 @@ def test_node_id_outside_initial_members_is_rejected(file: Path, tmp_path: Path)
 
 @pytest.mark.parametrize("bump", [1 << 63, (1 << 53) - 3_000])
 def test_revision_bump_beyond_maximum_is_rejected(file: Path, tmp_path: Path, bump: int) -> None:
-    result = restore(file, tmp_path / "n1", "--bump-revision", bump)
+    result = run_restore(file, tmp_path / "n1", "--bump-revision", bump)
     assert result.exit_code == 1
     assert "can't be raised" in result.output
     assert not (tmp_path / "n1").exists()
 
 
 def test_verify_prints_key_count_revision_and_origin(file: Path, tmp_path: Path) -> None:
-    result = run("snapshot", "verify", file)
+    result = run_cli("snapshot", "verify", file)
     assert (result.exit_code, result.output.splitlines()[:2]) == (
         0,
         [
@@ -178,27 +183,27 @@ def test_verify_prints_key_count_revision_and_origin(file: Path, tmp_path: Path)
             "from node n1 of cluster 0123456789abcdef",
         ],
     )
-    restore(file, tmp_path / "n1")
+    run_restore(file, tmp_path / "n1")
     (restored_snapshot,) = (tmp_path / "n1").rglob("*.snap")
-    assert run("snapshot", "verify", restored_snapshot).output.startswith("3,000 keys at revision 3000\n")
+    assert run_cli("snapshot", "verify", restored_snapshot).output.startswith("3,000 keys at revision 3000\n")
 
 
 def test_verify_rejects_point_in_time_option_for_snapshot_file(file: Path) -> None:
-    result = run("snapshot", "verify", file, "--to", "1s")
+    result = run_cli("snapshot", "verify", file, "--to", "1s")
     assert (result.exit_code, "--to needs a continuous backup" in result.output) == (2, True)
 
 
 def test_restore_warns_if_revision_exceeds_32_bits(file: Path, tmp_path: Path) -> None:
-    warning = restore(file, tmp_path / "n1").stderr
+    warning = run_restore(file, tmp_path / "n1").stderr
     assert ("etcd clients" in warning, "--bump-revision" in warning) == (True, True)
-    assert not restore(file, tmp_path / "n2", "--bump-revision", 1_000_000_000).stderr
+    assert not run_restore(file, tmp_path / "n2", "--bump-revision", 1_000_000_000).stderr
 
 
 def test_scheduled_backups_are_listed_by_time_and_restore_suggests_newest(tmp_path: Path) -> None:
     for name in ("raftkv-20260302T000000Z.snap", "raftkv-20260301T120000Z.snap", "notes.log"):
         (tmp_path / name).touch()
-    assert run("snapshot", "list", tmp_path).stdout.splitlines() == [
+    assert run_cli("snapshot", "list", tmp_path).stdout.splitlines() == [
         f"2026-03-01T12:00:00Z  {tmp_path}/raftkv-20260301T120000Z.snap",
         f"2026-03-02T00:00:00Z  {tmp_path}/raftkv-20260302T000000Z.snap",
     ]
-    assert f"such as {tmp_path}/raftkv-20260302T000000Z.snap" in restore(tmp_path, tmp_path / "n1").stderr
+    assert f"such as {tmp_path}/raftkv-20260302T000000Z.snap" in run_restore(tmp_path, tmp_path / "n1").stderr

@@ -13,14 +13,14 @@ from raftkv.cli import output
 from raftkv.cli.coordination.health_check import BackgroundHealthChecker
 from raftkv.errors import NoQuorum
 from tests.support.api.node import RestNode
-from tests.support.cli.holders import WEB, leases_in
 from tests.support.cli.in_memory import FakeChildren
+from tests.support.cli.lock_holders import WEB, list_queued_leases
 from tests.support.cli.run_commands import run
 from tests.support.state_machine.encoded import encode_revoke
 from tests.support.virtual_time import MemoryLoop, advance
 from tests.support.waiting import until
 
-LISTED = "ID  ADDRESS  LEASE  META\n"
+LIST_HEADER = "ID  ADDRESS  LEASE  META\n"
 REGISTER = ("service", "register", "web", "h:80")
 
 
@@ -38,7 +38,7 @@ def test_registered_instance_is_listed_until_removed(node: RestNode) -> None:
     assert "it registers again" in result.stderr
     result = run(node, "service", "remove", "web", "i1")
     assert (result.exit_code, result.output) == (1, "Error: there is no instance i1 of web\n")
-    assert run(node, "service", "list", "web").output == LISTED
+    assert run(node, "service", "list", "web").output == LIST_HEADER
 
 
 def test_list_on_terminal_prints_table_without_interpreting_markup(
@@ -56,7 +56,7 @@ def test_instance_registered_with_existing_lease_is_removed_on_revoke(node: Rest
     result = run(node, "service", "register", "web", "h:80", "--lease", "7", "--output", "json")
     assert json.loads(result.output)["lease"] == 7
     assert run(node, "lease", "revoke", "7").exit_code == 0
-    assert leases_in(node, WEB) == []
+    assert list_queued_leases(node, WEB) == []
     assert run(node, "service", "register", "web", "h:80", "--lease", "7").exit_code == 1
 
 
@@ -65,16 +65,16 @@ def test_lost_lease_stops_command_unless_relist_is_set(
     node: RestNode, children: FakeChildren, relists: bool
 ) -> None:
     async def program() -> int:
-        assert leases_in(node, WEB) == [1]
+        assert list_queued_leases(node, WEB) == [1]
         await node.service.propose(encode_revoke(1))
-        await until(lambda: leases_in(node, WEB) == [2])
+        await until(lambda: list_queued_leases(node, WEB) == [2])
         return 7
 
     children.program = program
     result = run(node, *REGISTER, "--ttl", "500ms", *["--relist"] * relists, "--", "work")
     assert result.exit_code == (7 if relists else 1)
     assert ("lease 1 has ended, so the command was stopped" in result.stderr) != relists
-    assert (leases_in(node, WEB), len(node.service.machine.leases)) == ([], 0)
+    assert (list_queued_leases(node, WEB), len(node.service.machine.leases)) == ([], 0)
 
 
 def test_removed_instance_registers_again_while_command_runs(node: RestNode, children: FakeChildren) -> None:
@@ -82,14 +82,14 @@ def test_removed_instance_registers_again_while_command_runs(node: RestNode, chi
         async with AsyncClient(node.url, learn=False) as operator:
             assert (await operator.deregister("web", "i1")).deleted
         await advance(6000)
-        assert leases_in(node, WEB) == [1]
+        assert list_queued_leases(node, WEB) == [1]
         return 7
 
     children.program = program
     result = run(node, *REGISTER, "--id", "i1", "--ttl", "6s", "--", "work")
     assert result.exit_code == 7
     assert "removed or replaced" in result.stderr
-    assert leases_in(node, WEB) == []
+    assert list_queued_leases(node, WEB) == []
 
 
 def test_register_exits_4_without_quorum_and_3_on_unknown_outcome(node: RestNode) -> None:
@@ -172,7 +172,7 @@ def test_instance_is_registered_only_while_health_check_passes(
         assert node.store.revision == 0
         for check.is_healthy in (True, False, True, False):
             await advance(2_000)
-            assert len(leases_in(node, WEB)) == check.is_healthy
+            assert len(list_queued_leases(node, WEB)) == check.is_healthy
 
     children.program = program
     assert run(node, *REGISTER, "--check-command", "true", "--", "work").exit_code == 0

@@ -17,14 +17,14 @@ from raftkv.replica.interfaces import PeerView
 from tests.support.api.accounts import ROOT_TOKEN
 from tests.support.api.node import RestNode
 from tests.support.api.statuses import warnings_with
-from tests.support.cli.faults import CUT, DEAD_URL, HANG, FaultyNode, StartNode
-from tests.support.cli.reports import report
+from tests.support.cli.faults import CLOSE_BEFORE_EXECUTING, DEAD_URL, HANG, FaultyNode, StartNode
+from tests.support.cli.reports import make_status_report
 from tests.support.cli.run_commands import run, run_at
 from tests.support.virtual_time import MemoryLoop
 
-LEADER = report("n1", "leader", 3, "n1")
-FOLLOWER = report("n2", "follower", 3, "n1")
-WAITS = {"role": "bootstrapping", "waiting_for": {"n3": "connection refused"}}
+LEADER = make_status_report("n1", "leader", 3, "n1")
+FOLLOWER = make_status_report("n2", "follower", 3, "n1")
+BOOTSTRAPPING = {"role": "bootstrapping", "waiting_for": {"n3": "connection refused"}}
 NO_TLS = "this port expects TLS: use https:// instead of http:// in the endpoints"
 
 Reporting = Callable[..., str]
@@ -51,7 +51,7 @@ def reporting(start_node: StartNode, monkeypatch: pytest.MonkeyPatch) -> Reporti
 def test_table_has_row_per_node_including_unreachable_nodes(
     reporting: Reporting, start_node: StartNode
 ) -> None:
-    endpoints = f"{reporting(FOLLOWER, LEADER)},{start_node(CUT).url},{start_node(HANG).url},{DEAD_URL}"
+    endpoints = f"{reporting(FOLLOWER, LEADER)},{start_node(CLOSE_BEFORE_EXECUTING).url},{start_node(HANG).url},{DEAD_URL}"
     result = run_at(endpoints, "status")
     assert result.exit_code == 0
     rows = [line.split()[:2] for line in result.stdout.splitlines()]
@@ -80,8 +80,8 @@ def test_status_exits_0_if_only_client_cannot_reach_leader(reporting: Reporting)
 
 
 def test_bootstrapping_and_rejected_nodes_are_reported_with_reason(reporting: Reporting) -> None:
-    rejected = report("n4", "follower", 3, None) | {"rejected_by": {"n1": "older copy"}}
-    result = run_at(reporting(LEADER, WAITS | {"node": "n2"}, rejected), "status")
+    rejected = make_status_report("n4", "follower", 3, None) | {"rejected_by": {"n1": "older copy"}}
+    result = run_at(reporting(LEADER, BOOTSTRAPPING | {"node": "n2"}, rejected), "status")
     assert result.stderr.splitlines() == [
         "n2 is waiting for n3: connection refused",
         "n4 is rejected by n1: older copy",
@@ -114,7 +114,7 @@ def test_cluster_warning_is_shown_once_preferring_text_from_leader(reporting: Re
 
 
 def test_bootstrapping_cluster_is_not_reported_as_lost_majority(reporting: Reporting) -> None:
-    bootstrapping = WAITS | {"node": "n1"}
+    bootstrapping = BOOTSTRAPPING | {"node": "n1"}
     result = run_at(f"{reporting(bootstrapping)},{DEAD_URL}", "status")
     assert (result.exit_code, "no leader: the cluster isn't created yet" in result.stderr) == (4, True)
     result = run_at(reporting(bootstrapping, FOLLOWER | {"leader": None}), "status")
@@ -156,7 +156,7 @@ def test_missing_credentials_exit_1_with_token_file_hint(command_loop: MemoryLoo
     assert result.output.endswith(". To send a token, use --token-file\n")
 
 
-def with_peers(node: FaultyNode, own_url: str, *peer_urls: str | None) -> None:
+def set_peers(node: FaultyNode, own_url: str, *peer_urls: str | None) -> None:
     identity = {"url": own_url, "peer_address": "n2:9001", "cluster_id": "", "leader_url": None}
     node.service.status_report = FOLLOWER | identity
     node.service.peer_views = [
@@ -167,7 +167,7 @@ def with_peers(node: FaultyNode, own_url: str, *peer_urls: str | None) -> None:
 def test_discover_also_queries_advertised_peer_urls(reporting: Reporting, start_node: StartNode) -> None:
     """The first node isn't queried again at its own advertised URL."""
     follower = start_node()
-    with_peers(follower, "http://n2.example:8001", reporting(LEADER), None)
+    set_peers(follower, "http://n2.example:8001", reporting(LEADER), None)
     nodes = json.loads(run_at(follower.url, "status", "--discover", "--output", "json").stdout)
     assert [node["node"] for node in nodes] == ["n2", "n1"]
     assert len(json.loads(run_at(follower.url, "status", "--output", "json").stdout)) == 1
@@ -176,7 +176,7 @@ def test_discover_also_queries_advertised_peer_urls(reporting: Reporting, start_
 def test_discovery_skips_http_urls_when_https_endpoint_is_configured(start_node: StartNode) -> None:
     """Otherwise, credentials would be sent without TLS."""
     node = start_node()
-    with_peers(node, "http://a:1", "https://b:1")
+    set_peers(node, "http://a:1", "https://b:1")
     with Client([node.url, "https://c:1"], learn=False) as client:
         assert client.nodes.urls() == (node.url, "https://c:1", "https://b:1")
     with Client(node.url, learn=False) as client:

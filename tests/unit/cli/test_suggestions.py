@@ -18,7 +18,7 @@ from tests.support.cli.run_commands import run
 REFERENCE = Path(__file__).parents[3] / "docs/reference/cli.md"
 
 
-def error_of(line: str) -> str:
+def get_usage_error(line: str) -> str:
     result = CliRunner().invoke(main, shlex.split(line))
     assert result.exit_code == 2
     return result.stderr
@@ -57,7 +57,7 @@ def test_documented_equivalents_of_other_tools_commands_are_valid() -> None:
 )
 def test_usage_error_ends_with_hint(typed: str, hint: str) -> None:
     main.commands.clear()  # as in a new process
-    assert error_of(typed).endswith(f"{hint}\n")
+    assert get_usage_error(typed).endswith(f"{hint}\n")
 
 
 @pytest.mark.parametrize("line", ["list", "du", "delete", "delete --prefix", "export --prefix"])

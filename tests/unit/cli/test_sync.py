@@ -16,15 +16,15 @@ from click.testing import Result
 from raftkv import Client, Item, Put, Txn
 from raftkv.cli.coordination import environment
 from raftkv.errors import NoQuorum
-from tests.support.api.history import Store
+from tests.support.api.history import HistoryStore
 from tests.support.api.node import LIMITS, RestNode
-from tests.support.cli.faults import CUT, CUT_LATE, StartNode
+from tests.support.cli.faults import CLOSE_AFTER_EXECUTING, CLOSE_BEFORE_EXECUTING, StartNode
 from tests.support.cli.run_commands import run
-from tests.support.cli.shell import Shell, suggested
+from tests.support.cli.shell import CliShell, extract_suggested_command
 from tests.support.virtual_time import MemoryLoop
 
 sharded = pytest.mark.parametrize("shell", ["sharded"], indirect=True)
-both = pytest.mark.parametrize("shell", ["single", "sharded"], indirect=True)
+single_and_sharded = pytest.mark.parametrize("shell", ["single", "sharded"], indirect=True)
 
 # This prefix is in one shard.
 P = "{k}/"
@@ -35,32 +35,32 @@ NEW = {"same": "1", "changed": "2", "created": "2"}
 @pytest.fixture
 def shell(
     request: pytest.FixtureRequest, command_loop: MemoryLoop, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> Iterator[Shell]:
+) -> Iterator[CliShell]:
     monkeypatch.chdir(tmp_path)
     is_sharded = getattr(request, "param", None) == "sharded"
-    with closing(Store(command_loop, tmp_path, is_sharded=is_sharded)) as store:
+    with closing(HistoryStore(command_loop, tmp_path, is_sharded=is_sharded)) as store:
         store.move("g2")
-        yield Shell(store)
+        yield CliShell(store)
 
 
 def sync(
-    shell: Shell, values: dict[str, Any], options: str = "--yes", code: int = 0, prefix: str = P
+    shell: CliShell, values: dict[str, Any], options: str = "--yes", code: int = 0, prefix: str = P
 ) -> Result:
     Path("s.json").write_text(json.dumps(values), encoding="utf-8")
     shell.store.now_ms += 1000
     return shell.run(f"sync {prefix} s.json {options}", code=code)
 
 
-def items(shell: Shell, prefix: str = P) -> dict[str, Item]:
+def items(shell: CliShell, prefix: str = P) -> dict[str, Item]:
     with shell.client() as client:
         return {item.key.removeprefix(prefix): item for item in client.scan(prefix)}
 
 
-def values(shell: Shell, prefix: str = P) -> dict[str, str]:
+def values(shell: CliShell, prefix: str = P) -> dict[str, str]:
     return {name: item.text for name, item in items(shell, prefix).items()}
 
 
-def numbered(count: int, value: str = "1") -> dict[str, str]:
+def make_numbered_values(count: int, value: str = "1") -> dict[str, str]:
     return {f"{number:03}": value for number in range(count)}
 
 
@@ -79,19 +79,19 @@ def before_writing(monkeypatch: pytest.MonkeyPatch, action: Callable[[], object]
     monkeypatch.setattr(Client, "commit", commit_after_action)
 
 
-def on_question(monkeypatch: pytest.MonkeyPatch, action: Callable[[], object]) -> None:
+def on_confirmation_prompt(monkeypatch: pytest.MonkeyPatch, action: Callable[[], object]) -> None:
     monkeypatch.setattr("raftkv.cli.confirmation._is_stdin_terminal", lambda: True)
     monkeypatch.setattr(click, "confirm", lambda *_, **__: action())
 
 
-def log_in(shell: Shell, user: str, permission: str) -> None:
+def log_in(shell: CliShell, user: str, permission: str) -> None:
     shell.run(f"role set {user} {permission}")
     shell.run(f"user set {user} --role {user}")
     shell.token = shell.run(f"token create {user}").stdout.strip()
 
 
-@both
-def test_sync_writes_only_differences_at_single_revision(shell: Shell) -> None:
+@single_and_sharded
+def test_sync_writes_only_differences_at_single_revision(shell: CliShell) -> None:
     sync(shell, OLD)
     before = items(shell)
     assert "only --prune deletes" in sync(shell, NEW, "--yes --message why").stderr
@@ -103,7 +103,7 @@ def test_sync_writes_only_differences_at_single_revision(shell: Shell) -> None:
     assert items(shell) == after
 
 
-def test_dry_run_and_check_print_differences_without_writing(shell: Shell) -> None:
+def test_dry_run_and_check_print_differences_without_writing(shell: CliShell) -> None:
     sync(shell, OLD)
     for options, code in (("--dry-run", 0), ("--check", 1)):
         assert sync(shell, NEW, f"--prune --yes {options}", code).stdout.splitlines() == [
@@ -126,7 +126,7 @@ def test_dry_run_and_check_print_differences_without_writing(shell: Shell) -> No
     assert values(shell) == OLD
 
 
-def test_sync_writes_nothing_without_confirmation(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_sync_writes_nothing_without_confirmation(shell: CliShell, monkeypatch: pytest.MonkeyPatch) -> None:
     assert "add --yes" in sync(shell, NEW, "", 2).stderr
     shell.run(f"sync {P} s.json", "y\n", code=2)
     monkeypatch.setattr("raftkv.cli.confirmation._is_stdin_terminal", lambda: True)
@@ -137,7 +137,7 @@ def test_sync_writes_nothing_without_confirmation(shell: Shell, monkeypatch: pyt
 
 
 def test_bad_source_bad_prefix_or_prune_environment_variable_changes_nothing(
-    shell: Shell, monkeypatch: pytest.MonkeyPatch
+    shell: CliShell, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     sync(shell, OLD)
     before = items(shell, "")
@@ -151,7 +151,7 @@ def test_bad_source_bad_prefix_or_prune_environment_variable_changes_nothing(
     assert items(shell, "") == before
 
 
-def test_prune_keeps_leased_message_dot_and_out_of_prefix_keys(shell: Shell) -> None:
+def test_prune_keeps_leased_message_dot_and_out_of_prefix_keys(shell: CliShell) -> None:
     sync(shell, OLD, "--yes --message outer")
     sync(shell, {"a": "1"}, "--yes --message inner", prefix=f"{P}sub/")
     shell.store.set(f"{P}leased", "1", ttl="1h")
@@ -162,7 +162,7 @@ def test_prune_keeps_leased_message_dot_and_out_of_prefix_keys(shell: Shell) -> 
     assert {"{k}", "{k}0"} < values(shell, "").keys()
 
 
-def test_sync_message_does_not_overwrite_non_empty_value(shell: Shell) -> None:
+def test_sync_message_does_not_overwrite_non_empty_value(shell: CliShell) -> None:
     shell.store.set(P, "mine")
     assert "would replace the value" in sync(shell, NEW, "--yes --message why", 1).stderr
     assert values(shell) == {"": "mine"}
@@ -174,16 +174,16 @@ def test_sync_message_does_not_overwrite_non_empty_value(shell: Shell) -> None:
 
 
 @pytest.mark.parametrize("name", ["same", "changed", ""])
-def test_sync_fails_if_target_key_has_lease(shell: Shell, name: str) -> None:
+def test_sync_fails_if_target_key_has_lease(shell: CliShell, name: str) -> None:
     shell.store.set(P + name, "1", ttl="1h")
     assert "has a lease" in sync(shell, NEW, "--yes --message why", 1).stderr
     assert values(shell) == {name: "1"}
 
 
-@both
+@single_and_sharded
 @pytest.mark.parametrize("name", ["same", "changed", "surplus", "created", "zzz", ""])
 def test_concurrent_write_under_prefix_aborts_sync(
-    shell: Shell, monkeypatch: pytest.MonkeyPatch, name: str
+    shell: CliShell, monkeypatch: pytest.MonkeyPatch, name: str
 ) -> None:
     sync(shell, OLD)
     before_writing(monkeypatch, lambda: shell.store.set(P + name, "other"))
@@ -193,7 +193,7 @@ def test_concurrent_write_under_prefix_aborts_sync(
 
 @pytest.mark.parametrize("name", OLD)
 def test_concurrent_delete_under_prefix_aborts_sync(
-    shell: Shell, monkeypatch: pytest.MonkeyPatch, name: str
+    shell: CliShell, monkeypatch: pytest.MonkeyPatch, name: str
 ) -> None:
     sync(shell, OLD)
     before_writing(monkeypatch, lambda: shell.store.set(P + name, None))
@@ -202,24 +202,24 @@ def test_concurrent_delete_under_prefix_aborts_sync(
 
 
 def test_concurrent_write_outside_prefix_does_not_abort_sync(
-    shell: Shell, monkeypatch: pytest.MonkeyPatch
+    shell: CliShell, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    on_question(monkeypatch, lambda: shell.store.set("other", "1"))
+    on_confirmation_prompt(monkeypatch, lambda: shell.store.set("other", "1"))
     before_writing(monkeypatch, lambda: [shell.store.set(key, "1") for key in ("{k}", "{k}.", "{k}0")])
     sync(shell, NEW, "")
     assert values(shell) == NEW
 
 
 def test_small_change_to_large_prefix_applies_unless_key_is_deleted_concurrently(
-    shell: Shell, monkeypatch: pytest.MonkeyPatch
+    shell: CliShell, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with shell.client() as client:
-        client.batch([Put(P + name, value) for name, value in numbered(600).items()])
-    wanted = numbered(600) | {"598": "2", "new": "2"}
+        client.batch([Put(P + name, value) for name, value in make_numbered_values(600).items()])
+    wanted = make_numbered_values(600) | {"598": "2", "new": "2"}
 
     # Key 599 is unchanged, and its condition doesn't fit in the transaction. Key 598 changes, so it must have
     # a condition.
-    on_question(monkeypatch, lambda: shell.store.set(f"{P}599", None))
+    on_confirmation_prompt(monkeypatch, lambda: shell.store.set(f"{P}599", None))
     sync(shell, wanted, "", 1)
     before_writing(monkeypatch, lambda: shell.store.set(f"{P}598", None))
     sync(shell, wanted, "--yes", 1)
@@ -227,29 +227,31 @@ def test_small_change_to_large_prefix_applies_unless_key_is_deleted_concurrently
     assert values(shell) == wanted
 
 
-def test_sync_is_atomic_up_to_operation_limit_and_rejected_above(shell: Shell) -> None:
+def test_sync_is_atomic_up_to_operation_limit_and_rejected_above(shell: CliShell) -> None:
     max_keys = LIMITS.max_txn_operations - 1
-    assert "One transaction is impossible" in sync(shell, numbered(max_keys + 1), "--dry-run").stderr
-    assert "--non-atomic" in sync(shell, numbered(max_keys + 1), code=1).stderr
+    assert (
+        "One transaction is impossible" in sync(shell, make_numbered_values(max_keys + 1), "--dry-run").stderr
+    )
+    assert "--non-atomic" in sync(shell, make_numbered_values(max_keys + 1), code=1).stderr
     assert values(shell) == {}
-    sync(shell, numbered(max_keys))
+    sync(shell, make_numbered_values(max_keys))
     assert len({item.mod_revision for item in items(shell).values()}) == 1
 
 
-def test_sync_above_transaction_size_limit_requires_non_atomic_flag(shell: Shell) -> None:
-    wanted = numbered(50, "\x01" * 4000)
+def test_sync_above_transaction_size_limit_requires_non_atomic_flag(shell: CliShell) -> None:
+    wanted = make_numbered_values(50, "\x01" * 4000)
     assert "--non-atomic" in sync(shell, wanted, "--yes --keys-only", 1).stderr
     too_large = sync(shell, wanted | {"z": "x" * 5000}, "--yes --keys-only --non-atomic", 1)
     assert "Stopped after 0 of 51" in too_large.stderr
     assert values(shell) == {}
     done = sync(shell, wanted, "--yes --keys-only --non-atomic")
     assert values(shell) == wanted
-    shell.run(f"{suggested(done)} --yes")
+    shell.run(f"{extract_suggested_command(done)} --yes")
     assert values(shell) == {}
 
 
 @sharded
-def test_cross_shard_sync_requires_non_atomic_flag_and_can_be_undone(shell: Shell) -> None:
+def test_cross_shard_sync_requires_non_atomic_flag_and_can_be_undone(shell: CliShell) -> None:
     old = OLD | {"{k}": "1"}
     new = NEW | {"{k}": "2"}
     assert "different shards" in sync(shell, old, code=1, prefix="c/").stderr
@@ -263,26 +265,26 @@ def test_cross_shard_sync_requires_non_atomic_flag_and_can_be_undone(shell: Shel
     assert shell.lines("history --prefix c/ --limit 1")[1][5] == "c/later"
     shell.store.set("c/{k}/last", "1")
     assert shell.lines("history --prefix c/ --limit 1")[1][5] == "c/{k}/last"
-    shell.run(f"{suggested(done)} --yes")
+    shell.run(f"{extract_suggested_command(done)} --yes")
     assert values(shell, "c/") == old | {"later": "1", "{k}/last": "1"}
 
 
 @sharded
 def test_non_atomic_sync_stops_at_concurrently_changed_key(
-    shell: Shell, monkeypatch: pytest.MonkeyPatch
+    shell: CliShell, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     before_writing(monkeypatch, lambda: shell.store.set("c/001", "other"), skipped=1)
-    stopped = sync(shell, numbered(3), "--yes --non-atomic --message why", 1, "c/")
+    stopped = sync(shell, make_numbered_values(3), "--yes --non-atomic --message why", 1, "c/")
     assert "Stopped after 1 of 4" in stopped.stderr
     assert values(shell, "c/") == {"000": "1", "001": "other"}
     assert "and what others have changed" in stopped.stderr
-    shell.run(f"{suggested(stopped)} --yes")
+    shell.run(f"{extract_suggested_command(stopped)} --yes")
     assert values(shell, "c/") == {}
 
 
-@both
-def test_printed_undo_command_reverts_sync_but_keeps_later_writes(shell: Shell) -> None:
-    shell.run(f"{suggested(sync(shell, NEW))} --yes")
+@single_and_sharded
+def test_printed_undo_command_reverts_sync_but_keeps_later_writes(shell: CliShell) -> None:
+    shell.run(f"{extract_suggested_command(sync(shell, NEW))} --yes")
     assert values(shell) == {}
     first = sync(shell, OLD, "--yes --message one")
     second = json.loads(sync(shell, NEW, "--yes --prune --message two --output json").stdout)
@@ -290,7 +292,7 @@ def test_printed_undo_command_reverts_sync_but_keeps_later_writes(shell: Shell) 
     shell.run(f"{second['undo'].removeprefix('raftkv')} --yes")
     assert values(shell) == OLD | {"": "one", "later": "1"}
     shell.store.set(f"{P}same", "newer")
-    assert "skipped {k}/same" in shell.run(f"{suggested(first)} --yes", code=1).stdout
+    assert "skipped {k}/same" in shell.run(f"{extract_suggested_command(first)} --yes", code=1).stdout
 
 
 def test_sync_prints_notice_when_cluster_keeps_no_history(node: RestNode, tmp_path: Path) -> None:
@@ -299,13 +301,13 @@ def test_sync_prints_notice_when_cluster_keeps_no_history(node: RestNode, tmp_pa
 
 
 @sharded
-def test_single_shard_sync_succeeds_while_other_group_is_down(shell: Shell) -> None:
+def test_single_shard_sync_succeeds_while_other_group_is_down(shell: CliShell) -> None:
     shell.store.nodes[0].service.barrier_error = NoQuorum("the group is down")
-    assert suggested(sync(shell, NEW)).startswith("rollback")
+    assert extract_suggested_command(sync(shell, NEW)).startswith("rollback")
     assert values(shell) == NEW
 
 
-@pytest.mark.parametrize("fault", [CUT, CUT_LATE])
+@pytest.mark.parametrize("fault", [CLOSE_BEFORE_EXECUTING, CLOSE_AFTER_EXECUTING])
 def test_lost_response_exits_3_and_rerun_succeeds(
     start_node: StartNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, fault: str
 ) -> None:
@@ -316,16 +318,16 @@ def test_lost_response_exits_3_and_rerun_succeeds(
     assert (lost.exit_code, "safe to run the command again" in lost.stderr) == (3, True)
     node.fault = None
     again = run(node, "sync", "c/", str(tmp_path), "--yes")
-    assert (again.exit_code, "No differences" in again.stdout) == (0, fault == CUT_LATE)
+    assert (again.exit_code, "No differences" in again.stdout) == (0, fault == CLOSE_AFTER_EXECUTING)
 
 
-def test_sync_message_is_excluded_from_environment_variables(shell: Shell) -> None:
+def test_sync_message_is_excluded_from_environment_variables(shell: CliShell) -> None:
     sync(shell, {"host": "a"}, "--yes --message why", prefix="c/db/")
     assert environment._keys_to_env_vars(items(shell, ""), "c/") == {"DB_HOST": b"a"}
 
 
-@both
-def test_sync_needs_read_and_write_permission_only_on_prefix(shell: Shell) -> None:
+@single_and_sharded
+def test_sync_needs_read_and_write_permission_only_on_prefix(shell: CliShell) -> None:
     prefix = f"{P}app/"
     root = shell.token
     log_in(shell, "reader", f"read:{prefix}*")
@@ -345,12 +347,12 @@ def test_sync_needs_read_and_write_permission_only_on_prefix(shell: Shell) -> No
         "why",
     ]
     assert "by deploy: why" in shell.run(f"diff --prefix {prefix} --from 1h").stdout
-    shell.run(f"{suggested(done)} --yes")
+    shell.run(f"{extract_suggested_command(done)} --yes")
     assert values(shell) == {}
 
 
-@both
-def test_history_and_diff_show_user_and_sync_message_per_change(shell: Shell) -> None:
+@single_and_sharded
+def test_history_and_diff_show_user_and_sync_message_per_change(shell: CliShell) -> None:
     sync(shell, OLD, "--yes --message one")
     first = items(shell)[""].mod_revision
     sync(shell, NEW, "--yes --prune --message one")
@@ -390,7 +392,7 @@ def test_history_and_diff_show_user_and_sync_message_per_change(shell: Shell) ->
     assert [version["message"] for version in change["versions"]] == ["one"]
 
 
-def test_yaml_export_omits_leased_keys_and_syncs_back_without_differences(shell: Shell) -> None:
+def test_yaml_export_omits_leased_keys_and_syncs_back_without_differences(shell: CliShell) -> None:
     sync(shell, OLD, "--yes --message why")
     with shell.client() as client:
         client.put(f"{P}same/binary", b"\xff\0\n", content_type="image/png")
@@ -410,13 +412,13 @@ def test_yaml_export_omits_leased_keys_and_syncs_back_without_differences(shell:
         assert not shell.run(f"export --prefix {prefix} --format yaml", code=code).stdout
 
 
-@both
-def test_literal_content_type_is_diffed_exported_and_restored_by_undo(shell: Shell) -> None:
+@single_and_sharded
+def test_literal_content_type_is_diffed_exported_and_restored_by_undo(shell: CliShell) -> None:
     sync(shell, {"a": "false"})
     assert "content type: none -> text/x-sync-literal" in sync(shell, {"a": False}, "--check", 1).stdout
     sync(shell, {"a": False, "b": None})
     assert environment._keys_to_env_vars(items(shell, ""), P) == {"A": b"false", "B": b"null"}
-    undo = suggested(sync(shell, {"a": "false"}))
+    undo = extract_suggested_command(sync(shell, {"a": "false"}))
     assert items(shell)["a"].content_type is None
     shell.run(f"{undo} --yes")
     exported = shell.run(f"export --prefix {P} --format yaml")
@@ -426,7 +428,7 @@ def test_literal_content_type_is_diffed_exported_and_restored_by_undo(shell: She
 @pytest.mark.parametrize("other", [{"db": None}, {"db": {}}, {"db": {"Port": 1}}, {"DB": {"host": "a"}}])
 @pytest.mark.parametrize("step", [1, -1])
 def test_sync_requires_prune_if_leftover_keys_conflict_with_new_structure(
-    shell: Shell, other: Any, step: int
+    shell: CliShell, other: Any, step: int
 ) -> None:
     old, new = [{"db": {"port": 1}}, other][::step]
     sync(shell, old)

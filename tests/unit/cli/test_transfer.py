@@ -7,7 +7,7 @@ import json
 import pytest
 
 from raftkv.errors import BadRequest, NoQuorum, NoSuccessor, Outcome, TimedOut
-from tests.support.cli.faults import CUT, DEAD_URL, Fault, StartNode, page
+from tests.support.cli.faults import CLOSE_BEFORE_EXECUTING, DEAD_URL, Fault, StartNode, build_proxy_response
 from tests.support.cli.run_commands import run_at
 
 
@@ -41,7 +41,9 @@ def test_transfer_without_successor_exits_1_without_retry(start_node: StartNode)
     assert (run_at(node.url, "transfer").exit_code, len(node.requests)) == (1, 1)
 
 
-@pytest.mark.parametrize("fault", [TimedOut("n2 did not take over", outcome=Outcome.UNKNOWN), CUT], ids=str)
+@pytest.mark.parametrize(
+    "fault", [TimedOut("n2 did not take over", outcome=Outcome.UNKNOWN), CLOSE_BEFORE_EXECUTING], ids=str
+)
 def test_transfer_with_unknown_outcome_exits_3_without_failover(start_node: StartNode, fault: Fault) -> None:
     one = start_node(fault)
     two = start_node()
@@ -55,5 +57,5 @@ def test_transfer_with_unknown_outcome_exits_3_without_failover(start_node: Star
 
 
 def test_response_from_non_raftkv_server_exits_3_with_hint(start_node: StartNode) -> None:
-    result = run_at(start_node(page(200, b"<html>")).url, "transfer")
+    result = run_at(start_node(build_proxy_response(200, b"<html>")).url, "transfer")
     assert (result.exit_code, "may not be a raftkv node" in result.output) == (3, True)

@@ -14,15 +14,15 @@ import pytest
 
 from raftkv.state_machine.commands.cost import OPERATION_COST, RANGE_COST
 from tests.support.api.node import RestNode
-from tests.support.cli.faults import StartNode, answer
+from tests.support.cli.faults import StartNode, build_node_response
 from tests.support.cli.run_commands import run, run_at
 
-LOOSE = {"if": [{"key": "k", "value": "old"}], "then": [{"put": {"key": "k", "value": "new"}}]}
+SWAP_TXN = {"if": [{"key": "k", "value": "old"}], "then": [{"put": {"key": "k", "value": "new"}}]}
 
 
 def test_txn_exits_0_for_then_branch_and_1_for_else_branch(node: RestNode, tmp_path: Path) -> None:
     file = tmp_path / "swap.json"
-    file.write_text(json.dumps({**LOOSE, "else": [{"get": {"key": "k"}}, {"get": {"prefix": "none"}}]}))
+    file.write_text(json.dumps({**SWAP_TXN, "else": [{"get": {"key": "k"}}, {"get": {"prefix": "none"}}]}))
     assert run(node, "put", "k", "older").exit_code == 0
     else_result = run(node, "txn", str(file))
     assert else_result.stdout == "applied 'else' (revision 1)\nget: 1 found\n  k\tolder\nget: 0 found\n"
@@ -40,7 +40,7 @@ def test_omitted_results_print_reason_and_exit_3_only_for_batch(
     start_node: StartNode, command: str, exit_code: int
 ) -> None:
     response = {"revision": 7, "succeeded": True, "results": None, "detail": "the results were too large"}
-    node = start_node(answer(response))
+    node = start_node(build_node_response(response))
     result = run_at(node.url, command, "-", stdin="{}")
     assert (result.exit_code, result.stderr) == (exit_code, "the results were too large\n")
     assert "revision 7" in result.stdout

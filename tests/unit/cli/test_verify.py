@@ -11,12 +11,12 @@ from click.testing import CliRunner, Result
 from raftkv.cli import main
 from raftkv.verify import write_history
 from raftkv.verify.history import Cas, Operation, RecordedOutcome, WriteResult
-from tests.support.verify.histories import hopeless
+from tests.support.verify.histories import make_intractable_history
 from tests.support.verify.notation import get, put
 
 WRITE = put("c1", "a=1", 0, 1, 1)
-GOOD = [WRITE, get("c2", "a=1", 2, 3, 1, mod=1)]
-BAD = [WRITE, get("c2", "a", 2, 3, 0)]
+LINEARIZABLE = [WRITE, get("c2", "a=1", 2, 3, 1, mod=1)]
+NOT_LINEARIZABLE = [WRITE, get("c2", "a", 2, 3, 0)]
 
 
 def run(tmp_path: Path, history: list[Operation], *arguments: str) -> Result:
@@ -26,12 +26,12 @@ def run(tmp_path: Path, history: list[Operation], *arguments: str) -> Result:
 
 
 def test_linearizable_history_exits_0(tmp_path: Path) -> None:
-    result = run(tmp_path, GOOD)
+    result = run(tmp_path, LINEARIZABLE)
     assert (result.exit_code, result.stdout) == (0, "2 operations: linearizable\n")
 
 
 def test_non_linearizable_history_exits_1_and_marks_offending_operation(tmp_path: Path) -> None:
-    result = run(tmp_path, BAD)
+    result = run(tmp_path, NOT_LINEARIZABLE)
     assert result.exit_code == 1
     assert "! c2  get a    none @0" in result.stdout
     assert "history.jsonl: not linearizable" in result.stderr
@@ -39,15 +39,15 @@ def test_non_linearizable_history_exits_1_and_marks_offending_operation(tmp_path
 
 def test_html_report_is_written_only_for_non_linearizable_history(tmp_path: Path) -> None:
     target = tmp_path / "picture.html"
-    assert run(tmp_path, BAD, "--html", str(target)).exit_code == 1
+    assert run(tmp_path, NOT_LINEARIZABLE, "--html", str(target)).exit_code == 1
     assert target.read_text().startswith("<!doctype html>")
     target.unlink()
-    assert run(tmp_path, GOOD, "--html", str(target)).exit_code == 0
+    assert run(tmp_path, LINEARIZABLE, "--html", str(target)).exit_code == 0
     assert not target.exists()
 
 
 def test_checker_timeout_exits_1(tmp_path: Path) -> None:
-    result = run(tmp_path, hopeless(), "--timeout", "200ms", "--model", "register")
+    result = run(tmp_path, make_intractable_history(), "--timeout", "200ms", "--model", "register")
     assert result.exit_code == 1
     assert "no result within the time limit" in result.stderr
 
@@ -63,7 +63,7 @@ def test_history_with_cas_operation_requires_register_model(tmp_path: Path) -> N
 @pytest.mark.parametrize("line", ["{}", "nonsense", json.dumps({"client": "c", "op": "put"})])
 def test_malformed_history_line_exits_2_with_line_number(tmp_path: Path, line: str) -> None:
     path = tmp_path / "history.jsonl"
-    path.write_text("".join(write_history(GOOD)) + line)
+    path.write_text("".join(write_history(LINEARIZABLE)) + line)
     result = CliRunner().invoke(main, ["verify", str(path)])
     assert result.exit_code == 2
     assert "line 3: " in result.stderr
@@ -77,5 +77,5 @@ def test_missing_or_binary_history_file_exits_2(tmp_path: Path) -> None:
 
 
 def test_non_linearizable_history_from_stdin_exits_1() -> None:
-    result = CliRunner().invoke(main, ["verify", "-"], input="".join(write_history(BAD)))
+    result = CliRunner().invoke(main, ["verify", "-"], input="".join(write_history(NOT_LINEARIZABLE)))
     assert result.exit_code == 1

@@ -46,7 +46,7 @@ from raftkv.storage.identity import NodeIdentity, write_identity
 from raftkv.storage.startup import open_storage
 from tests.support.state_machine.encoded import (
     encode_as_user,
-    encode_batch_of,
+    encode_batch_command,
     encode_claim,
     encode_compact,
     encode_custom,
@@ -54,10 +54,10 @@ from tests.support.state_machine.encoded import (
     encode_delete_range,
     encode_get,
     encode_grant,
+    encode_idempotent,
     encode_increment,
     encode_keep_alive,
     encode_level,
-    encode_once,
     encode_put,
     encode_range,
     encode_revoke,
@@ -117,7 +117,7 @@ def test_dump_decodes_membership_entries_or_marks_them_unreadable(tmp_path: Path
     assert memberships == [["voters n1 n4", "outgoing n1", "address n4 h:1"], None]
 
 
-def damage(directory: Path, needle: bytes) -> None:
+def corrupt_segment(directory: Path, needle: bytes) -> None:
     (segment,) = directory.glob("wal-*.log")
     raw = bytearray(segment.read_bytes())
     raw[raw.index(needle)] ^= 1
@@ -169,12 +169,12 @@ def test_every_command_type_has_dump_format() -> None:
         encode_claim(b"a", b"b", 7): "claim a to b lease=7",
         encode_increment(b"n", 5): "increment n by=5",
         txn: "txn if 1 comparison then [put b (1 B); get c]",
-        encode_batch_of([encode_delete(b"a")] * 5): (
+        encode_batch_command([encode_delete(b"a")] * 5): (
             "batch [delete a; delete a; delete a; delete a; and 1 more]"
         ),
-        encode_once("token", b"f", encode_delete(b"a")): "once: delete a",
+        encode_idempotent("token", b"f", encode_delete(b"a")): "once: delete a",
         encode_as_user("shop", encode_delete(b"a")): "as shop: delete a",
-        encode_once(format_sequenced_key("0" * 32, 2, 1), b"f", encode_get(b"a")): "once: get a",
+        encode_idempotent(format_sequenced_key("0" * 32, 2, 1), b"f", encode_get(b"a")): "once: get a",
         encode_delete(b"a"): "delete a",
         encode_get(b"a"): "get a",
         encode_grant(5000): "grant ttl_ms=5000",
@@ -216,7 +216,7 @@ def test_verify_json_reports_node_entry_count_and_no_corruption(directory: Path)
 
 
 def test_verify_and_dump_exit_1_and_name_corrupt_segment(directory: Path) -> None:
-    damage(directory, b"hello")
+    corrupt_segment(directory, b"hello")
     (segment,) = directory.glob("wal-*.log")
     result = run("verify", directory)
     assert result.exit_code == 1, result.output

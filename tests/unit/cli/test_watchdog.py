@@ -13,7 +13,7 @@ import pytest
 from raftkv.cli.coordination import child, watchdog
 
 
-def signals_of(
+def run_watchdog(
     patch: pytest.MonkeyPatch,
     inputs: dict[float, bytes],
     *,
@@ -70,21 +70,21 @@ def signals_of(
 def test_process_group_is_killed_before_lease_expiry_or_immediately_on_loss(
     monkeypatch: pytest.MonkeyPatch, later: dict[float, bytes], expected: list[tuple[str, int]]
 ) -> None:
-    assert signals_of(monkeypatch, {0: b"group 7\nuntil 60\n"} | later) == expected
+    assert run_watchdog(monkeypatch, {0: b"group 7\nuntil 60\n"} | later) == expected
 
 
 def test_process_group_that_exits_on_sigterm_gets_no_sigkill(monkeypatch: pytest.MonkeyPatch) -> None:
-    assert signals_of(monkeypatch, {0: b"group 7\nuntil 60\n"}, obeys=True) == [("SIGTERM", 40)]
+    assert run_watchdog(monkeypatch, {0: b"group 7\nuntil 60\n"}, obeys=True) == [("SIGTERM", 40)]
 
 
 def test_remaining_processes_get_sigterm_after_group_leader_exits(monkeypatch: pytest.MonkeyPatch) -> None:
-    sent = signals_of(monkeypatch, {0: b"group 7\nuntil 60\n"}, first_obeys=True)
+    sent = run_watchdog(monkeypatch, {0: b"group 7\nuntil 60\n"}, first_obeys=True)
     assert sent == [("SIGTERM", 40), ("SIGTERM", 40), ("SIGKILL", 57)]
 
 
 def test_watchdog_paused_past_deadline_sends_sigkill_immediately(monkeypatch: pytest.MonkeyPatch) -> None:
     """On Linux, the ``select`` timeout doesn't advance during SIGSTOP or ``docker pause``."""
-    assert signals_of(monkeypatch, {0: b"group 7\nuntil 60\n"}, pause_s=100) == [("SIGKILL", 100)]
+    assert run_watchdog(monkeypatch, {0: b"group 7\nuntil 60\n"}, pause_s=100) == [("SIGKILL", 100)]
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="The clocks have other names elsewhere")

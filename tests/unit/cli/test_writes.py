@@ -22,24 +22,24 @@ from raftkv.errors import (
 )
 from tests.support.api.node import RestNode
 from tests.support.cli.faults import (
-    CUT,
-    CUT_LATE,
+    CLOSE_AFTER_EXECUTING,
+    CLOSE_BEFORE_EXECUTING,
     DEAD_URL,
     GARBAGE,
-    HALF,
     HANG,
     OTHER_DEAD_URL,
+    TRUNCATE_RESPONSE,
     Fault,
     FaultyNode,
     StartNode,
-    page,
+    build_proxy_response,
 )
 from tests.support.cli.run_commands import run, run_at
 
 NO_LEADER = NoQuorum("no leader in 2000 ms")
-LEFT = NoQuorum("forwarded, then the leader was lost", outcome=Outcome.UNKNOWN)
-LATE = TimedOut("no answer in time", outcome=Outcome.UNKNOWN)
-BAD_GATEWAY = page(502, b"<html>bad gateway</html>")
+LEADER_LOST = NoQuorum("forwarded, then the leader was lost", outcome=Outcome.UNKNOWN)
+TIMED_OUT = TimedOut("no answer in time", outcome=Outcome.UNKNOWN)
+BAD_GATEWAY = build_proxy_response(502, b"<html>bad gateway</html>")
 
 each_write = pytest.mark.parametrize("write", [("put", "k", "v"), ("delete", "k")], ids=["put", "delete"])
 
@@ -86,8 +86,21 @@ def test_unapplied_write_is_retried_on_next_node_after_transient_error(
 
 
 AMBIGUOUS = [
-    *(CUT, CUT_LATE, HALF, GARBAGE, HANG, LEFT, LATE, RuntimeError("a mistake")),
-    *(BAD_GATEWAY, page(503, b"<html>unavailable</html>"), page(200, b"<html>hello</html>")),
+    *(
+        CLOSE_BEFORE_EXECUTING,
+        CLOSE_AFTER_EXECUTING,
+        TRUNCATE_RESPONSE,
+        GARBAGE,
+        HANG,
+        LEADER_LOST,
+        TIMED_OUT,
+        RuntimeError("a mistake"),
+    ),
+    *(
+        BAD_GATEWAY,
+        build_proxy_response(503, b"<html>unavailable</html>"),
+        build_proxy_response(200, b"<html>hello</html>"),
+    ),
 ]
 
 
@@ -104,7 +117,11 @@ def test_write_with_unknown_outcome_exits_3_and_is_not_retried(
     assert (len(one.requests), two.requests) == (1, [])
 
 
-@pytest.mark.parametrize("fault", [page(200, b"hello"), page(404, b"?"), BAD_GATEWAY, GARBAGE, HANG], ids=str)
+@pytest.mark.parametrize(
+    "fault",
+    [build_proxy_response(200, b"hello"), build_proxy_response(404, b"?"), BAD_GATEWAY, GARBAGE, HANG],
+    ids=str,
+)
 def test_write_skips_endpoint_that_fails_cluster_probe(start_node: StartNode, fault: Fault) -> None:
     non_node = start_node(fault)
     without_leader = start_node(NO_LEADER)
@@ -116,7 +133,7 @@ def test_write_skips_endpoint_that_fails_cluster_probe(start_node: StartNode, fa
 
 
 def test_write_exits_4_if_no_endpoint_is_live_raftkv_node(start_node: StartNode) -> None:
-    non_node = start_node(page(404, b"?"))
+    non_node = start_node(build_proxy_response(404, b"?"))
     non_node.passes_reads = False
     result = run_at(f"{non_node.url},{DEAD_URL}", "put", "k", "v")
     assert (result.exit_code, "HTTP status 404" in result.stderr) == (4, True)
@@ -170,7 +187,9 @@ def test_timeout_sent_to_node_is_shorter_than_client_timeout(start_node: StartNo
         assert 1_500 <= int(node.requests[0].split("timeout=")[1].removesuffix("ms")) <= 1_600
 
 
-@pytest.mark.parametrize("fault", [CUT, CUT_LATE, LEFT, LATE, BAD_GATEWAY], ids=str)
+@pytest.mark.parametrize(
+    "fault", [CLOSE_BEFORE_EXECUTING, CLOSE_AFTER_EXECUTING, LEADER_LOST, TIMED_OUT, BAD_GATEWAY], ids=str
+)
 @each_write
 def test_idempotency_key_enables_failover_after_unknown_outcome(
     start_node: StartNode, fault: Fault, write: tuple[str, ...]
@@ -181,9 +200,11 @@ def test_idempotency_key_enables_failover_after_unknown_outcome(
     assert len(one.requests) == len(two.requests) == 1
 
 
-@pytest.mark.parametrize("last", [NO_LEADER, QuotaExceeded("full"), LATE, DEAD_URL], ids=str)
+@pytest.mark.parametrize("last", [NO_LEADER, QuotaExceeded("full"), TIMED_OUT, DEAD_URL], ids=str)
 def test_write_exits_3_if_retries_cannot_resolve_unknown_outcome(start_node: StartNode, last: Fault) -> None:
-    endpoints = f"{start_node(CUT_LATE).url},{last if last == DEAD_URL else start_node(last).url}"
+    endpoints = (
+        f"{start_node(CLOSE_AFTER_EXECUTING).url},{last if last == DEAD_URL else start_node(last).url}"
+    )
     assert run_at(endpoints, "put", "k", "v", "--idempotency-key", "t", "--timeout", "1s").exit_code == 3
 
 

@@ -15,7 +15,7 @@ from raftkv.client.recipes.queues import worker_lease
 from raftkv.client.runtime import suspends
 from tests.support.api.node import RestNode
 from tests.support.client.account import account  # noqa: F401
-from tests.support.client.node import ROOMY_LIMITS, passing_time
+from tests.support.client.node import REALISTIC_LIMITS, running_cluster_clock
 from tests.support.virtual_time import MemoryLoop
 from tests.support.waiting import DEADLINE_S
 
@@ -45,7 +45,7 @@ def clock(loop: MemoryLoop, monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
 async def node(loop: MemoryLoop) -> AsyncIterator[RestNode]:
     # Lease timers run forever, so the loop can't detect a hung test.
     loop.world.call_later(DEADLINE_S * 1000, lambda: pytest.fail(f"It still waits after {DEADLINE_S:g} s"))
-    async with RestNode(loop, ROOMY_LIMITS) as node, passing_time(node.service):
+    async with RestNode(loop, REALISTIC_LIMITS) as node, running_cluster_clock(node.service):
         yield node
 
 

@@ -98,20 +98,20 @@ PROGRAMS: dict[str, Program] = {
 }
 
 
-async def by_a_scope(work: Callable[[], Awaitable[object]]) -> None:
+async def cancel_via_scope(work: Callable[[], Awaitable[object]]) -> None:
     with anyio.move_on_after(2) as scope:
         await work()
     assert scope.cancelled_caught
 
 
-async def by_a_task_group(work: Callable[[], Awaitable[object]]) -> None:
+async def cancel_via_task_group(work: Callable[[], Awaitable[object]]) -> None:
     async with anyio.create_task_group() as group:
         group.start_soon(work)
         await asyncio.sleep(2)
         group.cancel_scope.cancel()
 
 
-async def at_each_await(work: Callable[[], Awaitable[object]]) -> None:
+async def cancel_at_each_await(work: Callable[[], Awaitable[object]]) -> None:
     task = asyncio.ensure_future(work())
     await asyncio.sleep(2)
     while task.cancel():  # noqa: ASYNC110 - each pass cancels the task again
@@ -120,10 +120,12 @@ async def at_each_await(work: Callable[[], Awaitable[object]]) -> None:
 
 
 for_programs = pytest.mark.parametrize("program", PROGRAMS.values(), ids=list(PROGRAMS))
-for_cancellations = pytest.mark.parametrize("cancel", [by_a_scope, by_a_task_group, at_each_await])
+for_cancellations = pytest.mark.parametrize(
+    "cancel", [cancel_via_scope, cancel_via_task_group, cancel_at_each_await]
+)
 
 
-async def held(client: AsyncClient) -> list[object]:
+async def list_held_resources(client: AsyncClient) -> list[object]:
     keys = [
         key for lease_info in await client.leases() for key in (await client.lease(lease_info.lease)).keys
     ]
@@ -134,7 +136,7 @@ async def held(client: AsyncClient) -> list[object]:
     return [*entries, *(key for key in keys if not key.endswith("/window") and "/workers/" not in key)]
 
 
-async def with_own_client(node: RestNode, program: Program) -> None:
+async def run_with_new_client(node: RestNode, program: Program) -> None:
     async with AsyncClient(node.url, learn=False) as client:
         await program(client)
 
@@ -146,10 +148,10 @@ async def test_cancelled_recipe_releases_all_held_resources(
 ) -> None:
     cancelling = asyncio.ensure_future(cancel(partial(program, client)))
     await asyncio.sleep(1.5)
-    assert await held(client)
+    assert await list_held_resources(client)
     await cancelling
     await asyncio.sleep(0.5)
-    assert not await held(client)
+    assert not await list_held_resources(client)
 
 
 @for_programs
@@ -165,7 +167,7 @@ async def test_cancelled_client_block_releases_resources_and_closes_client(
 
     await cancel(run)
     await asyncio.sleep(0.5)
-    assert not await held(client)
+    assert not await list_held_resources(client)
     with pytest.raises(RuntimeError, match="closed"):
         await task_client.get("key")
 
@@ -175,12 +177,12 @@ async def test_resources_are_released_before_cancelled_scope_exits(
     node: RestNode, client: AsyncClient, program: Program
 ) -> None:
     before = asyncio.all_tasks()
-    await by_a_scope(partial(with_own_client, node, program))
+    await cancel_via_scope(partial(run_with_new_client, node, program))
 
     # ``asyncio.run`` cancels the remaining tasks like this when it exits.
     for task in asyncio.all_tasks() - before:
         task.cancel()
-    assert not await held(client)
+    assert not await list_held_resources(client)
 
 
 @for_cancellations
@@ -199,7 +201,7 @@ async def test_cancelled_queue_get_leaves_no_claim_or_lease(client: AsyncClient,
     await cancel(queue.get)
     await queue.put("value")
     await asyncio.sleep(0.5)
-    assert not await held(client)
+    assert not await list_held_resources(client)
     await asyncio.sleep(5)
     assert (len(await client.leases()), (await queue.get()).attempt) == (0, 1)
 
@@ -241,7 +243,7 @@ async def test_client_can_be_reopened_while_still_closing(node: RestNode) -> Non
         await asyncio.sleep(10)
 
     leading = asyncio.ensure_future(client.run_as_leader("name", slow_work, ttl=TTL_S))
-    await at_each_await(run)
+    await cancel_at_each_await(run)
     async with client:
         await leading
         await asyncio.sleep(1)

@@ -12,10 +12,10 @@ from raftkv import AsyncClient, BadRequest
 from raftkv.client.http.credentials import Credentials
 
 TOKEN = "0123456789abcdef0123"
-OTHER = "3210fedcba9876543210"
+OTHER_TOKEN = "3210fedcba9876543210"
 
 
-def sent(credentials: Credentials) -> str | None:
+def get_auth_header(credentials: Credentials) -> str | None:
     return credentials.get_headers().get("Authorization")
 
 
@@ -23,15 +23,18 @@ def test_arguments_override_token_variable_which_overrides_token_file(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     file = tmp_path / "token"
-    file.write_text(f"{OTHER}\n")
-    assert sent(Credentials()) is None
+    file.write_text(f"{OTHER_TOKEN}\n")
+    assert get_auth_header(Credentials()) is None
     monkeypatch.setenv("RAFTKV_TOKEN_FILE", str(file))
-    assert sent(Credentials()) == f"Bearer {OTHER}"
+    assert get_auth_header(Credentials()) == f"Bearer {OTHER_TOKEN}"
     monkeypatch.setenv("RAFTKV_TOKEN", TOKEN)
-    assert sent(Credentials()) == f"Bearer {TOKEN}"
-    assert sent(Credentials("mine\n")) == "Bearer mine", "a file's text ends with a newline"
-    assert sent(Credentials("")) is None
-    assert sent(Credentials(user="ä", password="b:c")) == f"Basic {b64encode('ä:b:c'.encode()).decode()}"
+    assert get_auth_header(Credentials()) == f"Bearer {TOKEN}"
+    assert get_auth_header(Credentials("mine\n")) == "Bearer mine", "a file's text ends with a newline"
+    assert get_auth_header(Credentials("")) is None
+    assert (
+        get_auth_header(Credentials(user="ä", password="b:c"))
+        == f"Basic {b64encode('ä:b:c'.encode()).decode()}"
+    )
 
 
 def test_token_file_is_reloaded_after_replacement(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
@@ -41,12 +44,12 @@ def test_token_file_is_reloaded_after_replacement(monkeypatch: pytest.MonkeyPatc
     with pytest.raises(BadRequest, match=f"cannot read the token in {file}: No such file"):
         credentials.get_headers()
     file.write_text(TOKEN)
-    assert sent(credentials) == f"Bearer {TOKEN}"
+    assert get_auth_header(credentials) == f"Bearer {TOKEN}"
     file.unlink()
-    assert sent(credentials) == f"Bearer {TOKEN}", "it is being replaced"
+    assert get_auth_header(credentials) == f"Bearer {TOKEN}", "it is being replaced"
     # Change the size too, because many kernels give the same mtime to writes a few milliseconds apart.
-    file.write_text(f"{OTHER}\n")
-    assert sent(credentials) == f"Bearer {OTHER}"
+    file.write_text(f"{OTHER_TOKEN}\n")
+    assert get_auth_header(credentials) == f"Bearer {OTHER_TOKEN}"
 
 
 @pytest.mark.parametrize("given", [(None, "a", None), (None, None, "b"), (TOKEN, "a", "b")])
@@ -59,7 +62,9 @@ def test_incomplete_or_conflicting_credentials_raise_value_error(
 
 def test_client_copy_keeps_credentials_and_repr_hides_password() -> None:
     client = AsyncClient("http://127.0.0.1:1", user="ada", password="secret")
-    assert sent(copy.copy(client)._executor.credentials) == sent(client._executor.credentials)
+    assert get_auth_header(copy.copy(client)._executor.credentials) == get_auth_header(
+        client._executor.credentials
+    )
     assert "secret" not in repr(client)
 
 
@@ -70,10 +75,10 @@ def test_derived_client_keeps_previous_token_as_fallback_after_rotation(
     (file := tmp_path / "token").write_text(TOKEN)
     monkeypatch.setenv("RAFTKV_TOKEN_FILE", str(file))
     client = AsyncClient("http://127.0.0.1:1")
-    assert sent(client.with_endpoints("a:1")._executor.credentials) == f"Bearer {TOKEN}"
-    file.write_text(f"{OTHER}\n")
+    assert get_auth_header(client.with_endpoints("a:1")._executor.credentials) == f"Bearer {TOKEN}"
+    file.write_text(f"{OTHER_TOKEN}\n")
     tried = [
         headers["Authorization"].split()[1]
         for headers in client.with_endpoints("a:1")._executor.credentials.iter_fallback_headers()
     ]
-    assert tried == [OTHER, TOKEN, OTHER]
+    assert tried == [OTHER_TOKEN, TOKEN, OTHER_TOKEN]

@@ -98,11 +98,11 @@ def day_forms(before: date, named: date) -> dict[str, Callable[[date], bool]]:
     }
 
 
-def shown_at(zone: ZoneInfo, instant: int) -> datetime:
+def to_local(zone: ZoneInfo, instant: int) -> datetime:
     return datetime.fromtimestamp(instant, zone).replace(tzinfo=None)
 
 
-def changes(zone: ZoneInfo, years: range) -> Iterator[int]:
+def find_clock_changes(zone: ZoneInfo, years: range) -> Iterator[int]:
     def offset(instant: int) -> timedelta | None:
         return datetime.fromtimestamp(instant, zone).utcoffset()
 
@@ -113,16 +113,16 @@ def changes(zone: ZoneInfo, years: range) -> Iterator[int]:
             yield low + bisect_left(range(low, high), True, key=lambda instant: offset(instant) != before)
 
 
-def check(zone: ZoneInfo, change: int) -> None:
+def check_against_model(zone: ZoneInfo, change: int) -> None:
     # For each minute: its timestamp, its local time, and the local times that are first reached in it.
     minutes = []
-    reached = shown_at(zone, change - WINDOW_S) - MINUTE
+    reached = to_local(zone, change - WINDOW_S) - MINUTE
     for instant in range(change - WINDOW_S, change + WINDOW_S, 60):
-        local = shown_at(zone, instant)
+        local = to_local(zone, instant)
         new = [reached + MINUTE * count for count in range(1, (local - reached) // MINUTE + 1)]
         minutes.append((instant, local, new))
         reached = max(reached, local)
-    named = shown_at(zone, change + 3600).date()
+    named = to_local(zone, change + 3600).date()
     forms = day_forms(named - timedelta(1), named)
     expressions = {f"{times.text} {text}": (times, forms[text]) for times in TIMES for text in forms} | NAMES
     for expression, (times, is_day) in expressions.items():
@@ -157,9 +157,9 @@ def check(zone: ZoneInfo, change: int) -> None:
     ],
 )
 def test_due_times_match_reference_model_at_both_dst_transitions(name: str, year: int) -> None:
-    first, second = changes(ZoneInfo(name), range(year, year + 1))
-    check(ZoneInfo(name), first)
-    check(ZoneInfo(name), second)
+    first, second = find_clock_changes(ZoneInfo(name), range(year, year + 1))
+    check_against_model(ZoneInfo(name), first)
+    check_against_model(ZoneInfo(name), second)
 
 
 @pytest.mark.deep
@@ -171,17 +171,17 @@ def test_due_times_match_reference_model_for_every_kind_of_clock_change() -> Non
     """
     kinds = {}
     for zone in map(ZoneInfo, sorted(available_timezones())):
-        for change in changes(zone, range(2010, 2036)):
-            before = shown_at(zone, change - 60)
-            after = shown_at(zone, change)
-            is_new_month = shown_at(zone, change - WINDOW_S).month != shown_at(zone, change + WINDOW_S).month
+        for change in find_clock_changes(zone, range(2010, 2036)):
+            before = to_local(zone, change - 60)
+            after = to_local(zone, change)
+            is_new_month = to_local(zone, change - WINDOW_S).month != to_local(zone, change + WINDOW_S).month
             kinds[before.time(), after - before, is_new_month] = zone, change
     assert len(kinds) > 20
     for zone, change in kinds.values():
-        check(zone, change)
+        check_against_model(zone, change)
 
 
-def field_of(values: range) -> st.SearchStrategy[str]:
+def field_strategy(values: range) -> st.SearchStrategy[str]:
     number = st.sampled_from(values)
     lists = st.lists(number, min_size=1, max_size=3).map(lambda chosen: ",".join(map(str, chosen)))
     return st.one_of(
@@ -192,8 +192,8 @@ def field_of(values: range) -> st.SearchStrategy[str]:
 @given(
     name=st.sampled_from(ZONES),
     year=st.integers(2010, 2035),
-    minute=field_of(MINUTES),
-    hour=field_of(range(4)) | field_of(HOURS),
+    minute=field_strategy(MINUTES),
+    hour=field_strategy(range(4)) | field_strategy(HOURS),
     offset_s=st.integers(-WINDOW_S, WINDOW_S),
 )
 @example(name="Europe/Berlin", year=2027, minute="30", hour="2", offset_s=-WINDOW_S)
@@ -201,7 +201,7 @@ def test_zero_seconds_field_is_equivalent_to_five_field_expression(
     name: str, year: int, minute: str, hour: str, offset_s: int
 ) -> None:
     five, six = (CronExpression(f"{second}{minute} {hour} * * *", name) for second in ("", "0 "))
-    for change in changes(ZoneInfo(name), range(year, year + 1)):
+    for change in find_clock_changes(ZoneInfo(name), range(year, year + 1)):
         instant: float = change + offset_s
         for _ in range(3):
             assert six.next_due_after(instant) == five.next_due_after(instant)

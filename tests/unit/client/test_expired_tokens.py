@@ -19,13 +19,13 @@ async def test_view_and_watch_resume_after_expired_token_is_replaced(
     async with account.client() as client, client.view("k") as view, client.watch(prefix="k") as watch:
         event = asyncio.ensure_future(anext(aiter(watch)))
         await asyncio.sleep(1)
-        await account.expire()
+        await account.revoke_token()
         await account.admin.put("k", "new")
         await asyncio.sleep(30)
         assert (view["k"].text, view.is_current, event.done()) == ("old", False, False)
         with pytest.raises(Unauthenticated):
             await client.get("k")
-        await account.renew()
+        await account.renew_token()
         await asyncio.sleep(11)
         assert (view["k"].text, view.is_current, event.result().item.text) == ("new", True, "new")
     assert [record.levelname for record in caplog.records if "credentials" in record.message] == [
@@ -38,7 +38,7 @@ async def test_watch_with_expired_token_raises_unauthenticated_within_patience_l
     account: Account,
 ) -> None:
     async with account.client() as client, client.watch(prefix="k", patience=5) as watch:
-        await account.expire()
+        await account.revoke_token()
         async with asyncio.timeout(6):
             with pytest.raises(Unauthenticated):
                 await anext(aiter(watch))
@@ -66,10 +66,10 @@ async def test_lease_based_recipes_are_lost_on_token_expiry_and_recover_with_new
         work = client.run_as_leader("boss", lead, ttl=3), follow_partitions()
         tasks = [asyncio.create_task(coroutine) for coroutine in work]
         await asyncio.sleep(1)
-        await account.expire()
+        await account.revoke_token()
         await asyncio.sleep(6)
         assert (terms[-1].lost, registration.listed, len(partitions.owned)) == (True, False, 0)
-        await account.renew()
+        await account.renew_token()
         await asyncio.sleep(12)
         assert (terms[-1].lost, registration.listed, len(partitions.owned)) == (False, True, 2)
         for task in tasks:
@@ -78,7 +78,7 @@ async def test_lease_based_recipes_are_lost_on_token_expiry_and_recover_with_new
 
 
 async def test_token_invalid_at_startup_raises_immediately(account: Account) -> None:
-    await account.expire()
+    await account.revoke_token()
     async with account.client() as client, asyncio.timeout(1):
         for call in (client.view("k").start, lambda: client.run_as_leader("boss", asyncio.sleep)):
             with pytest.raises(Unauthenticated):
@@ -95,8 +95,8 @@ async def test_standby_candidate_survives_token_expiry_and_becomes_leader(accoun
         async with account.admin.campaign("boss"):
             standby = asyncio.create_task(client.run_as_leader("boss", lead, ttl=3))
             await asyncio.sleep(1)
-            await account.expire()
+            await account.revoke_token()
             await asyncio.sleep(10)
-        await account.renew()
+        await account.renew_token()
         await asyncio.wait_for(led.wait(), 15)
     await standby

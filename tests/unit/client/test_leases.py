@@ -15,15 +15,22 @@ from raftkv.client.recipes.locks import AsyncLock
 from raftkv.client.results import DeleteResult, LeaseInfo
 from raftkv.client.retry_state import RetryState
 from raftkv.client.runtime.event_loop import EventLoopRuntime
-from tests.support.client.stub import HANGS, LOST, Answer, Slow, Stub, problem
+from tests.support.client.stub import (
+    CONNECTION_LOST,
+    HANGS,
+    SlowResponse,
+    StubNode,
+    StubResponse,
+    make_problem,
+)
 from tests.support.virtual_time import advance
 from tests.support.waiting import DEADLINE_S
 
-GRANTED = Answer({"lease": 7, "ttl_ms": 300, "revision": 1}, 201)
-LONG = Answer({"lease": 7, "ttl_ms": 60_000, "revision": 1}, 201)
-KEPT = Answer({"lease": 7, "ttl_ms": 300})
-LOCKED = Answer({"name": "l", "lease": 7, "fencing_token": 3, "key": "x"})
-REVOKED = Answer({"deleted": 1, "revision": 5})
+GRANTED = StubResponse({"lease": 7, "ttl_ms": 300, "revision": 1}, 201)
+GRANTED_LONG = StubResponse({"lease": 7, "ttl_ms": 60_000, "revision": 1}, 201)
+RENEWED = StubResponse({"lease": 7, "ttl_ms": 300})
+LOCKED = StubResponse({"name": "l", "lease": 7, "fencing_token": 3, "key": "x"})
+REVOKED = StubResponse({"deleted": 1, "revision": 5})
 
 
 async def hold_until_lost(held: AsyncKeptLease | AsyncLock, error: Exception | None = None) -> None:
@@ -38,7 +45,10 @@ async def hold_until_lost(held: AsyncKeptLease | AsyncLock, error: Exception | N
 
 
 async def test_lease_is_renewed_inside_block_and_revoked_on_exit() -> None:
-    async with Stub([GRANTED, KEPT, KEPT, KEPT, REVOKED]) as node, AsyncClient(node.url) as client:
+    async with (
+        StubNode([GRANTED, RENEWED, RENEWED, RENEWED, REVOKED]) as node,
+        AsyncClient(node.url) as client,
+    ):
         async with asyncio.timeout(DEADLINE_S), client.kept_lease(0.3) as lease:
             while len(node.requests) < 4:
                 lease.check()
@@ -52,27 +62,30 @@ async def test_lease_is_renewed_inside_block_and_revoked_on_exit() -> None:
 
 
 async def test_no_such_lease_response_loses_lease_without_retry_or_revoke() -> None:
-    gone = problem(404, "no_such_lease")
-    async with Stub([GRANTED, gone]) as node, AsyncClient(node.url) as client:
+    gone = make_problem(404, "no_such_lease")
+    async with StubNode([GRANTED, gone]) as node, AsyncClient(node.url) as client:
         with pytest.raises(LeaseLost):
             await hold_until_lost(client.kept_lease(0.3))
         assert len(node.requests) == 2  # there is no lease left to revoke
 
 
 async def test_lease_is_lost_when_renewals_get_no_response() -> None:
-    async with Stub([GRANTED, LOST]) as node, AsyncClient(node.url) as client:
+    async with StubNode([GRANTED, CONNECTION_LOST]) as node, AsyncClient(node.url) as client:
         with pytest.raises(LeaseLost):
             await hold_until_lost(client.kept_lease(0.3))
 
 
 async def test_exception_from_block_takes_precedence_over_lease_lost() -> None:
-    async with Stub([GRANTED, problem(404, "no_such_lease")]) as node, AsyncClient(node.url) as client:
+    async with (
+        StubNode([GRANTED, make_problem(404, "no_such_lease")]) as node,
+        AsyncClient(node.url) as client,
+    ):
         with pytest.raises(ZeroDivisionError):
             await hold_until_lost(client.kept_lease(0.3), ZeroDivisionError())
 
 
 async def test_lock_grants_dedicated_lease_and_revokes_lease_on_release() -> None:
-    async with Stub([LONG, LOCKED, REVOKED]) as node, AsyncClient(node.url) as client:
+    async with StubNode([GRANTED_LONG, LOCKED, REVOKED]) as node, AsyncClient(node.url) as client:
         lock = client.lock("a/b", ttl=60, wait=2, value="me")
         with pytest.raises(LockLost):
             lock.check()
@@ -90,7 +103,10 @@ async def test_lock_grants_dedicated_lease_and_revokes_lease_on_release() -> Non
 
 
 async def test_non_blocking_acquire_of_held_lock_raises_and_revokes_lease() -> None:
-    async with Stub([LONG, problem(409, "lock_held"), REVOKED]) as node, AsyncClient(node.url) as client:
+    async with (
+        StubNode([GRANTED_LONG, make_problem(409, "lock_held"), REVOKED]) as node,
+        AsyncClient(node.url) as client,
+    ):
         with pytest.raises(LockHeld):
             await client.lock("l", ttl=60, wait=0).acquire()
         assert [request.method for request in node.requests] == ["POST", "POST", "DELETE"]
@@ -98,15 +114,15 @@ async def test_non_blocking_acquire_of_held_lock_raises_and_revokes_lease() -> N
 
 
 async def test_lost_lock_raises_lock_lost_on_block_exit() -> None:
-    steps = [GRANTED, LOCKED, problem(404, "no_such_lease")]
-    async with Stub(list(steps)) as node, AsyncClient(node.url) as client:
+    steps = [GRANTED, LOCKED, make_problem(404, "no_such_lease")]
+    async with StubNode(list(steps)) as node, AsyncClient(node.url) as client:
         with pytest.raises(LockLost, match="before its block ended"):
             await hold_until_lost(client.lock("l", ttl=0.3))
 
 
 async def test_using_lost_lock_raises_lock_lost_until_released_and_reacquired() -> None:
-    steps = [GRANTED, LOCKED, problem(404, "no_such_lease"), LONG, LOCKED, REVOKED]
-    async with Stub(list(steps)) as node, AsyncClient(node.url) as client, asyncio.timeout(DEADLINE_S):
+    steps = [GRANTED, LOCKED, make_problem(404, "no_such_lease"), GRANTED_LONG, LOCKED, REVOKED]
+    async with StubNode(list(steps)) as node, AsyncClient(node.url) as client, asyncio.timeout(DEADLINE_S):
         lock = client.lock("l", ttl=0.3)
         with pytest.raises(LockLost, match="the lock 'l' is not held: acquire it first"):
             lock.check()
@@ -124,8 +140,8 @@ async def test_using_lost_lock_raises_lock_lost_until_released_and_reacquired() 
 
 
 async def test_waiter_losing_lease_after_wait_deadline_raises_lock_lost() -> None:
-    steps = [GRANTED, "hangs", problem(404, "no_such_lease")]
-    async with Stub(list(steps)) as node, AsyncClient(node.url) as client:
+    steps = [GRANTED, "hangs", make_problem(404, "no_such_lease")]
+    async with StubNode(list(steps)) as node, AsyncClient(node.url) as client:
         async with asyncio.timeout(DEADLINE_S):
             with pytest.raises(LockLost, match="place in the queue"):
                 await client.lock("l", ttl=0.3, wait=0.05).acquire()
@@ -187,7 +203,7 @@ async def test_lease_ttl_counts_from_request_send_time_not_response_time() -> No
     assert lease.lost
 
 
-async def least_left_share(lease: AsyncKeptLease) -> float:
+async def min_remaining_ttl_fraction(lease: AsyncKeptLease) -> float:
     """Return the smallest remaining fraction of the lease's TTL over two TTLs.
 
     With a third remaining, commands are stopped and partitions are released.
@@ -202,29 +218,29 @@ async def least_left_share(lease: AsyncKeptLease) -> float:
 async def test_slow_renewals_keep_over_third_of_ttl_remaining() -> None:
     """The latencies of successive renewals must not accumulate."""
     async with AsyncKeptLease(EventLoopRuntime(), SlowCalls(0.3), 1.0) as lease:
-        assert await least_left_share(lease) > 1 / 3
+        assert await min_remaining_ttl_fraction(lease) > 1 / 3
 
 
-def granted(ttl_s: float) -> Answer:
+def make_lease_response(ttl_s: float) -> StubResponse:
     """Build a response that is valid for a grant, a renewal and a revocation."""
-    return Answer({"lease": 7, "ttl_ms": ttl_s * 1000, **REVOKED.document})
+    return StubResponse({"lease": 7, "ttl_ms": ttl_s * 1000, **REVOKED.document})
 
 
 @pytest.mark.parametrize("ttl_s", [0.6, 3])
 async def test_short_lease_keeps_over_third_of_ttl_despite_hung_node(ttl_s: float) -> None:
     async with (
-        Stub([granted(ttl_s), HANGS]) as first,
-        Stub([Slow(granted(ttl_s), ttl_s / 10)]) as second,
+        StubNode([make_lease_response(ttl_s), HANGS]) as first,
+        StubNode([SlowResponse(make_lease_response(ttl_s), ttl_s / 10)]) as second,
         AsyncClient([first.url, second.url], learn=False) as client,
         client.kept_lease(ttl_s) as lease,
     ):
-        assert await least_left_share(lease) > 1 / 3
+        assert await min_remaining_ttl_fraction(lease) > 1 / 3
 
 
 async def test_short_lease_is_valid_after_grant_fails_over_from_hung_node() -> None:
     async with (
-        Stub([HANGS]) as first,
-        Stub([granted(1)]) as second,
+        StubNode([HANGS]) as first,
+        StubNode([make_lease_response(1)]) as second,
         AsyncClient([first.url, second.url], learn=False) as client,
         client.kept_lease(1) as lease,
     ):

@@ -10,9 +10,11 @@ import pytest
 
 from raftkv import AsyncClient, Outcome, Unreachable
 from raftkv.client.http.limits import MAX_LONG_POLLS, MAX_REQUESTS_PER_ENDPOINT
-from tests.support.client.stub import HANGS, Answer, Stub
+from tests.support.client.stub import HANGS, StubNode, StubResponse
 
-ANYTHING = Answer({"key": "k", "revision": 7, "version": 1, "created": True, "lease": 1, "ttl_ms": 1000})
+GENERIC_RESPONSE = StubResponse(
+    {"key": "k", "revision": 7, "version": 1, "created": True, "lease": 1, "ttl_ms": 1000}
+)
 LARGE = bytes(20_000)  # Too large to be batched.
 MANY = 100
 
@@ -35,8 +37,8 @@ def now_s() -> float:
 
 async def test_requests_to_hung_node_are_capped_and_fail_over_to_healthy_node() -> None:
     async with (
-        Stub([HANGS]) as hanging,
-        Stub([ANYTHING]) as healthy,
+        StubNode([HANGS]) as hanging,
+        StubNode([GENERIC_RESPONSE]) as healthy,
         AsyncClient([hanging.url, healthy.url], learn=False) as client,
         running(client.put("k", LARGE) for _ in range(MANY)) as puts,
     ):
@@ -47,7 +49,10 @@ async def test_requests_to_hung_node_are_capped_and_fail_over_to_healthy_node() 
 
 async def test_write_that_times_out_in_wait_queue_is_not_applied_and_leaks_no_permit() -> None:
     limit = MAX_REQUESTS_PER_ENDPOINT["ordinary"]
-    async with Stub([*[HANGS] * limit, ANYTHING]) as node, AsyncClient(node.url, learn=False) as client:
+    async with (
+        StubNode([*[HANGS] * limit, GENERIC_RESPONSE]) as node,
+        AsyncClient(node.url, learn=False) as client,
+    ):
         async with running(client.put("k", LARGE, timeout=100) for _ in range(limit)):
             for _ in range(limit):
                 with pytest.raises(Unreachable) as caught:
@@ -57,9 +62,9 @@ async def test_write_that_times_out_in_wait_queue_is_not_applied_and_leaks_no_pe
 
 
 async def test_lease_renewal_is_not_blocked_by_ordinary_requests() -> None:
-    script = [*[HANGS] * MAX_REQUESTS_PER_ENDPOINT["ordinary"], ANYTHING]
+    script = [*[HANGS] * MAX_REQUESTS_PER_ENDPOINT["ordinary"], GENERIC_RESPONSE]
     async with (
-        Stub(script) as node,
+        StubNode(script) as node,
         AsyncClient(node.url, learn=False) as client,
         running(client.put("k", LARGE) for _ in range(MANY)),
     ):
@@ -87,7 +92,7 @@ async def test_long_waiting_requests_are_capped_and_do_not_block_writes_or_renew
     call: Callable[[AsyncClient], Awaitable[object]], limit: int
 ) -> None:
     async with (
-        Stub([*[HANGS] * limit, ANYTHING]) as node,
+        StubNode([*[HANGS] * limit, GENERIC_RESPONSE]) as node,
         AsyncClient(node.url, learn=False) as client,
         running(call(client) for _ in range(MANY)),
     ):

@@ -39,7 +39,7 @@ from raftkv.client.encoding import (
 )
 from raftkv.client.operations import Compare, Operation
 
-ONE = {"key": "k"}
+KEY_FIELD = {"key": "k"}
 
 
 @given(st.binary())
@@ -88,21 +88,21 @@ def test_duration_is_encoded_in_ms_and_rejected_below_1_ms() -> None:
 @pytest.mark.parametrize(
     ("operation", "document"),
     [
-        (Put("k", b"\xff"), {"put": {**ONE, "value_base64": "/w=="}}),
+        (Put("k", b"\xff"), {"put": {**KEY_FIELD, "value_base64": "/w=="}}),
         (
             Put(b"\xff", "v", content_type="text/plain", lease=7),
             {"put": {"key_base64": "/w==", "value": "v", "content_type": "text/plain", "lease": 7}},
         ),
-        (Put("k", "v", ttl=1.5), {"put": {**ONE, "value": "v", "ttl": "1500ms"}}),
-        (Get("k"), {"get": ONE}),
+        (Put("k", "v", ttl=1.5), {"put": {**KEY_FIELD, "value": "v", "ttl": "1500ms"}}),
+        (Get("k"), {"get": KEY_FIELD}),
         (
             GetRange(prefix="k", limit=3, reverse=True, keys_only=True),
             {"get": {"prefix": "k", "limit": 3, "reverse": True, "keys_only": True}},
         ),
         (GetRange(start="a", end=b"\xff"), {"get": {"start": "a", "end_base64": "/w=="}}),
-        (Delete("k"), {"delete": ONE}),
+        (Delete("k"), {"delete": KEY_FIELD}),
         (DeleteRange(prefix="k"), {"delete": {"prefix": "k"}}),
-        (Increment("k", -2), {"increment": {**ONE, "by": -2}}),
+        (Increment("k", -2), {"increment": {**KEY_FIELD, "by": -2}}),
     ],
 )
 def test_operations_serialize_to_rest_api_json(operation: Operation, document: Any) -> None:
@@ -112,17 +112,17 @@ def test_operations_serialize_to_rest_api_json(operation: Operation, document: A
 @pytest.mark.parametrize(
     ("compare", "document"),
     [
-        (Value("k") == "v", {**ONE, "target": "value", "op": "==", "value": "v"}),
-        (Value("k") != b"\xff", {**ONE, "target": "value", "op": "!=", "value_base64": "/w=="}),
-        (Version("k") < 3, {**ONE, "target": "version", "op": "<", "value": 3}),
-        (ModRevision("k") > 3, {**ONE, "target": "mod_revision", "op": ">", "value": 3}),
+        (Value("k") == "v", {**KEY_FIELD, "target": "value", "op": "==", "value": "v"}),
+        (Value("k") != b"\xff", {**KEY_FIELD, "target": "value", "op": "!=", "value_base64": "/w=="}),
+        (Version("k") < 3, {**KEY_FIELD, "target": "version", "op": "<", "value": 3}),
+        (ModRevision("k") > 3, {**KEY_FIELD, "target": "mod_revision", "op": ">", "value": 3}),
         (
             CreateRevision("k", end="l") == 0,
-            {**ONE, "end": "l", "target": "create_revision", "op": "==", "value": 0},
+            {**KEY_FIELD, "end": "l", "target": "create_revision", "op": "==", "value": 0},
         ),
-        (LeaseOf("k") == 7, {**ONE, "target": "lease", "op": "==", "value": 7}),
-        (exists("k"), {**ONE, "target": "exists", "op": "==", "value": True}),
-        (absent("k"), {**ONE, "target": "exists", "op": "==", "value": False}),
+        (LeaseOf("k") == 7, {**KEY_FIELD, "target": "lease", "op": "==", "value": 7}),
+        (exists("k"), {**KEY_FIELD, "target": "exists", "op": "==", "value": True}),
+        (absent("k"), {**KEY_FIELD, "target": "exists", "op": "==", "value": False}),
     ],
 )
 def test_comparisons_serialize_to_rest_api_json(compare: Compare, document: Any) -> None:

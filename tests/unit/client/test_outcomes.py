@@ -11,13 +11,21 @@ from raftkv.client.errors import is_outage
 from raftkv.client.http.streams import stream_events
 from raftkv.client.requests import Request
 from raftkv.errors import BadRequest
-from tests.support.client.stub import LOST, Answer, Step, Stream, Stub, foreign, problem
+from tests.support.client.stub import (
+    CONNECTION_LOST,
+    ScriptStep,
+    StubNode,
+    StubResponse,
+    StubStream,
+    make_problem,
+    make_proxy_response,
+)
 from tests.support.waiting import until
 
-PUT = Answer({"key": "k", "revision": 7, "version": 1, "created": True}, 201)
-EVENT = Stream("id: 1\nevent: put\ndata: {}\n\n")
+PUT = StubResponse({"key": "k", "revision": 7, "version": 1, "created": True}, 201)
+EVENT = StubStream("id: 1\nevent: put\ndata: {}\n\n")
 STATUSES = (200, 204, 302, 304, 400, 401, 403, 404, 421, 500, 502)
-NOBODY = "http://127.0.0.1:1"  # nobody listens there
+UNREACHABLE_URL = "http://127.0.0.1:1"  # nobody listens there
 
 
 # -- responses that aren't from a node -----------------------------------------------------------------------
@@ -27,8 +35,8 @@ NOBODY = "http://127.0.0.1:1"  # nobody listens there
 @pytest.mark.parametrize("kind", ["write", "read", "download", "watch"])
 async def test_call_fails_over_to_next_endpoint_after_non_node_response(kind: str, status: int) -> None:
     async with (
-        Stub([foreign(status)]) as other,
-        Stub([EVENT if kind == "watch" else PUT]) as node,
+        StubNode([make_proxy_response(status)]) as other,
+        StubNode([EVENT if kind == "watch" else PUT]) as node,
         AsyncClient([other.url, node.url]) as client,
     ):
         if kind == "write":
@@ -47,8 +55,8 @@ async def test_non_idempotent_write_raises_on_non_node_response_and_next_write_f
     status: int,
 ) -> None:
     async with (
-        Stub([foreign(status)]) as other,
-        Stub([PUT]) as node,
+        StubNode([make_proxy_response(status)]) as other,
+        StubNode([PUT]) as node,
         AsyncClient([other.url, node.url], idempotent=False) as client,
     ):
         with pytest.raises(
@@ -60,21 +68,24 @@ async def test_non_idempotent_write_raises_on_non_node_response_and_next_write_f
         assert (await client.put("k", "v")).revision == 7
 
 
-@pytest.mark.parametrize(("others", "checks"), [([], 0), ([NOBODY], 1)])
+@pytest.mark.parametrize(("others", "checks"), [([], 0), ([UNREACHABLE_URL], 1)])
 async def test_non_idempotent_writes_probe_node_once_only_with_multiple_endpoints(
     others: list[str], checks: int
 ) -> None:
-    async with Stub([PUT]) as node, AsyncClient([node.url, *others], idempotent=False, learn=False) as client:
+    async with (
+        StubNode([PUT]) as node,
+        AsyncClient([node.url, *others], idempotent=False, learn=False) as client,
+    ):
         for _ in range(3):
             await client.put("k", "v")
-        assert len(node.asked) == checks
+        assert len(node.discovery_paths) == checks
 
 
 @pytest.mark.parametrize("status", [407, 413, 429])
 async def test_non_idempotent_write_is_retried_after_definite_proxy_rejection(status: int) -> None:
     async with (
-        Stub([foreign(status)]) as other,
-        Stub([PUT]) as node,
+        StubNode([make_proxy_response(status)]) as other,
+        StubNode([PUT]) as node,
         AsyncClient([other.url, node.url], idempotent=False) as client,
     ):
         assert (await client.put("k", "v")).revision == 7
@@ -83,18 +94,18 @@ async def test_non_idempotent_write_is_retried_after_definite_proxy_rejection(st
 @pytest.mark.parametrize(
     ("steps", "gives_up_early"),
     [
-        ([foreign(404)], True),
-        ([foreign(502)], False),
-        ([PUT, foreign(404)], False),
-        ([PUT, foreign(413)], True),
+        ([make_proxy_response(404)], True),
+        ([make_proxy_response(502)], False),
+        ([PUT, make_proxy_response(404)], False),
+        ([PUT, make_proxy_response(413)], True),
     ],
     ids=["wrong endpoints", "a proxy without nodes", "a node was there", "too large for a proxy"],
 )
 async def test_non_node_response_fails_early_unless_possibly_transient(
-    steps: list[Step], gives_up_early: bool
+    steps: list[ScriptStep], gives_up_early: bool
 ) -> None:
     time = asyncio.get_running_loop().time
-    async with Stub(list(steps)) as other, AsyncClient(other.url, timeout=10, learn=False) as client:
+    async with StubNode(list(steps)) as other, AsyncClient(other.url, timeout=10, learn=False) as client:
         for _ in steps[1:]:
             await client.put("k", "v")
         began_s = time()
@@ -105,9 +116,9 @@ async def test_non_node_response_fails_early_unless_possibly_transient(
 
 async def test_write_error_includes_non_node_status_while_read_error_leads_with_node_error() -> None:
     async with (
-        Stub([foreign(404)]) as other,
-        Stub([problem(503, "no_quorum")]) as node,
-        AsyncClient([other.url, node.url, NOBODY], timeout=1) as client,
+        StubNode([make_proxy_response(404)]) as other,
+        StubNode([make_problem(503, "no_quorum")]) as node,
+        AsyncClient([other.url, node.url, UNREACHABLE_URL], timeout=1) as client,
     ):
         with pytest.raises(InvalidResponse, match=r"status 404.*it is no_quorum"):
             await client.put("k", "v")
@@ -117,7 +128,10 @@ async def test_write_error_includes_non_node_status_while_read_error_leads_with_
 
 async def test_retry_after_non_node_response_sends_connection_close() -> None:
     """Behind a TCP load balancer, a reused connection would never reach a node."""
-    async with Stub([foreign(404), PUT]) as balancer, AsyncClient(balancer.url, learn=False) as client:
+    async with (
+        StubNode([make_proxy_response(404), PUT]) as balancer,
+        AsyncClient(balancer.url, learn=False) as client,
+    ):
         await client.put("k", "v")
         await client.put("k", "v")
         assert [request.headers.get("Connection") for request in balancer.requests] == [None, "close", None]
@@ -125,8 +139,8 @@ async def test_retry_after_non_node_response_sends_connection_close() -> None:
 
 async def test_members_are_not_discovered_from_non_node_server() -> None:
     async with (
-        Stub([foreign(200)], members=[NOBODY], is_node=False) as other,
-        Stub([PUT]) as node,
+        StubNode([make_proxy_response(200)], members=[UNREACHABLE_URL], is_node=False) as other,
+        StubNode([PUT]) as node,
         AsyncClient([other.url, node.url]) as client,
     ):
         node.members = ["http://127.0.0.1:2"]
@@ -136,7 +150,7 @@ async def test_members_are_not_discovered_from_non_node_server() -> None:
 
 
 async def test_health_check_fails_for_non_node_server() -> None:
-    async with Stub([foreign(200)]) as other, AsyncClient(other.url) as client:
+    async with StubNode([make_proxy_response(200)]) as other, AsyncClient(other.url) as client:
         assert not (await client.nodes.health(other.url)).ok
 
 
@@ -145,7 +159,7 @@ async def test_health_check_fails_for_non_node_server() -> None:
 
 async def test_write_lost_on_reused_connection_has_unknown_outcome() -> None:
     async with (
-        Stub([PUT, LOST, problem(503, "no_quorum")]) as balancer,
+        StubNode([PUT, CONNECTION_LOST, make_problem(503, "no_quorum")]) as balancer,
         AsyncClient(balancer.url, timeout=1, learn=False) as client,
     ):
         await client.put("k", "v")
@@ -156,8 +170,8 @@ async def test_write_lost_on_reused_connection_has_unknown_outcome() -> None:
 
 async def test_write_lost_on_reused_connection_is_retried_on_same_node() -> None:
     async with (
-        Stub([PUT, LOST, PUT]) as one,
-        Stub([PUT]) as two,
+        StubNode([PUT, CONNECTION_LOST, PUT]) as one,
+        StubNode([PUT]) as two,
         AsyncClient([one.url, two.url], learn=False) as client,
     ):
         await client.put("k", "v")
@@ -168,49 +182,55 @@ async def test_write_lost_on_reused_connection_is_retried_on_same_node() -> None
 @pytest.mark.parametrize(
     ("refusal", "outcome"),
     [
-        (problem(412, "condition_failed"), Outcome.NOT_APPLIED),
-        (problem(404, "no_such_lease"), Outcome.NOT_APPLIED),
-        (problem(413, "too_large"), Outcome.UNKNOWN),
-        (problem(400, "bad_request"), Outcome.UNKNOWN),
-        (problem(404, "not_found"), Outcome.UNKNOWN),
+        (make_problem(412, "condition_failed"), Outcome.NOT_APPLIED),
+        (make_problem(404, "no_such_lease"), Outcome.NOT_APPLIED),
+        (make_problem(413, "too_large"), Outcome.UNKNOWN),
+        (make_problem(400, "bad_request"), Outcome.UNKNOWN),
+        (make_problem(404, "not_found"), Outcome.UNKNOWN),
     ],
 )
 async def test_outcome_after_lost_response_is_unknown_unless_retry_gets_recorded_result(
-    refusal: Answer, outcome: Outcome
+    refusal: StubResponse, outcome: Outcome
 ) -> None:
     """The other errors may come from a node with another limit, or of an earlier release."""
-    async with Stub([LOST, refusal]) as node, AsyncClient(node.url) as client:
+    async with StubNode([CONNECTION_LOST, refusal]) as node, AsyncClient(node.url) as client:
         with pytest.raises(RaftkvError) as caught:
             await client.put("k", "v")
         assert caught.value.outcome == outcome
 
 
 async def test_group_removal_rejected_after_lost_response_has_unknown_outcome() -> None:
-    async with Stub([LOST, problem(409, "change_refused")]) as node, AsyncClient(node.url) as client:
+    async with (
+        StubNode([CONNECTION_LOST, make_problem(409, "change_refused")]) as node,
+        AsyncClient(node.url) as client,
+    ):
         with pytest.raises(RaftkvError) as caught:
             await client.shards.remove_group("g2")
         assert caught.value.outcome == Outcome.UNKNOWN
 
 
 async def test_partially_completed_delete_prefix_has_unknown_outcome() -> None:
-    page = Answer({"deleted": 3, "revision": 7, "more": True})
-    async with Stub([page, problem(403, "permission_denied")]) as node, AsyncClient(node.url) as client:
+    page = StubResponse({"deleted": 3, "revision": 7, "more": True})
+    async with (
+        StubNode([page, make_problem(403, "permission_denied")]) as node,
+        AsyncClient(node.url) as client,
+    ):
         with pytest.raises(RaftkvError, match="first 3 keys were deleted") as caught:
             await client.delete_prefix("k")
         assert caught.value.outcome == Outcome.UNKNOWN
 
 
 async def test_account_import_ignores_already_exists_only_after_lost_response() -> None:
-    exists = Answer({"code": 9, "message": "etcdserver: user name already exists"}, 400)
-    async with Stub([LOST, exists]) as node, AsyncClient(node.url) as client:
+    exists = StubResponse({"code": 9, "message": "etcdserver: user name already exists"}, 400)
+    async with StubNode([CONNECTION_LOST, exists]) as node, AsyncClient(node.url) as client:
         await client.imports.change_account("user/add", b"{}")
         with pytest.raises(BadRequest, match="already exists"):
             await client.imports.change_account("user/add", b"{}")
 
 
 async def test_failed_lock_acquire_has_unknown_outcome_after_lost_response() -> None:
-    steps: list[Step] = [PUT, LOST, problem(503, "no_quorum")]
-    async with Stub(steps, cluster="a") as node, AsyncClient(node.url, timeout=1) as client:
+    steps: list[ScriptStep] = [PUT, CONNECTION_LOST, make_problem(503, "no_quorum")]
+    async with StubNode(steps, cluster="a") as node, AsyncClient(node.url, timeout=1) as client:
         await client.put("k", "v")
         with pytest.raises(RaftkvError) as caught:
             await client.locks.acquire("job", 7, wait=60)

@@ -27,7 +27,7 @@ from tests.support.waiting import until
 
 COUNT = 16
 TTL_S = 3.0
-LOOK_MS = 100.0
+CHECK_INTERVAL_MS = 100.0
 CLUSTER_TIME = 0.99  # a bit slow, so that rounding ends no lease early
 
 
@@ -42,7 +42,7 @@ class Store(FakeService):
 class Worker:
     """A client, and the node that it uses."""
 
-    def __init__(self, crew: Crew, count: int) -> None:
+    def __init__(self, crew: WorkerPool, count: int) -> None:
         self.gained = 0  # partitions, in total
         self.can_finish = True  # whether it still owned the lost partitions when notified
         self.slow_ms = 0.0  # how long it takes to finish the work on lost partitions
@@ -95,7 +95,7 @@ class Worker:
                         await advance(self.slow_ms if change.lost else 0)
 
 
-class Crew:
+class WorkerPool:
     """All workers. At any time, each partition has at most one owner, and its tokens never decrease."""
 
     def __init__(self) -> None:
@@ -146,16 +146,16 @@ class Crew:
 
     async def watch(self) -> None:
         while True:
-            await advance(LOOK_MS)
+            await advance(CHECK_INTERVAL_MS)
             if self.store.machine.next_expiry_ms <= asyncio.get_running_loop().time() * 1000 * CLUSTER_TIME:
                 await self.store.propose(encode_tick())
             self.look()
 
 
 @asynccontextmanager
-async def working(workers: int) -> AsyncIterator[Crew]:
+async def running_workers(workers: int) -> AsyncIterator[WorkerPool]:
     """Start workers, and yield them once the partitions are balanced."""
-    crew = Crew()
+    crew = WorkerPool()
     watching = asyncio.create_task(crew.watch())
     try:
         for _ in range(workers):
@@ -170,12 +170,12 @@ async def working(workers: int) -> AsyncIterator[Crew]:
         assert crew.violations == []
 
 
-def gained(crew: Crew) -> int:
+def gained(crew: WorkerPool) -> int:
     return sum(worker.gained for worker in crew.tasks)
 
 
 async def test_minimal_number_of_partitions_moves_when_worker_joins_leaves_or_dies() -> None:
-    async with working(4) as crew:
+    async with running_workers(4) as crew:
         before = gained(crew)
         new = await crew.join()
         await until(crew.is_even)
@@ -193,7 +193,7 @@ async def test_minimal_number_of_partitions_moves_when_worker_joins_leaves_or_di
 async def test_stalled_worker_loses_partitions_until_its_loop_resumes(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    async with working(0) as crew:
+    async with running_workers(0) as crew:
         hung = await crew.join()
         hung.stall_s = TTL_S
         hung.slow_ms = 6 * TTL_S * 1000
@@ -216,7 +216,7 @@ def test_zero_stall_timeout_is_rejected() -> None:
 
 
 async def test_partitions_move_only_after_owner_finishes_handling_loss() -> None:
-    async with working(1) as crew:
+    async with running_workers(1) as crew:
         (slow,) = crew.tasks
         slow.slow_ms = 10 * TTL_S * 1000
         new = await crew.join()
@@ -226,7 +226,7 @@ async def test_partitions_move_only_after_owner_finishes_handling_loss() -> None
 
 
 async def test_disconnected_worker_drops_partitions_before_takeover_and_rejoins() -> None:
-    async with working(2) as crew:
+    async with running_workers(2) as crew:
         isolated, other = crew.tasks
         await isolated.cut_off()
         await until(lambda: not isolated.owned)
@@ -238,7 +238,7 @@ async def test_disconnected_worker_drops_partitions_before_takeover_and_rejoins(
 
 
 async def test_worker_rejoins_after_its_registration_is_deleted() -> None:
-    async with working(2) as crew:
+    async with running_workers(2) as crew:
         async with crew.client() as client:
             table = await client.partition_table("jobs")
             await client.delete(table.worker_key(min(table.workers)))
@@ -248,7 +248,7 @@ async def test_worker_rejoins_after_its_registration_is_deleted() -> None:
 @pytest.mark.parametrize("seed", range(scaled(3)))
 async def test_no_partition_has_two_owners_under_random_faults(seed: int) -> None:
     rng = Random(seed)
-    async with working(3) as crew:
+    async with running_workers(3) as crew:
         for _ in range(12):
             worker = rng.choice([*crew.tasks])
             worker.slow_ms = rng.choice((0, 100, 2_000, 8_000))
@@ -271,7 +271,7 @@ async def test_no_partition_has_two_owners_under_random_faults(seed: int) -> Non
 
 
 async def test_different_partition_count_is_rejected_until_all_workers_leave() -> None:
-    async with working(1) as crew:
+    async with running_workers(1) as crew:
         other = await crew.join(COUNT + 1)
         with pytest.raises(BadRequest, match="divided into 16 partitions, not 17"):
             await crew.tasks.pop(other)
@@ -284,7 +284,7 @@ async def test_different_partition_count_is_rejected_until_all_workers_leave() -
 
 @pytest.mark.parametrize("counts", [(6, 6, 6), (24, 24, 24), (6, 24, 6, 24)])
 async def test_concurrently_starting_workers_agree_on_new_partition_count(counts: tuple[int, ...]) -> None:
-    async with working(1) as crew:
+    async with running_workers(1) as crew:
         await crew.leave(*crew.tasks)
         workers = await asyncio.gather(*map(crew.join, counts))
         await until(lambda: any(worker.owned for worker in workers))
@@ -300,7 +300,7 @@ async def test_concurrently_starting_workers_agree_on_new_partition_count(counts
 
 async def test_partitions_do_not_move_during_round() -> None:
     async with (
-        working(0) as crew,
+        running_workers(0) as crew,
         crew.client() as client,
         client.partitions("jobs", COUNT, ttl=TTL_S) as mine,
     ):
@@ -318,7 +318,7 @@ async def test_partitions_do_not_move_during_round() -> None:
 
 
 async def test_owner_is_found_by_key_and_held_condition_fences_former_owner() -> None:
-    async with working(2) as crew:
+    async with running_workers(2) as crew:
         worker, other = crew.tasks
         assert worker.partitions is not None
         key = next(key for key in map(str, range(100)) if worker.partitions.partition_of(key) in worker.owned)

@@ -24,10 +24,10 @@ def contended(make: Callable[[AsyncClient], AbstractAsyncContextManager[Any]]) -
         async with make(client):
             await asyncio.sleep(15)
 
-    return lambda user, admin: together(hold(user, 1), hold(admin, 0))
+    return lambda user, admin: run_concurrently(hold(user, 1), hold(admin, 0))
 
 
-async def together(own: Awaitable[object], other: Awaitable[object]) -> None:
+async def run_concurrently(own: Awaitable[object], other: Awaitable[object]) -> None:
     task = asyncio.ensure_future(other)
     try:
         await own
@@ -42,7 +42,7 @@ async def barrier(user: AsyncClient, admin: AsyncClient) -> None:
         await asyncio.sleep(5)
         await admin.barrier("x", 2).wait()
 
-    await together(user.barrier("x", 2).wait(), come_later())
+    await run_concurrently(user.barrier("x", 2).wait(), come_later())
 
 
 async def rate_limiter(user: AsyncClient, admin: AsyncClient) -> None:
@@ -102,7 +102,7 @@ RECIPES: dict[str, tuple[Recipe, str]] = {
 }
 
 
-def parsed(text: str) -> Permission:
+def parse_permission(text: str) -> Permission:
     actions: Any
     actions, keys = text.split(":")
     selection: Any = {"prefix": keys[:-1]} if keys.endswith("*") else {"key": keys}
@@ -115,7 +115,7 @@ async def test_permission_named_in_error_is_sufficient_for_recipe(
     account: Account, name: str, has: list[str]
 ) -> None:
     recipe, needed = RECIPES[name]
-    await account.admin.roles.set("shop", list(map(parsed, has)))
+    await account.admin.roles.set("shop", list(map(parse_permission, has)))
     async with account.client() as user, asyncio.timeout(600):
         with pytest.raises(PermissionDenied) as denied:
             await recipe(user, account.admin)
@@ -123,7 +123,7 @@ async def test_permission_named_in_error_is_sufficient_for_recipe(
         f"user shop lacks the permission {needed}",
         needed,
     )
-    await account.admin.roles.set("shop", [parsed(needed)])
+    await account.admin.roles.set("shop", [parse_permission(needed)])
     async with account.client() as user, asyncio.timeout(600):
         await recipe(user, account.admin)
         assert user.background_errors == {}
@@ -148,7 +148,7 @@ async def test_user_lists_and_deletes_only_permitted_schedules(account: Account)
     for key, value in (schedule_keys("django.a") | schedule_keys("other", "failed")).items():
         await account.admin.put(key, value)
     permissions = ["read,write,watch:schedules/{django.*", "read:schedules/{other}/state"]
-    await account.admin.roles.set("shop", list(map(parsed, permissions)))
+    await account.admin.roles.set("shop", list(map(parse_permission, permissions)))
     async with account.client() as user:
         assert list(await user.schedules()) == ["django.a"]
         assert await user.delete_schedule("django.a")

@@ -31,7 +31,7 @@ from tests.support.waiting import until
 NAME = "name"
 
 
-async def has_waiters(client: AsyncClient, lock: str, count: int) -> None:
+async def wait_for_waiters(client: AsyncClient, lock: str, count: int) -> None:
     async def check() -> bool:
         info = await client.lock_info(lock)
         return info.holder is not None and info.waiters == count
@@ -39,7 +39,7 @@ async def has_waiters(client: AsyncClient, lock: str, count: int) -> None:
     await until(check, f"{count} wait for {lock}")
 
 
-async def has_keys(client: AsyncClient, prefix: str, count: int) -> None:
+async def wait_for_key_count(client: AsyncClient, prefix: str, count: int) -> None:
     async def check() -> bool:
         return len((await client.page(prefix=prefix)).items) == count
 
@@ -107,7 +107,7 @@ async def test_semaphore_grants_revoked_and_released_permits_in_fifo_order(clien
     waiting = []
     for count, permit in enumerate(permits[2:], 1):
         waiting.append(asyncio.create_task(permit.acquire()))
-        await has_waiters(client, NAME, count)
+        await wait_for_waiters(client, NAME, count)
     await client.revoke(permits[0].lease)  # not the one just before the waiter
     await waiting[0]
     assert (await client.lock_info(NAME)).holders == 2
@@ -143,7 +143,7 @@ async def test_lower_semaphore_limit_preserves_holders_and_waiter_order(client: 
     waiting = []
     for permit in (new, old):
         waiting.append(asyncio.create_task(permit.acquire()))
-        await has_waiters(client, NAME, len(waiting))
+        await wait_for_waiters(client, NAME, len(waiting))
     await asyncio.sleep(1)
     assert not any(task.done() for task in waiting)
     assert (await client.txn().when(first.held(), second.held()).commit()).succeeded
@@ -165,7 +165,7 @@ async def test_new_reader_cannot_overtake_waiting_writer(client: AsyncClient) ->
     plain = client.lock(NAME)
     async with shared.read(), shared.read():
         writing = asyncio.create_task(plain.acquire())
-        await has_waiters(client, NAME, 1)
+        await wait_for_waiters(client, NAME, 1)
         with pytest.raises(LockHeld):
             await shared.read().acquire()
     await writing
@@ -208,7 +208,7 @@ async def test_party_failing_between_rounds_breaks_barrier(client: AsyncClient, 
 
 async def test_barrier_rejects_mismatched_party_count(client: AsyncClient) -> None:
     waiting = asyncio.create_task(client.barrier(NAME, 2).wait())
-    await has_keys(client, f"barriers/{{{NAME}}}/", 2)
+    await wait_for_key_count(client, f"barriers/{{{NAME}}}/", 2)
     with pytest.raises(BadRequest, match="2 parties, not 3"):
         await client.barrier(NAME, 3).wait()
     assert await client.barrier(NAME, 2).wait() == await waiting
@@ -414,7 +414,7 @@ async def test_retry_after_reports_time_until_next_permit_including_waiters(clie
         await limiter.acquire(wait=0)
     assert raised.value.retry_after_ms == pytest.approx(10_000, abs=1000)
     waiting = asyncio.create_task(limiter.acquire())
-    await has_keys(client, "rate-limiters/", 2)
+    await wait_for_key_count(client, "rate-limiters/", 2)
     due_s = await limiter.retry_after()
     assert due_s == pytest.approx(40, abs=1)
     await asyncio.sleep(due_s + 1)
@@ -430,7 +430,7 @@ async def test_rate_limiter_supports_30_day_window(client: AsyncClient) -> None:
 async def test_rate_limiter_waiter_gets_next_window_and_leaves_no_keys(client: AsyncClient) -> None:
     limiter = client.rate_limiter(NAME, 1, per=0.2)
     assert await limiter.acquire() < await limiter.acquire()
-    await has_keys(client, f"rate-limiters/{{{NAME}}}/", 0)
+    await wait_for_key_count(client, f"rate-limiters/{{{NAME}}}/", 0)
 
 
 async def test_try_acquire_leaves_permit_for_queued_waiter(client: AsyncClient) -> None:
@@ -440,7 +440,7 @@ async def test_try_acquire_leaves_permit_for_queued_waiter(client: AsyncClient) 
         await limiter.acquire()
     async with client.lock(f"{prefix}waiting"):  # simulates the gap between two waiters
         waiting = asyncio.create_task(limiter.acquire())
-        await has_waiters(client, f"{prefix}waiting", 1)
+        await wait_for_waiters(client, f"{prefix}waiting", 1)
         await client.delete(f"{prefix}window")
         assert [await limiter.try_acquire() for _ in range(3)] == [True, True, False]
     await waiting

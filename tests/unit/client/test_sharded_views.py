@@ -12,7 +12,7 @@ import pytest
 
 from raftkv import AsyncClient, NoQuorum, Page
 from raftkv.client.recipes.view_cache import ViewCacheFile
-from tests.support.api.groups import KEY, Groups
+from tests.support.api.groups import KEY, GroupPair
 from tests.support.virtual_time import MemoryLoop
 
 HOME_KEY = "config/a"
@@ -20,27 +20,27 @@ MOVED_KEY = f"config/{{{KEY}}}"
 
 
 @pytest.fixture
-def groups(loop: MemoryLoop) -> Iterator[Groups]:
-    with closing(Groups(loop, is_joined=False)) as groups:
+def groups(loop: MemoryLoop) -> Iterator[GroupPair]:
+    with closing(GroupPair(loop, is_joined=False)) as groups:
         yield groups
 
 
 @pytest.fixture
-def client(loop: MemoryLoop, groups: Groups) -> Iterator[AsyncClient]:
+def client(loop: MemoryLoop, groups: GroupPair) -> Iterator[AsyncClient]:
     client = AsyncClient(groups.home.url, learn=False)
     yield client
     loop.run(client.close())
 
 
-def shard(groups: Groups) -> None:
-    added = groups.ask(groups.home, "POST", "/v1/groups", {"name": "g2", "urls": [groups.other.url]})
+def shard(groups: GroupPair) -> None:
+    added = groups.request(groups.home, "POST", "/v1/groups", {"name": "g2", "urls": [groups.other.url]})
     assert added.status == 200
     groups.settle()
     groups.move("g2")
 
 
 @pytest.fixture
-def sharded(groups: Groups) -> None:
+def sharded(groups: GroupPair) -> None:
     shard(groups)
 
 
@@ -104,7 +104,7 @@ async def test_view_keeps_state_during_outage_and_recovers(client: AsyncClient) 
 
 
 def test_running_view_keeps_updating_after_store_is_sharded(
-    loop: MemoryLoop, groups: Groups, client: AsyncClient
+    loop: MemoryLoop, groups: GroupPair, client: AsyncClient
 ) -> None:
     view = client.view("config/")
     loop.run(view.start())
@@ -125,7 +125,7 @@ def test_running_view_keeps_updating_after_store_is_sharded(
 
 
 async def test_view_starts_if_store_is_sharded_between_pages(
-    groups: Groups, client: AsyncClient, monkeypatch: pytest.MonkeyPatch
+    groups: GroupPair, client: AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     read_page = client.page
 

@@ -9,13 +9,13 @@ from contextlib import AsyncExitStack, asynccontextmanager
 import pytest
 
 from raftkv import AsyncClient, Get, Outcome, Put, RaftkvError, ResultsNotKept, Unreachable
-from tests.support.client.stub import HANGS, Answer, Slow, Step, Stub, problem
+from tests.support.client.stub import HANGS, ScriptStep, SlowResponse, StubNode, StubResponse, make_problem
 from tests.support.waiting import until
 
-PUT = Answer({"key": "k", "revision": 7, "version": 1, "created": True})
-RESULTS = Answer({"succeeded": True, "revision": 7, "results": [{"get": {"item": None}}]})
-NOT_KEPT = Answer({"succeeded": True, "revision": 7, "results": None, "detail": "done at revision 7"})
-ANYTHING = Answer(
+PUT = StubResponse({"key": "k", "revision": 7, "version": 1, "created": True})
+RESULTS = StubResponse({"succeeded": True, "revision": 7, "results": [{"get": {"item": None}}]})
+NOT_KEPT = StubResponse({"succeeded": True, "revision": 7, "results": None, "detail": "done at revision 7"})
+GENERIC_RESPONSE = StubResponse(
     {**PUT.document, "value": "v", "create_revision": 7, "mod_revision": 7, "items": [], "deleted": 1}
 )
 LARGE = bytes(1_000_000)
@@ -48,10 +48,10 @@ OTHERS: dict[str, Call] = {
 
 
 @asynccontextmanager
-async def nodes(*steps: Step, **options: bool) -> AsyncIterator[tuple[AsyncClient, list[Stub]]]:
+async def nodes(*steps: ScriptStep, **options: bool) -> AsyncIterator[tuple[AsyncClient, list[StubNode]]]:
     """Yield a client with a timeout of 10 s, and a stub node for each step."""
     async with AsyncExitStack() as stack:
-        stubs = [await stack.enter_async_context(Stub([step])) for step in steps]
+        stubs = [await stack.enter_async_context(StubNode([step])) for step in steps]
         async with AsyncClient([stub.url for stub in stubs], learn=False, **options) as client:
             yield client, stubs
 
@@ -60,15 +60,15 @@ def now_s() -> float:
     return asyncio.get_running_loop().time()
 
 
-def told_s(node: Stub) -> float:
+def get_sent_timeout_s(node: StubNode) -> float:
     return int(node.requests[0].query["timeout"].removesuffix("ms")) / 1000
 
 
 @with_results
 async def test_client_waits_for_slow_node_if_retry_response_lacks_results(call: Call) -> None:
-    async with nodes(Slow(RESULTS, 8), NOT_KEPT, NOT_KEPT) as (client, stubs):
+    async with nodes(SlowResponse(RESULTS, 8), NOT_KEPT, NOT_KEPT) as (client, stubs):
         await call(client)
-        assert told_s(stubs[0]) > 8, "the node itself would give up"
+        assert get_sent_timeout_s(stubs[0]) > 8, "the node itself would give up"
         assert [len(stub.requests) for stub in stubs] == [1, 1, 0]
 
 
@@ -91,38 +91,38 @@ async def test_results_not_kept_is_raised_only_after_full_timeout() -> None:
 @pytest.mark.parametrize("count", [1, 3])
 @pytest.mark.parametrize("name", [*READS, *OTHERS])
 async def test_slow_response_within_timeout_is_accepted(name: str, count: int) -> None:
-    async with nodes(*[Slow(ANYTHING, 7)] * count) as (client, _):
+    async with nodes(*[SlowResponse(GENERIC_RESPONSE, 7)] * count) as (client, _):
         await (READS | OTHERS)[name](client)
 
 
 @pytest.mark.parametrize("name", READS)
 async def test_read_is_not_retried_while_response_body_is_arriving(name: str) -> None:
-    async with nodes(Slow(ANYTHING, body_s=8), ANYTHING) as (client, stubs):
+    async with nodes(SlowResponse(GENERIC_RESPONSE, body_s=8), GENERIC_RESPONSE) as (client, stubs):
         await READS[name](client)
         assert not stubs[1].requests
 
 
 async def test_read_is_retried_when_response_body_stalls() -> None:
-    async with nodes(Slow(ANYTHING, body_s=1000), ANYTHING) as (client, _):
+    async with nodes(SlowResponse(GENERIC_RESPONSE, body_s=1000), GENERIC_RESPONSE) as (client, _):
         began_s = now_s()
         await client.get("k")
         assert now_s() - began_s < 2.1
 
 
 async def test_large_write_gets_full_timeout_and_is_not_hedged_early() -> None:
-    async with nodes(Slow(PUT, 9), PUT) as (client, stubs):
+    async with nodes(SlowResponse(PUT, 9), PUT) as (client, stubs):
         await client.put("k", LARGE, timeout=60)
-        assert told_s(stubs[0]) > 59, "the node would reject a body that takes longer"
+        assert get_sent_timeout_s(stubs[0]) > 59, "the node would reject a body that takes longer"
         assert not stubs[1].requests, "two copies would share the link"
 
 
 async def test_write_is_retried_after_408_request_timeout() -> None:
-    async with nodes(problem(408, "request_timeout"), PUT) as (client, _):
+    async with nodes(make_problem(408, "request_timeout"), PUT) as (client, _):
         assert (await client.put("k", "v")).revision == 7
 
 
 async def test_non_idempotent_write_gets_full_timeout_and_is_never_hedged() -> None:
-    async with nodes(Slow(PUT, 9), PUT, idempotent=False) as (client, stubs):
+    async with nodes(SlowResponse(PUT, 9), PUT, idempotent=False) as (client, stubs):
         assert (await client.put("k", "v")).revision == 7
         assert not stubs[1].requests
     async with nodes(HANGS, PUT, idempotent=False) as (client, stubs):
@@ -132,16 +132,16 @@ async def test_non_idempotent_write_gets_full_timeout_and_is_never_hedged() -> N
 
 
 async def test_rejected_retry_has_unknown_outcome_while_first_attempt_is_pending() -> None:
-    async with nodes(HANGS, problem(507, "disk_full")) as (client, _):
+    async with nodes(HANGS, make_problem(507, "disk_full")) as (client, _):
         with pytest.raises(RaftkvError, match="disk_full") as caught:
             await client.batch([Put("k", "v")])
         assert caught.value.outcome == Outcome.UNKNOWN
 
 
 async def test_snapshot_request_passes_full_timeout_to_node() -> None:
-    async with nodes(Answer({"index": 1, "term": 1, "bytes": 1}), HANGS) as (client, stubs):
+    async with nodes(StubResponse({"index": 1, "term": 1, "bytes": 1}), HANGS) as (client, stubs):
         await client.take_snapshot()
-        assert told_s(stubs[0]) > 9
+        assert get_sent_timeout_s(stubs[0]) > 9
 
 
 async def test_hung_attempt_task_ends_after_call_returns() -> None:

@@ -16,7 +16,7 @@ from tests.support.virtual_time import advance
 TTL_S = 60
 
 
-async def use(client: AsyncClient, name: str) -> int:
+async def use_lock(client: AsyncClient, name: str) -> int:
     async with client.lock(name, ttl=TTL_S) as lock:
         return lock.lease
 
@@ -27,7 +27,7 @@ async def test_frequently_used_lock_costs_two_commits_per_use(sim: Sim) -> None:
 
     async def entries(times: int) -> int:
         before = (await client.status())["last_index"]
-        assert len({await use(client, "busy") for _ in range(times)}) == times
+        assert len({await use_lock(client, "busy") for _ in range(times)}) == times
         return (await client.status())["last_index"] - before
 
     await entries(2)
@@ -35,22 +35,22 @@ async def test_frequently_used_lock_costs_two_commits_per_use(sim: Sim) -> None:
 
 
 async def test_delayed_duplicate_acquire_cannot_reacquire_released_lock(client: AsyncClient) -> None:
-    for lease in [await use(client, "late") for _ in range(4)]:
+    for lease in [await use_lock(client, "late") for _ in range(4)]:
         with pytest.raises(NoSuchLease):
             await client.locks.acquire("late", lease)
 
 
 async def test_revoked_spare_lease_is_replaced(client: AsyncClient) -> None:
     for _ in range(2):
-        await use(client, "cleared")
+        await use_lock(client, "cleared")
     (spare,) = await client.leases()
     await client.revoke(spare.lease)
-    assert await use(client, "cleared") != spare.lease
+    assert await use_lock(client, "cleared") != spare.lease
 
 
 async def test_spare_lease_ttl_counts_from_grant_request(client: AsyncClient) -> None:
     for _ in range(2):
-        await use(client, "aged")
+        await use_lock(client, "aged")
     released_s = asyncio.get_running_loop().time()
     await advance(500)
     async with client.lock("aged", ttl=TTL_S) as lock:

@@ -12,8 +12,15 @@ from raftkv import AsyncClient, BadRequest, Event, RevisionCompacted, Unreachabl
 from raftkv.client.calls import watches
 from raftkv.client.errors import InvalidResponse
 from raftkv.client.requests import Request
-from tests.support.client.streams import progress, read, sent
-from tests.support.client.stub import LOST, Answer, Step, Stream, Stub, problem
+from tests.support.client.streams import format_change_event, format_progress_event, read_watch_events
+from tests.support.client.stub import (
+    CONNECTION_LOST,
+    ScriptStep,
+    StubNode,
+    StubResponse,
+    StubStream,
+    make_problem,
+)
 from tests.support.waiting import DEADLINE_S, until
 
 
@@ -22,14 +29,19 @@ def keys(events: list[Event]) -> list[tuple[int, str]]:
 
 
 async def test_ended_stream_resumes_on_next_node_after_last_event() -> None:
-    first = Stream(progress(3) + sent("4", 4, "a") + ": alive\n\n" + sent("5", 5, "b"))
-    second = Stream(sent("6", 6, "c"), ends=False)
+    first = StubStream(
+        format_progress_event(3)
+        + format_change_event("4", 4, "a")
+        + ": alive\n\n"
+        + format_change_event("5", 5, "b")
+    )
+    second = StubStream(format_change_event("6", 6, "c"), ends=False)
     async with (
-        Stub([first]) as one,
-        Stub([second]) as two,
+        StubNode([first]) as one,
+        StubNode([second]) as two,
         AsyncClient([one.url, two.url], learn=False) as client,
     ):
-        events = await read(client, 3, prefix="", from_revision=4)
+        events = await read_watch_events(client, 3, prefix="", from_revision=4)
         assert keys(events) == [(4, "a"), (5, "b"), (6, "c")]
         assert one.requests[0].query == {"prefix": "", "from": "4", "timeout": ANY}
         assert "Last-Event-ID" not in one.requests[0].headers
@@ -37,18 +49,27 @@ async def test_ended_stream_resumes_on_next_node_after_last_event() -> None:
 
 
 async def test_watch_connects_on_entering_context_manager() -> None:
-    stream = Stream(progress(3) + sent("4", 4, "a"), ends=False)
-    async with Stub([stream]) as one, AsyncClient(one.url, learn=False) as client, client.watch("a") as watch:
+    stream = StubStream(format_progress_event(3) + format_change_event("4", 4, "a"), ends=False)
+    async with (
+        StubNode([stream]) as one,
+        AsyncClient(one.url, learn=False) as client,
+        client.watch("a") as watch,
+    ):
         assert (len(one.requests), watch.revision) == (1, 3)
         assert [keys(list(await anext(watch.together()))) for _ in range(2)] == [[], [(4, "a")]]
 
 
 async def test_partial_revision_is_withheld_and_requested_again() -> None:
-    half = Stream(sent("4", 4, "a") + sent("4.1", 5, "b"))
-    whole = Stream(sent("4.1", 5, "b") + sent("4.2", 5, "c") + sent("5", 5, "d", "delete"), ends=False)
+    half = StubStream(format_change_event("4", 4, "a") + format_change_event("4.1", 5, "b"))
+    whole = StubStream(
+        format_change_event("4.1", 5, "b")
+        + format_change_event("4.2", 5, "c")
+        + format_change_event("5", 5, "d", "delete"),
+        ends=False,
+    )
     async with (
-        Stub([half]) as one,
-        Stub([whole]) as two,
+        StubNode([half]) as one,
+        StubNode([whole]) as two,
         AsyncClient([one.url, two.url], learn=False) as client,
     ):
         groups = []
@@ -62,35 +83,41 @@ async def test_partial_revision_is_withheld_and_requested_again() -> None:
         assert two.requests[0].headers["Last-Event-ID"] == "4"
 
 
-@pytest.mark.parametrize("step", [LOST, problem(503, "shutting_down"), problem(429, "too_many_requests")])
-async def test_watch_fails_over_to_next_node_after_transient_error(step: Step) -> None:
+@pytest.mark.parametrize(
+    "step", [CONNECTION_LOST, make_problem(503, "shutting_down"), make_problem(429, "too_many_requests")]
+)
+async def test_watch_fails_over_to_next_node_after_transient_error(step: ScriptStep) -> None:
     async with (
-        Stub([step]) as one,
-        Stub([Stream(sent("4", 4, "a"), ends=False)]) as two,
+        StubNode([step]) as one,
+        StubNode([StubStream(format_change_event("4", 4, "a"), ends=False)]) as two,
         AsyncClient([one.url, two.url], learn=False) as client,
     ):
-        assert keys(await read(client, 1, key="a")) == [(4, "a")]
+        assert keys(await read_watch_events(client, 1, key="a")) == [(4, "a")]
 
 
 async def test_watch_raises_revision_compacted_with_oldest_revision() -> None:
     gone = 'event: compacted\ndata: {"oldest": 9, "end": "read anew"}\n\n'
-    async with Stub([Stream(sent("4", 4, "a") + gone)]) as node, AsyncClient(node.url) as client:
+    async with (
+        StubNode([StubStream(format_change_event("4", 4, "a") + gone)]) as node,
+        AsyncClient(node.url) as client,
+    ):
         with pytest.raises(RevisionCompacted) as caught:
-            await read(client, 2, prefix="")
+            await read_watch_events(client, 2, prefix="")
         assert caught.value.extra["oldest"] == 9
-    async with Stub([problem(410, "compacted", oldest=9)]) as node, AsyncClient(node.url) as client:
+    async with StubNode([make_problem(410, "compacted", oldest=9)]) as node, AsyncClient(node.url) as client:
         with pytest.raises(RevisionCompacted) as caught:
-            await read(client, 1, prefix="", from_revision=1)
+            await read_watch_events(client, 1, prefix="", from_revision=1)
         assert caught.value.extra["oldest"] == 9
 
 
 async def test_watch_parses_large_events_and_crlf_line_endings() -> None:
     long = "x" * 300_000
-    text = (sent("4", 4, long) + sent("5", 5, "b", "delete", prev={"key": "b", "value": "old"})).replace(
-        "\n", "\r\n"
-    )
-    async with Stub([Stream(text, ends=False)]) as node, AsyncClient(node.url) as client:
-        put, delete = await read(client, 2, prefix="", previous=True)
+    text = (
+        format_change_event("4", 4, long)
+        + format_change_event("5", 5, "b", "delete", prev={"key": "b", "value": "old"})
+    ).replace("\n", "\r\n")
+    async with StubNode([StubStream(text, ends=False)]) as node, AsyncClient(node.url) as client:
+        put, delete = await read_watch_events(client, 2, prefix="", previous=True)
         assert put.key == long
         assert put.item is not None
         assert put.item.value == b"v"
@@ -108,26 +135,26 @@ async def test_streams_raise_unreachable_if_no_node_accepts_connection() -> None
 
 
 async def test_view_recovers_from_outage_longer_than_client_timeout() -> None:
-    def page(value: str) -> Answer:
+    def page(value: str) -> StubResponse:
         item = {"key": "k", "value": value, "create_revision": 1, "mod_revision": 1, "version": 1}
-        return Answer({"items": [item], "cursor": None, "revision": 9})
+        return StubResponse({"items": [item], "cursor": None, "revision": 9})
 
-    down = problem(503, "no_quorum")
+    down = make_problem(503, "no_quorum")
     async with (
-        Stub([page("before"), down]) as node,
+        StubNode([page("before"), down]) as node,
         AsyncClient(node.url, timeout=1) as client,
         client.view("") as view,
     ):
         # The watch has timed out, and the view reloads its keys.
         await until(lambda: any(request.path == "/v1/kv" for request in node.requests[1:]))
-        node.script = [page("after"), Stream("", ends=False)]
+        node.script = [page("after"), StubStream("", ends=False)]
         await until(lambda: view.value("k") == b"after")
 
 
 async def test_non_object_event_data_raises_invalid_response() -> None:
-    async with Stub([Stream("id: 4\ndata: 7\n\n")]) as node, AsyncClient(node.url) as client:
+    async with StubNode([StubStream("id: 4\ndata: 7\n\n")]) as node, AsyncClient(node.url) as client:
         with pytest.raises(InvalidResponse, match="isn't a JSON object"):
-            await read(client, 1, key="a")
+            await read_watch_events(client, 1, key="a")
 
 
 @pytest.mark.parametrize("arguments", [{}, {"key": "a", "prefix": "b"}, {"key": "a", "start": "b"}])
@@ -138,8 +165,11 @@ async def test_watch_requires_exactly_one_of_key_prefix_or_range(arguments: dict
 
 async def test_watch_sends_server_timeout_shorter_than_client_wait() -> None:
     """The node must time out first, so that it can report a missing quorum."""
-    async with Stub([Stream(sent("1", 1, "a"), ends=False)]) as node, AsyncClient(node.url) as client:
-        await read(client, 1, prefix="")
+    async with (
+        StubNode([StubStream(format_change_event("1", 1, "a"), ends=False)]) as node,
+        AsyncClient(node.url) as client,
+    ):
+        await read_watch_events(client, 1, prefix="")
         assert int(node.requests[0].query["timeout"].removesuffix("ms")) < 5_000, "the client waits so long"
 
 
@@ -159,9 +189,11 @@ async def test_watch_yields_to_event_loop_while_reading_large_revision(
         return event
 
     monkeypatch.setattr(watches, "_parse_event", lambda given: counted(convert(given)))
-    text = "".join(sent(f"4.{number}", 4, "a") for number in range(1, size)) + sent("4", 4, "last")
+    text = "".join(
+        format_change_event(f"4.{number}", 4, "a") for number in range(1, size)
+    ) + format_change_event("4", 4, "last")
     async with (
-        Stub([Stream(text, ends=False)]) as one,
+        StubNode([StubStream(text, ends=False)]) as one,
         AsyncClient(one.url, learn=False) as client,
         client.watch(prefix="") as watch,
     ):
@@ -174,12 +206,12 @@ async def test_watch_yields_to_event_loop_while_reading_large_revision(
 async def test_concurrent_first_streams_are_accepted_from_only_one_cluster() -> None:
     """Neither request carries a cluster id yet, so the nodes can't reject it."""
     async with (
-        Stub([Stream(progress(3))], cluster="one") as one,
-        Stub([Stream(progress(3))], cluster="two") as two,
+        StubNode([StubStream(format_progress_event(3))], cluster="one") as one,
+        StubNode([StubStream(format_progress_event(3))], cluster="two") as two,
         AsyncClient([one.url, two.url], learn=False) as client,
     ):
 
-        async def open_stream(node: Stub) -> None:
+        async def open_stream(node: StubNode) -> None:
             response = await client._executor.sender.open_stream(
                 node.url, Request("GET", "/v1/watch"), headers_timeout_s=1, stall_s=1
             )

@@ -10,10 +10,10 @@ import pytest
 from raftkv import AsyncClient, LockLost, Outcome, RaftkvError
 from raftkv.client.http.idempotency import MAX_RETRY_S
 from raftkv.client.runtime.suspends import SUSPEND_CHECK_INTERVAL_S
-from tests.support.client.stub import HANGS, LOST, Answer, Stub
+from tests.support.client.stub import CONNECTION_LOST, HANGS, StubNode, StubResponse
 
 TTL_S = 60
-GRANTED = Answer({"lease": 7, "ttl_ms": TTL_S * 1000})
+GRANTED = StubResponse({"lease": 7, "ttl_ms": TTL_S * 1000})
 
 
 async def test_lock_is_lost_immediately_after_suspend_of_full_ttl(
@@ -54,7 +54,7 @@ async def test_lease_survives_short_suspend_before_renewal_task_starts(
 
 
 async def test_suspend_during_hung_renewal_marks_lease_lost(clock: SimpleNamespace) -> None:
-    async with Stub([GRANTED, HANGS]) as node, AsyncClient(node.url, learn=False) as client:
+    async with StubNode([GRANTED, HANGS]) as node, AsyncClient(node.url, learn=False) as client:
         lease = client.kept_lease(TTL_S)
         await lease.start()
         await asyncio.sleep(TTL_S / 3 + 1)
@@ -119,11 +119,11 @@ async def test_cluster_time_estimate_includes_suspended_time(
     assert client._clock.now() == pytest.approx(before_s + 3600, abs=1)
 
 
-@pytest.mark.parametrize("answer", [LOST, HANGS], ids=["in a pause", "in an attempt"])
+@pytest.mark.parametrize("answer", [CONNECTION_LOST, HANGS], ids=["in a pause", "in an attempt"])
 async def test_write_is_not_retried_after_suspend_exceeds_idempotency_window(
     clock: SimpleNamespace, answer: str
 ) -> None:
-    async with Stub([answer]) as node, AsyncClient(node.url, learn=False, timeout=100) as client:
+    async with StubNode([answer]) as node, AsyncClient(node.url, learn=False, timeout=100) as client:
         writing = asyncio.ensure_future(client.put("key", "value"))
         await asyncio.sleep(1)
         sent = len(node.requests)

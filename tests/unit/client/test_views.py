@@ -11,19 +11,19 @@ import pytest
 
 from raftkv import AsyncClient, Item, PermissionDenied, Put, Unreachable
 from raftkv.client.recipes.view_cache import ViewCacheFile
-from tests.support.client.streams import progress, sent
-from tests.support.client.stub import Answer, Stream, Stub, problem
+from tests.support.client.streams import format_change_event, format_progress_event
+from tests.support.client.stub import StubNode, StubResponse, StubStream, make_problem
 from tests.support.waiting import DEADLINE_S, until
 
-NOWHERE = "http://127.0.0.1:1"
-DOWN = problem(503, "no_quorum")
-OPEN = Stream(progress(9), ends=False)
+UNREACHABLE_URL = "http://127.0.0.1:1"
+DOWN = make_problem(503, "no_quorum")
+OPEN = StubStream(format_progress_event(9), ends=False)
 OLD = {"k": Item("k", b"old", 1, 1, 1)}
 
 
-def page(value: str) -> Answer:
+def page(value: str) -> StubResponse:
     item = {"key": "k", "value": value, "create_revision": 1, "mod_revision": 1, "version": 1}
-    return Answer({"items": [item], "cursor": None, "revision": 9})
+    return StubResponse({"items": [item], "cursor": None, "revision": 9})
 
 
 async def test_concurrent_view_starts_create_one_watch_and_await_async_callback(
@@ -34,7 +34,7 @@ async def test_concurrent_view_starts_create_one_watch_and_await_async_callback(
     async def record(items: dict[str, Item]) -> None:
         seen.append(items["k"].text)
 
-    async with Stub([page("v"), page("v"), OPEN]) as node, AsyncClient(node.url) as client:
+    async with StubNode([page("v"), page("v"), OPEN]) as node, AsyncClient(node.url) as client:
         view = client.view("")
         view.on_change(record)
         followers = []
@@ -46,20 +46,20 @@ async def test_concurrent_view_starts_create_one_watch_and_await_async_callback(
 
 
 async def test_view_is_not_current_while_reconnecting() -> None:
-    script = [page("old"), Stream(sent("10", 10, "k")), DOWN]
-    async with Stub(script) as node, AsyncClient(node.url) as client, client.view("") as view:
+    script = [page("old"), StubStream(format_change_event("10", 10, "k")), DOWN]
+    async with StubNode(script) as node, AsyncClient(node.url) as client, client.view("") as view:
         assert view.is_current
         await until(lambda: not view.is_current)
         assert view.value("k") == b"v"
-        node.script = [Stream(progress(10), ends=False)]
+        node.script = [StubStream(format_progress_event(10), ends=False)]
         await until(lambda: view.is_current)
 
 
 async def test_cache_file_is_owner_only_and_contains_latest_changes(tmp_path: Path) -> None:
     path = tmp_path / "cache"
     path.write_text("readable by all")
-    script = [page("old"), Stream(sent("10", 10, "new"), ends=False)]
-    async with Stub(script) as node, AsyncClient(node.url) as client, client.view("", cache=path) as view:
+    script = [page("old"), StubStream(format_change_event("10", 10, "new"), ends=False)]
+    async with StubNode(script) as node, AsyncClient(node.url) as client, client.view("", cache=path) as view:
         await view.wait_for(10, DEADLINE_S)
     assert ViewCacheFile(path, "").read() == (view.copy(), 10)
     assert (stat.S_IMODE(path.stat().st_mode), os.listdir(tmp_path)) == (0o600, ["cache"])  # noqa: PTH208
@@ -68,7 +68,7 @@ async def test_cache_file_is_owner_only_and_contains_latest_changes(tmp_path: Pa
 async def test_view_starts_from_cache_during_outage_and_reloads_afterwards(tmp_path: Path) -> None:
     ViewCacheFile(tmp_path / "cache", "").write(OLD, 100)
     async with (
-        Stub([DOWN]) as node,
+        StubNode([DOWN]) as node,
         AsyncClient(node.url, timeout=0.1) as client,
         client.view("", cache=tmp_path / "cache") as view,
     ):
@@ -80,7 +80,7 @@ async def test_view_starts_from_cache_during_outage_and_reloads_afterwards(tmp_p
 
 async def test_view_start_raises_permission_denied_despite_cache(tmp_path: Path) -> None:
     ViewCacheFile(tmp_path / "cache", "").write(OLD, 1)
-    async with Stub([problem(403, "permission_denied")]) as node, AsyncClient(node.url) as client:
+    async with StubNode([make_problem(403, "permission_denied")]) as node, AsyncClient(node.url) as client:
         with pytest.raises(PermissionDenied):
             await client.view("", cache=tmp_path / "cache").start()
 
@@ -93,7 +93,7 @@ async def test_view_start_fails_during_outage_if_cache_is_missing_or_invalid(
 ) -> None:
     if content is not None:
         (tmp_path / "cache").write_text(content)
-    async with AsyncClient(NOWHERE) as client:
+    async with AsyncClient(UNREACHABLE_URL) as client:
         with pytest.raises(Unreachable):
             await client.view("", cache=tmp_path / "cache").start()
 
@@ -113,7 +113,7 @@ def test_failed_cache_write_preserves_previous_file_and_logs_once(
 
 def test_reading_unstarted_view_raises_runtime_error() -> None:
     with pytest.raises(RuntimeError, match="not started"):
-        AsyncClient(NOWHERE).view("").get("k")
+        AsyncClient(UNREACHABLE_URL).view("").get("k")
 
 
 async def test_wait_for_revision_of_no_op_write_returns_promptly(client: AsyncClient) -> None:
@@ -127,7 +127,11 @@ async def test_wait_for_revision_of_no_op_write_returns_promptly(client: AsyncCl
 
 async def test_wait_for_future_revision_reloads_keys_only_once() -> None:
     script = [page("v"), OPEN, page("v"), OPEN]
-    async with Stub(script) as node, AsyncClient(node.url, learn=False) as client, client.view("") as view:
+    async with (
+        StubNode(script) as node,
+        AsyncClient(node.url, learn=False) as client,
+        client.view("") as view,
+    ):
         with pytest.raises(TimeoutError):
             await view.wait_for(100, 10)
         assert len(node.requests) == len(["read", "watch"] * 2)

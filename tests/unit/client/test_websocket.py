@@ -20,28 +20,28 @@ from raftkv.client.http.websocket.loop_websockets import MAX_SOCKETS, STALL_TIME
 from raftkv.errors import NoQuorum, Outcome
 from tests.support.api.node import RestNode
 from tests.support.client.account import Account
-from tests.support.client.carried import CarriedCalls
-from tests.support.client.node import ROOMY_LIMITS
-from tests.support.client.relay import IMPOSTORS, Relay
+from tests.support.client.node import REALISTIC_LIMITS
+from tests.support.client.relay import BAD_HANDSHAKE_RESPONSES, ClientRelay
+from tests.support.client.websocket_counter import WebSocketCallCounter
 from tests.support.virtual_time import MemoryLoop, advance
 from tests.support.waiting import until
 
 
 @pytest.fixture
-async def relay(node: RestNode) -> AsyncIterator[Relay]:
-    async with Relay(node.port) as relay:
+async def relay(node: RestNode) -> AsyncIterator[ClientRelay]:
+    async with ClientRelay(node.port) as relay:
         yield relay
 
 
 @asynccontextmanager
-async def with_socket(relay: Relay, *others: str, **options: Any) -> AsyncIterator[AsyncClient]:
+async def with_socket(relay: ClientRelay, *others: str, **options: Any) -> AsyncIterator[AsyncClient]:
     async with AsyncClient([relay.url, *others], learn=False, **options) as client:
         await relay.warm_up(lambda: client.get("warm"))
         yield client
 
 
 @pytest.fixture
-async def client(relay: Relay) -> AsyncIterator[AsyncClient]:
+async def client(relay: ClientRelay) -> AsyncIterator[AsyncClient]:
     async with with_socket(relay) as client:
         yield client
 
@@ -70,7 +70,7 @@ def hold_writes(node: RestNode) -> asyncio.Event:
 
 # -- equivalence with REST -----------------------------------------------------------------------------------
 
-CARRIED: dict[str, Callable[[AsyncClient], Awaitable[Any]]] = {
+WEBSOCKET_CALLS: dict[str, Callable[[AsyncClient], Awaitable[Any]]] = {
     "put": lambda client: client.put(b"\xff/../a b//#?%", b"\xfe", content_type="image/png"),
     "put with a TTL": lambda client: client.put("k", {"a": 1}, ttl=100, if_revision=1),
     "put that fails": lambda client: client.put("k", "v", if_absent=True),
@@ -89,7 +89,7 @@ CARRIED: dict[str, Callable[[AsyncClient], Awaitable[Any]]] = {
     "grant": lambda client: client.grant(60, id=5),
     "renewal of nothing": lambda client: client.keep_alive(77),
 }
-OTHERS: dict[str, Callable[[AsyncClient], Awaitable[Any]]] = {
+OTHER_CALLS: dict[str, Callable[[AsyncClient], Awaitable[Any]]] = {
     "put with a wrong header": lambda client: client.put("k", "v", content_type="a\nb"),
     "put with a padded header": lambda client: client.put("k", "v", content_type=" a/b "),
     "put with a long header": lambda client: client.put("k", "v", content_type="a/" + "b" * 10_000),
@@ -101,7 +101,7 @@ OTHERS: dict[str, Callable[[AsyncClient], Awaitable[Any]]] = {
 }
 
 
-@pytest.mark.parametrize("name", CARRIED | OTHERS)
+@pytest.mark.parametrize("name", WEBSOCKET_CALLS | OTHER_CALLS)
 async def test_call_has_same_result_with_and_without_websocket(loop: MemoryLoop, name: str) -> None:
     def normalize(result: Any, url: str) -> object:
         if isinstance(result, RaftkvError):
@@ -112,22 +112,27 @@ async def test_call_has_same_result_with_and_without_websocket(loop: MemoryLoop,
     runs = []
     for websocket in (False, True):
         async with (
-            RestNode(loop, ROOMY_LIMITS) as node,
-            Relay(node.port) as relay,
+            RestNode(loop, REALISTIC_LIMITS) as node,
+            ClientRelay(node.port) as relay,
             AsyncClient(relay.url, learn=False, websocket=websocket) as client,
         ):
             await client.put("k", "v")
             await client.put("large", bytes(200_000))
             if websocket:
                 await relay.warm_up(lambda: client.get("k"))
-            got = [normalize(*await outcomes((CARRIED | OTHERS)[name](client)), relay.url) for _ in range(2)]
-            assert name in OTHERS or bool(relay.requests) != websocket
+            got = [
+                normalize(*await outcomes((WEBSOCKET_CALLS | OTHER_CALLS)[name](client)), relay.url)
+                for _ in range(2)
+            ]
+            assert name in OTHER_CALLS or bool(relay.requests) != websocket
             assert relay.handshakes == websocket
             runs.append((got, (await client.page()).items))
     assert runs[0] == runs[1]
 
 
-async def test_node_receives_same_timeouts_over_websocket_as_over_rest(node: RestNode, relay: Relay) -> None:
+async def test_node_receives_same_timeouts_over_websocket_as_over_rest(
+    node: RestNode, relay: ClientRelay
+) -> None:
     async def timeouts_ms(client: AsyncClient) -> list[int]:
         node.service.timeouts_ms.clear()
         for timeout_s in (0.2, 1, 5, 600):
@@ -156,9 +161,9 @@ async def test_unanswered_write_times_out_with_unknown_outcome(
 
 
 async def test_outcome_stays_unknown_if_retry_fails_after_lost_response(
-    node: RestNode, relay: Relay, client: AsyncClient
+    node: RestNode, relay: ClientRelay, client: AsyncClient
 ) -> None:
-    relay.sockets[0].loses_answers = True
+    relay.sockets[0].drops_responses = True
     put = asyncio.create_task(client.put("k", "v"))
     await until(lambda: node.store.revision)
     node.service.propose_error = NoQuorum("there is no leader")
@@ -167,7 +172,7 @@ async def test_outcome_stays_unknown_if_retry_fails_after_lost_response(
 
 
 async def test_call_is_not_blocked_by_socket_at_call_limit(
-    node: RestNode, relay: Relay, monkeypatch: pytest.MonkeyPatch
+    node: RestNode, relay: ClientRelay, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(call_socket, "MAX_CALLS", 1)
     async with with_socket(relay) as client:
@@ -180,7 +185,7 @@ async def test_call_is_not_blocked_by_socket_at_call_limit(
 
 
 async def test_cancelling_lock_call_ends_server_side_wait(
-    node: RestNode, relay: Relay, client: AsyncClient
+    node: RestNode, relay: ClientRelay, client: AsyncClient
 ) -> None:
     holder, *waiters = [(await client.grant(60)).lease for _ in range(3)]
     await client.locks.acquire("door", holder)
@@ -197,7 +202,7 @@ async def test_cancelling_lock_call_ends_server_side_wait(
 # -- opening -------------------------------------------------------------------------------------------------
 
 
-async def test_infrequent_calls_do_not_open_websocket(relay: Relay) -> None:
+async def test_infrequent_calls_do_not_open_websocket(relay: ClientRelay) -> None:
     async with AsyncClient(relay.url, learn=False) as client:
         for _ in range(3):
             await client.get("k")
@@ -207,9 +212,11 @@ async def test_infrequent_calls_do_not_open_websocket(relay: Relay) -> None:
     assert relay.handshakes == 0
 
 
-@pytest.mark.parametrize("name", IMPOSTORS)
-async def test_invalid_handshake_falls_back_to_rest_until_backoff_expires(relay: Relay, name: str) -> None:
-    relay.impostor = IMPOSTORS[name]
+@pytest.mark.parametrize("name", BAD_HANDSHAKE_RESPONSES)
+async def test_invalid_handshake_falls_back_to_rest_until_backoff_expires(
+    relay: ClientRelay, name: str
+) -> None:
+    relay.handshake_response = BAD_HANDSHAKE_RESPONSES[name]
     async with AsyncClient(relay.url, learn=False) as client:
         for count in range(1, round(CONNECT_TIMEOUT_S) + 5):
             began = now()
@@ -217,13 +224,13 @@ async def test_invalid_handshake_falls_back_to_rest_until_backoff_expires(relay:
             assert now() - began < 0.01
             await advance(1000)
         assert (relay.handshakes, relay.sockets) == (1, [])
-        relay.impostor = None
+        relay.handshake_response = None
         await advance(1000 * OPEN_FAILURE_BACKOFF_S)
         await relay.warm_up(lambda: client.get("n"))
 
 
-async def test_socket_is_closed_when_non_node_server_floods_messages(relay: Relay) -> None:
-    relay.impostor = IMPOSTORS["101 and text"] + b"\x81\x02hi" * 20_000
+async def test_socket_is_closed_when_non_node_server_floods_messages(relay: ClientRelay) -> None:
+    relay.handshake_response = BAD_HANDSHAKE_RESPONSES["101 and text"] + b"\x81\x02hi" * 20_000
     async with AsyncClient(relay.url, learn=False) as client:
         await client.get("k")
         await client.get("k")
@@ -234,7 +241,7 @@ async def test_socket_is_closed_when_non_node_server_floods_messages(relay: Rela
 @pytest.mark.parametrize("scheme", ["http", "HTTP"])
 async def test_websocket_opens_for_endpoint_with_path_prefix(node: RestNode, scheme: str) -> None:
     async with (
-        Relay(node.port, prefix="/store/a") as relay,
+        ClientRelay(node.port, prefix="/store/a") as relay,
         AsyncClient(relay.url.replace("http", scheme), learn=False) as client,
     ):
         await relay.warm_up(lambda: client.put("k", "v"))
@@ -242,7 +249,7 @@ async def test_websocket_opens_for_endpoint_with_path_prefix(node: RestNode, sch
 
 
 async def test_websocket_is_not_used_when_http_proxy_is_set(
-    relay: Relay, monkeypatch: pytest.MonkeyPatch
+    relay: ClientRelay, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """In memory, all addresses are local, and requests ignore the proxy."""
     monkeypatch.setenv("http_proxy", "proxy.test:3128")
@@ -254,7 +261,7 @@ async def test_websocket_is_not_used_when_http_proxy_is_set(
 
 
 @pytest.mark.parametrize("websocket", [False, True])
-async def test_client_copies_preserve_websocket_setting(relay: Relay, websocket: bool) -> None:
+async def test_client_copies_preserve_websocket_setting(relay: ClientRelay, websocket: bool) -> None:
     client = AsyncClient(relay.url, learn=False, websocket=websocket)
     for copy in (pickle.loads(pickle.dumps(client)), client.with_endpoints(relay.url)):
         async with copy:
@@ -277,11 +284,11 @@ async def test_open_socket_does_not_bypass_endpoint_allowlist(
 
 @pytest.mark.parametrize("fault", ["closed", "dropped", "answers lost"])
 async def test_calls_on_broken_socket_are_retried_and_applied_once(
-    relay: Relay, client: AsyncClient, fault: str
+    relay: ClientRelay, client: AsyncClient, fault: str
 ) -> None:
     (socket,) = relay.sockets
-    socket.loses_calls = fault != "answers lost"
-    socket.loses_answers = True
+    socket.drops_requests = fault != "answers lost"
+    socket.drops_responses = True
     began = now()
     if fault == "closed":
         asyncio.get_running_loop().call_later(0.01, socket.close)
@@ -292,7 +299,7 @@ async def test_calls_on_broken_socket_are_retried_and_applied_once(
     assert socket not in relay.sockets
 
 
-async def test_new_call_bypasses_stalled_socket(relay: Relay, client: AsyncClient) -> None:
+async def test_new_call_bypasses_stalled_socket(relay: ClientRelay, client: AsyncClient) -> None:
     relay.sockets[0].drop()
     first = asyncio.create_task(client.get("k"))
     await advance(1000 * STALL_TIMEOUT_S + 10)
@@ -301,22 +308,24 @@ async def test_new_call_bypasses_stalled_socket(relay: Relay, client: AsyncClien
     await first
 
 
-async def test_long_idle_socket_is_not_reused(relay: Relay, client: AsyncClient) -> None:
+async def test_long_idle_socket_is_not_reused(relay: ClientRelay, client: AsyncClient) -> None:
     relay.sockets[0].drop()
     await advance(20_000)
     await client.get("k", timeout=0.1)
 
 
-async def test_call_to_unresponsive_node_is_hedged_to_next_endpoint(node: RestNode, relay: Relay) -> None:
+async def test_call_to_unresponsive_node_is_hedged_to_next_endpoint(
+    node: RestNode, relay: ClientRelay
+) -> None:
     async with with_socket(relay, node.url) as client:
         for link in relay.links:
-            link.loses_answers = True
+            link.drops_responses = True
         began = now()
         assert [(await client.increment("n")).value for _ in range(2)] == [1, 2]
         assert (now() - began, relay.requests) == (pytest.approx(2, abs=0.05), [])
 
 
-async def test_writes_without_idempotency_key_use_rest(relay: Relay) -> None:
+async def test_writes_without_idempotency_key_use_rest(relay: ClientRelay) -> None:
     async with with_socket(relay, idempotent=False) as client:
         await client.put("keyed", "v", idempotency_key="mine")
         await client.put("plain", "v")
@@ -324,7 +333,7 @@ async def test_writes_without_idempotency_key_use_rest(relay: Relay) -> None:
     assert relay.requests == ["PUT /v1/kv/plain", "POST /v1/txn"]
 
 
-async def test_socket_to_node_without_quorum_is_replaced(loop: MemoryLoop, relay: Relay) -> None:
+async def test_socket_to_node_without_quorum_is_replaced(loop: MemoryLoop, relay: ClientRelay) -> None:
     """A load balancer would send new connections to a healthy node."""
     async with RestNode(loop) as partitioned:
         healthy = relay.port
@@ -333,7 +342,7 @@ async def test_socket_to_node_without_quorum_is_replaced(loop: MemoryLoop, relay
             relay.port = healthy
             partitioned.service.barrier_error = NoQuorum("there is no leader")
             for link in relay.links:
-                if not link.is_socket:
+                if not link.is_websocket:
                     link.close()
             await client.get("k")
             read_count = len(partitioned.service.by_lease)
@@ -342,7 +351,7 @@ async def test_socket_to_node_without_quorum_is_replaced(loop: MemoryLoop, relay
 
 
 async def test_socket_reconnects_to_restored_cluster(
-    node: RestNode, relay: Relay, client: AsyncClient
+    node: RestNode, relay: ClientRelay, client: AsyncClient
 ) -> None:
     former = node.service.cluster_id
     node.service.cluster_id = "1111111111111111"
@@ -354,11 +363,11 @@ async def test_socket_reconnects_to_restored_cluster(
 
 
 async def test_socket_is_reopened_with_renewed_token_after_expiry(account: Account) -> None:
-    async with Relay(account.node.port) as relay, with_socket(relay, token=account.file) as client:
-        await account.expire()
+    async with ClientRelay(account.node.port) as relay, with_socket(relay, token=account.file) as client:
+        await account.revoke_token()
         with pytest.raises(Unauthenticated):
             await client.get("k")
-        await account.renew()
+        await account.renew_token()
         await relay.warm_up(lambda: client.get("k"))
         assert (relay.handshakes, len(relay.sockets)) == (2, 1)
 
@@ -367,7 +376,7 @@ async def test_socket_is_reopened_with_renewed_token_after_expiry(account: Accou
 
 
 async def test_lease_renewal_and_lock_acquire_bypass_full_socket(
-    node: RestNode, relay: Relay, client: AsyncClient
+    node: RestNode, relay: ClientRelay, client: AsyncClient
 ) -> None:
     # This burst lets the client's limit of calls grow to that of the socket.
     await asyncio.gather(*(client.get("k") for _ in range(600)))
@@ -385,7 +394,7 @@ async def test_lease_renewal_and_lock_acquire_bypass_full_socket(
 
 
 async def test_stalled_calls_open_at_most_max_sockets(
-    node: RestNode, relay: Relay, client: AsyncClient
+    node: RestNode, relay: ClientRelay, client: AsyncClient
 ) -> None:
     released = hold_writes(node)
     writes = []
@@ -402,7 +411,7 @@ async def test_stalled_calls_open_at_most_max_sockets(
 
 
 async def test_close_aborts_pending_calls_and_client_can_reopen(
-    node: RestNode, relay: Relay, client: AsyncClient
+    node: RestNode, relay: ClientRelay, client: AsyncClient
 ) -> None:
     holder, waiter = [(await client.grant(60)).lease for _ in range(2)]
     await client.locks.acquire("door", holder)
@@ -416,7 +425,7 @@ async def test_close_aborts_pending_calls_and_client_can_reopen(
         await relay.warm_up(lambda: client.get("k"))
 
 
-async def test_garbage_collected_client_closes_its_socket(relay: Relay) -> None:
+async def test_garbage_collected_client_closes_its_socket(relay: ClientRelay) -> None:
     clients = [AsyncClient(relay.url, learn=False)]
     await relay.warm_up(lambda: clients[0].get("k"))
     clients.clear()
@@ -427,7 +436,7 @@ async def test_garbage_collected_client_closes_its_socket(relay: Relay) -> None:
 
 async def test_initial_burst_of_calls_moves_to_socket_once_open(node: RestNode) -> None:
     async with AsyncClient(node.url, learn=False) as client:
-        carried = CarriedCalls(client)
+        carried = WebSocketCallCounter(client)
         counts = await asyncio.gather(*(client.increment("n") for _ in range(1000)))
     assert sorted(count.value for count in counts) == list(range(1, 1001))
     assert carried.count > 700

@@ -15,7 +15,7 @@ from raftkv.client.runtime.event_loop import EventLoopRuntime
 from raftkv.server.os_environment import OsEnvironment
 from tests.support.api.accounts import ROOT_TOKEN, bearer
 from tests.support.cluster.access import TOKEN_VARIABLE
-from tests.support.cluster.harness import running
+from tests.support.cluster.harness import launch_cluster
 
 DAY_S = 86_400
 EPOCH_S = 1_800_000_000
@@ -50,7 +50,7 @@ async def test_schedule_uses_cluster_time_despite_skewed_client_and_node_clocks(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, error_s: int
 ) -> None:
     set_clocks(monkeypatch, {"n1": error_s})
-    async with running(tmp_path) as cluster:
+    async with launch_cluster(tmp_path) as cluster:
         await cluster.leader()
         await asyncio.sleep(1)
         wrong, right, _ = cluster.nodes
@@ -65,7 +65,7 @@ async def test_client_now_returns_cluster_time_in_utc(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     set_clocks(monkeypatch, {})
-    async with running(tmp_path, size=1) as cluster, AsyncClient(cluster.nodes[0].url) as client:
+    async with launch_cluster(tmp_path, size=1) as cluster, AsyncClient(cluster.nodes[0].url) as client:
         now = await client.now()
     assert now.tzname() == "UTC"
     assert EPOCH_S <= now.timestamp() < EPOCH_S + 60
@@ -73,14 +73,14 @@ async def test_client_now_returns_cluster_time_in_utc(
 
 @pytest.mark.deep
 async def test_member_restarted_without_quorum_reports_no_wall_time(tmp_path: Path) -> None:
-    async with running(tmp_path) as cluster:
+    async with launch_cluster(tmp_path) as cluster:
         await cluster.leader()
         for node in cluster.nodes:
             await node.terminate()
         alone = cluster.nodes[0]
         alone.start()
         await asyncio.sleep(1)
-        assert (await cluster.running_status(alone))["wall_ms"] is None
+        assert (await cluster.require_status(alone))["wall_ms"] is None
 
 
 async def test_schedule_pauses_and_logs_after_clocks_are_set_back(
@@ -88,7 +88,7 @@ async def test_schedule_pauses_and_logs_after_clocks_are_set_back(
 ) -> None:
     errors_s = {"n1": float(DAY_S)}
     set_clocks(monkeypatch, errors_s)
-    async with running(tmp_path, size=1) as cluster:
+    async with launch_cluster(tmp_path, size=1) as cluster:
         node = await cluster.leader()
         await next_due(node.url)
         errors_s.clear()
@@ -104,7 +104,7 @@ async def test_schedule_stalled_by_clock_jump_is_late_until_it_resumes(
     errors_s = {"n1": float(DAY_S)}
     set_clocks(monkeypatch, errors_s)
     runs: asyncio.Queue[Run] = asyncio.Queue()
-    async with running(tmp_path, size=1) as cluster, AsyncClient(cluster.nodes[0].url) as client:
+    async with launch_cluster(tmp_path, size=1) as cluster, AsyncClient(cluster.nodes[0].url) as client:
         scheduler = asyncio.create_task(client.schedule("tick", "*/5 * * * * *", runs.put))
         await runs.get()
         errors_s.clear()
@@ -133,7 +133,7 @@ async def test_token_expiry_is_unaffected_by_one_skewed_node_clock(
     monkeypatch.setenv(TOKEN_VARIABLE, ROOT_TOKEN)
     set_clocks(monkeypatch, {"n1": error_s})
     monkeypatch.setattr(time, "time", lambda: EPOCH_S + error_s)
-    async with running(tmp_path, options=["--root-token-file", str(token_file)]) as cluster:
+    async with launch_cluster(tmp_path, options=["--root-token-file", str(token_file)]) as cluster:
         wrong = cluster.nodes[0]
         await asyncio.sleep(1)
         await cluster.request("PUT", wrong, "/v1/roles/viewer", json={"permissions": []})

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from tools.e2e.partition_demo import LEVELS, MAX_STALENESS, partition
+from tools.e2e.partition_demo import LEVELS, MAX_STALENESS, read_across_partition
 
 
 async def test_minority_partition_serves_only_unbounded_stale_reads(tmp_path: Path) -> None:
-    before, minority, majority = await partition(tmp_path)
+    before, minority, majority = await read_across_partition(tmp_path)
     for level in LEVELS:
         expected = 503 if "min_revision" in level else 200  # that revision is written later
         assert before[level].status == expected, level

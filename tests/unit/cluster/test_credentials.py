@@ -8,7 +8,7 @@ import pytest
 
 from tests.support.api.accounts import PASSWORD, ROOT_TOKEN, basic
 from tests.support.cluster.access import TOKEN_VARIABLE
-from tests.support.cluster.harness import Cluster, Node, running
+from tests.support.cluster.harness import HarnessNode, ProcessCluster, launch_cluster
 from tests.support.cluster.relays import running_with_relays
 from tests.support.virtual_time import advance
 
@@ -23,7 +23,7 @@ def secured(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> list[str]:
     return ["--root-token-file", str(token_file)]
 
 
-async def new_token(cluster: Cluster, node: Node, user: str) -> str:
+async def new_token(cluster: ProcessCluster, node: HarnessNode, user: str) -> str:
     await cluster.request("PUT", node, "/v1/roles/monitoring", json={"permissions": []})
     await cluster.request(
         "PUT", node, f"/v1/users/{user}", json={"roles": ["monitoring"], "password": PASSWORD}
@@ -32,7 +32,7 @@ async def new_token(cluster: Cluster, node: Node, user: str) -> str:
     return token
 
 
-async def statuses(cluster: Cluster, node: Node, token: str) -> set[int]:
+async def statuses(cluster: ProcessCluster, node: HarnessNode, token: str) -> set[int]:
     """Request the node's status through both APIs, and return the HTTP status codes."""
     headers = {"Authorization": f"Bearer {token}"}
     replies = [
@@ -42,7 +42,7 @@ async def statuses(cluster: Cluster, node: Node, token: str) -> set[int]:
     return {reply.status for reply in replies}
 
 
-async def restart_alone(cluster: Cluster, node: Node) -> None:
+async def restart_alone(cluster: ProcessCluster, node: HarnessNode) -> None:
     for member in cluster.nodes:
         member.kill()
     node.start()
@@ -52,7 +52,7 @@ async def restart_alone(cluster: Cluster, node: Node) -> None:
 async def test_node_restarted_without_quorum_returns_503_except_for_root_token(
     tmp_path: Path, secured: list[str]
 ) -> None:
-    async with running(tmp_path, 2, options=secured) as cluster:
+    async with launch_cluster(tmp_path, 2, options=secured) as cluster:
         node, other = cluster.nodes
         deleted = await new_token(cluster, node, "former")
         assert (await cluster.request("POST", node, "/v1/snapshot")).status == 200
@@ -99,7 +99,7 @@ async def test_restart_without_quorum_returns_503_only_if_log_enables_auth(
     tmp_path: Path, is_required: bool, expected: int
 ) -> None:
     """Without a root token, the node can't tell from its options."""
-    async with running(tmp_path, 2) as cluster:
+    async with launch_cluster(tmp_path, 2) as cluster:
         node = cluster.nodes[0]
         await cluster.request("POST", node, "/v3/auth/user/add", json={"name": "root", "password": PASSWORD})
         await cluster.request("POST", node, "/v3/auth/user/grant", json={"user": "root", "role": "root"})

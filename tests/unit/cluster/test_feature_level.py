@@ -8,14 +8,14 @@ from unittest.mock import patch
 
 from raftkv.server.monitors.housekeeping import build_version_report
 from raftkv.state_machine.commands.operations import Increment
-from tests.support.cluster.harness import running
+from tests.support.cluster.harness import launch_cluster
 from tests.support.state_machine.next_release import NEXT_LEVEL, next_release
 
 NEW = [{"increment": {"key": "count"}}]
 
 
 async def test_write_routes_reject_new_operation_until_all_members_support_it(tmp_path: Path) -> None:
-    async with running(tmp_path) as cluster:
+    async with launch_cluster(tmp_path) as cluster:
         leader = await cluster.leader()
         await cluster.request("POST", leader, "/v1/queues/q/jobs", json={"value": "v"})
         job = (await cluster.request("POST", leader, "/v1/queues/q/take", json={"ttl": "1h"})).body["job"]
@@ -28,7 +28,7 @@ async def test_write_routes_reject_new_operation_until_all_members_support_it(tm
         ]
 
         async def has_new_level() -> bool:
-            return bool((await cluster.running_status(leader))["level"] == NEXT_LEVEL)
+            return bool((await cluster.require_status(leader))["level"] == NEXT_LEVEL)
 
         old_report = build_version_report()
         with next_release(Increment):
@@ -46,4 +46,4 @@ async def test_write_routes_reject_new_operation_until_all_members_support_it(tm
                 await cluster.request("POST", leader, path, **options)
             assert (await cluster.get(leader, "count")).raw == b"%d" % len(requests)
             for node in cluster.nodes:
-                await cluster.caught_up(node)
+                await cluster.until_caught_up(node)

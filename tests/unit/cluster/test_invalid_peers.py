@@ -12,7 +12,7 @@ from raftkv.consensus.types import NodeId
 from raftkv.transport.hello import LINK_PATH
 from raftkv.transport.wire.control_frames import Hello, encode_hello
 from raftkv.transport.wire.frames import PROTOCOL_VERSION
-from tests.support.cluster.harness import Cluster, Node, running
+from tests.support.cluster.harness import HarnessNode, ProcessCluster, launch_cluster
 
 UPGRADE = (
     f"GET {LINK_PATH} HTTP/1.1\r\nHost: x\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n"
@@ -29,7 +29,7 @@ GARBAGE = {
 }
 
 
-async def send(node: Node, data: bytes) -> None:
+async def send(node: HarnessNode, data: bytes) -> None:
     """Send data to the peer port, and read until the node closes the connection."""
     reader, writer = await asyncio.open_connection("127.0.0.1", node.peer_port)
     try:
@@ -45,8 +45,8 @@ async def send(node: Node, data: bytes) -> None:
 
 
 async def test_garbage_on_peer_port_does_not_disrupt_cluster(tmp_path: Path) -> None:
-    async with running(tmp_path) as cluster:
-        status = await cluster.running_status(await cluster.leader())
+    async with launch_cluster(tmp_path) as cluster:
+        status = await cluster.require_status(await cluster.leader())
         term = status["term"]
         for node in cluster.nodes:
             await asyncio.gather(*(send(node, data) for data in GARBAGE.values() for _ in range(3)))
@@ -55,9 +55,9 @@ async def test_garbage_on_peer_port_does_not_disrupt_cluster(tmp_path: Path) -> 
 
 async def test_invalid_hello_is_rejected_with_specific_close_code(tmp_path: Path) -> None:
     """Covers another cluster, an unknown node, the node's own id, another version and a malformed frame."""
-    async with running(tmp_path) as cluster:
+    async with launch_cluster(tmp_path) as cluster:
         leader = await cluster.leader()
-        status = await cluster.running_status(leader)
+        status = await cluster.require_status(leader)
         right = status["cluster_id"]
         term = status["term"]
         peer = cluster.others(leader)[0].name
@@ -73,7 +73,7 @@ async def test_invalid_hello_is_rejected_with_specific_close_code(tmp_path: Path
         await check_cluster(cluster, term)
 
 
-async def send_hello(cluster: Cluster, node: Node, frame: bytes) -> int | None:
+async def send_hello(cluster: ProcessCluster, node: HarnessNode, frame: bytes) -> int | None:
     """Send ``frame`` as the first message to ``node``. Return the close code."""
     url = f"http://127.0.0.1:{node.peer_port}{LINK_PATH}"
     async with cluster.session.ws_connect(url) as link:
@@ -84,10 +84,10 @@ async def send_hello(cluster: Cluster, node: Node, frame: bytes) -> int | None:
         return link.close_code
 
 
-async def check_cluster(cluster: Cluster, term: int) -> None:
+async def check_cluster(cluster: ProcessCluster, term: int) -> None:
     """Assert that all nodes accept writes, are connected, and are still in ``term``."""
     for node in cluster.nodes:
         assert (await cluster.put(node, f"through/{node.name}", "fine")).status == 201
-        status = await cluster.running_status(node)
+        status = await cluster.require_status(node)
         assert status["term"] == term
         assert all(link["connected"] for link in status["links"].values())

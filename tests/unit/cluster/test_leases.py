@@ -14,7 +14,7 @@ from random import Random
 import aiohttp
 import pytest
 
-from tests.support.cluster.harness import Cluster, Node, Reply, running
+from tests.support.cluster.harness import HarnessNode, NodeResponse, ProcessCluster, launch_cluster
 from tests.support.virtual_time import advance
 
 
@@ -22,14 +22,14 @@ def now_s() -> float:
     return asyncio.get_running_loop().time()
 
 
-async def post(cluster: Cluster, node: Node, path: str, **body: object) -> Reply:
+async def post(cluster: ProcessCluster, node: HarnessNode, path: str, **body: object) -> NodeResponse:
     return await cluster.request("POST", node, path, json=body)
 
 
 async def test_leader_change_does_not_shorten_leases(tmp_path: Path) -> None:
     """The leader dies while there are two leases. One was renewed before."""
     ttl_s = 3.0
-    async with running(tmp_path) as cluster:
+    async with launch_cluster(tmp_path) as cluster:
         leader = await cluster.leader()
         others = cluster.others(leader)
         sent_s = {}
@@ -63,7 +63,7 @@ TTL_S = 1.5
 
 
 @dataclass(frozen=True)
-class Held:
+class HoldInterval:
     """An interval during which a client certainly held the lock."""
 
     token: int
@@ -74,7 +74,7 @@ class Held:
 class LockClient:
     """Acquires a lock repeatedly, and sometimes doesn't release it."""
 
-    def __init__(self, cluster: Cluster, number: int, held: list[Held]) -> None:
+    def __init__(self, cluster: ProcessCluster, number: int, held: list[HoldInterval]) -> None:
         self._cluster = cluster
         self._random = Random(number)
         self._held = held
@@ -88,7 +88,7 @@ class LockClient:
             except (aiohttp.ClientError, TimeoutError):
                 await advance(10)  # the node is down: try another one
 
-    async def _once(self, node: Node) -> None:
+    async def _once(self, node: HarnessNode) -> None:
         reply = await post(self._cluster, node, "/v1/locks/job?wait=5s", ttl=f"{round(TTL_S * 1000)}ms")
         if reply.status != 200:
             assert reply.status in (404, 409, 503, 504), reply
@@ -107,16 +107,16 @@ class LockClient:
         if not begun_s:
             return
         if self._random.random() < 0.08:
-            self._held.append(Held(token, begun_s, sure_until_s))
+            self._held.append(HoldInterval(token, begun_s, sure_until_s))
             return  # without a release
-        self._held.append(Held(token, begun_s, min(sure_until_s, now_s())))
+        self._held.append(HoldInterval(token, begun_s, min(sure_until_s, now_s())))
         await self._cluster.request("DELETE", node, f"/v1/locks/job?fencing_token={token}")
 
 
 @pytest.mark.deep
 async def test_lock_stays_exclusive_with_increasing_tokens_across_leader_crashes(tmp_path: Path) -> None:
-    held: list[Held] = []
-    async with running(tmp_path) as cluster:
+    held: list[HoldInterval] = []
+    async with launch_cluster(tmp_path) as cluster:
         clients = [LockClient(cluster, number, held) for number in range(4)]
         tasks = [asyncio.create_task(client.run()) for client in clients]
         for _ in range(2):
@@ -126,7 +126,7 @@ async def test_lock_stays_exclusive_with_increasing_tokens_across_leader_crashes
             victim.kill()
             enough = len(held) + 4
             await cluster.until(lambda: len(held) >= enough, "the lock is acquired without a node")  # noqa: B023
-            await victim.exit_code()
+            await victim.wait_for_exit()
             victim.start()
         for client in clients:
             client.stopping = True

@@ -9,30 +9,36 @@ import pytest
 
 from raftkv import __version__
 from raftkv.launcher import reserve_ports
-from tests.support.cluster.harness import running
-from tests.support.cluster.load import Load, Writes
-from tests.support.cluster.members import add, remove, roles, start_new_node, until_voters
+from tests.support.cluster.harness import launch_cluster
+from tests.support.cluster.load import WriteLoad, WriteOutcomes
+from tests.support.cluster.members import (
+    add_member,
+    fetch_member_roles,
+    remove_member,
+    start_new_node,
+    until_voters,
+)
 from tests.support.cluster.relays import running_with_relays
 
 
 @pytest.mark.deep
 async def test_growing_and_shrinking_cluster_under_load_loses_no_writes(tmp_path: Path) -> None:
-    async with running(tmp_path, size=1) as cluster:
+    async with launch_cluster(tmp_path, size=1) as cluster:
         (n1,) = cluster.nodes
-        writes = Writes()
-        async with Load([n1], "a", writers=4, writes=writes) as load:
+        writes = WriteOutcomes()
+        async with WriteLoad([n1], "a", writers=4, writes=writes) as load:
             await load.until_acknowledged(20)
             for name in ("n2", "n3", "n4", "n5"):
                 node = start_new_node(cluster, name, n1)
-                reply = await add(cluster, node, n1)
+                reply = await add_member(cluster, node, n1)
                 assert reply.status == 200, reply
                 assert reply.body["index"] > 0
                 await until_voters(cluster, n1, *(member.name for member in cluster.nodes))
                 await load.until_acknowledged(20)
             for node in reversed(cluster.nodes[1:]):
-                reply = await remove(cluster, node.name, n1)
+                reply = await remove_member(cluster, node.name, n1)
                 assert reply.status == 200, reply
-                assert await node.exit_code() == 0
+                assert await node.wait_for_exit() == 0
                 assert node.events("This node was removed")
                 await load.until_acknowledged(20)
             await until_voters(cluster, n1, "n1")
@@ -43,17 +49,17 @@ async def test_growing_and_shrinking_cluster_under_load_loses_no_writes(tmp_path
 async def test_stopped_node_is_replaced_in_one_request_and_its_return_causes_no_election(
     tmp_path: Path,
 ) -> None:
-    async with running(tmp_path, size=3) as cluster:
+    async with launch_cluster(tmp_path, size=3) as cluster:
         leader = await cluster.leader()
         stopped, other = cluster.others(leader)
         for number in range(50):
             assert (await cluster.put(leader, f"k{number}", "v")).status == 201
         stopped.kill()
         new = start_new_node(cluster, "n4", other)
-        reply = await add(cluster, new, other, replaces=stopped.name)
+        reply = await add_member(cluster, new, other, replaces=stopped.name)
         assert reply.status == 200, reply
         await until_voters(cluster, leader, leader.name, other.name, "n4")
-        await cluster.caught_up(new)
+        await cluster.until_caught_up(new)
         other.kill()  # now a majority needs the new node
         await cluster.leader(among=[leader, new])
         assert (await cluster.get(new, "k49")).raw == b"v"
@@ -67,7 +73,7 @@ async def test_stopped_node_is_replaced_in_one_request_and_its_return_causes_no_
 
 @pytest.mark.deep
 async def test_member_list_is_updated_when_all_nodes_restart_at_new_addresses(tmp_path: Path) -> None:
-    async with running(tmp_path, size=3) as cluster:
+    async with launch_cluster(tmp_path, size=3) as cluster:
         assert (await cluster.put(cluster.nodes[0], "key", "value")).status == 201
         for node in cluster.nodes:
             node.kill()
@@ -97,11 +103,11 @@ async def test_member_list_is_updated_when_all_nodes_restart_at_new_addresses(tm
 
 
 async def test_joining_node_is_not_ready_and_can_still_be_added_after_restart(tmp_path: Path) -> None:
-    async with running(tmp_path, size=1) as cluster:
+    async with launch_cluster(tmp_path, size=1) as cluster:
         (n1,) = cluster.nodes
         n2 = start_new_node(cluster, "n2", n1)
         await cluster.until_serving(n2)
-        waits = await cluster.logged(n2, "Waiting to be added to the cluster")
+        waits = await cluster.until_logged(n2, "Waiting to be added to the cluster")
         assert [event["run"] for event in waits] == [f"raftkv member add n2 {n2.peer_address}"]
         status = (await cluster.request("GET", n2, "/v1/status")).body
         assert (status["members"], status["role"]) == ([], "follower")
@@ -112,9 +118,9 @@ async def test_joining_node_is_not_ready_and_can_still_be_added_after_restart(tm
         n2.join = "http://127.0.0.1:1"
         n2.start()
         await cluster.until_serving(n2)
-        assert (await add(cluster, n2, n1, promote=False)).status == 200
+        assert (await add_member(cluster, n2, n1, promote=False)).status == 200
         await cluster.leader()
-        assert await roles(cluster, n2) == {"n1": "voter", "n2": "learner"}
+        assert await fetch_member_roles(cluster, n2) == {"n1": "voter", "n2": "learner"}
         assert (await cluster.put(n2, "key", "value")).status == 201
         reply = await cluster.request("POST", n1, "/v1/cluster/members/n2/promote?timeout=20s")
         assert reply.status == 200, reply
@@ -125,7 +131,7 @@ async def test_joining_node_is_not_ready_and_can_still_be_added_after_restart(tm
 
 
 async def test_follower_reports_version_of_each_member(tmp_path: Path) -> None:
-    async with running(tmp_path, size=3) as cluster:
+    async with launch_cluster(tmp_path, size=3) as cluster:
         follower, _ = cluster.others(await cluster.leader())
 
         async def are_known() -> bool:
@@ -137,7 +143,7 @@ async def test_follower_reports_version_of_each_member(tmp_path: Path) -> None:
 
 
 async def test_concurrent_permission_grants_on_different_nodes_are_all_stored(tmp_path: Path) -> None:
-    async with running(tmp_path, size=3) as cluster:
+    async with launch_cluster(tmp_path, size=3) as cluster:
         leader = await cluster.leader()
         await cluster.request("PUT", leader, "/v1/roles/shop", json={"permissions": []})
         wanted = [{"actions": ["read"], "key": node.name} for node in cluster.nodes]
@@ -152,7 +158,7 @@ async def test_concurrent_permission_grants_on_different_nodes_are_all_stored(tm
 
 
 async def test_member_removal_that_would_lose_quorum_is_rejected(tmp_path: Path) -> None:
-    async with running(tmp_path, size=3) as cluster:
+    async with launch_cluster(tmp_path, size=3) as cluster:
         leader = await cluster.leader()
         stopped, other = cluster.others(leader)
         stopped.kill()
@@ -164,27 +170,29 @@ async def test_member_removal_that_would_lose_quorum_is_rejected(tmp_path: Path)
             }
 
         await cluster.until(noticed, "the leader reports the node as unhealthy")
-        reply = await remove(cluster, other.name, leader)
+        reply = await remove_member(cluster, other.name, leader)
         assert (reply.status, reply.body["outcome"]) == (409, "not_applied"), reply
         assert stopped.name in reply.body["detail"]
-        assert await roles(cluster, leader) == {"n1": "voter", "n2": "voter", "n3": "voter"}
-        assert (await remove(cluster, stopped.name, leader)).status == 200
+        assert await fetch_member_roles(cluster, leader) == {"n1": "voter", "n2": "voter", "n3": "voter"}
+        assert (await remove_member(cluster, stopped.name, leader)).status == 200
         await until_voters(cluster, leader, leader.name, other.name)
         assert (await cluster.put(other, "key", "value")).status == 201
-        assert (await remove(cluster, stopped.name, leader)).status == 200  # removing it again succeeds
-        await asyncio.gather(*(cluster.caught_up(node) for node in (leader, other)))
+        assert (
+            await remove_member(cluster, stopped.name, leader)
+        ).status == 200  # removing it again succeeds
+        await asyncio.gather(*(cluster.until_caught_up(node) for node in (leader, other)))
 
 
 async def test_removed_node_exits_again_after_restart(tmp_path: Path) -> None:
     """The restarted node doesn't know that its removal is committed, and the leader no longer tells it."""
-    async with running(tmp_path) as cluster:
+    async with launch_cluster(tmp_path) as cluster:
         leader = await cluster.leader()
         removed = cluster.others(leader)[0]
         reply = await cluster.request("DELETE", leader, f"/v1/cluster/members/{removed.name}?timeout=20s")
         assert reply.status == 200
-        assert await removed.exit_code() == 0
+        assert await removed.wait_for_exit() == 0
         removed.start()
-        assert await removed.exit_code() == 0
+        assert await removed.wait_for_exit() == 0
 
 
 async def test_node_told_of_its_removal_by_peer_rejects_stale_reads_until_readded(tmp_path: Path) -> None:
@@ -205,7 +213,7 @@ async def test_node_told_of_its_removal_by_peer_rejects_stale_reads_until_readde
 
         assert (await cluster.put(leader, "k", "old", "?replicated=all")).status == 201
         network.isolate(removed)
-        assert (await remove(cluster, removed.name, leader)).status == 200
+        assert (await remove_member(cluster, removed.name, leader)).status == 200
         assert (await cluster.put(leader, "k", "new", "?replicated=all")).status == 200
 
         # After this time, the leader no longer sends its log to the node.
@@ -215,6 +223,6 @@ async def test_node_told_of_its_removal_by_peer_rejects_stale_reads_until_readde
         await cluster.until(stops_serving, f"{removed.name} serves no stale reads")
         assert not removed.events("This node was removed")
 
-        assert (await add(cluster, removed, leader)).status == 200
+        assert (await add_member(cluster, removed, leader)).status == 200
         await cluster.until(serves_again, f"{removed.name} serves stale reads again")
         assert await stale_value() == b"new"

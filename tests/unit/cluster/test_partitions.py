@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.cluster.harness import running
-from tests.support.cluster.load import Load, Writes
+from tests.support.cluster.harness import launch_cluster
+from tests.support.cluster.load import WriteLoad, WriteOutcomes
 from tests.support.cluster.relays import running_with_relays
 
 
@@ -56,7 +56,7 @@ async def test_outdated_node_that_alone_reaches_majority_accepts_writes_only_wit
         await cluster.until(are_alone, "there is no leader")
         hub.start()
         await cluster.until_serving(hub)
-        status = await cluster.running_status(hub)
+        status = await cluster.require_status(hub)
         assert status["consensus"] == consensus
         assert (await cluster.put(hub, "key-0", "new", "?timeout=5s")).status in statuses
         if consensus == "paxos":
@@ -69,12 +69,12 @@ async def test_outdated_node_that_alone_reaches_majority_accepts_writes_only_wit
 @pytest.mark.deep
 async def test_silently_partitioned_leader_steps_down_without_losing_writes(tmp_path: Path) -> None:
     async with running_with_relays(tmp_path) as (cluster, network):
-        writes = Writes()
+        writes = WriteOutcomes()
         leader = await cluster.leader()
         others = cluster.others(leader)
         async with (
-            Load(others, "load/others/", writes=writes) as load,
-            Load([leader], "load/own/", writes=writes, writers=4) as leader_load,
+            WriteLoad(others, "load/others/", writes=writes) as load,
+            WriteLoad([leader], "load/own/", writes=writes, writers=4) as leader_load,
         ):
             await load.until_acknowledged(100)
             await leader_load.until_acknowledged(50)
@@ -92,25 +92,25 @@ async def test_silently_partitioned_leader_steps_down_without_losing_writes(tmp_
             await leader_load.until_acknowledged(20)
         assert not writes.failures
         for node in cluster.nodes:
-            await cluster.caught_up(node)
+            await cluster.until_caught_up(node)
             await writes.check(cluster, node, "load/")
 
 
 @pytest.mark.deep
 async def test_leader_that_cannot_send_is_replaced_and_does_not_disrupt_successor(tmp_path: Path) -> None:
     async with running_with_relays(tmp_path) as (cluster, network):
-        writes = Writes()
+        writes = WriteOutcomes()
         leader = await cluster.leader()
         others = cluster.others(leader)
-        async with Load(others, "load/", writes=writes) as load:
+        async with WriteLoad(others, "load/", writes=writes) as load:
             await load.until_acknowledged(50)
             network.mute(leader)
             successor = await cluster.leader(among=others)
-            before = await cluster.running_status(successor)
+            before = await cluster.require_status(successor)
             await load.until_acknowledged(200)
             network.heal()
             assert await cluster.leader() == successor
-        after = await cluster.running_status(successor)
+        after = await cluster.require_status(successor)
         assert before["term"] == after["term"]
         assert not writes.failures
         await writes.check(cluster, leader, "load/")
@@ -120,13 +120,13 @@ async def test_leader_that_cannot_send_is_replaced_and_does_not_disrupt_successo
 async def test_partition_between_leader_and_one_follower_keeps_leader_and_term(tmp_path: Path) -> None:
     """Both reach the third node, which must not vote for the follower despite its up-to-date log."""
     async with running_with_relays(tmp_path) as (cluster, network):
-        writes = Writes()
+        writes = WriteOutcomes()
         leader = await cluster.leader()
         partitioned, third = cluster.others(leader)
         assert (await cluster.put(partitioned, "load/first", "value")).status == 201
         writes.acknowledged["load/first"] = "value"
-        await cluster.caught_up(partitioned)
-        before = await cluster.running_status(leader)
+        await cluster.until_caught_up(partitioned)
+        before = await cluster.require_status(leader)
         network.disconnect(leader, partitioned)
 
         def asks_for_votes() -> bool:
@@ -134,11 +134,11 @@ async def test_partition_between_leader_and_one_follower_keeps_leader_and_term(t
 
         seen = len(partitioned.events())
         await cluster.until(asks_for_votes, "the follower asks for votes")
-        async with Load([leader, third], "load/", writes=writes) as load:
+        async with WriteLoad([leader, third], "load/", writes=writes) as load:
             await load.until_acknowledged(300)
             network.heal()
-            await cluster.caught_up(partitioned)
-        after = await cluster.running_status(leader)
+            await cluster.until_caught_up(partitioned)
+        after = await cluster.require_status(leader)
         assert (after["role"], after["term"]) == ("leader", before["term"])
         assert not writes.failures
         await writes.check(cluster, partitioned, "load/")
@@ -154,11 +154,11 @@ async def test_partition_between_leader_and_one_follower_keeps_leader_and_term(t
 async def test_minority_rejects_writes_and_linearizable_reads_but_serves_stale_reads(
     tmp_path: Path, leads: bool
 ) -> None:
-    async with running(tmp_path) as cluster:
+    async with launch_cluster(tmp_path) as cluster:
         assert (await cluster.put(cluster.nodes[0], "key", "value")).status == 201
         leader = await cluster.leader()
         survivor = leader if leads else cluster.others(leader)[0]
-        await cluster.caught_up(survivor)
+        await cluster.until_caught_up(survivor)
         for node in cluster.others(survivor):
             node.kill()
         # The first requests may reach a leader that hasn't noticed yet, but must also be answered in time.

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from raftkv import AsyncClient, AsyncJob
-from tests.support.cluster.harness import running
+from tests.support.cluster.harness import launch_cluster
 
 
 @pytest.mark.parametrize("names", ["q", "qr"])
@@ -16,7 +16,7 @@ from tests.support.cluster.harness import running
 async def test_hung_node_delays_job_by_at_most_ten_seconds(
     tmp_path: Path, names: str, is_leader: bool
 ) -> None:
-    async with running(tmp_path) as cluster:
+    async with launch_cluster(tmp_path) as cluster:
         leader = await cluster.leader()
         hanging = leader if is_leader else cluster.others(leader)[0]
         others = [node.url for node in cluster.others(hanging)]

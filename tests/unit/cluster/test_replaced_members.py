@@ -6,12 +6,12 @@ import asyncio
 from pathlib import Path
 
 from raftkv import AsyncClient
-from tests.support.cluster.harness import running
-from tests.support.cluster.members import add, start_new_node, until_voters
+from tests.support.cluster.harness import launch_cluster
+from tests.support.cluster.members import add_member, start_new_node, until_voters
 
 
 async def test_busy_and_idle_clients_keep_discovered_endpoint_through_outage(tmp_path: Path) -> None:
-    async with running(tmp_path, size=1) as cluster:
+    async with launch_cluster(tmp_path, size=1) as cluster:
         (old,) = cluster.nodes
         async with AsyncClient(old.url) as busy, AsyncClient(old.url) as idle, idle.view("k") as view:
 
@@ -23,7 +23,7 @@ async def test_busy_and_idle_clients_keep_discovered_endpoint_through_outage(tmp
             reading = asyncio.create_task(keep_reading())
             await asyncio.sleep(1)
             new = start_new_node(cluster, "n2", old)
-            assert (await add(cluster, new, old)).status == 200
+            assert (await add_member(cluster, new, old)).status == 200
             await until_voters(cluster, old, "n1", "n2")
             await asyncio.sleep(1)
             reading.cancel()
@@ -39,5 +39,5 @@ async def test_busy_and_idle_clients_keep_discovered_endpoint_through_outage(tmp
             new.start()
             await cluster.leader()
             await busy.remove_member("n1")
-            assert await old.exit_code() == 0
+            assert await old.wait_for_exit() == 0
             await view.wait_for((await busy.put("k", "v")).revision, timeout=10)

@@ -15,10 +15,10 @@ import pytest
 from google.protobuf.json_format import MessageToDict
 
 from raftkv.archive import backfill
-from tests.support.cluster.harness import Cluster, Node, running
-from tests.support.cluster.snapshots import OFTEN
-from tests.support.etcd.servers import Server, encoded
-from tests.support.etcd.stream import Stream
+from tests.support.cluster.harness import HarnessNode, ProcessCluster, launch_cluster
+from tests.support.cluster.snapshots import FREQUENT_SNAPSHOT_OPTIONS
+from tests.support.etcd.servers import GatewayClient, encode_body
+from tests.support.etcd.stream import GrpcClientStream
 from tests.support.virtual_time import MemoryLoop
 
 KEYS = {"key": b"w/", "range_end": b"w0"}
@@ -26,15 +26,15 @@ OPTIONS: list[dict[str, Any]] = [{}, {"prev_kv": True}, {"prev_kv": True, "filte
 
 
 @pytest.fixture
-def cluster(loop: MemoryLoop, tmp_path: Path) -> Iterator[Cluster]:
+def cluster(loop: MemoryLoop, tmp_path: Path) -> Iterator[ProcessCluster]:
     """A cluster whose members retain little history in memory and in their logs."""
     stack = AsyncExitStack()
-    options = (*OFTEN, "--history-changes", "1")
-    yield loop.run(stack.enter_async_context(running(tmp_path, options=options)))
+    options = (*FREQUENT_SNAPSHOT_OPTIONS, "--history-changes", "1")
+    yield loop.run(stack.enter_async_context(launch_cluster(tmp_path, options=options)))
     loop.run(stack.aclose())
 
 
-def change_keys(server: Server) -> int:
+def change_keys(server: GatewayClient) -> int:
     """Write four revisions, and return the last, which has an event for each filter."""
     for key in (b"w/b", b"w/a", b"w/a"):
         server.call("kv/put", key=key, value=key)
@@ -42,29 +42,31 @@ def change_keys(server: Server) -> int:
     return int(server.call("kv/txn", success=both)["header"]["revision"])
 
 
-def push_out_of_memory(loop: MemoryLoop, server: Server) -> None:
+def push_out_of_memory(loop: MemoryLoop, server: GatewayClient) -> None:
     for _ in range(10):
         server.call("kv/put", key=b"filler", value=bytes(90_000))
         loop.skip(0.5)
 
 
-def watch(loop: MemoryLoop, stack: ExitStack, node: Node, request: dict[str, Any], api: str) -> Iterator[Any]:
+def watch(
+    loop: MemoryLoop, stack: ExitStack, node: HarnessNode, request: dict[str, Any], api: str
+) -> Iterator[Any]:
     """Create a watch and request its progress. Return the subsequent messages, as JSON."""
     create = KEYS | request | {"progress_notify": True}
     requests: list[dict[str, Any]] = [{"create_request": create}, {"progress_request": {}}]
     if api == "grpc":
-        stream = Stream(stack.enter_context(loop.connect(node.port)), "Watch", requests[0])
+        stream = GrpcClientStream(stack.enter_context(loop.connect(node.port)), "Watch", requests[0])
         stream.send(requests[1])
         messages = (MessageToDict(each, preserving_proto_field_name=True) for each in iter(stream.next, None))
     else:
-        body = b"\n".join(map(encoded, requests)).decode()
-        response = stack.enter_context(Server(node.port, loop=loop).open("watch", body))
+        body = b"\n".join(map(encode_body, requests)).decode()
+        response = stack.enter_context(GatewayClient(node.port, loop=loop).open("watch", body))
         messages = (json.loads(line)["result"] for line in response)
     assert next(messages)["created"]
     return messages
 
 
-def events_of(messages: Iterator[Any], first: int, last: int) -> list[Any]:
+def read_events(messages: Iterator[Any], first: int, last: int) -> list[Any]:
     """Read events up to revision ``last``. Each header must be a valid resume point."""
     events = []
     position = first - 1
@@ -82,14 +84,14 @@ def events_of(messages: Iterator[Any], first: int, last: int) -> list[Any]:
 
 @pytest.mark.parametrize("fault", ["lags", "needs a snapshot", "got a snapshot", "restarted"])
 def test_watch_resumed_on_recovering_member_gets_same_events_as_on_other_members(
-    loop: MemoryLoop, cluster: Cluster, monkeypatch: pytest.MonkeyPatch, fault: str
+    loop: MemoryLoop, cluster: ProcessCluster, monkeypatch: pytest.MonkeyPatch, fault: str
 ) -> None:
     leader = loop.run(cluster.leader())
     member = cluster.others(leader)[0]
-    server = Server(leader.port, loop=loop)
+    server = GatewayClient(leader.port, loop=loop)
     compacted = change_keys(server)
     server.call("kv/compaction", revision=compacted)
-    loop.run(cluster.caught_up(member))
+    loop.run(cluster.until_caught_up(member))
     if fault != "restarted":
         # The others close their connections to a member that is silent for so long.
         member.signal(signal.SIGSTOP)
@@ -112,7 +114,7 @@ def test_watch_resumed_on_recovering_member_gets_same_events_as_on_other_members
             if fault in ("got a snapshot", "restarted"):
                 member.kill()
                 member.start()
-                loop.run(cluster.caught_up(member))
+                loop.run(cluster.until_caught_up(member))
             for node in cluster.others(member):
                 node.kill()
             member.signal(signal.SIGCONT)
@@ -122,12 +124,12 @@ def test_watch_resumed_on_recovering_member_gets_same_events_as_on_other_members
             loop.skip(16)
             for node in cluster.others(member):
                 node.start()
-            loop.run(cluster.caught_up(member))
+            loop.run(cluster.until_caught_up(member))
         assert bool(member.events("Snapshot installed")) == ("snapshot" in fault)
         last = change_keys(server)
         for messages, (request, api) in zip(resumed, cases, strict=True):
             span = request["start_revision"], last
-            events = events_of(messages, *span)
+            events = read_events(messages, *span)
             assert events
             for node in cluster.others(member):
-                assert events == events_of(watch(loop, stack, node, request, api), *span), (request, api)
+                assert events == read_events(watch(loop, stack, node, request, api), *span), (request, api)

@@ -16,29 +16,35 @@ from raftkv.config import Address, Config
 from raftkv.consensus.types import NodeId
 from raftkv.launcher import reserve_ports
 from raftkv.server.driver import Driver
-from tests.support.cluster.harness import Cluster, Node, running
-from tests.support.cluster.members import add, remove, roles, start_new_node, until_voters
+from tests.support.cluster.harness import HarnessNode, ProcessCluster, launch_cluster
+from tests.support.cluster.members import (
+    add_member,
+    fetch_member_roles,
+    remove_member,
+    start_new_node,
+    until_voters,
+)
 from tests.support.cluster.relays import running_with_relays
 
-REMOVES = "This node has lost its data"
+DATA_LOST = "This node has lost its data"
 FAILED = "Adding this node to the cluster failed"
 CHANGED = "The cluster at --join has changed"
 
 # A node that may replace a member has done so after this time.
-ENOUGH_S = 15
+REPLACEMENT_WAIT_S = 15
 
 
-def start_successor(cluster: Cluster, name: str, by: Node) -> Node:
+def start_successor(cluster: ProcessCluster, name: str, by: HarnessNode) -> HarnessNode:
     """Start a node with the id of a member, but with other addresses and an empty directory."""
     port, peer_port = reserve_ports(2)
     directory = cluster.directory / f"{name}-{port}"
-    node = Node(name, port, peer_port, directory, options=("--add-self",), join=by.url)
+    node = HarnessNode(name, port, peer_port, directory, options=("--add-self",), join=by.url)
     cluster.nodes.append(node)
     node.start()
     return node
 
 
-async def create_anew(cluster: Cluster, node: Node) -> None:
+async def recreate_cluster(cluster: ProcessCluster, node: HarnessNode) -> None:
     """Let ``node`` create another cluster, alone."""
     node.kill()
     shutil.rmtree(node.data_dir)
@@ -52,7 +58,7 @@ async def create_anew(cluster: Cluster, node: Node) -> None:
     node.start()
 
 
-def start_empty(node: Node, by: Node) -> None:
+def start_empty(node: HarnessNode, by: HarnessNode) -> None:
     node.kill()
     shutil.rmtree(node.data_dir)
     node.join = by.url
@@ -62,27 +68,27 @@ def start_empty(node: Node, by: Node) -> None:
 
 @pytest.mark.deep
 async def test_new_nodes_add_themselves_but_removed_node_does_not_rejoin(tmp_path: Path) -> None:
-    async with running(tmp_path, size=1) as cluster:
+    async with launch_cluster(tmp_path, size=1) as cluster:
         (n1,) = cluster.nodes
         _, n3 = (start_new_node(cluster, name, n1, "--add-self") for name in ("n2", "n3"))
         await until_voters(cluster, n1, "n1", "n2", "n3")
-        assert (await remove(cluster, "n3", n1)).status == 200
-        assert await n3.exit_code() == 0
+        assert (await remove_member(cluster, "n3", n1)).status == 200
+        assert await n3.wait_for_exit() == 0
         n3.start()
         await asyncio.sleep(3)
-        assert list(await roles(cluster, n1)) == ["n1", "n2"]
+        assert list(await fetch_member_roles(cluster, n1)) == ["n1", "n2"]
 
 
 async def test_node_with_lost_disk_replaces_itself_once_quorum_returns(tmp_path: Path) -> None:
-    async with running(tmp_path, size=3) as cluster:
+    async with launch_cluster(tmp_path, size=3) as cluster:
         n1, n2, n3 = cluster.nodes
         assert (await cluster.put(n1, "key", "value")).status == 201
         n3.kill()
         start_empty(n1, n2)
-        await cluster.logged(n1, FAILED)
-        assert await roles(cluster, n2) == {"n1": "voter", "n2": "voter", "n3": "voter"}
+        await cluster.until_logged(n1, FAILED)
+        assert await fetch_member_roles(cluster, n2) == {"n1": "voter", "n2": "voter", "n3": "voter"}
         n3.start()
-        await cluster.logged(n1, "Added this node to the cluster")
+        await cluster.until_logged(n1, "Added this node to the cluster")
         await until_voters(cluster, n2, "n1", "n2", "n3")
         n3.kill()
         await cluster.leader(among=[n1, n2])
@@ -92,14 +98,14 @@ async def test_node_with_lost_disk_replaces_itself_once_quorum_returns(tmp_path:
 async def test_replacement_at_new_address_waits_for_quorum_and_replaced_node_exits(
     tmp_path: Path,
 ) -> None:
-    async with running(tmp_path, size=3) as cluster:
+    async with launch_cluster(tmp_path, size=3) as cluster:
         n1, n2, n3 = cluster.nodes
         assert (await cluster.put(n1, "key", "value")).status == 201
         n2.kill()
         n3.kill()
         successor = start_successor(cluster, "n3", n1)
-        await asyncio.sleep(ENOUGH_S)
-        assert not successor.events(REMOVES)
+        await asyncio.sleep(REPLACEMENT_WAIT_S)
+        assert not successor.events(DATA_LOST)
         assert "no leader" in successor.events(FAILED)[-1]["reason"]
         n2.start()
         await until_voters(cluster, successor, "n1", "n2", "n3")
@@ -107,21 +113,21 @@ async def test_replacement_at_new_address_waits_for_quorum_and_replaced_node_exi
         n3.join = n1.url
         n3.options = ("--add-self",)
         n3.start()
-        assert await n3.exit_code() == 65
-        assert (await cluster.running_status(successor))["peer_address"] == successor.peer_address
+        assert await n3.wait_for_exit() == 65
+        assert (await cluster.require_status(successor))["peer_address"] == successor.peer_address
 
 
 async def test_survivor_advises_recovery_only_if_majority_lost_its_data(tmp_path: Path) -> None:
     advice = "Too many members have lost their data"
-    async with running(tmp_path, size=3) as cluster:
+    async with launch_cluster(tmp_path, size=3) as cluster:
         n1, n2, n3 = cluster.nodes
         assert (await cluster.put(n1, "key", "value")).status == 201
         n3.kill()
         start_empty(n2, n1)
-        await asyncio.sleep(ENOUGH_S)
+        await asyncio.sleep(REPLACEMENT_WAIT_S)
         assert not n1.events(advice)
         start_empty(n3, n1)
-        await asyncio.sleep(ENOUGH_S)
+        await asyncio.sleep(REPLACEMENT_WAIT_S)
         (line,) = n1.events(advice)
         assert line["run"].startswith(f"raftkv recover --data-dir {n1.data_dir} ")
         for node in cluster.nodes:
@@ -130,7 +136,7 @@ async def test_survivor_advises_recovery_only_if_majority_lost_its_data(tmp_path
 
 
 async def test_self_replacement_does_not_force_membership_changes(tmp_path: Path) -> None:
-    async with running(tmp_path, size=3) as cluster:
+    async with launch_cluster(tmp_path, size=3) as cluster:
         n1, _, n3 = cluster.nodes
         n3.kill()
         with patch.object(Driver, "change_members", autospec=True, side_effect=Driver.change_members) as spy:
@@ -145,24 +151,26 @@ async def test_self_replacement_does_not_force_membership_changes(tmp_path: Path
 
 
 async def test_node_replaces_never_started_member_added_at_another_address(tmp_path: Path) -> None:
-    async with running(tmp_path, size=1) as cluster:
+    async with launch_cluster(tmp_path, size=1) as cluster:
         (n1,) = cluster.nodes
-        assert (await add(cluster, Node("n2", *reserve_ports(2), tmp_path / "never"), n1)).status == 200
+        assert (
+            await add_member(cluster, HarnessNode("n2", *reserve_ports(2), tmp_path / "never"), n1)
+        ).status == 200
         await until_voters(cluster, start_successor(cluster, "n2", n1), "n1", "n2")
 
 
 async def test_responsive_or_briefly_down_member_is_not_replaced(tmp_path: Path) -> None:
-    async with running(tmp_path, size=3) as cluster:
+    async with launch_cluster(tmp_path, size=3) as cluster:
         n1, _, n3 = cluster.nodes
         twin = start_successor(cluster, "n3", n1)
-        (rejection,) = await cluster.logged(twin, FAILED)
+        (rejection,) = await cluster.until_logged(twin, FAILED)
         assert f"n3 at {n3.peer_address} responds" in rejection["reason"]
         for _ in range(3):
             n3.kill()
             await asyncio.sleep(4.5)
             n3.start()
             await asyncio.sleep(3)
-        assert not twin.events(REMOVES)
+        assert not twin.events(DATA_LOST)
         await until_voters(cluster, n3, "n1", "n2", "n3")
 
 
@@ -171,10 +179,10 @@ async def test_member_partitioned_only_from_join_target_is_not_replaced(tmp_path
         join_target, member = cluster.others(await cluster.leader())
         network.disconnect(join_target, member)
         twin = start_successor(cluster, member.name, join_target)
-        await asyncio.sleep(ENOUGH_S)
+        await asyncio.sleep(REPLACEMENT_WAIT_S)
         listed = (await cluster.request("GET", join_target, "/v1/cluster/members")).body["members"]
         assert [entry["id"] for entry in listed if not entry["healthy"]] == [member.name]
-        assert not twin.events(REMOVES)
+        assert not twin.events(DATA_LOST)
 
 
 async def test_slow_dns_does_not_cause_removal_of_live_member(
@@ -196,65 +204,65 @@ async def test_slow_dns_does_not_cause_removal_of_live_member(
         join_target, member = cluster.others(await cluster.leader())
         network.disconnect(join_target, member)
         twin = start_successor(cluster, member.name, join_target)
-        await asyncio.sleep(2 * ENOUGH_S)
-        assert not twin.events(REMOVES)
+        await asyncio.sleep(2 * REPLACEMENT_WAIT_S)
+        assert not twin.events(DATA_LOST)
         assert "responds" in twin.events(FAILED)[-1]["reason"]
 
 
 async def test_node_removed_before_receiving_data_does_not_rejoin(tmp_path: Path) -> None:
-    async with running(tmp_path, size=1) as cluster:
+    async with launch_cluster(tmp_path, size=1) as cluster:
         (n1,) = cluster.nodes
         n2 = start_new_node(cluster, "n2", n1, "--add-self", "--advertise-peer", "127.0.0.1:1")
-        await cluster.logged(n2, "Added this node")
-        assert (await remove(cluster, "n2", n1)).status == 200
-        await asyncio.sleep(ENOUGH_S)
-        assert list(await roles(cluster, n1)) == ["n1"]
+        await cluster.until_logged(n2, "Added this node")
+        assert (await remove_member(cluster, "n2", n1)).status == 200
+        await asyncio.sleep(REPLACEMENT_WAIT_S)
+        assert list(await fetch_member_roles(cluster, n1)) == ["n1"]
 
 
 async def test_only_node_without_data_joins_recreated_cluster(tmp_path: Path) -> None:
-    async with running(tmp_path, size=1) as cluster:
+    async with launch_cluster(tmp_path, size=1) as cluster:
         (n1,) = cluster.nodes
         member = start_new_node(cluster, "n2", n1, "--add-self")
         await until_voters(cluster, member, "n1", "n2")
-        former_id = (await cluster.running_status(member))["cluster_id"]
+        former_id = (await cluster.require_status(member))["cluster_id"]
 
         # Without a quorum, the next node can't be added.
         member.kill()
         await asyncio.sleep(2)
         empty = start_new_node(cluster, "n3", n1, "--add-self")
-        await cluster.logged(empty, FAILED)
-        await create_anew(cluster, n1)
+        await cluster.until_logged(empty, FAILED)
+        await recreate_cluster(cluster, n1)
         member.start()
         await until_voters(cluster, empty, "n1", "n3")
-        await asyncio.sleep(ENOUGH_S)
+        await asyncio.sleep(REPLACEMENT_WAIT_S)
         assert [event["former_cluster_id"] for event in empty.events(CHANGED)] == [former_id]
         assert not member.events(CHANGED)
-        assert (await cluster.running_status(member))["cluster_id"] == former_id
-        assert list(await roles(cluster, n1)) == ["n1", "n3"]
-        assert not (await cluster.running_status(empty))["warnings"]
+        assert (await cluster.require_status(member))["cluster_id"] == former_id
+        assert list(await fetch_member_roles(cluster, n1)) == ["n1", "n3"]
+        assert not (await cluster.require_status(empty))["warnings"]
         await empty.terminate()
 
 
 async def test_embedded_node_without_data_joins_recreated_cluster(tmp_path: Path) -> None:
-    async with running(tmp_path, size=1) as cluster:
+    async with launch_cluster(tmp_path, size=1) as cluster:
         (n1,) = cluster.nodes
         listen, peer_listen = (Address("127.0.0.1", port) for port in reserve_ports(2))
         config = Config(NodeId("n2"), tmp_path / "n2", listen, peer_listen, join=(n1.url,), add_self=True)
         async with raftkv.Node(config) as node:
             former_id = node.status()["cluster_id"]
-            await create_anew(cluster, n1)
+            await recreate_cluster(cluster, n1)
             await until_voters(cluster, n1, "n1", "n2")
             assert node.status()["cluster_id"] != former_id
             await node.barrier()
 
 
 async def test_member_repairing_lost_log_does_not_join_recreated_cluster(tmp_path: Path) -> None:
-    async with running(tmp_path, size=3) as cluster:
+    async with launch_cluster(tmp_path, size=3) as cluster:
         n1, n2, n3 = cluster.nodes
-        former_id = (await cluster.running_status(n3))["cluster_id"]
+        former_id = (await cluster.require_status(n3))["cluster_id"]
         n2.kill()
         await n3.terminate()
-        await create_anew(cluster, n1)
+        await recreate_cluster(cluster, n1)
         for segment in n3.data_dir.glob("*.log"):
             segment.unlink()
         n3.join = n1.url
@@ -264,7 +272,7 @@ async def test_member_repairing_lost_log_does_not_join_recreated_cluster(tmp_pat
         for _ in range(2):
             n3.start()
             await asyncio.sleep(3)
-            status = await cluster.running_status(n3)
+            status = await cluster.require_status(n3)
             assert (status["cluster_id"], status["last_index"], status["repairing"]) == (former_id, 0, True)
             assert not n3.events(CHANGED)
             await n3.terminate()

@@ -10,39 +10,39 @@ from typing import cast
 import pytest
 
 from raftkv.storage.snapshot import SnapshotReader
-from tests.support.cluster.harness import Cluster, Node, running
-from tests.support.cluster.load import Load, Writes
+from tests.support.cluster.harness import HarnessNode, ProcessCluster, launch_cluster
+from tests.support.cluster.load import WriteLoad, WriteOutcomes
 from tests.support.cluster.memory_process import MemoryProcess
-from tests.support.cluster.snapshots import OFTEN, write_beyond
-from tests.support.server.in_memory import MemoryWorker
+from tests.support.cluster.snapshots import FREQUENT_SNAPSHOT_OPTIONS, write_until_compacted
+from tests.support.server.in_memory import FakeIoThread
 from tests.support.virtual_time import MemoryLoop
 
-SLOWLY = (*OFTEN, "--snapshot-send-bytes-per-s", "150000")
+THROTTLED_SNAPSHOTS = (*FREQUENT_SNAPSHOT_OPTIONS, "--snapshot-send-bytes-per-s", "150000")
 
 
 @pytest.mark.deep
 async def test_restarted_follower_catches_up_from_snapshot_under_load(tmp_path: Path) -> None:
-    async with running(tmp_path, options=OFTEN) as cluster:
-        writes = Writes()
+    async with launch_cluster(tmp_path, options=FREQUENT_SNAPSHOT_OPTIONS) as cluster:
+        writes = WriteOutcomes()
         follower = cluster.others(await cluster.leader())[0]
         for number in range(2):  # the second time, it has a snapshot of its own
             follower.kill()
-            await write_beyond(cluster, [follower], writes, f"load/{number}/", 500)
-            async with Load(cluster.others(follower), f"more/{number}/", writes=writes) as load:
+            await write_until_compacted(cluster, [follower], writes, f"load/{number}/", 500)
+            async with WriteLoad(cluster.others(follower), f"more/{number}/", writes=writes) as load:
                 follower.start()
-                await cluster.caught_up(follower)
+                await cluster.until_caught_up(follower)
                 await load.until_acknowledged(50)
-            assert len(await cluster.logged(follower, "Snapshot installed", number + 1)) == number + 1
+            assert len(await cluster.until_logged(follower, "Snapshot installed", number + 1)) == number + 1
         assert not writes.failures
         follower.kill()
         follower.start()
-        await cluster.caught_up(follower)
+        await cluster.until_caught_up(follower)
         await writes.check(cluster, follower, "")
         cluster.others(follower)[0].kill()
         assert (await cluster.put(follower, "after", "all")).status == 201
 
 
-async def until_receiving(cluster: Cluster, away: Node) -> None:
+async def until_receiving(cluster: ProcessCluster, away: HarnessNode) -> None:
     """Wait until ``away`` has received a part of a snapshot."""
 
     async def has_started() -> bool:
@@ -54,12 +54,14 @@ async def until_receiving(cluster: Cluster, away: Node) -> None:
     assert not away.events("Snapshot installed")
 
 
-async def followers_without_entries(cluster: Cluster, writes: Writes, away: int = 1) -> list[Node]:
+async def followers_without_entries(
+    cluster: ProcessCluster, writes: WriteOutcomes, away: int = 1
+) -> list[HarnessNode]:
     """Stop followers until they need a snapshot, and start them again."""
     nodes = cluster.others(await cluster.leader())[:away]
     for node in nodes:
         node.kill()
-    await write_beyond(cluster, nodes, writes, "load/", 400)
+    await write_until_compacted(cluster, nodes, writes, "load/", 400)
     for node in nodes:
         node.start()
     return nodes
@@ -67,15 +69,15 @@ async def followers_without_entries(cluster: Cluster, writes: Writes, away: int 
 
 @pytest.mark.deep
 async def test_new_leader_sends_snapshot_after_old_leader_dies_mid_transfer(tmp_path: Path) -> None:
-    async with running(tmp_path, options=SLOWLY) as cluster:
-        writes = Writes()
+    async with launch_cluster(tmp_path, options=THROTTLED_SNAPSHOTS) as cluster:
+        writes = WriteOutcomes()
         (follower,) = await followers_without_entries(cluster, writes)
         leader = await cluster.leader()
         await until_receiving(cluster, follower)
         leader.kill()
         await cluster.leader()
-        await cluster.caught_up(follower)
-        (installed,) = await cluster.logged(follower, "Snapshot installed")
+        await cluster.until_caught_up(follower)
+        (installed,) = await cluster.until_logged(follower, "Snapshot installed")
         assert installed["sender"] not in (leader.name, follower.name)
         assert not list(follower.data_dir.glob("*.tmp"))
         await writes.check(cluster, follower, "")
@@ -83,18 +85,18 @@ async def test_new_leader_sends_snapshot_after_old_leader_dies_mid_transfer(tmp_
 
 @pytest.mark.deep
 async def test_new_leader_takes_over_sending_snapshot_after_leadership_transfer(tmp_path: Path) -> None:
-    async with running(tmp_path, options=SLOWLY) as cluster:
-        writes = Writes()
+    async with launch_cluster(tmp_path, options=THROTTLED_SNAPSHOTS) as cluster:
+        writes = WriteOutcomes()
         (follower,) = await followers_without_entries(cluster, writes)
         leader = await cluster.leader()
         (other,) = cluster.others(leader, follower)
         await until_receiving(cluster, follower)
         response = await cluster.request("POST", leader, "/v1/cluster/leader", json={"id": other.name})
         assert response.status == 200
-        await cluster.caught_up(follower)
-        (installed,) = await cluster.logged(follower, "Snapshot installed")
+        await cluster.until_caught_up(follower)
+        (installed,) = await cluster.until_logged(follower, "Snapshot installed")
         assert installed["sender"] == other.name
-        status = await cluster.running_status(leader)
+        status = await cluster.require_status(leader)
         assert status["snapshot"]["sending"] == {}
         await writes.check(cluster, follower, "")
 
@@ -103,14 +105,14 @@ async def test_new_leader_takes_over_sending_snapshot_after_leadership_transfer(
 async def test_follower_killed_while_receiving_snapshot_catches_up_and_deletes_temp_file(
     tmp_path: Path,
 ) -> None:
-    async with running(tmp_path, options=SLOWLY) as cluster:
-        writes = Writes()
+    async with launch_cluster(tmp_path, options=THROTTLED_SNAPSHOTS) as cluster:
+        writes = WriteOutcomes()
         (follower,) = await followers_without_entries(cluster, writes)
         await until_receiving(cluster, follower)
         follower.kill()
         assert list(follower.data_dir.glob("snapshot-*.tmp"))
         follower.start()
-        await cluster.caught_up(follower)
+        await cluster.until_caught_up(follower)
         assert not list(follower.data_dir.glob("*.tmp"))
         await writes.check(cluster, follower, "")
 
@@ -124,19 +126,19 @@ async def test_sending_two_snapshots_does_not_delay_heartbeats(
 
     def from_a_slow_disk(reader: SnapshotReader) -> Iterator[bytes]:
         """A read outside a thread blocks the node's event loop."""
-        if not MemoryWorker.is_working:
+        if not FakeIoThread.is_working:
             blocked = cast(MemoryProcess, asyncio.get_running_loop())
             blocked.pause()
             loop.call_later(0.15, blocked.resume)
         return original_iter(reader)
 
     timeout = ("--election-timeout-min", "100ms", "--election-timeout-max", "110ms")
-    async with running(tmp_path, size=5, options=(*SLOWLY, *timeout)) as cluster:
-        writes = Writes()
+    async with launch_cluster(tmp_path, size=5, options=(*THROTTLED_SNAPSHOTS, *timeout)) as cluster:
+        writes = WriteOutcomes()
         away = await followers_without_entries(cluster, writes, away=2)
         leader = await cluster.leader()
         monkeypatch.setattr(SnapshotReader, "__iter__", from_a_slow_disk)
-        before = await cluster.running_status(leader)
+        before = await cluster.require_status(leader)
 
         async def both() -> bool:
             status = await cluster.status(leader)
@@ -146,9 +148,9 @@ async def test_sending_two_snapshots_does_not_delay_heartbeats(
         await cluster.until(both, "both receive a snapshot")
         losses = [len(node.events("Leader lost")) for node in cluster.nodes]
         for node in away:
-            await cluster.caught_up(node)
-            assert len(await cluster.logged(node, "Snapshot installed")) == 1
-        after = await cluster.running_status(leader)
+            await cluster.until_caught_up(node)
+            assert len(await cluster.until_logged(node, "Snapshot installed")) == 1
+        after = await cluster.require_status(leader)
         assert (after["role"], after["term"]) == ("leader", before["term"])
         assert [len(node.events("Leader lost")) for node in cluster.nodes] == losses
         await writes.check(cluster, away[0], "")

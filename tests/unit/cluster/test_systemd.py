@@ -14,8 +14,8 @@ from raftkv.errors import TimedOut
 from raftkv.server import systemd
 from raftkv.server.bootstrap import restoring
 from raftkv.server.driver import Driver
-from tests.support.backup.files import content, sample
-from tests.support.cluster.harness import running
+from tests.support.backup.files import encode_backup, make_sample_machine
+from tests.support.cluster.harness import launch_cluster
 
 
 @pytest.fixture
@@ -34,7 +34,7 @@ def ready_count(notify: Mock) -> int:
 async def test_node_without_quorum_reports_ready_after_30_s(
     situation: str, notify: Mock, tmp_path: Path
 ) -> None:
-    async with running(tmp_path, start=situation == "restart") as cluster:
+    async with launch_cluster(tmp_path, start=situation == "restart") as cluster:
         if situation == "restart":
             for node in cluster.nodes:
                 await node.terminate()
@@ -51,7 +51,7 @@ async def test_node_without_quorum_reports_ready_after_30_s(
 
 
 async def test_nodes_with_quorum_report_ready_once(notify: Mock, tmp_path: Path) -> None:
-    async with running(tmp_path):
+    async with launch_cluster(tmp_path):
         await asyncio.sleep(2)
         assert ready_count(notify) == 3
 
@@ -61,7 +61,7 @@ async def test_ready_notification_waits_for_catch_up_without_timeout(
 ) -> None:
     barrier = AsyncMock(side_effect=TimedOut("behind"))
     monkeypatch.setattr(Driver, "read_barrier", barrier)
-    async with running(tmp_path, 1, start=False) as cluster:
+    async with launch_cluster(tmp_path, 1, start=False) as cluster:
         cluster.nodes[0].start()
         await asyncio.sleep(60)
         assert ready_count(notify) == 0
@@ -75,7 +75,7 @@ async def test_ready_notification_waits_for_restore_without_timeout(
     size: int, notify: Mock, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     file = tmp_path / "backup.snap"
-    file.write_bytes(content(sample(1)))
+    file.write_bytes(encode_backup(make_sample_machine(1)))
 
     async def read_slowly(config: Config, directory: Path, moment: str) -> str:
         await asyncio.sleep(100)
@@ -84,7 +84,7 @@ async def test_ready_notification_waits_for_restore_without_timeout(
 
     monkeypatch.setattr(restoring, "restore_in_subprocess", read_slowly)
     monkeypatch.setattr(restoring, "write_restore_receipt", lambda config: asyncio.sleep(0))
-    async with running(tmp_path, size, options=["--restore-from", str(file)], start=False) as cluster:
+    async with launch_cluster(tmp_path, size, options=["--restore-from", str(file)], start=False) as cluster:
         cluster.nodes[0].start()
         await asyncio.sleep(99)
         assert ready_count(notify) == 0
@@ -94,7 +94,7 @@ async def test_ready_notification_waits_for_restore_without_timeout(
 
 async def test_full_socket_is_retried_and_missing_socket_is_logged(notify: Mock, tmp_path: Path) -> None:
     notify.side_effect = [BlockingIOError(), FileNotFoundError("missing")]
-    async with running(tmp_path, 1) as cluster:
-        (event,) = await cluster.logged(cluster.nodes[0], "Can't notify systemd")
+    async with launch_cluster(tmp_path, 1) as cluster:
+        (event,) = await cluster.until_logged(cluster.nodes[0], "Can't notify systemd")
         assert event["reason"] == "missing"
         assert (await cluster.request("GET", cluster.nodes[0], "/readyz")).status == 200

@@ -10,7 +10,7 @@ from raftkv.consensus import Envelope
 from raftkv.consensus.messages import RequestVote, RequestVoteReply
 from raftkv.consensus.roles import Candidate, Follower, Leader, PreCandidate
 from raftkv.consensus.types import RaftTiming
-from tests.support.consensus.harness import Cluster, entries
+from tests.support.consensus.harness import ConsensusCluster, entries
 from tests.support.scale import scaled
 
 ROUNDS = 600
@@ -46,7 +46,7 @@ def test_election_is_won_only_with_majority_of_live_nodes_without_newer_log(
     A rejection may carry a higher term. Then n1 adopts it, waits for another timeout, and campaigns again.
     """
     names = [f"n{i}" for i in range(1, size + 1)]
-    cluster = Cluster(names, logs={name: entries(2) for name in names[1 : 1 + better]})
+    cluster = ConsensusCluster(names, logs={name: entries(2) for name in names[1 : 1 + better]})
     for name in names[size - dead :]:
         cluster.crash(name)
     cluster.campaign("n1")
@@ -59,21 +59,21 @@ def test_election_is_won_only_with_majority_of_live_nodes_without_newer_log(
     assert cluster.leaders == (["n1"] if role is Leader else [])
 
 
-def candidates(size: int) -> Iterator[list[float]]:
+def candidate_timeouts(size: int) -> Iterator[list[float]]:
     """Yield the election timeouts (ms) of ``size`` simultaneous candidates, ``ROUNDS`` times."""
     for seed in range(ROUNDS):
-        cluster = Cluster([f"n{i}" for i in range(1, size + 1)], seed=seed)
+        cluster = ConsensusCluster([f"n{i}" for i in range(1, size + 1)], seed=seed)
         cluster.now_ms = RaftTiming().election_timeout_max_ms
         drop_votes(cluster)
-        for server in cluster.living:
+        for server in cluster.live_servers:
             cluster.tick(server.node_id)
         cluster.settle()
-        nodes = [server.node for server in cluster.living if server.node]
+        nodes = [server.node for server in cluster.live_servers if server.node]
         assert all(isinstance(node.role, Candidate) for node in nodes)
         yield [node.tick_due_at_ms - cluster.now_ms for node in nodes]
 
 
-def drop_votes(cluster: Cluster) -> None:
+def drop_votes(cluster: ConsensusCluster) -> None:
     send = cluster.send
 
     def send_but_votes(envelope: Envelope) -> None:
@@ -88,7 +88,7 @@ def test_candidate_election_timeouts_are_spread_over_whole_interval() -> None:
     timing = RaftTiming()
     low = timing.election_timeout_min_ms
     high = timing.election_timeout_max_ms
-    draws = [timeout for waits in candidates(3) for timeout in waits]
+    draws = [timeout for waits in candidate_timeouts(3) for timeout in waits]
     assert all(low <= timeout <= high for timeout in draws)
     tenth = (high - low) / 10
     assert {int((timeout - low) // tenth) for timeout in draws} >= set(range(10))
@@ -97,13 +97,13 @@ def test_candidate_election_timeouts_are_spread_over_whole_interval() -> None:
 @pytest.mark.deep
 def test_candidates_rarely_time_out_within_one_millisecond_of_each_other() -> None:
     close = 0
-    for waits in candidates(5):
+    for waits in candidate_timeouts(5):
         first, second, *_ = sorted(waits)
         close += second - first < 1
     assert close < ROUNDS / 10
 
 
-def only(cluster: Cluster, *pairs: tuple[str, str]) -> None:
+def keep_only_links(cluster: ConsensusCluster, *pairs: tuple[str, str]) -> None:
     """Cut all links except those in ``pairs``."""
     names = list(cluster.servers)
     for one in names:
@@ -114,9 +114,9 @@ def only(cluster: Cluster, *pairs: tuple[str, str]) -> None:
                     cluster.peer_lost(name, peer)
 
 
-def constrained(behind: tuple[str, ...], seed: int, paxos: Collection[str] = ()) -> Cluster:
+def make_star_topology(behind: tuple[str, ...], seed: int, paxos: Collection[str] = ()) -> ConsensusCluster:
     """Isolate the leader n3, and connect the others only to n1. ``behind`` lack the last committed entry."""
-    cluster = Cluster([f"n{i}" for i in range(1, 6)], seed=seed, paxos=paxos)
+    cluster = ConsensusCluster([f"n{i}" for i in range(1, 6)], seed=seed, paxos=paxos)
     cluster.elect("n3")
     for name in behind:
         cluster.isolate(name)
@@ -125,14 +125,14 @@ def constrained(behind: tuple[str, ...], seed: int, paxos: Collection[str] = ())
     assert cluster.node("n3").commit_index == 2
     cluster.heal()
     cluster.links.clear()
-    only(cluster, ("n1", "n2"), ("n1", "n4"), ("n1", "n5"))
+    keep_only_links(cluster, ("n1", "n2"), ("n1", "n4"), ("n1", "n5"))
     return cluster
 
 
 @pytest.mark.parametrize("seed", range(scaled(5)))
 def test_only_node_reaching_majority_is_elected_if_its_log_is_up_to_date(seed: int) -> None:
     """E10, constrained election: only n1 reaches a majority, and it has all committed entries."""
-    cluster = constrained(("n4", "n5"), seed)
+    cluster = make_star_topology(("n4", "n5"), seed)
     assert cluster.run(10_000, lambda: cluster.leaders == ["n1"])
     assert cluster.propose("n1", b"b")
     logs = [cluster.servers[name].applied for name in ("n1", "n2", "n4", "n5")]
@@ -146,10 +146,12 @@ def test_raft_elects_no_leader_while_only_node_with_stale_log_reaches_majority(s
     Raft can't make progress in this topology (docs/reference/guarantees.md). But nothing may be lost, and one
     more link must end the outage.
     """
-    cluster = constrained(("n1", "n5"), seed)
+    cluster = make_star_topology(("n1", "n5"), seed)
     cluster.run(5_000)
     assert cluster.leaders == []
-    assert max(server.node.current_term for server in cluster.living if server.node) < 20, "no storm of terms"
+    assert max(server.node.current_term for server in cluster.live_servers if server.node) < 20, (
+        "no storm of terms"
+    )
     cluster.cuts -= {("n2", "n4"), ("n4", "n2")}
     assert cluster.run(10_000, lambda: bool(cluster.leaders))
     assert cluster.leaders in (["n2"], ["n4"])
@@ -165,7 +167,7 @@ def test_paxos_elects_node_with_stale_log_that_alone_reaches_majority(
     seed: int, paxos: tuple[str, ...]
 ) -> None:
     """n2 or n4 sends the missing entry with its vote, so nothing is lost."""
-    cluster = constrained(("n1", "n5"), seed, paxos)
+    cluster = make_star_topology(("n1", "n5"), seed, paxos)
     assert cluster.run(2 * cluster.timing.election_timeout_max_ms, lambda: cluster.leaders == ["n1"])
     assert cluster.propose("n1", b"b")
     logs = [cluster.servers[name].applied for name in ("n1", "n2", "n4", "n5")]
@@ -176,7 +178,7 @@ def test_paxos_elects_node_with_stale_log_that_alone_reaches_majority(
 @pytest.mark.parametrize("seed", range(scaled(5)))
 def test_followers_partitioned_only_from_leader_do_not_depose_leader(seed: int) -> None:
     """E10, chained: n4 and n5 reach all but the leader n1. n2 and n3 reach all, and deny their votes."""
-    cluster = Cluster([f"n{i}" for i in range(1, 6)], seed=seed)
+    cluster = ConsensusCluster([f"n{i}" for i in range(1, 6)], seed=seed)
     cluster.elect("n1")
     for name in ("n4", "n5"):
         cluster.cut("n1", name)
@@ -184,6 +186,6 @@ def test_followers_partitioned_only_from_leader_do_not_depose_leader(seed: int) 
         cluster.peer_lost("n1", name)
     cluster.run(5_000)
     assert cluster.leaders == ["n1"]
-    assert {server.node.current_term for server in cluster.living if server.node} == {1}
+    assert {server.node.current_term for server in cluster.live_servers if server.node} == {1}
     assert cluster.propose("n1", b"a")
     assert cluster.run(1000, lambda: cluster.node("n1").commit_index == 2)

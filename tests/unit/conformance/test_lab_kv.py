@@ -19,9 +19,9 @@ from raftkv.sim import run as run_module
 from raftkv.sim import simulate_seed
 from raftkv.sim.world.plan import NetworkPlan, SimulationPlan, SnapshotPlan
 from raftkv.state_machine.commands.results import PutResult
-from tests.support.conformance.lab import Lab
-from tests.support.replica.harness import Cluster, Server
-from tests.support.scale import scaled, spread
+from tests.support.conformance.lab import LabCluster
+from tests.support.replica.harness import ReplicaCluster, ReplicaServer
+from tests.support.scale import sample_cases, scaled
 from tests.support.state_machine.encoded import encode_compact
 
 SEEDS = max(2, scaled(2))  # faults come at random, and a single run may have none
@@ -29,7 +29,7 @@ HEARTBEAT_MS = RaftTiming().heartbeat_ms
 
 
 @dataclass(frozen=True)
-class Generic:
+class LabScenario:
     """The dimensions of the labs' generic test."""
 
     clients: int = 5
@@ -83,38 +83,38 @@ class Generic:
 
 
 SCENARIOS = {
-    "TestReliablePut": Generic(clients=1, servers=1, conditions=0.8),
-    "TestPutConcurrentReliable": Generic(clients=10, servers=1, conditions=0.8),
-    "TestUnreliableNet": Generic(clients=1, servers=2, unreliable=True, conditions=0.8),
-    "TestBasic4B": Generic(clients=1),
-    "TestConcurrent4B": Generic(),
-    "TestUnreliable4B": Generic(unreliable=True),
-    "TestManyPartitionsOneClient4B": Generic(clients=1, partitions=True),
-    "TestManyPartitionsManyClients4B": Generic(partitions=True),
-    "TestPersistOneClient4B": Generic(clients=1, crashes=True),
-    "TestPersistConcurrent4B": Generic(crashes=True),
-    "TestPersistConcurrentUnreliable4B": Generic(unreliable=True, crashes=True),
-    "TestPersistPartition4B": Generic(crashes=True, partitions=True),
-    "TestPersistPartitionUnreliable4B": Generic(unreliable=True, crashes=True, partitions=True),
-    "TestPersistPartitionUnreliableLinearizable4B": Generic(
+    "TestReliablePut": LabScenario(clients=1, servers=1, conditions=0.8),
+    "TestPutConcurrentReliable": LabScenario(clients=10, servers=1, conditions=0.8),
+    "TestUnreliableNet": LabScenario(clients=1, servers=2, unreliable=True, conditions=0.8),
+    "TestBasic4B": LabScenario(clients=1),
+    "TestConcurrent4B": LabScenario(),
+    "TestUnreliable4B": LabScenario(unreliable=True),
+    "TestManyPartitionsOneClient4B": LabScenario(clients=1, partitions=True),
+    "TestManyPartitionsManyClients4B": LabScenario(partitions=True),
+    "TestPersistOneClient4B": LabScenario(clients=1, crashes=True),
+    "TestPersistConcurrent4B": LabScenario(crashes=True),
+    "TestPersistConcurrentUnreliable4B": LabScenario(unreliable=True, crashes=True),
+    "TestPersistPartition4B": LabScenario(crashes=True, partitions=True),
+    "TestPersistPartitionUnreliable4B": LabScenario(unreliable=True, crashes=True, partitions=True),
+    "TestPersistPartitionUnreliableLinearizable4B": LabScenario(
         clients=15, servers=7, unreliable=True, crashes=True, partitions=True, keys=5
     ),
-    "TestUnreliableOneKey4A": Generic(unreliable=True, conditions=1.0),
-    "TestSnapshotRPC4C": Generic(servers=3, snapshots=True, long_cuts=True),
-    "TestSnapshotRecover4C": Generic(clients=1, crashes=True, snapshots=True),
-    "TestSnapshotRecoverManyClients4C": Generic(clients=20, crashes=True, keys=5, snapshots=True),
-    "TestSnapshotUnreliable4C": Generic(unreliable=True, snapshots=True),
-    "TestSnapshotUnreliableRecover4C": Generic(unreliable=True, crashes=True, snapshots=True),
-    "TestSnapshotUnreliableRecoverConcurrentPartition4C": Generic(
+    "TestUnreliableOneKey4A": LabScenario(unreliable=True, conditions=1.0),
+    "TestSnapshotRPC4C": LabScenario(servers=3, snapshots=True, long_cuts=True),
+    "TestSnapshotRecover4C": LabScenario(clients=1, crashes=True, snapshots=True),
+    "TestSnapshotRecoverManyClients4C": LabScenario(clients=20, crashes=True, keys=5, snapshots=True),
+    "TestSnapshotUnreliable4C": LabScenario(unreliable=True, snapshots=True),
+    "TestSnapshotUnreliableRecover4C": LabScenario(unreliable=True, crashes=True, snapshots=True),
+    "TestSnapshotUnreliableRecoverConcurrentPartition4C": LabScenario(
         unreliable=True, crashes=True, partitions=True, snapshots=True
     ),
-    "TestSnapshotUnreliableRecoverConcurrentPartitionLinearizable4C": Generic(
+    "TestSnapshotUnreliableRecoverConcurrentPartitionLinearizable4C": LabScenario(
         clients=15, servers=7, unreliable=True, crashes=True, partitions=True, keys=5, snapshots=True
     ),
 }
 
 
-@pytest.mark.parametrize("name", spread(SCENARIOS, 12))
+@pytest.mark.parametrize("name", sample_cases(SCENARIOS, 12))
 def test_lab_scenario_injects_its_faults_and_passes_simulator_checks(
     name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -153,7 +153,7 @@ def test_lab_scenario_injects_its_faults_and_passes_simulator_checks(
 @pytest.mark.parametrize("through", ["leader", "follower"])
 def test_sequential_writes_average_under_third_of_heartbeat_interval(through: str) -> None:
     """TestSpeed4B, in virtual time."""
-    lab = Lab(3)
+    lab = LabCluster(3)
     leader = lab.leader()
     lab.run(100)
     name = leader if through == "leader" else lab.others(leader)[0]
@@ -161,11 +161,11 @@ def test_sequential_writes_average_under_third_of_heartbeat_interval(through: st
     for number in range(200):
         data = b"%d" % number
         assert lab.propose(name, data)
-        assert lab.run(1000, lambda data=data: name in lab.where.get(data, {}))  # type: ignore[misc]
+        assert lab.run(1000, lambda data=data: name in lab.applied_indexes.get(data, {}))  # type: ignore[misc]
     assert (lab.now_ms - started_ms) / 200 < HEARTBEAT_MS / 3
 
 
-class Parted(Cluster):
+class PartitionedCluster(ReplicaCluster):
     """Five replicas that are partitioned in two until ``minority`` is emptied."""
 
     def __init__(self, seed: int = 0) -> None:
@@ -176,7 +176,7 @@ class Parted(Cluster):
         if (envelope.sender in self.minority) is (envelope.receiver in self.minority):
             super().send(envelope)
 
-    def part(self) -> tuple[Server, Server, list[Server]]:
+    def part(self) -> tuple[ReplicaServer, ReplicaServer, list[ReplicaServer]]:
         """Put the leader and a follower into the minority. Return both, and the other servers."""
         leader = self.elect()
         ally, *rest = self.followers
@@ -187,54 +187,54 @@ class Parted(Cluster):
 @pytest.mark.parametrize("seed", range(scaled(5)))
 def test_minority_completes_no_request_until_partition_heals(seed: int) -> None:
     """TestOnePartition4B: writes and reads on either side."""
-    cluster = Parted(seed)
+    cluster = PartitionedCluster(seed)
     leader, ally, rest = cluster.part()
     for server in (leader, ally):
         server.put(b"k", b"minority " + server.name.encode(), ticket="put", timeout_ms=60_000)
-        server.barrier("get", timeout_ms=60_000)
+        server.add_read_barrier("get", timeout_ms=60_000)
     cluster.advance(1000)
     rest[0].put(b"k", b"majority", ticket="put")
     cluster.advance(100)
-    assert rest[0].answer("put") == PutResult(1, 1)
-    rest[1].barrier("get")
+    assert rest[0].get_result("put") == PutResult(1, 1)
+    rest[1].add_read_barrier("get")
     cluster.advance(100)
-    assert rest[1].answer("get") is None
-    assert leader.answers == ally.answers == {}
+    assert rest[1].get_result("get") is None
+    assert leader.results == ally.results == {}
     cluster.minority = set()
     cluster.advance(3000)
     for server in (leader, ally):
-        result = server.answer("put")
+        result = server.get_result("put")
         assert isinstance(result, PutResult)
         assert result.revision in (2, 3)
-        assert server.answer("get") is None
-    assert {server.machine.store.revision for server in cluster.living} == {3}
+        assert server.get_result("get") is None
+    assert {server.machine.store.revision for server in cluster.live_servers} == {3}
 
 
 @pytest.mark.parametrize("seed", range(scaled(5)))
 def test_writes_sent_to_minority_leader_are_applied_once_after_partition_heals(seed: int) -> None:
     """TestLeaderPartition4A."""
-    cluster = Parted(seed)
+    cluster = PartitionedCluster(seed)
     leader, _, rest = cluster.part()
     for number in range(100):
         leader.put(b"%d" % number, timeout_ms=60_000)
-        leader.turn()
+        leader.run_until_idle()
     cluster.advance(3000)
-    assert leader.answers == {}
+    assert leader.results == {}
     for server in rest:
         server.put(b"other " + server.name.encode())
     cluster.advance(100)
     cluster.minority = set()
     cluster.advance(5000)
-    results = [leader.answer(b"%d" % number) for number in range(100)]
+    results = [leader.get_result(b"%d" % number) for number in range(100)]
     assert all(isinstance(result, PutResult) and result.created for result in results)
-    assert {server.machine.store.revision for server in cluster.living} == {103}
+    assert {server.machine.store.revision for server in cluster.live_servers} == {103}
 
 
 def test_snapshot_is_small_after_history_compaction() -> None:
     """TestSnapshotSize4C: a key that was written two hundred times is in it once, and the log is empty.
     The lab's store keeps no old revisions, so they are compacted first.
     """
-    cluster = Cluster()
+    cluster = ReplicaCluster()
     leader = cluster.elect()
     for number in range(200):
         leader.put(b"k", b"%d" % number, ticket=number)

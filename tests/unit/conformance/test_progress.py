@@ -16,16 +16,16 @@ from raftkv.consensus.messages import (
 )
 from raftkv.consensus.progress import Progress, ReplicationMode
 from raftkv.consensus.types import HardState, Index, NodeId, RaftLimits, Term
-from tests.support.consensus.harness import Cluster, entries
-from tests.support.consensus.single import Single, messages
+from tests.support.consensus.harness import ConsensusCluster, entries
+from tests.support.consensus.single_node import NodeHarness, filter_messages
 
 N2 = NodeId("n2")
 
 
-def leading(log: Sequence[int] = (), **limits: int) -> tuple[Single, Progress]:
+def make_leader(log: Sequence[int] = (), **limits: int) -> tuple[NodeHarness, Progress]:
     """Return n1 as the new leader of three, and its progress for n2, which it is still probing."""
-    single = Single(log=log, limits=RaftLimits(**limits))
-    single.lead()
+    single = NodeHarness(log=log, limits=RaftLimits(**limits))
+    single.become_leader()
     return single, single.leader_role.progress[N2]
 
 
@@ -53,16 +53,16 @@ def test_only_reply_to_outstanding_probe_updates_progress(
     answer: Message, mode: ReplicationMode, match: int, next_index: int, probes: list[tuple[int, int]]
 ) -> None:
     """n1 probes n2 at index 3, with its no-op, entry 4."""
-    single, progress = leading(log=[1, 1, 2])
+    single, progress = make_leader(log=[1, 1, 2])
     sent = single.receive("n2", answer)
     assert (progress.mode, progress.match_index, progress.next_index) == (mode, match, next_index)
-    assert sent_to_n2(messages(sent, AppendEntries, "n2")) == probes
+    assert sent_to_n2(filter_messages(sent, AppendEntries, "n2")) == probes
 
 
 def test_follower_with_empty_log_is_replicated_to_from_index_zero() -> None:
-    single, progress = leading(log=[1, 1])
+    single, progress = make_leader(log=[1, 1])
     sent = single.receive("n2", AppendEntriesRejection(Index(2), Index(0), Term(0)))
-    assert sent_to_n2(messages(sent, AppendEntries, "n2")) == [(0, 3)]
+    assert sent_to_n2(filter_messages(sent, AppendEntries, "n2")) == [(0, 3)]
     single.receive("n2", AppendEntriesReply(Index(0)))
     assert (progress.mode, progress.match_index) == (ReplicationMode.REPLICATE, 0)
 
@@ -70,7 +70,7 @@ def test_follower_with_empty_log_is_replicated_to_from_index_zero() -> None:
 @pytest.mark.parametrize("prev", [1, 2, 3])
 def test_late_rejection_after_lost_connection_leaves_progress_unchanged(prev: int) -> None:
     """The request predates the lost connection. n2 is known to have entry 2, whatever its reply says."""
-    single, progress = leading(log=[1])
+    single, progress = make_leader(log=[1])
     single.acknowledge("n2", 2)
     single.node.propose([b"a", b"b"])
     single.end_turn()
@@ -79,25 +79,25 @@ def test_late_rejection_after_lost_connection_leaves_progress_unchanged(prev: in
     assert (progress.mode, progress.match_index, progress.next_index) == (ReplicationMode.PROBE, 2, 3)
     for _ in range(2):
         sent = single.receive("n2", AppendEntriesRejection(Index(prev), Index(0), Term(0)))
-        assert messages(sent, AppendEntries, "n2") == []
+        assert filter_messages(sent, AppendEntries, "n2") == []
         assert (progress.mode, progress.match_index, progress.next_index) == (ReplicationMode.PROBE, 2, 3)
 
 
 def test_late_rejection_while_pipelining_does_not_rewind_below_match_index() -> None:
     """A later acknowledgement overtook the rejection, so its hint is stale."""
-    single, progress = leading(log=[1])
+    single, progress = make_leader(log=[1])
     single.acknowledge("n2", 2)
     single.node.propose([b"a", b"b"])
     single.end_turn()
     assert (progress.mode, progress.match_index, progress.next_index) == (ReplicationMode.REPLICATE, 2, 5)
     sent = single.receive("n2", AppendEntriesRejection(Index(4), Index(1), Term(1)))
     assert (progress.mode, progress.match_index, progress.next_index) == (ReplicationMode.PROBE, 2, 3)
-    assert sent_to_n2(messages(sent, AppendEntries, "n2")) == [(2, 2)]
+    assert sent_to_n2(filter_messages(sent, AppendEntries, "n2")) == [(2, 2)]
 
 
-def full_window() -> tuple[Single, Progress]:
+def full_window() -> tuple[NodeHarness, Progress]:
     """n2 has acknowledged entry 1; entries 2 to 4 fill its window, 5 to 9 wait."""
-    single, progress = leading(max_inflight_messages=3)
+    single, progress = make_leader(max_inflight_messages=3)
     single.acknowledge("n2", 1)
     for i in range(8):
         single.node.propose([b"%d" % i])
@@ -109,14 +109,16 @@ def full_window() -> tuple[Single, Progress]:
 def test_full_inflight_window_blocks_further_append_entries() -> None:
     single, progress = full_window()
     assert not progress.has_window_capacity(3, 1 << 20)
-    assert messages(single.end_turn(), AppendEntries, "n2") == []
+    assert filter_messages(single.end_turn(), AppendEntries, "n2") == []
 
 
 @pytest.mark.parametrize(("ack", "left"), [(2, 2), (3, 1), (4, 0)])
 def test_reply_frees_inflight_window_up_to_acknowledged_index(ack: int, left: int) -> None:
     single, progress = full_window()
     sent = single.acknowledge("n2", ack)
-    assert sent_to_n2(messages(sent, AppendEntries, "n2")) == [(4, 5)], "all that waited, in one message"
+    assert sent_to_n2(filter_messages(sent, AppendEntries, "n2")) == [(4, 5)], (
+        "all that waited, in one message"
+    )
     assert [last for last, _ in progress.inflight] == [*[2, 3, 4][3 - left :], 9]
     assert progress.inflight_bytes == left + 5
 
@@ -125,7 +127,7 @@ def test_reply_frees_inflight_window_up_to_acknowledged_index(ack: int, left: in
 def test_late_reply_does_not_advance_inflight_window(late: Message) -> None:
     single, progress = full_window()
     for _ in range(2):
-        assert messages(single.receive("n2", late), AppendEntries, "n2") == []
+        assert filter_messages(single.receive("n2", late), AppendEntries, "n2") == []
     assert [last for last, _ in progress.inflight] == [2, 3, 4]
 
 
@@ -135,7 +137,7 @@ def test_stalled_full_window_is_probed_with_empty_append_per_heartbeat() -> None
     probes = []
     for _ in range(4):
         sent = single.wait(50)
-        probes.append(sent_to_n2(messages(sent, AppendEntries, "n2")))
+        probes.append(sent_to_n2(filter_messages(sent, AppendEntries, "n2")))
         for peer in single.peers:
             single.receive(peer, HeartbeatReply(single.leader_role.round))
     assert probes == [[], [(4, 0)], [(4, 0)], [(4, 0)]]
@@ -170,7 +172,7 @@ def test_backtracking_after_rejection_skips_whole_terms(
     """Raft paper, end of 5.3. n3 has an empty log, and provides the vote."""
     logs = {"n1": entries(*leader), "n2": entries(*follower), "n3": []}
     term = HardState(Term(max(leader + follower)), None)
-    cluster = Cluster(logs, logs=logs, hard_states=dict.fromkeys(logs, term))
+    cluster = ConsensusCluster(logs, logs=logs, hard_states=dict.fromkeys(logs, term))
     probed: list[int] = []
 
     def watch(envelope: Envelope) -> None:

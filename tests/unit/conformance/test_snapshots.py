@@ -24,7 +24,7 @@ from raftkv.consensus.types import (
 from tests.support.consensus.harness import entries
 
 ME, N2, N3, N4 = (NodeId(f"n{number}") for number in range(1, 5))
-EVERYTHING = entries(1, 1, 1, 2, 2, 2)  # the log of the leader, n2; committed up to 4
+LEADER_LOG = entries(1, 1, 1, 2, 2, 2)  # the log of the leader, n2; committed up to 4
 
 
 def follower(
@@ -41,7 +41,7 @@ def follower(
     )
 
 
-def hear(node: ConsensusNode, message: Message, term: int = 2) -> list[Message]:
+def deliver(node: ConsensusNode, message: Message, term: int = 2) -> list[Message]:
     """Deliver a message from n2, persist the resulting write, and return the outgoing messages."""
     node.step(Envelope(N2, ME, Term(term), message))
     ready = node.take_ready()
@@ -57,13 +57,13 @@ def test_append_around_snapshot_boundary_adds_missing_entries_and_is_acknowledge
     held: int, prev: int, count: int
 ) -> None:
     """The follower's log starts after entry 4, and ends with ``held``."""
-    node = follower(Log(EVERYTHING[4:held], SnapshotMeta(Index(4), Term(2), 0)))
-    new = tuple(EVERYTHING[prev : prev + count])
-    prev_term = EVERYTHING[prev - 1].term if prev else 0
-    replies = hear(node, AppendEntries(Index(prev), Term(prev_term), new, Index(4)))
+    node = follower(Log(LEADER_LOG[4:held], SnapshotMeta(Index(4), Term(2), 0)))
+    new = tuple(LEADER_LOG[prev : prev + count])
+    prev_term = LEADER_LOG[prev - 1].term if prev else 0
+    replies = deliver(node, AppendEntries(Index(prev), Term(prev_term), new, Index(4)))
     covered = prev + len(new)
     assert replies == [AppendEntriesReply(Index(covered))]
-    assert node.log.slice(Index(5), 1 << 20) == tuple(EVERYTHING[4 : max(held, covered)])
+    assert node.log.slice(Index(5), 1 << 20) == tuple(LEADER_LOG[4 : max(held, covered)])
     assert node.commit_index == 4
 
 
@@ -95,9 +95,9 @@ def test_installed_snapshot_sets_log_boundary_and_membership(
     before: Membership, after: Membership, stands: bool
 ) -> None:
     """Afterwards, the node campaigns on a timeout only if the snapshot lists it as a voter."""
-    node = follower(Log(EVERYTHING[:2], NO_SNAPSHOT), term=1, members=before)
+    node = follower(Log(LEADER_LOG[:2], NO_SNAPSHOT), term=1, members=before)
     meta = SnapshotMeta(Index(11), Term(2), 30)
-    assert hear(node, InstallSnapshot(meta, after), term=3) == [AppendEntriesReply(Index(11))]
+    assert deliver(node, InstallSnapshot(meta, after), term=3) == [AppendEntriesReply(Index(11))]
     assert (node.log.boundary, node.log.last_index, node.log.last_term) == (meta, 11, 2)
     assert (node.commit_index, node.current_term, node.leader) == (11, 3, N2)
     assert node.membership == after
@@ -111,20 +111,20 @@ def test_installed_snapshot_sets_log_boundary_and_membership(
 @pytest.mark.parametrize("index", [1, 2, 3, 4])
 def test_snapshot_of_entries_already_in_log_leaves_log_unchanged(index: int) -> None:
     """TestRestoreIgnoreSnapshot: 2 entries are committed, 4 held; only the commit index may move."""
-    node = follower(Log(EVERYTHING[:4], NO_SNAPSHOT))
-    hear(node, AppendEntries(Index(2), Term(1), (), Index(2)))
-    meta = SnapshotMeta(Index(index), EVERYTHING[index - 1].term, 0)
-    replies = hear(node, InstallSnapshot(meta, voting("n1", "n2", "n3")))
+    node = follower(Log(LEADER_LOG[:4], NO_SNAPSHOT))
+    deliver(node, AppendEntries(Index(2), Term(1), (), Index(2)))
+    meta = SnapshotMeta(Index(index), LEADER_LOG[index - 1].term, 0)
+    replies = deliver(node, InstallSnapshot(meta, voting("n1", "n2", "n3")))
     assert replies == [AppendEntriesReply(Index(index))]
-    assert node.log.slice(Index(1), 1 << 20) == tuple(EVERYTHING[:4])
+    assert node.log.slice(Index(1), 1 << 20) == tuple(LEADER_LOG[:4])
     assert node.commit_index == max(2, index)
 
 
 def test_snapshot_from_earlier_term_keeps_current_term_and_vote() -> None:
     """Rule L11."""
-    node = follower(Log(EVERYTHING[:2], NO_SNAPSHOT), term=5, vote=N2)
+    node = follower(Log(LEADER_LOG[:2], NO_SNAPSHOT), term=5, vote=N2)
     meta = SnapshotMeta(Index(11), Term(2), 30)
-    assert hear(node, InstallSnapshot(meta, voting("n1", "n2", "n3")), term=5) == [
+    assert deliver(node, InstallSnapshot(meta, voting("n1", "n2", "n3")), term=5) == [
         AppendEntriesReply(Index(11))
     ]
     assert (node.current_term, node.voted_for) == (5, N2)

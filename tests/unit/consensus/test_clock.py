@@ -12,24 +12,24 @@ from raftkv.consensus.clock import LeaderClusterClock
 from raftkv.consensus.messages import Heartbeat, RequestVote, RequestVoteReply
 from raftkv.consensus.roles import Leader
 from raftkv.consensus.types import Index, Term
-from tests.support.consensus.harness import Cluster, Server
-from tests.support.consensus.single import Single, messages
-from tests.support.scale import spread_rows
+from tests.support.consensus.harness import ConsensusCluster, ConsensusServer
+from tests.support.consensus.single_node import NodeHarness, filter_messages
+from tests.support.scale import sample_case_rows
 
 TIMEOUT_MS = 300  # the shortest election timeout
-BEAT_MS = 50
+HEARTBEAT_MS = 50
 NAMES = ("n1", "n2", "n3")
 
 
-def time_ms(cluster: Cluster) -> int:
+def time_ms(cluster: ConsensusCluster) -> int:
     """Return the latest leader's cluster time."""
     now_ms = cluster.node(cluster.leaders[-1]).cluster_time_ms
     assert now_ms is not None
     return now_ms
 
 
-def running(names: tuple[str, ...] = NAMES) -> Cluster:
-    cluster = Cluster(names)
+def start_cluster(names: tuple[str, ...] = NAMES) -> ConsensusCluster:
+    cluster = ConsensusCluster(names)
     cluster.elect("n1")
     return cluster
 
@@ -53,20 +53,20 @@ def test_fractions_of_milliseconds_are_not_lost() -> None:
 
 
 def test_cluster_time_keeps_advancing_across_leader_changes_in_idle_cluster() -> None:
-    cluster = running()
+    cluster = start_cluster()
     started_ms = cluster.now_ms
     at_ms = time_ms(cluster)
     for _ in range(20):
         cluster.run(2000)
         (leader,) = cluster.leaders
-        assert not cluster.transfer(leader, None)  # returns the reason for a rejection
+        assert not cluster.transfer_leadership(leader, None)  # returns the reason for a rejection
         assert cluster.run(100, until=lambda former=leader: cluster.leaders not in ([], [former]))
     passed_ms = cluster.now_ms - started_ms
-    assert passed_ms - 20 * 2 * BEAT_MS <= time_ms(cluster) - at_ms <= passed_ms
+    assert passed_ms - 20 * 2 * HEARTBEAT_MS <= time_ms(cluster) - at_ms <= passed_ms
 
 
 def test_restarted_node_elected_leader_resumes_cluster_time_from_its_voters() -> None:
-    cluster = running()
+    cluster = start_cluster()
     cluster.run(5000)
     at_ms = time_ms(cluster)
     cluster.crash("n2")
@@ -75,11 +75,11 @@ def test_restarted_node_elected_leader_resumes_cluster_time_from_its_voters() ->
     cluster.campaign("n2")
     cluster.settle()
     assert cluster.leaders == ["n2"]
-    assert at_ms - BEAT_MS <= time_ms(cluster) <= at_ms
+    assert at_ms - HEARTBEAT_MS <= time_ms(cluster) <= at_ms
 
 
 def test_cluster_time_resumes_from_last_entry_after_full_outage() -> None:
-    cluster = running()
+    cluster = start_cluster()
     cluster.run(1000)
     cluster.propose("n1", b"a")
     cluster.run(100)
@@ -98,16 +98,16 @@ def test_cluster_time_resumes_from_last_entry_after_full_outage() -> None:
 @pytest.mark.parametrize("names", [("n1",), NAMES])
 def test_commit_stall_advances_cluster_time_by_only_one_election_timeout(names: tuple[str, ...]) -> None:
     """No owner can renew its lease while the disks are stalled, but leases must still expire eventually."""
-    cluster = running(names)
+    cluster = start_cluster(names)
     cluster.run(1000)
     at_ms = time_ms(cluster)
     for round_number in range(1, 4):
-        for server in cluster.living:
+        for server in cluster.live_servers:
             server.disk.slow = True
         cluster.propose("n1", b"renew")
         cluster.run(10_000)
         assert time_ms(cluster) == pytest.approx(at_ms + round_number * TIMEOUT_MS, abs=5)
-        for server in cluster.living:
+        for server in cluster.live_servers:
             server.disk.slow = False
             while server.disk.queue:
                 cluster.complete_write(server.node_id)
@@ -118,13 +118,13 @@ def test_commit_stall_advances_cluster_time_by_only_one_election_timeout(names: 
 
 
 def test_suspended_leader_advances_cluster_time_by_only_one_election_timeout() -> None:
-    cluster = running(("n1",))
+    cluster = start_cluster(("n1",))
     cluster.run(1000)
     cluster.tick("n1")
     at_ms = time_ms(cluster)
     cluster.now_ms += 60_000  # suspended: no timer of its own has run
     cluster.tick("n1")
-    assert time_ms(cluster) == pytest.approx(at_ms + TIMEOUT_MS, abs=BEAT_MS)
+    assert time_ms(cluster) == pytest.approx(at_ms + TIMEOUT_MS, abs=HEARTBEAT_MS)
 
 
 def test_vote_reports_cluster_time_of_newest_term_not_of_deposed_leader() -> None:
@@ -132,11 +132,11 @@ def test_vote_reports_cluster_time_of_newest_term_not_of_deposed_leader() -> Non
 
     If the third leader resumed from that time, a lease granted by the second leader would expire too early.
     """
-    voter = Single(size=5)
+    voter = NodeHarness(size=5)
     voter.receive("n2", Heartbeat(Index(0), Index(0), 1, time_ms=9300), term=1)
     voter.receive("n3", Heartbeat(Index(0), Index(0), 1, time_ms=9010), term=2)
     voter.receive("n2", Heartbeat(Index(0), Index(0), 2, time_ms=9320), term=1)
-    (vote,) = messages(
+    (vote,) = filter_messages(
         voter.receive("n4", RequestVote(Index(0), Term(0), transfer=True), term=3), RequestVoteReply
     )
     assert vote == RequestVoteReply(True, Term(2), 9010)
@@ -150,11 +150,11 @@ class History:
 
     def __init__(self, seed: int, size: int) -> None:
         self.random = random.Random(seed)
-        self.cluster = Cluster([f"n{i}" for i in range(1, size + 1)], seed=seed)
-        self.cluster.observe = self._observe
+        self.cluster = ConsensusCluster([f"n{i}" for i in range(1, size + 1)], seed=seed)
+        self.cluster.on_ready = self._observe
         self.appended_ms: dict[tuple[int, int], float] = {}
 
-    def _observe(self, server: Server, ready: Ready) -> None:
+    def _observe(self, server: ConsensusServer, ready: Ready) -> None:
         node = server.node
         if node is not None and isinstance(node.role, Leader) and ready.write is not None:
             for entry in ready.write.entries:
@@ -164,7 +164,7 @@ class History:
         for _ in range(steps):
             self._fault()
             ms = self.random.choice((3, 20, 100, 400, 1000))
-            if self.cluster.living:
+            if self.cluster.live_servers:
                 self.cluster.run(ms)
             else:
                 self.cluster.now_ms += ms
@@ -190,7 +190,7 @@ class History:
             case 4:
                 cluster.heal()
             case 5 if cluster.leaders:
-                cluster.transfer(cluster.leaders[-1], None)
+                cluster.transfer_leadership(cluster.leaders[-1], None)
             case 6:
                 server.disk.slow = True
             case 7:
@@ -206,7 +206,7 @@ class History:
 
 
 @pytest.mark.parametrize(
-    ("seed", "size"), spread_rows([(0, 1), (1, 1), (2, 3), (24, 3), (26, 3), (13, 5)], 3)
+    ("seed", "size"), sample_case_rows([(0, 1), (1, 1), (2, 3), (24, 3), (26, 3), (13, 5)], 3)
 )
 def test_cluster_time_is_monotonic_and_never_outruns_real_time_under_faults(seed: int, size: int) -> None:
     """This ensures that no lease expires before its TTL has passed since its renewal.

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import pytest
 
-from tests.support.consensus.harness import Cluster
+from tests.support.consensus.harness import ConsensusCluster
 from tests.support.scale import scaled
 
 
-def run_with_disks(cluster: Cluster, fsync_ms: float, deadline_ms: float, commit_index: int = 2) -> None:
+def run_with_disks(
+    cluster: ConsensusCluster, fsync_ms: float, deadline_ms: float, commit_index: int = 2
+) -> None:
     """Let time pass, every write taking ``fsync_ms``, until a leader has its no-op committed."""
     step_ms = max(0.5, fsync_ms / 100)
     started: dict[str, float] = {}
@@ -19,7 +21,7 @@ def run_with_disks(cluster: Cluster, fsync_ms: float, deadline_ms: float, commit
         for link in sorted(cluster.links):
             for _ in range(len(cluster.links[link])):
                 cluster.deliver(link)
-        for server in cluster.living:
+        for server in cluster.live_servers:
             name = server.node_id
             if not server.disk.queue:
                 started.pop(name, None)
@@ -34,8 +36,8 @@ def run_with_disks(cluster: Cluster, fsync_ms: float, deadline_ms: float, commit
 def test_leader_is_elected_when_fsync_is_slower_than_election_timeout(
     size: int, fsync_ms: float, seed: int
 ) -> None:
-    cluster = Cluster([f"n{i}" for i in range(1, size + 1)], seed=seed)
-    for server in cluster.living:
+    cluster = ConsensusCluster([f"n{i}" for i in range(1, size + 1)], seed=seed)
+    for server in cluster.live_servers:
         server.disk.slow = True
     run_with_disks(cluster, fsync_ms, deadline_ms=30_000, commit_index=1)
 
@@ -47,12 +49,12 @@ def test_failover_with_slow_disks_finishes_quickly_and_within_few_terms(
     size: int, fsync_ms: float, seed: int
 ) -> None:
     """Two fsyncs make a leader and one more commits its no-op; a lost round costs about as much again."""
-    cluster = Cluster([f"n{i}" for i in range(1, size + 1)], seed=seed)
+    cluster = ConsensusCluster([f"n{i}" for i in range(1, size + 1)], seed=seed)
     cluster.elect("n1")
     cluster.crash("n1")
-    for server in cluster.living:
+    for server in cluster.live_servers:
         server.disk.slow = True
-    for server in cluster.living:
+    for server in cluster.live_servers:
         cluster.peer_lost(server.node_id, "n1")
     run_with_disks(cluster, fsync_ms, deadline_ms=80 + 15 * fsync_ms)
     (leader,) = cluster.leaders

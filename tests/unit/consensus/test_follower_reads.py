@@ -14,31 +14,31 @@ from raftkv.consensus.types import (
     RaftTiming,
     RemoveMember,
 )
-from tests.support.consensus.harness import Cluster
-from tests.support.consensus.single import Single, messages
+from tests.support.consensus.harness import ConsensusCluster
+from tests.support.consensus.single_node import NodeHarness, filter_messages
 
 N1, N2, N3, N4 = map(NodeId, ("n1", "n2", "n3", "n4"))
 
 
-def established_leader(size: int = 3, timing: RaftTiming = RaftTiming()) -> Single:
+def established_leader(size: int = 3, timing: RaftTiming = RaftTiming()) -> NodeHarness:
     """Return a leader whose peers have all acknowledged its no-op and its first heartbeat."""
-    leader = Single(size, timing=timing)
-    leader.lead()
+    leader = NodeHarness(size, timing=timing)
+    leader.become_leader()
     acknowledge_everything(leader, *leader.peers)
     return leader
 
 
-def acknowledge_everything(leader: Single, *peers: str) -> None:
+def acknowledge_everything(leader: NodeHarness, *peers: str) -> None:
     for peer in peers:
         leader.acknowledge(peer, leader.node.log.last_index)
         leader.receive(peer, HeartbeatReply(leader.leader_role.round))
 
 
-def is_granted_immediately(leader: Single, follower: str, term: int | None = None) -> bool:
-    return bool(messages(leader.receive(follower, ReadIndex(7), term), ReadIndexReply))
+def is_granted_immediately(leader: NodeHarness, follower: str, term: int | None = None) -> bool:
+    return bool(filter_messages(leader.receive(follower, ReadIndex(7), term), ReadIndexReply))
 
 
-def leader_with_learner(size: int) -> Single:
+def leader_with_learner(size: int) -> NodeHarness:
     leader = established_leader(size)
     leader.node.change_members(1, AddLearner(N4, "n4:1", promote=False), force=False)
     leader.end_turn()
@@ -61,7 +61,9 @@ def test_immediate_grant_has_commit_index_and_starts_no_round(
     leader.node.propose([b"committed", b"uncommitted"])
     leader.acknowledge(N3, 2)
     round_before = leader.leader_role.round
-    assert messages(leader.receive(N2, request_type(7)), ReadIndexReply) == [ReadIndexReply(7, Index(2))]
+    assert filter_messages(leader.receive(N2, request_type(7)), ReadIndexReply) == [
+        ReadIndexReply(7, Index(2))
+    ]
     assert leader.leader_role.round == round_before
 
 
@@ -74,15 +76,15 @@ def test_granted_read_does_not_wait_for_commit_index_on_bulk_connection() -> Non
     assert [envelope.bulk for envelope in leader.end_turn() if envelope.receiver == N2] == [True]
 
     sent = leader.receive(N2, ReadIndex(7))
-    assert messages(sent, ReadIndexReply) == [ReadIndexReply(7, Index(2))]
-    notices = [message for message in messages(sent, Heartbeat, N2) if isinstance(message, Heartbeat)]
+    assert filter_messages(sent, ReadIndexReply) == [ReadIndexReply(7, Index(2))]
+    notices = [message for message in filter_messages(sent, Heartbeat, N2) if isinstance(message, Heartbeat)]
     assert [(notice.leader_commit, notice.match_index) for notice in notices] == [(2, 2)]
-    assert not messages(leader.receive(N2, ReadIndex(9)), Heartbeat)
+    assert not filter_messages(leader.receive(N2, ReadIndex(9)), Heartbeat)
 
 
 def test_read_is_not_granted_before_first_commit_of_term() -> None:
-    leader = Single(log=[1, 1])
-    leader.lead()
+    leader = NodeHarness(log=[1, 1])
+    leader.become_leader()
     leader.receive(N2, HeartbeatReply(leader.leader_role.round))
     assert not is_granted_immediately(leader, N2)
 
@@ -122,7 +124,7 @@ def test_follower_read_does_not_confirm_other_pending_reads() -> None:
     leader.node.request_read_index(1)
     leader.receive(N4, ReadIndex(2))
     sent = leader.receive(N2, ReadIndex(3))
-    assert messages(sent, ReadIndexReply) == [ReadIndexReply(3, leader.node.commit_index)]
+    assert filter_messages(sent, ReadIndexReply) == [ReadIndexReply(3, leader.node.commit_index)]
     assert not leader.ready.read_grants
 
 
@@ -145,11 +147,11 @@ def test_reconnected_follower_gets_immediate_grant_only_after_new_heartbeat_roun
     assert is_granted_immediately(leader, N2)
 
 
-def depose_silently(cluster: Cluster) -> None:
+def depose_silently(cluster: ConsensusCluster) -> None:
     """Transfer leadership from n1 to n3, which commits a write with n2. n1 learns nothing of that."""
     cluster.cut(N2, N1, both=False)
     cluster.cut(N3, N1, both=False)
-    assert cluster.transfer(N1, N3) == ""
+    assert cluster.transfer_leadership(N1, N3) == ""
     cluster.settle()
     cluster.propose(N3, b"unknown to n1")
     cluster.settle()
@@ -159,14 +161,14 @@ def depose_silently(cluster: Cluster) -> None:
 
 @pytest.mark.parametrize("paxos", [(), (N1, N2, N3)], ids=["raft", "paxos"])
 def test_delayed_request_to_deposed_leader_grants_no_later_read(paxos: tuple[str, ...]) -> None:
-    cluster = Cluster([N1, N2, N3], paxos=paxos)
+    cluster = ConsensusCluster([N1, N2, N3], paxos=paxos)
     cluster.elect(N1)
     cluster.read(N2, 1)
     depose_silently(cluster)
     cluster.read(N1, 2)
     cluster.heal()
     cluster.deliver((N2, N1))
-    assert messages(cluster.in_flight(N1, N2), ReadIndexReply)
+    assert filter_messages(cluster.in_flight(N1, N2), ReadIndexReply)
     cluster.settle()
     assert 2 not in cluster.checks.granted
 
@@ -175,7 +177,7 @@ def test_delayed_request_to_deposed_leader_grants_no_later_read(paxos: tuple[str
 def test_wiped_node_with_voter_id_does_not_confirm_deposed_leader(
     paxos: tuple[str, ...], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    cluster = Cluster([N1, N2, N3], paxos=paxos)
+    cluster = ConsensusCluster([N1, N2, N3], paxos=paxos)
     cluster.elect(N1)
     depose_silently(cluster)
 

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from tests.support.consensus.harness import Cluster
+from tests.support.consensus.harness import ConsensusCluster
 
 
 def test_leader_is_up_to_date_as_of_start_of_last_confirmed_heartbeat_round() -> None:
-    cluster = Cluster(["n1", "n2", "n3"])
+    cluster = ConsensusCluster(["n1", "n2", "n3"])
     cluster.elect("n1")
     cluster.advance(cluster.timing.heartbeat_ms)
     started_ms = cluster.now_ms
@@ -16,7 +16,7 @@ def test_leader_is_up_to_date_as_of_start_of_last_confirmed_heartbeat_round() ->
 
 
 def test_heartbeat_does_not_refresh_follower_that_lacks_committed_entries() -> None:
-    cluster = Cluster(["n1", "n2", "n3"])
+    cluster = ConsensusCluster(["n1", "n2", "n3"])
     cluster.elect("n1")
     up_to_date_ms = cluster.node("n3").up_to_date_at_ms
     cluster.cut("n1", "n3")
@@ -31,18 +31,18 @@ def test_heartbeat_does_not_refresh_follower_that_lacks_committed_entries() -> N
 
 
 def test_up_to_date_time_is_minus_infinity_before_contact_with_leader() -> None:
-    assert Cluster(["n1", "n2", "n3"]).node("n1").up_to_date_at_ms == float("-inf")
+    assert ConsensusCluster(["n1", "n2", "n3"]).node("n1").up_to_date_at_ms == float("-inf")
 
 
 def test_single_node_leader_is_up_to_date_as_of_current_time() -> None:
-    cluster = Cluster(["n1"])
+    cluster = ConsensusCluster(["n1"])
     cluster.elect("n1")
     cluster.advance(cluster.timing.heartbeat_ms)
     assert cluster.node("n1").up_to_date_at_ms == cluster.now_ms
 
 
 def test_new_leader_is_up_to_date_as_soon_as_its_no_op_commits() -> None:
-    cluster = Cluster(["n1", "n2", "n3"])
+    cluster = ConsensusCluster(["n1", "n2", "n3"])
     cluster.campaign("n1")
     cluster.settle()
     assert cluster.node("n1").commit_index == 1
@@ -51,7 +51,7 @@ def test_new_leader_is_up_to_date_as_soon_as_its_no_op_commits() -> None:
 
 def test_follower_is_not_up_to_date_until_new_leader_commits_in_its_term() -> None:
     """After all nodes restart, the new leader's commit index is initially 0."""
-    cluster = Cluster(["n1", "n2", "n3"])
+    cluster = ConsensusCluster(["n1", "n2", "n3"])
     cluster.elect("n1")
     cluster.propose("n1", b"a")
     cluster.settle()

@@ -8,7 +8,7 @@ from __future__ import annotations
 import pytest
 
 from raftkv.consensus.roles import Candidate
-from tests.support.consensus.harness import Cluster
+from tests.support.consensus.harness import ConsensusCluster
 
 HANG_MS = 60_000
 
@@ -16,7 +16,7 @@ HANG_MS = 60_000
 @pytest.mark.parametrize("behind", ["", "n2", "n3"], ids=["equal logs", "n2 is behind", "n3 is behind"])
 def test_leader_is_elected_soon_after_split_vote_with_hung_disk_and_dead_voter(behind: str) -> None:
     """Regression: the candidate waited twice as long as its disk had hung."""
-    cluster = Cluster(["n1", "n2", "n3"])
+    cluster = ConsensusCluster(["n1", "n2", "n3"])
     cluster.elect("n1")
     if behind:
         cluster.cut("n1", behind)
@@ -36,7 +36,7 @@ def test_leader_is_elected_soon_after_split_vote_with_hung_disk_and_dead_voter(b
 
 def test_leader_is_elected_soon_after_hung_candidates_vote_requests_are_lost() -> None:
     """Regression: the candidate blocked all elections for twice as long as its disk had hung."""
-    cluster = Cluster(["n1", "n2", "n3"])
+    cluster = ConsensusCluster(["n1", "n2", "n3"])
     cluster.elect("n1")
     cluster.crash("n1")
     cluster.servers["n3"].disk.slow = True

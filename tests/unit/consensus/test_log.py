@@ -23,7 +23,7 @@ def logs(draw: st.DrawFn) -> list[Entry]:
     return [entry(i, term, draw(sizes)) for i, term in enumerate(terms, 1)]
 
 
-def all_of(log: Log) -> list[Entry]:
+def all_entries(log: Log) -> list[Entry]:
     return list(log.slice(Index(1), 1 << 62))
 
 
@@ -49,7 +49,7 @@ def test_splice_truncates_at_first_conflict_then_appends(
             del model[at:]
         if at == len(model):
             model.append(each)
-    assert all_of(log) == model
+    assert all_entries(log) == model
     assert list(new) == [each for each in sent if each.index > shared]
 
 

@@ -41,7 +41,7 @@ from raftkv.consensus.types import (
     Term,
     UpdateAddress,
 )
-from tests.support.consensus.members import check_step, membership_text
+from tests.support.consensus.members import check_membership_transition, format_membership
 from tests.support.transport.wire.strategies import memberships
 
 N1, N2, N3, N4, N5 = (NodeId(f"n{i}") for i in range(1, 6))
@@ -155,7 +155,7 @@ def test_invalid_config_entry_raises_invariant_violation() -> None:
 
 # -- changes -----------------------------------------------------------------------------------------------
 
-LEARNING = Membership(THREE.voters, (), (Learner(N4, True, N3),), (*THREE.addresses, (N4, "d:1")))
+WITH_LEARNER = Membership(THREE.voters, (), (Learner(N4, True, N3),), (*THREE.addresses, (N4, "d:1")))
 
 
 @pytest.mark.parametrize(
@@ -165,12 +165,12 @@ LEARNING = Membership(THREE.voters, (), (Learner(N4, True, N3),), (*THREE.addres
         (THREE, AddLearner(N4, "d:1", True, N3), "{n1 n2 n3 +n4!n3}"),
         (THREE, AddLearner(N3, "c:1"), "{n1 n2 n3}"),
         (THREE, AddLearner(N3, "c:1", True, N5), "{n1 n2 n3}"),  # it was replaced already
-        (LEARNING, AddLearner(N4, "d:1", True, N3), "{n1 n2 n3 +n4!n3}"),
-        (LEARNING, AddLearner(N4, "d:1", False), "{n1 n2 n3 +n4}"),
-        (LEARNING, PromoteLearner(N4), "{n1 n2 n4}"),
+        (WITH_LEARNER, AddLearner(N4, "d:1", True, N3), "{n1 n2 n3 +n4!n3}"),
+        (WITH_LEARNER, AddLearner(N4, "d:1", False), "{n1 n2 n3 +n4}"),
+        (WITH_LEARNER, PromoteLearner(N4), "{n1 n2 n4}"),
         (THREE, PromoteLearner(N3), "{n1 n2 n3}"),
-        (LEARNING, RemoveMember(N3), "{n1 n2 +n4!}"),
-        (LEARNING, RemoveMember(N4), "{n1 n2 n3}"),
+        (WITH_LEARNER, RemoveMember(N3), "{n1 n2 +n4!}"),
+        (WITH_LEARNER, RemoveMember(N4), "{n1 n2 n3}"),
         (THREE, RemoveMember(N5), "{n1 n2 n3}"),
         (THREE, UpdateAddress(N2, "x:9"), "{n1 n2 n3}"),
     ],
@@ -179,7 +179,7 @@ def test_apply_change_yields_expected_members_each_with_address(
     before: Membership, change: MembershipChange, after: str
 ) -> None:
     result = apply_change(before, change)
-    assert membership_text(result).partition("}")[0] + "}" == after
+    assert format_membership(result).partition("}")[0] + "}" == after
     assert set(dict(result.addresses)) == set(result.members), "addresses come and go with their nodes"
 
 
@@ -243,9 +243,9 @@ def test_membership_change_takes_at_most_two_valid_steps_and_is_idempotent(
     except ChangeRejectedError:
         return
     first = enter_joint(current, target)
-    check_step(current, first)
+    check_membership_transition(current, first)
     if first.is_joint:
-        check_step(first, leave_joint(first))
+        check_membership_transition(first, leave_joint(first))
         assert leave_joint(first) == target
     else:
         assert first == target

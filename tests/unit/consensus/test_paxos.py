@@ -5,7 +5,7 @@ from __future__ import annotations
 from raftkv.consensus import Envelope
 from raftkv.consensus.messages import Heartbeat, Promise, RequestVote
 from raftkv.consensus.types import HardState, Index, NodeId, RaftLimits, Term
-from tests.support.consensus.harness import Cluster, entries
+from tests.support.consensus.harness import ConsensusCluster, entries
 
 
 def test_late_promise_does_not_overwrite_acknowledged_or_committed_entry() -> None:
@@ -17,7 +17,7 @@ def test_late_promise_does_not_overwrite_acknowledged_or_committed_entry() -> No
     names = sorted(logs)
     states = {name: HardState(Term(4), NodeId("n3") if name in ("n2", "n3") else None) for name in names}
     limits = RaftLimits(max_append_entries=1)
-    cluster = Cluster(names, logs=logs, hard_states=states, limits=limits, paxos=names)
+    cluster = ConsensusCluster(names, logs=logs, hard_states=states, limits=limits, paxos=names)
     promise = Promise(True, prev_log_index=Index(1), prev_log_term=Term(1), entries=tuple(entries(1, 3)[1:]))
     late = Envelope(NodeId("n2"), NodeId("n3"), Term(4), promise)
     node = cluster.node("n3")

@@ -13,7 +13,7 @@ ME = NodeId("n1")
 OTHER = NodeId("n2")
 
 
-def after_a_timeout(directory: str, *voters: NodeId) -> ConsensusNode:
+def node_after_timeout(directory: str, *voters: NodeId) -> ConsensusNode:
     """Return n1 after an election timeout. Its log lists ``voters``, all with the directory id "old"."""
     runs = tuple((voter, Incarnation("old", 1, "first")) for voter in voters)
     entry = Entry(
@@ -38,10 +38,10 @@ def after_a_timeout(directory: str, *voters: NodeId) -> ConsensusNode:
 
 def test_node_reusing_id_of_sole_initial_voter_does_not_elect_itself() -> None:
     """Otherwise it would lead while catching up, and overwrite committed entries."""
-    assert isinstance(after_a_timeout("old", ME).role, Leader)
-    assert isinstance(after_a_timeout("new", ME).role, Follower)
+    assert isinstance(node_after_timeout("old", ME).role, Leader)
+    assert isinstance(node_after_timeout("new", ME).role, Follower)
 
 
 @pytest.mark.parametrize(("directory", "role"), [("old", PreCandidate), ("new", Follower)])
 def test_node_reusing_voter_id_with_new_directory_does_not_start_election(directory: str, role: type) -> None:
-    assert isinstance(after_a_timeout(directory, ME, OTHER).role, role)
+    assert isinstance(node_after_timeout(directory, ME, OTHER).role, role)

@@ -17,13 +17,13 @@ from raftkv.consensus.synod import AcceptedProposal, Acceptor, PaxosLearner
 ACCEPTORS = ("a", "b", "c")
 VALUES = {1: "x", 2: "y"}  # by ballot; each has one proposer
 
-Answers = frozenset[tuple[str, AcceptedProposal[str] | None]]
+Promises = frozenset[tuple[str, AcceptedProposal[str] | None]]
 
 
 @dataclass(frozen=True)
 class State:
     acceptors: tuple[tuple[int, AcceptedProposal[str] | None], ...] = ((0, None),) * len(ACCEPTORS)
-    promises: tuple[Answers, ...] = (frozenset(),) * len(VALUES)  # by proposer
+    promises: tuple[Promises, ...] = (frozenset(),) * len(VALUES)  # by proposer
     proposals: frozenset[AcceptedProposal[str]] = frozenset()  # sent in phase 2
     accepts: frozenset[tuple[str, AcceptedProposal[str]]] = frozenset()
 
@@ -36,7 +36,7 @@ class State:
         return replace(self, acceptors=tuple(changed))
 
 
-def following(state: State) -> Iterator[State]:
+def next_states(state: State) -> Iterator[State]:
     """Yield the state after each message that may arrive next."""
     for proposer, ballot in enumerate(VALUES):
         for number, name in enumerate(ACCEPTORS):
@@ -73,7 +73,7 @@ def outcomes() -> set[frozenset[str]]:
                     learner.record_acceptance(name, accepted)
             values.add(learner.find_chosen_value([ACCEPTORS]))
         chosen_sets.add(frozenset(value for value in values if value is not None))
-        for after in following(state):
+        for after in next_states(state):
             if after not in seen:
                 seen.add(after)
                 waiting.append(after)

@@ -11,7 +11,6 @@ from raftkv.state_machine.commands.results import EtcdResult
 from raftkv.state_machine.engine.restore import convert_for_new_cluster
 from raftkv.state_machine.engine.sharding.copying import read_metadata_page
 from raftkv.state_machine.store.ring import SHARDS, shard_of_key
-from tests.support.state_machine.driven import Driven
 from tests.support.state_machine.encoded import (
     encode_grant,
     encode_keep_alive,
@@ -20,20 +19,21 @@ from tests.support.state_machine.encoded import (
     encode_step,
     encode_tick,
 )
-from tests.support.state_machine.snapshots import chunks_of, restored
+from tests.support.state_machine.harness import StateMachineHarness
+from tests.support.state_machine.snapshots import export_chunks, restore_from_chunks
 
 LEASES = range(1, 2_001)
 TTL_MS = 1_000
 MAX_CALLS = 200
 
 
-def _calls(driven: Driven, command: bytes) -> int:
+def _count_calls(driven: StateMachineHarness, command: bytes) -> int:
     with Profile() as profile:
-        driven.do(command)
+        driven.execute(command)
     return sum(stat.callcount for stat in profile.getstats())
 
 
-def _importing(driven: Driven) -> bytes:
+def _start_import(driven: StateMachineHarness) -> bytes:
     """Import the leases, and return the command that finishes the import."""
     numbers = count(1)
 
@@ -42,49 +42,49 @@ def _importing(driven: Driven) -> bytes:
 
     leases = [(lease, TTL_MS) for lease in LEASES]
     for command in (part(etcd.BeginImport()), part(etcd.ImportLeases(leases)), part(etcd.FollowImport())):
-        assert isinstance(driven.do(command), EtcdResult)
+        assert isinstance(driven.execute(command), EtcdResult)
     return part(etcd.FinishImport())
 
 
 def test_finishing_import_starts_lease_ttls_without_scanning_leases() -> None:
-    driven = Driven()
-    assert _calls(driven, _importing(driven)) < MAX_CALLS
+    driven = StateMachineHarness()
+    assert _count_calls(driven, _start_import(driven)) < MAX_CALLS
     assert driven.machine.next_expiry_ms == driven.time_ms + TTL_MS
 
 
 def test_leases_restored_from_backup_of_unfinished_import_get_full_ttl() -> None:
-    driven = Driven()
+    driven = StateMachineHarness()
     driven.time_ms += 10 * TTL_MS
-    _importing(driven)
-    chunks = convert_for_new_cluster(chunks_of(driven.machine), driven.machine.store.revision + 1)
-    assert restored(chunks).next_expiry_ms == driven.time_ms + TTL_MS
+    _start_import(driven)
+    chunks = convert_for_new_cluster(export_chunks(driven.machine), driven.machine.store.revision + 1)
+    assert restore_from_chunks(chunks).next_expiry_ms == driven.time_ms + TTL_MS
 
 
 def test_freezing_and_unfreezing_shard_does_not_scan_leases() -> None:
-    driven = Driven()
+    driven = StateMachineHarness()
     shard = shard_of_key(b"{tag}")
-    driven.do(encode_step("home", steps.BeginSharding, "g1", []))
+    driven.execute(encode_step("home", steps.BeginSharding, "g1", []))
     for number in LEASES:
-        driven.do(encode_put(b"{tag}%d" % number, b"", ttl_ms=TTL_MS))
+        driven.execute(encode_put(b"{tag}%d" % number, b"", ttl_ms=TTL_MS))
     max_calls = MAX_CALLS + 5 * SHARDS  # the state of all shards is written
-    assert _calls(driven, encode_step("home", steps.FreezeShard, shard, 2)) < max_calls
+    assert _count_calls(driven, encode_step("home", steps.FreezeShard, shard, 2)) < max_calls
     assert not read_metadata_page(driven.machine, {shard: 2}, driven.time_ms + 1).chunks, (
         "they go with their keys"
     )
     driven.time_ms += TTL_MS // 2
-    assert _calls(driven, encode_step("home", steps.UnfreezeShard, shard, 2)) < max_calls
+    assert _count_calls(driven, encode_step("home", steps.UnfreezeShard, shard, 2)) < max_calls
     driven.time_ms += TTL_MS - 1
-    driven.do(encode_tick())
+    driven.execute(encode_tick())
     assert (len(driven.machine.leases), driven.machine.next_expiry_ms) == (len(LEASES), driven.time_ms + 1)
 
 
 def test_tick_at_original_expiry_does_not_scan_renewed_or_revoked_leases() -> None:
-    driven = Driven()
+    driven = StateMachineHarness()
     for lease in LEASES:
-        driven.do(encode_grant(TTL_MS, lease))
+        driven.execute(encode_grant(TTL_MS, lease))
     driven.time_ms += TTL_MS // 2
     for lease in LEASES:
-        driven.do(encode_keep_alive(lease) if lease % 2 else encode_revoke(lease))
+        driven.execute(encode_keep_alive(lease) if lease % 2 else encode_revoke(lease))
     driven.time_ms += TTL_MS // 2
-    assert _calls(driven, encode_tick()) < MAX_CALLS
+    assert _count_calls(driven, encode_tick()) < MAX_CALLS
     assert len(driven.machine.leases) == len(LEASES) // 2

@@ -13,14 +13,14 @@ import pytest
 from raftkv.state_machine.engine.sharding.copying import read_keys_to_delete
 from raftkv.state_machine.store import history
 from raftkv.state_machine.store.ring import shard_of_key
-from tests.support.state_machine.driven import Driven
 from tests.support.state_machine.encoded import (
-    encode_batch_of,
+    encode_batch_command,
     encode_compact,
     encode_delete_range,
     encode_put,
     encode_tick,
 )
+from tests.support.state_machine.harness import StateMachineHarness
 
 MIB = 1 << 20
 VALUES = 60
@@ -33,18 +33,18 @@ def tracing() -> Iterator[None]:
     tracemalloc.stop()
 
 
-def _used_mib_after(driven: Driven, command: bytes) -> float:
-    driven.do(command)
+def _used_mib_after(driven: StateMachineHarness, command: bytes) -> float:
+    driven.execute(command)
     driven.log.clear()
     return tracemalloc.get_traced_memory()[0] / MIB
 
 
-def _with_large_values() -> Driven:
-    driven = Driven()
+def _with_large_values() -> StateMachineHarness:
+    driven = StateMachineHarness()
     for number in range(VALUES):
         _used_mib_after(driven, encode_put(b"{tag}%d" % number, bytes(MIB)))
     for command in (encode_compact(driven.machine.store.revision), *[encode_tick()] * VALUES):
-        driven.do(command)  # now only the store has them
+        driven.execute(command)  # now only the store has them
     return driven
 
 
@@ -52,9 +52,9 @@ def _with_large_values() -> Driven:
 def test_deleted_values_are_freed_incrementally_after_compaction(later_puts: int) -> None:
     """``later_puts``: the deletion is the last compacted revision, in the last block, or in another one."""
     driven = _with_large_values()
-    driven.do(encode_delete_range(b"{", b"}"))
+    driven.execute(encode_delete_range(b"{", b"}"))
     for start in range(0, later_puts, 1_000):
-        driven.do(encode_batch_of([encode_put(b"k", b"")] * min(1_000, later_puts - start)))
+        driven.execute(encode_batch_command([encode_put(b"k", b"")] * min(1_000, later_puts - start)))
     used_mib = _used_mib_after(driven, encode_tick())
     assert used_mib > VALUES
     for command in (encode_compact(driven.machine.store.revision), *[encode_tick()] * VALUES):
@@ -68,8 +68,8 @@ def test_memory_stays_flat_under_repeated_large_overwrites(
     monkeypatch: pytest.MonkeyPatch, value_bytes: int
 ) -> None:
     monkeypatch.setattr(history, "MAX_BYTES", 2 * MIB)
-    driven = Driven()
-    batch = encode_batch_of([encode_put(b"k", bytes(value_bytes))] * 100)
+    driven = StateMachineHarness()
+    batch = encode_batch_command([encode_put(b"k", bytes(value_bytes))] * 100)
     used_mib = [_used_mib_after(driven, batch) for _ in range(15)]
     assert used_mib[-1] < used_mib[4] + 1
 

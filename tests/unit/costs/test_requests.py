@@ -19,12 +19,18 @@ from raftkv.database import large_requests
 from raftkv.state_machine.commands.features import FEATURE_LEVEL
 from tests.support.api.client import Connection
 from tests.support.api.node import RestNode
-from tests.support.api.stream import Stream
-from tests.support.costs.requests import LIMITS, Sizes, each, fill, of_etcd
+from tests.support.api.watch_stream import RawWatchStream
+from tests.support.costs.requests import (
+    LIMITS,
+    StoreSizes,
+    fill_store,
+    generate_etcd_requests,
+    generate_rest_requests,
+)
 from tests.support.state_machine.encoded import encode_delete_range, encode_level, encode_put
 from tests.support.virtual_time import MemoryLoop
 
-SIZES = Sizes(
+SIZES = StoreSizes(
     keys=40_000, changes=20_000, folders=400, large_values=8, leases=4_000, services=4_000, waiters=30_000
 )
 MAX_READ_CALLS = 35_000  # of one callback: fewer than there are keys
@@ -36,7 +42,7 @@ S_PER_CALL = 0.2e-6
 S_PER_JSON_BYTE = 1e-9
 
 
-class Most:
+class PeakCallbackCost:
     """The maximum function ``calls`` and encoded ``json_bytes`` of any single event loop callback."""
 
     def __init__(self) -> None:
@@ -84,13 +90,16 @@ def node(loop: MemoryLoop) -> Iterator[RestNode]:
 
 @pytest.mark.deep
 def test_expensive_requests_do_bounded_work_per_event_loop_callback(node: RestNode, loop: MemoryLoop) -> None:
-    fill(node.service.machine, SIZES)
+    fill_store(node.service.machine, SIZES)
     costs = {}
     with Connection(node) as client:
         # The first request to etcd's API imports its modules.
         assert client.request("POST", "/v3/kv/range", [], b'{"key": "YQ=="}').status == 200
-        for name, method, path, body, status in [*each(SIZES, node.store.revision), *of_etcd(SIZES, "json")]:
-            peak = Most()
+        for name, method, path, body, status in [
+            *generate_rest_requests(SIZES, node.store.revision),
+            *generate_etcd_requests(SIZES, "json"),
+        ]:
+            peak = PeakCallbackCost()
             with peak.counting(loop):
                 reply = client.request(method, path, [], body)
             assert reply.status == status, name
@@ -108,10 +117,10 @@ def test_watch_encodes_revision_with_large_previous_values_in_bounded_slices(
     keys = [b"big/%d" % number for number in range(5)]
     for command in (*(encode_put(key, b"\n" * 400_000) for key in keys), encode_delete_range(b"a", b"z")):
         node.run(node.service.propose(command))
-    peak = Most()
-    with peak.counting(loop), closing(Stream(node, "?prefix=big/&prev=true&from=6")) as stream:
-        stream.event()
-        events = [stream.event() for _ in keys]
+    peak = PeakCallbackCost()
+    with peak.counting(loop), closing(RawWatchStream(node, "?prefix=big/&prev=true&from=6")) as stream:
+        stream.read_event()
+        events = [stream.read_event() for _ in keys]
     assert [event["id"] for event in events] == ["6.1", "6.2", "6.3", "6.4", "6"]
     assert {event["prev"]["value"] for event in events} == {"\n" * 400_000}
     assert 0 < peak.json_bytes < MAX_JSON_BYTES

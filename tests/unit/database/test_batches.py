@@ -26,7 +26,7 @@ from tests.support.virtual_time import advance
 PARTS = [BatchPart(BatchCommand([Get(b"large"), Increment(b"n", 1)]), MAX_PART_OPERATIONS)] * 5
 
 
-class AtNode:
+class DelayedDatabase:
     """Wrap ``database`` like a node that receives each result after ``delay_s``."""
 
     def __init__(self, database: Database, delay_s: float) -> None:
@@ -60,6 +60,6 @@ async def test_overlapping_batch_attempts_apply_once_and_first_gets_all_results(
     """Both attempts have waited for an election, and the second runs on the faster node."""
     database = FakeService().database
     await database.execute(Put(b"large", bytes(2 * MAX_STORED_RESULT_BYTES)), deadline=inf)
-    nodes = [cast(Database, AtNode(database, delay_s)) for delay_s in (0.02, 0.01)]
+    nodes = [cast(Database, DelayedDatabase(database, delay_s)) for delay_s in (0.02, 0.01)]
     assert await asyncio.gather(*map(has_results, nodes)) == [True, False]
     assert getattr(database.get_local(b"n"), "value", None) == b"5"

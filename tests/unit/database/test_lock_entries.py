@@ -18,32 +18,32 @@ from raftkv.errors import (
     TooManyRequests,
     Unauthenticated,
 )
-from tests.support.database.table import JOB, Table, waiting
+from tests.support.database.lock_node import JOB, FakeLockNode, assert_waiting
 from tests.support.state_machine.encoded import encode_delete, encode_put, encode_tick
 from tests.support.virtual_time import advance, settle
 
 
 async def test_timed_out_waiter_raises_lock_held_and_leaves_queue() -> None:
-    table = Table()
+    table = FakeLockNode()
     held = await table.acquire(ttl_ms=10**6)
     for fields in ({"ttl_ms": 1000}, {"lease": table.grant(10**6)}, {"ttl_ms": 1000, "idempotency_key": "t"}):
         waiter = table.acquire(wait_ms=700, **fields)
         await advance(699)
-        assert len(table.queued()) == 2
+        assert len(table.list_queued_leases()) == 2
         await advance(2)
         with pytest.raises(LockHeld):
             await waiter
-        assert table.queued() == [held.lease]
+        assert table.list_queued_leases() == [held.lease]
 
 
 async def test_waiter_over_node_limit_is_rejected_until_another_waiter_leaves(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(locks, "MAX_WAITERS_PER_NODE", 1)
-    table = Table()
+    table = FakeLockNode()
     held = await table.acquire(ttl_ms=10**6)  # the holder doesn't count as a waiter
     expiring_waiter = table.acquire(ttl_ms=1000, wait_ms=700)
-    await waiting(expiring_waiter)
+    await assert_waiting(expiring_waiter)
     with pytest.raises(TooManyRequests):
         await table.acquire(ttl_ms=1000)
     with pytest.raises(LockHeld):
@@ -52,16 +52,16 @@ async def test_waiter_over_node_limit_is_rejected_until_another_waiter_leaves(
     with pytest.raises(LockHeld):
         await expiring_waiter
     waiter = table.acquire(ttl_ms=1000)
-    await waiting(waiter)
+    await assert_waiting(waiter)
     await table.release(held)
     await waiter
 
 
 async def test_timed_out_waiter_reports_unknown_outcome_if_entry_removal_fails() -> None:
-    table = Table()
+    table = FakeLockNode()
     await table.acquire(ttl_ms=10**6)
     waiter = table.acquire(lease=table.grant(10**6), wait_ms=700)
-    await waiting(waiter)
+    await assert_waiting(waiter)
     table.failure = NoQuorum("no leader")
     await advance(701)
     with pytest.raises(TimedOut) as error:
@@ -77,26 +77,26 @@ async def test_cancelled_waiter_keeps_entry_only_with_idempotency_key(
     fields: dict[str, Any], leaves: bool
 ) -> None:
     """With an idempotency key, the client may retry on any node, so the entry stays until its lease ends."""
-    table = Table()
+    table = FakeLockNode()
     table.grant(10**6)
     await table.acquire(ttl_ms=10**6)
     waiter = table.acquire(**fields)
-    await waiting(waiter)
+    await assert_waiting(waiter)
     waiter.cancel()
     await settle()
-    assert len(table.queued()) == (1 if leaves else 2)
+    assert len(table.list_queued_leases()) == (1 if leaves else 2)
 
 
 async def test_cancelling_earlier_request_keeps_entry_of_retry_with_same_lease() -> None:
-    table = Table()
+    table = FakeLockNode()
     held = await table.acquire(ttl_ms=10**6)
     lease = table.grant(10**6)
     before = table.acquire(lease=lease)
-    await waiting(before)
+    await assert_waiting(before)
     behind = table.acquire(lease=table.grant(10**6))
-    await waiting(behind)
+    await assert_waiting(behind)
     again = table.acquire(lease=lease)
-    await waiting(again)
+    await assert_waiting(again)
     before.cancel()
     await settle()
     await table.release(held)
@@ -105,17 +105,17 @@ async def test_cancelling_earlier_request_keeps_entry_of_retry_with_same_lease()
 
 
 async def test_retry_with_same_idempotency_key_keeps_queue_position() -> None:
-    table = Table()
+    table = FakeLockNode()
     held = await table.acquire(ttl_ms=10**6)
     first = table.acquire(ttl_ms=1000, idempotency_key="t")
-    await waiting(first)
+    await assert_waiting(first)
     first.cancel()
     await settle()
     behind = table.acquire(lease=table.grant(10**6))
-    await waiting(behind)
+    await assert_waiting(behind)
     again = table.acquire(ttl_ms=1000, idempotency_key="t")
-    await waiting(again, behind)
-    assert len(table.queued()) == 3
+    await assert_waiting(again, behind)
+    assert len(table.list_queued_leases()) == 3
     await table.release(held)
     entry = await again
     assert entry == await table.acquire(ttl_ms=1000, idempotency_key="t"), "and again once it is had"
@@ -127,14 +127,14 @@ async def test_retry_with_same_idempotency_key_keeps_queue_position() -> None:
 
 async def test_timeout_on_lagging_node_returns_lock_already_granted_elsewhere() -> None:
     """A retry with the same idempotency key may have acquired the lock on another node, without a write."""
-    table = Table()
+    table = FakeLockNode()
     held = await table.acquire(ttl_ms=10**6)
     first = table.acquire(ttl_ms=10**6, idempotency_key="t", wait_ms=1000)
-    await waiting(first)
-    _, lease = table.queued()
-    table.elsewhere.append(encode_delete(held.key))
+    await assert_waiting(first)
+    _, lease = table.list_queued_leases()
+    table.unapplied_commands.append(encode_delete(held.key))
     await advance(1001)
-    assert table.queued() == [lease]
+    assert table.list_queued_leases() == [lease]
     assert (await first).lease == lease
 
 
@@ -145,19 +145,19 @@ async def test_failed_permission_check_removes_entry_unless_retry_may_share_entr
     def check() -> None:
         raise Unauthenticated("the token was replaced")
 
-    table = Table()
+    table = FakeLockNode()
     with pytest.raises(Unauthenticated):
         await table.acquire(lease=table.grant(10**6), check_permission=check, **fields)
     await settle()
-    assert len(table.queued()) == len(fields)
+    assert len(table.list_queued_leases()) == len(fields)
 
 
 async def test_implicit_lease_is_renewed_while_waiting_and_has_full_ttl_on_acquire() -> None:
-    table = Table()
+    table = FakeLockNode()
     held = await table.acquire(ttl_ms=10**6)
     waiter = table.acquire(ttl_ms=900)
     await advance(10_000)
-    await waiting(waiter)
+    await assert_waiting(waiter)
     table.failure = NoQuorum("no leader")
     await advance(400)
     table.failure = None
@@ -169,11 +169,11 @@ async def test_implicit_lease_is_renewed_while_waiting_and_has_full_ttl_on_acqui
     assert lease.expires_at_ms == round(asyncio.get_running_loop().time() * 1000) + 900
     await advance(900)
     table.apply(encode_tick())
-    assert table.queued() == [], "from then on its holder keeps it alive"
+    assert table.list_queued_leases() == [], "from then on its holder keeps it alive"
 
 
 async def test_caller_supplied_lease_is_not_renewed_while_waiting() -> None:
-    table = Table()
+    table = FakeLockNode()
     await table.acquire(ttl_ms=10**6)
     waiter = table.acquire(lease=table.grant(900))
     await advance(900)
@@ -183,10 +183,10 @@ async def test_caller_supplied_lease_is_not_renewed_while_waiting() -> None:
 
 
 async def test_release_deletes_only_matching_entry_and_revokes_only_implicit_lease() -> None:
-    table = Table()
+    table = FakeLockNode()
     first = await table.acquire(ttl_ms=10**6)
     waiter = table.acquire(lease=table.grant(10**6))
-    await waiting(waiter)
+    await assert_waiting(waiter)
 
     async def release(**of: int) -> int:
         of = {"lease": 0, "token": 0} | of
@@ -204,20 +204,20 @@ async def test_release_deletes_only_matching_entry_and_revokes_only_implicit_lea
 
 async def test_stale_release_does_not_delete_recreated_entry(monkeypatch: pytest.MonkeyPatch) -> None:
     """Between this node's read and its write, the entry is deleted and recreated under the same key."""
-    table = Table()
+    table = FakeLockNode()
     lease = table.grant(10**6)
     old_entry = await table.acquire(lease=lease)
 
     async def barrier(timeout_ms: float) -> None:
-        table.elsewhere = [encode_delete(old_entry.key), encode_put(old_entry.key, b"", lease=lease)]
+        table.unapplied_commands = [encode_delete(old_entry.key), encode_put(old_entry.key, b"", lease=lease)]
 
     monkeypatch.setattr(table, "read_barrier", barrier)
     assert await table.release(old_entry) == 0
-    assert table.queued() == [lease]
+    assert table.list_queued_leases() == [lease]
 
 
 async def test_shutdown_fails_waiters_and_keeps_only_resumable_waiter_entries() -> None:
-    table = Table()
+    table = FakeLockNode()
     held = await table.acquire(ttl_ms=10**6)
     lease = table.grant(10**6)
     tasks = [
@@ -225,11 +225,11 @@ async def test_shutdown_fails_waiters_and_keeps_only_resumable_waiter_entries() 
         table.acquire(lease=lease),
         table.acquire(ttl_ms=1000, idempotency_key="t"),
     ]
-    await waiting(*tasks)
+    await assert_waiting(*tasks)
     table.hub.close()
     await settle()
     for task in tasks:
         with pytest.raises(ShuttingDown):
             await task
-    assert table.queued()[:2] == [held.lease, lease], "who can find its entry elsewhere keeps it"
-    assert len(table.queued()) == 3
+    assert table.list_queued_leases()[:2] == [held.lease, lease], "who can find its entry elsewhere keeps it"
+    assert len(table.list_queued_leases()) == 3

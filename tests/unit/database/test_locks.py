@@ -10,13 +10,13 @@ from raftkv.errors import LockHeld, NoQuorum, NoSuchLease, NotHolder
 from raftkv.state_machine.commands.commands import BatchId
 from raftkv.state_machine.engine.machine import KvMachine
 from raftkv.state_machine.store.locks import ELECTION, LOCK, LockId, LockQueue
-from tests.support.database.table import JOB, Table, waiting
+from tests.support.database.lock_node import JOB, FakeLockNode, assert_waiting
 from tests.support.state_machine.encoded import encode_delete, encode_revoke, encode_tick
 from tests.support.virtual_time import advance, settle
 
 
 async def test_lock_is_granted_in_fifo_order_with_increasing_fencing_tokens() -> None:
-    table = Table()
+    table = FakeLockNode()
     leases = [table.grant(10**6) for _ in range(5)]
     tasks = []
     for lease in reversed(leases):  # arrival order differs from both lease ID order and key order
@@ -30,18 +30,18 @@ async def test_lock_is_granted_in_fifo_order_with_increasing_fencing_tokens() ->
         tokens.append(entry.fencing_token)
         assert await table.release(entry) == 1
     assert tokens == sorted(set(tokens))
-    assert table.queued() == []
+    assert table.list_queued_leases() == []
 
 
 async def test_free_lock_is_acquired_with_one_write_and_no_read_barrier() -> None:
     for wait_ms in (0, 1000):
-        table = Table()
+        table = FakeLockNode()
         entry = await table.acquire(ttl_ms=1000, wait_ms=wait_ms)
         assert (entry.fencing_token, entry.lease, len(table.commands), table.barriers) == (1, 1, 1, 0)
 
 
 async def test_failed_non_blocking_acquire_reports_holder_and_changes_nothing() -> None:
-    table = Table()
+    table = FakeLockNode()
     first = await table.acquire(ttl_ms=1000, wait_ms=0)
     revision = table.machine.store.revision
     leases = len(table.machine.leases)
@@ -52,48 +52,48 @@ async def test_failed_non_blocking_acquire_reports_holder_and_changes_nothing() 
     other = table.grant(1000)
     with pytest.raises(LockHeld):
         await table.acquire(lease=other, wait_ms=0)
-    assert table.queued() == [first.lease]
+    assert table.list_queued_leases() == [first.lease]
 
 
 async def test_acquire_with_holders_implicit_lease_returns_existing_entry() -> None:
-    table = Table()
+    table = FakeLockNode()
     first = await table.acquire(ttl_ms=1000)
     for wait_ms in (0, 500):
         assert await table.acquire(lease=first.lease, wait_ms=wait_ms) == first
-        assert table.queued() == [first.lease]
+        assert table.list_queued_leases() == [first.lease]
 
 
 async def test_repeated_acquire_with_same_lease_keeps_fencing_token() -> None:
-    table = Table()
+    table = FakeLockNode()
     lease = table.grant(1000)
     entries = [await table.acquire(lease=lease, wait_ms=wait_ms) for wait_ms in (0, 0, 500)]
     assert {entry.fencing_token for entry in entries} == {1}
-    assert table.queued() == [lease]
+    assert table.list_queued_leases() == [lease]
 
 
 async def test_next_waiter_acquires_lock_when_holder_lease_expires() -> None:
-    table = Table()
+    table = FakeLockNode()
     first = await table.acquire(ttl_ms=1000)
     second = table.acquire(lease=table.grant(10**6))
-    await waiting(second)
+    await assert_waiting(second)
     await advance(999)
     table.apply(encode_tick())
-    await waiting(second)
+    await assert_waiting(second)
     await advance(1)
     table.apply(encode_tick())
     assert (await second).fencing_token > first.fencing_token
 
 
 async def test_expiry_of_middle_waiter_does_not_grant_held_lock_to_next_waiter() -> None:
-    table = Table()
+    table = FakeLockNode()
     first = await table.acquire(ttl_ms=10**6)
     middle = table.acquire(lease=table.grant(500))
-    await waiting(middle)
+    await assert_waiting(middle)
     last = table.acquire(lease=table.grant(10**6))
-    await waiting(last)
+    await assert_waiting(last)
     await advance(500)
     table.apply(encode_tick())
-    await waiting(last)
+    await assert_waiting(last)
     assert middle.done(), "and is told at once"
     with pytest.raises(NoSuchLease):
         await middle
@@ -102,7 +102,7 @@ async def test_expiry_of_middle_waiter_does_not_grant_held_lock_to_next_waiter()
 
 
 async def test_release_wakes_only_first_waiter() -> None:
-    table = Table()
+    table = FakeLockNode()
     held = await table.acquire(ttl_ms=10**6)
     tasks = []
     for _ in range(50):
@@ -116,33 +116,33 @@ async def test_release_wakes_only_first_waiter() -> None:
 
 async def test_lagging_node_does_not_grant_lock_to_waiter_with_revoked_lease() -> None:
     """This node has applied the release, but not yet the later revocation of the waiter's lease."""
-    table = Table()
+    table = FakeLockNode()
     held = await table.acquire(ttl_ms=10**6)
     lease = table.grant(10**6)
     waiter = table.acquire(lease=lease)
-    await waiting(waiter)
-    table.elsewhere = [encode_revoke(lease)]
+    await assert_waiting(waiter)
+    table.unapplied_commands = [encode_revoke(lease)]
     table.apply(encode_delete(held.key))
     with pytest.raises(NoSuchLease):
         await waiter
 
 
 async def test_lagging_node_does_not_grant_lock_to_waiter_with_revoked_implicit_lease() -> None:
-    table = Table()
+    table = FakeLockNode()
     held = await table.acquire(ttl_ms=10**6)
     waiter = table.acquire(ttl_ms=1000)
-    await waiting(waiter)
-    table.elsewhere = [encode_revoke(table.queued()[1])]
+    await assert_waiting(waiter)
+    table.unapplied_commands = [encode_revoke(table.list_queued_leases()[1])]
     table.apply(encode_delete(held.key))
     with pytest.raises(NoSuchLease):
         await waiter
 
 
 async def test_released_lock_is_not_granted_without_quorum() -> None:
-    table = Table()
+    table = FakeLockNode()
     held = await table.acquire(ttl_ms=10**6)
     waiter = table.acquire(lease=table.grant(10**6), wait_ms=5000)
-    await waiting(waiter)
+    await assert_waiting(waiter)
     table.failure = NoQuorum("no leader")
     table.apply(encode_delete(held.key))
     await advance(4000)
@@ -151,7 +151,7 @@ async def test_released_lock_is_not_granted_without_quorum() -> None:
     await advance(300)
     assert waiter.done()
     again = table.acquire(lease=table.grant(10**6), wait_ms=1000)
-    await waiting(again)
+    await assert_waiting(again)
     table.failure = NoQuorum("no leader")
     table.apply(encode_delete((await waiter).key))
     await advance(1001)
@@ -160,12 +160,12 @@ async def test_released_lock_is_not_granted_without_quorum() -> None:
 
 
 async def test_only_current_election_leader_can_proclaim() -> None:
-    table = Table()
+    table = FakeLockNode()
     lock = LockId(ELECTION, b"chief")
     leader = await table.acquire(lock=lock, ttl_ms=10**6, value=b"one")
     other = table.grant(10**6)
     waiter = table.acquire(lock=lock, lease=other, value=b"two")
-    await waiting(waiter)
+    await assert_waiting(waiter)
     proclaimed = await table.locks.proclaim(lock, leader.lease, b"uno", deadline=inf)
     assert (proclaimed.fencing_token, proclaimed.value) == (leader.fencing_token, b"uno")
     assert [entry.value for entry in list(LockQueue(table.machine.store, lock))] == [b"uno", b"two"]
@@ -179,24 +179,24 @@ async def test_only_current_election_leader_can_proclaim() -> None:
 
 
 async def test_proclaim_racing_with_entry_deletion_raises_not_holder(monkeypatch: pytest.MonkeyPatch) -> None:
-    table = Table()
+    table = FakeLockNode()
     leader = await table.acquire(lease=table.grant(10**6), value=b"one")
 
     async def barrier(timeout_ms: float) -> None:
-        table.elsewhere = [encode_delete(leader.key)]
+        table.unapplied_commands = [encode_delete(leader.key)]
 
     monkeypatch.setattr(table, "read_barrier", barrier)
     with pytest.raises(NotHolder):
         await table.locks.proclaim(JOB, leader.lease, b"uno", deadline=inf)
-    assert table.queued() == []
+    assert table.list_queued_leases() == []
 
 
 async def test_waiter_acquires_lock_released_in_installed_snapshot() -> None:
     for compacts in (False, True):
-        table = Table()
+        table = FakeLockNode()
         held = await table.acquire(ttl_ms=10**6)
         waiter = table.acquire(lease=table.grant(10**6))
-        await waiting(waiter)
+        await assert_waiting(waiter)
         other = KvMachine()
         restoring = other.create_restorer()
         for chunk in table.machine.export():
@@ -218,17 +218,17 @@ async def test_waiter_acquires_lock_released_in_installed_snapshot() -> None:
 
 
 async def test_acquire_with_unknown_lease_raises_and_creates_no_entry() -> None:
-    table = Table()
+    table = FakeLockNode()
     for wait_ms in (0, 100):
         with pytest.raises(NoSuchLease):
             await table.acquire(lease=99, wait_ms=wait_ms)
-    assert table.queued() == []
+    assert table.list_queued_leases() == []
 
 
 async def test_locks_with_overlapping_name_prefixes_are_independent() -> None:
-    table = Table()
+    table = FakeLockNode()
     locks = [LockId(LOCK, name) for name in (b"a", b"a/b", b"a\x01", b"", b"\xff")]
     assert (
         len({(await table.acquire(lock=lock, ttl_ms=10**6, wait_ms=0)).fencing_token for lock in locks}) == 5
     )
-    assert [len(table.queued(lock)) for lock in locks] == [1] * 5
+    assert [len(table.list_queued_leases(lock)) for lock in locks] == [1] * 5

@@ -18,7 +18,7 @@ from raftkv.state_machine.engine.sharding.owners import GroupEntry
 from raftkv.state_machine.store.locks import LOCK, LockId
 from raftkv.state_machine.store.ring import shard_of_key
 from tests.support.database.sharded import ShardedStore
-from tests.support.scale import scaled, spread
+from tests.support.scale import sample_cases, scaled
 from tests.support.state_machine.encoded import encode_step
 
 GROUPS = (HOME_GROUP_NAME, "g2", "g3")
@@ -38,7 +38,7 @@ async def test_rebalance_spreads_shards_evenly_and_group_removal_keeps_all_keys(
                 Put(key, b"%d" % number), deadline=store.deadline
             )
         ).revision
-    await store.begin()
+    await store.add_groups()
     planned = (await store.admins[HOME_GROUP_NAME].rebalance(store.deadline, dry_run=True)).owners
     assert Counter(owner.desired_group for owner in planned) == {HOME_GROUP_NAME: 86, "g2": 85, "g3": 85}
     assert {owner.desired_group for owner in store.table.owners} == {""}
@@ -57,12 +57,12 @@ async def test_rebalance_spreads_shards_evenly_and_group_removal_keeps_all_keys(
     await store.settle()
     assert list(store.table.groups) == [HOME_GROUP_NAME, "g3"]
     assert all([(await store.get(key)).value == b"new" for key in written])
-    store.check()
+    store.check_exclusive_ownership()
 
 
 async def test_leases_locks_and_idempotency_keys_move_with_shard() -> None:
     store = ShardedStore()
-    await store.begin()
+    await store.add_groups()
     home = store.services[HOME_GROUP_NAME]
     shard = shard_of_key(b"job")
     home.time_ms = 1_000
@@ -93,12 +93,12 @@ async def test_leases_locks_and_idempotency_keys_move_with_shard() -> None:
     assert target.database.get_local(b"job") is None
 
 
-@pytest.mark.parametrize("seed", spread(range(scaled(6)), 6))
+@pytest.mark.parametrize("seed", sample_cases(range(scaled(6)), 6))
 async def test_concurrent_movers_with_connection_failures_lose_no_increments(seed: int) -> None:
     """Movers lose connections and are replaced, while clients retry with idempotency keys."""
     rng = Random(seed)
     store = ShardedStore()
-    await store.begin()
+    await store.add_groups()
     counts: Counter[bytes] = Counter()
     revisions: dict[bytes, int] = {}
     is_over = False
@@ -123,12 +123,12 @@ async def test_concurrent_movers_with_connection_failures_lose_no_increments(see
                     revisions[key] = result.revision
                     counts[key] += 1
                     break
-            store.check()
+            store.check_exclusive_ownership()
             await pause(rng.random() / 100)
 
     async def move() -> None:
         while not is_over:
-            mover = store.mover()
+            mover = store.create_mover()
             for _ in range(rng.randrange(1, 60)):
                 with contextlib.suppress(RaftkvError):
                     await mover.run_round()
@@ -158,14 +158,14 @@ async def test_cluster_with_keys_cannot_join_as_group() -> None:
     store = ShardedStore()
     await store.services["g2"].database.execute(Put(b"a", b""), deadline=store.deadline)
     with pytest.raises(ChangeRefused, match="has keys"):
-        await store.begin()
+        await store.add_groups()
 
 
 async def test_move_out_of_group_being_removed_cannot_be_aborted() -> None:
     """Otherwise, the group would never be removed."""
     store = ShardedStore()
     shard = shard_of_key(b"key")
-    await store.begin()
+    await store.add_groups()
     admin = store.admins[HOME_GROUP_NAME]
     await admin.move_shard(shard, "g2", store.deadline)
     await store.settle()
@@ -188,7 +188,7 @@ async def test_repeated_join_succeeds_only_with_same_group_name() -> None:
 
 async def test_range_delete_is_rejected_across_shards_but_allowed_within_tag() -> None:
     store = ShardedStore()
-    await store.begin()
+    await store.add_groups()
     with pytest.raises(CrossShard, match="with a tag"):
         await store.execute(DeleteRange(b"a", b"b"))
     await store.execute(DeleteRange(b"{a}", b"{a}z"))
@@ -196,7 +196,7 @@ async def test_range_delete_is_rejected_across_shards_but_allowed_within_tag() -
 
 async def test_moving_shard_is_unavailable_only_between_two_consecutive_rpcs() -> None:
     store = ShardedStore()
-    await store.begin()
+    await store.add_groups()
     await store.execute(Put(b"key", b""))
     serving: list[list[str]] = []  # before and after each call of the mover
 

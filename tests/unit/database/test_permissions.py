@@ -115,7 +115,7 @@ def test_format_permission_shows_actions_with_key_prefix_or_range() -> None:
 
 PUT = encoded.encode_put(b"p", b"v")
 GET = encoded.encode_get(b"g")
-NEEDS = [
+REQUIRED_PERMISSIONS = [
     (PUT, [RequiredPermission(WRITE, b"p", b"p\0")]),
     (encoded.encode_put(b"p", b"v", ttl_ms=5), [RequiredPermission(WRITE, b"p", b"p\0")]),
     (
@@ -134,7 +134,7 @@ NEEDS = [
         [RequiredPermission(WRITE, b"x", b"x\0"), RequiredPermission(WRITE, b"y", b"y\0")],
     ),
     (
-        encoded.encode_batch_of([PUT, GET]),
+        encoded.encode_batch_command([PUT, GET]),
         [RequiredPermission(WRITE, b"p", b"p\0"), RequiredPermission(READ, b"g", b"g\0")],
     ),
     (
@@ -157,12 +157,12 @@ NEEDS = [
     ),
     (encoded.encode_compact(3), [ADMIN_REQUIRED]),
     (encoded.encode_level(3), [ADMIN_REQUIRED]),
-    (encoded.encode_once("a", b"", PUT), [ADMIN_REQUIRED]),
+    (encoded.encode_idempotent("a", b"", PUT), [ADMIN_REQUIRED]),
     (encoded.encode_custom(b"x"), [ADMIN_REQUIRED]),
 ]
 
 
-@pytest.mark.parametrize(("command", "needs"), NEEDS)
+@pytest.mark.parametrize(("command", "needs"), REQUIRED_PERMISSIONS)
 def test_command_requires_permissions_for_every_operation_and_branch(
     command: bytes, needs: list[RequiredPermission]
 ) -> None:

@@ -6,19 +6,21 @@ import re
 
 import yaml
 
-from tests.support.pages import read, section
+from tests.support.pages import extract_section, read_doc_page
 
 
 def alerts() -> set[str]:
-    document = yaml.safe_load(read("deploy/alerts.yml"))
+    document = yaml.safe_load(read_doc_page("deploy/alerts.yml"))
     return {rule["alert"] for group in document["groups"] for rule in group["rules"]}
 
 
 def test_every_alert_has_runbook_entry() -> None:
-    runbook = section(read("docs/operations/troubleshooting.md"), "Alerts")
+    runbook = extract_section(read_doc_page("docs/operations/troubleshooting.md"), "Alerts")
     assert set(re.findall(r"^\| `(\w+)` \|", runbook, re.MULTILINE)) == alerts()
 
 
 def test_every_alert_is_named_in_promtool_tests() -> None:
-    cases = read("tests/system/deploy/alerts_test.yml") + read("tests/system/deploy/test_alerts.py")
+    cases = read_doc_page("tests/system/deploy/alerts_test.yml") + read_doc_page(
+        "tests/system/deploy/test_alerts.py"
+    )
     assert set(re.findall(r'"(Raftkv\w+)"', cases)) == alerts()

@@ -5,13 +5,13 @@ from __future__ import annotations
 import re
 import tomllib
 
-from tests.support.pages import read, section
+from tests.support.pages import extract_section, read_doc_page
 
 
 def test_package_table_lists_all_packages_in_import_layer_order() -> None:
-    layers = tomllib.loads(read("pyproject.toml"))["tool"]["importlinter"]["contracts"][0]["layers"]
+    layers = tomllib.loads(read_doc_page("pyproject.toml"))["tool"]["importlinter"]["contracts"][0]["layers"]
     depths = {name: depth for depth, layer in enumerate(layers) for name in layer.split(" | ")}
-    table = section(read("docs/internals/architecture.md"), "Packages")
+    table = extract_section(read_doc_page("docs/internals/architecture.md"), "Packages")
     listed = re.findall(r"^\| `(\w+)", table, re.MULTILINE)
     assert set(listed) == depths.keys() - {"__main__"}
     assert listed == sorted(listed, key=depths.__getitem__)

@@ -6,16 +6,16 @@ import re
 from collections.abc import Iterator
 from pathlib import Path
 
-from tests.support.pages import DOCS, ROOT, read
+from tests.support.pages import DOCS, ROOT, read_doc_page
 
-FOLDERS = (".ci", "deploy", "docs", "examples", "findings", "raftkv", "scripts", "tests", "tools")
+DIRECTORIES = (".ci", "deploy", "docs", "examples", "findings", "raftkv", "scripts", "tests", "tools")
 SUFFIXES = {".js", ".md", ".py", ".sh", ".toml", ".txt", ".yaml", ".yml"}
 RECORDS = {int(path.name.partition("-")[0]) for path in DOCS.glob("decisions/[0-9]*.md")}
 
 
-def texts() -> Iterator[Path]:
+def iter_text_files() -> Iterator[Path]:
     """Yield the paths of the project's code, scripts and pages, except for this file."""
-    below = (path for folder in FOLDERS for path in (ROOT / folder).rglob("*"))
+    below = (path for folder in DIRECTORIES for path in (ROOT / folder).rglob("*"))
     for path in (*ROOT.iterdir(), *below):
         is_text = path.suffix in SUFFIXES or path.parent.name in (".ci", "scripts")
         if is_text and path.is_file() and "node_modules" not in path.parts and not path.samefile(__file__):
@@ -34,7 +34,9 @@ def dead_citations(text: str) -> Iterator[str]:
 
 def test_cited_decision_records_and_internals_pages_exist() -> None:
     assert [
-        f"{path}: {citation}" for path in texts() for citation in dead_citations(path.read_text("utf-8"))
+        f"{path}: {citation}"
+        for path in iter_text_files()
+        for citation in dead_citations(path.read_text("utf-8"))
     ] == []
 
 
@@ -47,4 +49,6 @@ def test_rules_cited_in_consensus_code_are_listed_on_conformance_page() -> None:
     code = "".join(path.read_text("utf-8") for path in (ROOT / "raftkv/consensus").glob("*.py"))
     cited = set(re.findall(r"\b[CELMRS]\d{1,2}\b", code))
     assert cited
-    assert cited <= set(re.findall(r"^\| `(\w+)`", read("docs/internals/conformance.md"), re.MULTILINE))
+    assert cited <= set(
+        re.findall(r"^\| `(\w+)`", read_doc_page("docs/internals/conformance.md"), re.MULTILINE)
+    )

@@ -7,7 +7,7 @@ from itertools import combinations
 
 import pytest
 
-from tests.support.pages import ROOT, headings, read
+from tests.support.pages import ROOT, find_headings, read_doc_page
 from tests.system.contract import guarantees, unsupported
 from tests.system.contract.configurations import BEFORE_EACH_COMMIT, IN_DEPTH, SUPPORTED, Configuration
 from tests.system.contract.suite import PROMISES
@@ -43,11 +43,11 @@ def rows(text: str) -> set[str]:
 @pytest.mark.parametrize("page", sorted({promise.page for promise in PROMISES}))
 def test_headings_and_rows_cited_by_contract_checks_exist(page: str) -> None:
     cited = {heading for promise in PROMISES if promise.page == page for heading in promise.headings}
-    assert cited - {*headings(read(page)), *rows(read(page))} == set()
+    assert cited - {*find_headings(read_doc_page(page)), *rows(read_doc_page(page))} == set()
 
 
 def test_every_row_of_guarantees_page_is_mapped_to_test() -> None:
-    text, _, rest = read(guarantees.PAGE.name).partition("## Unsupported combinations")
+    text, _, rest = read_doc_page(guarantees.PAGE.name).partition("## Unsupported combinations")
     cited = {row for promise in guarantees.PAGE.promises for row in promise.headings}
     assert rows(text) - cited == guarantees.TESTED_ELSEWHERE.keys()
     assert not [path for path in guarantees.TESTED_ELSEWHERE.values() if not (ROOT / path).exists()]

@@ -7,10 +7,14 @@ import re
 
 import pytest
 
-from tests.support.pages import blocks, read
+from tests.support.pages import find_code_blocks, read_doc_page
 
 # A quote begins with a comment such as "# server/driver.py: Driver.propose".
-QUOTES = [quote for block in blocks(read("docs/internals/put.md"), "python") for quote in block.split("\n\n")]
+QUOTES = [
+    quote
+    for block in find_code_blocks(read_doc_page("docs/internals/put.md"), "python")
+    for quote in block.split("\n\n")
+]
 
 
 def code_lines(text: str) -> list[str]:
@@ -19,7 +23,7 @@ def code_lines(text: str) -> list[str]:
 
 
 def source_of(file: str, qualified_name: str) -> list[str]:
-    text = read(f"raftkv/{file}")
+    text = read_doc_page(f"raftkv/{file}")
     node: ast.AST = ast.parse(text)
     for name in qualified_name.split("."):
         definitions = [child for child in ast.iter_child_nodes(node) if getattr(child, "name", None) == name]

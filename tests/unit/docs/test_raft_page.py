@@ -7,9 +7,9 @@ import re
 import pytest
 
 from raftkv.consensus.types import RaftTiming
-from tests.support.pages import read
+from tests.support.pages import read_doc_page
 
-PAGE = read("docs/raft.md")
+PAGE = read_doc_page("docs/raft.md")
 EXCERPTS = re.findall(r'```text title="(.*?)"\n(.*?)```', PAGE, re.DOTALL)
 
 
@@ -20,7 +20,9 @@ def test_every_code_block_has_title_naming_source_script() -> None:
 @pytest.mark.parametrize(("script", "excerpt"), EXCERPTS, ids=[script for script, _ in EXCERPTS])
 def test_excerpt_matches_golden_script_except_at_ellipses(script: str, excerpt: str) -> None:
     pattern = r"(?:.*\n)+".join(re.escape(part) for part in excerpt.split("...\n"))
-    assert re.search(f"^{pattern}", read(script), re.MULTILINE), f"{script} has changed: update docs/raft.md"
+    assert re.search(f"^{pattern}", read_doc_page(script), re.MULTILINE), (
+        f"{script} has changed: update docs/raft.md"
+    )
 
 
 def test_documented_heartbeat_and_election_timeouts_match_defaults() -> None:

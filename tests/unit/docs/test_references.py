@@ -12,7 +12,7 @@ from tools.mutants.table import MUTANTS
 ROOT = Path(__file__).parents[3]
 
 # Pages name tests and golden scripts relative to one of these directories.
-FOLDERS = (ROOT, ROOT / "tests/unit/consensus", ROOT / "tests/unit/scripts")
+DIRECTORIES = (ROOT, ROOT / "tests/unit/consensus", ROOT / "tests/unit/scripts")
 
 
 def exists(name: str) -> bool:
@@ -20,7 +20,7 @@ def exists(name: str) -> bool:
     if name.startswith("mutant: "):
         return any(name == f"mutant: {mutant.name}" for mutant in MUTANTS)
     file, _, function = name.partition("::")
-    texts = [path.read_text(encoding="utf-8") for folder in FOLDERS if (path := folder / file).is_file()]
+    texts = [path.read_text(encoding="utf-8") for folder in DIRECTORIES if (path := folder / file).is_file()]
     return any(not function or f"def {function}(" in text for text in texts)
 
 
@@ -32,7 +32,7 @@ def symbol_exists(name: str) -> bool:
     return True
 
 
-def missing(page: str) -> Iterator[str]:
+def find_broken_references(page: str) -> Iterator[str]:
     """Yield the broken references in ``page``. Symbols are read from the Code column, before Tests."""
     names = re.findall(r"`(mutant: [^`]+|[\w/]+\.py::\w+|\w+/[\w/]+\.txt)`", page)
     yield from (name for name in names if not exists(name))
@@ -45,7 +45,9 @@ def missing(page: str) -> Iterator[str]:
 def test_tests_scripts_mutants_and_symbols_named_in_docs_exist() -> None:
     pages = sorted((ROOT / "docs").rglob("*.md"))
     assert pages
-    assert [f"{page.name}: {name}" for page in pages for name in missing(page.read_text("utf-8"))] == []
+    assert [
+        f"{page.name}: {name}" for page in pages for name in find_broken_references(page.read_text("utf-8"))
+    ] == []
 
 
 def test_reference_check_reports_missing_tests_scripts_mutants_and_symbols() -> None:
@@ -56,4 +58,4 @@ def test_reference_check_reports_missing_tests_scripts_mutants_and_symbols() -> 
 | `wrong` | `log.Log.lost` | `election/lost.txt` `mutant: lost` `test_log.py::test_lost` `lost.py::test_it` |
 """
     tests = ["election/lost.txt", "mutant: lost", "test_log.py::test_lost", "lost.py::test_it"]
-    assert list(missing(page)) == [*tests, "log.Log.lost"]
+    assert list(find_broken_references(page)) == [*tests, "log.Log.lost"]

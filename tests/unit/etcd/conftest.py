@@ -8,7 +8,7 @@ import pytest
 
 from tests.support.api.node import RestNode
 from tests.support.etcd.node import etcd_node
-from tests.support.etcd.servers import Server
+from tests.support.etcd.servers import GatewayClient
 from tests.support.virtual_time import MemoryLoop
 
 
@@ -20,7 +20,7 @@ def node(loop: MemoryLoop, request: pytest.FixtureRequest) -> Iterator[RestNode]
 
 
 @pytest.fixture
-def gateway(loop: MemoryLoop, node: RestNode) -> Server:
-    server = Server(node.port, loop=loop)
+def gateway(loop: MemoryLoop, node: RestNode) -> GatewayClient:
+    server = GatewayClient(node.port, loop=loop)
     server.call("kv/range", key=b"k")
     return server

@@ -6,15 +6,15 @@ import gzip
 import tracemalloc
 
 from tests.support.api.node import RestNode
-from tests.support.etcd.http2 import begin_call, new_client
+from tests.support.etcd.http2 import new_client, start_call
 
 PUT = gzip.compress(b"\x0a\x01k")
 
 
-def code_of(node: RestNode, name: str, message: bytes, encoding: str = "gzip") -> int:
+def send_compressed(node: RestNode, name: str, message: bytes, encoding: str = "gzip") -> int:
     """Send a message with the compressed flag set, and return the call's status code."""
     client = new_client()
-    stream = begin_call(client, name, **{"grpc-encoding": encoding})
+    stream = start_call(client, name, **{"grpc-encoding": encoding})
     client.send_data(stream, b"\1" + len(message).to_bytes(4) + message, end_stream=True)
     with node.loop.connect(node.port) as connection:
         connection.sendall(client.data_to_send())
@@ -27,24 +27,29 @@ def code_of(node: RestNode, name: str, message: bytes, encoding: str = "gzip") -
 
 
 def test_corrupt_gzip_and_unsupported_encodings_are_rejected(node: RestNode) -> None:
-    assert [code_of(node, "Put", message) for message in (PUT, PUT[:-1], PUT + b"x", b"plain")] == [
+    assert [send_compressed(node, "Put", message) for message in (PUT, PUT[:-1], PUT + b"x", b"plain")] == [
         0,
         13,
         13,
         13,
     ]
-    assert [code_of(node, "Put", PUT, encoding) for encoding in ("snappy", "identity")] == [12, 12]
+    assert [send_compressed(node, "Put", PUT, encoding) for encoding in ("snappy", "identity")] == [12, 12]
 
 
 def test_decompression_is_bounded_by_size_limit_and_memory_budget(node: RestNode) -> None:
-    assert code_of(node, "Authenticate", gzip.compress(bytes(100_000))) == 8  # it needs no credentials
+    assert (
+        send_compressed(node, "Authenticate", gzip.compress(bytes(100_000))) == 8
+    )  # it needs no credentials
     large = gzip.compress(bytes(32 << 20))
     tracemalloc.start()
     try:
-        assert code_of(node, "Put", large) == 8
+        assert send_compressed(node, "Put", large) == 8
         assert tracemalloc.get_traced_memory()[1] < 16 << 20
     finally:
         tracemalloc.stop()
     node.budget.adjust_used_bytes(1 << 40)
-    assert [code_of(node, "Put", message) for message in (PUT, gzip.compress(bytes(1 << 20)))] == [0, 14]
+    assert [send_compressed(node, "Put", message) for message in (PUT, gzip.compress(bytes(1 << 20)))] == [
+        0,
+        14,
+    ]
     node.budget.adjust_used_bytes(-1 << 40)

@@ -19,11 +19,11 @@ from hypothesis import strategies as st
 from raftkv.etcd.api.authority import AuthorityHeaderRewriter
 from raftkv.etcd.formats.json_format import JsonCodec, JsonStreamSplitter
 from raftkv.etcd.formats.messages import ProtobufCodec, get_message_class
-from tests.support.api.client import request_bytes
+from tests.support.api.client import encode_http_request
 from tests.support.api.node import RestNode
 from tests.support.etcd.grpc_client import METHODS
-from tests.support.etcd.servers import Server, encoded
-from tests.support.fuzz.mutations import mutated
+from tests.support.etcd.servers import GatewayClient, encode_body
+from tests.support.fuzz.mutations import mutated_bytes
 from tests.support.scale import examples
 
 PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
@@ -48,38 +48,41 @@ def frame(kind: int, flags: int, stream: int, payload: bytes = b"") -> bytes:
     return len(payload).to_bytes(3) + bytes([kind, flags]) + stream.to_bytes(4) + payload
 
 
-def protobuf_of(name: str) -> bytes:
+def encode_protobuf_request(name: str) -> bytes:
     return bytes(get_message_class(METHODS[name].request_type)(**REQUESTS[name][1]).SerializeToString())
 
 
-def http2_of(name: str, authority: str) -> bytes:
+def encode_http2_request(name: str, authority: str) -> bytes:
     """Encode the HTTP/2 frames after the preface, with the headers split across two frames."""
     fields = {":method": "POST", ":scheme": "http", ":authority": authority, ":path": METHODS[name].grpc_path}
     block = hpack.Encoder().encode(fields | {"content-type": "application/grpc", "token": "login.x"})
-    message = b"\0" + len(protobuf_of(name)).to_bytes(4) + protobuf_of(name)
+    message = b"\0" + len(encode_protobuf_request(name)).to_bytes(4) + encode_protobuf_request(name)
     head = frame(HEADERS, 0, 1, block[:9]) + frame(CONTINUATION, 4, 1, block[9:])
     return frame(SETTINGS, 0, 0) + head + frame(DATA, 1, 1, message)
 
 
 names = st.sampled_from(list(REQUESTS))
-http2 = mutated(st.builds(http2_of, names, st.sampled_from(["x", "http://x:2379"])))
-documents = mutated(names.map(lambda name: encoded(REQUESTS[name][1])))
-socket_frames = mutated(
+http2 = mutated_bytes(st.builds(encode_http2_request, names, st.sampled_from(["x", "http://x:2379"])))
+documents = mutated_bytes(names.map(lambda name: encode_body(REQUESTS[name][1])))
+socket_frames = mutated_bytes(
     documents.map(lambda text: bytes([0x81, 0xFE]) + len(text).to_bytes(2) + bytes(4) + text)
 )
 connections = st.one_of(
     http2.map(lambda data: PREFACE + data),
     st.builds(
-        lambda name, body: request_bytes("POST", f"/v3/{REQUESTS[name][0]}", (), body), names, documents
+        lambda name, body: encode_http_request("POST", f"/v3/{REQUESTS[name][0]}", (), body), names, documents
     ),
-    socket_frames.map(lambda data: request_bytes("GET", "/v3/watch", WEBSOCKET.items()) + data),
+    socket_frames.map(lambda data: encode_http_request("GET", "/v3/watch", WEBSOCKET.items()) + data),
 )
 
 
 @given(names, st.data())
 @examples(150)
 def test_mutated_request_decodes_or_raises_value_error(name: str, data: st.DataObject) -> None:
-    for codec, strategy in ((ProtobufCodec(), mutated(st.just(protobuf_of(name)))), (JsonCodec(), documents)):
+    for codec, strategy in (
+        (ProtobufCodec(), mutated_bytes(st.just(encode_protobuf_request(name)))),
+        (JsonCodec(), documents),
+    ):
         with suppress(ValueError):
             assert (
                 codec.decode(METHODS[name].request_type, data.draw(strategy)).DESCRIPTOR
@@ -113,7 +116,7 @@ def test_authority_header_rewriting_is_independent_of_chunk_size(data: bytes, si
 
 
 @pytest.fixture
-def secured(gateway: Server, monkeypatch: pytest.MonkeyPatch) -> Server:
+def secured(gateway: GatewayClient, monkeypatch: pytest.MonkeyPatch) -> GatewayClient:
     monkeypatch.setattr(
         "raftkv.database.auth.passwords._scrypt", lambda password, *_: password.encode("utf-8", "replace")
     )
@@ -127,7 +130,7 @@ def secured(gateway: Server, monkeypatch: pytest.MonkeyPatch) -> Server:
 @given(connections)
 @examples(150)
 def test_fuzzed_unauthenticated_input_leaves_node_healthy_and_store_unchanged(
-    node: RestNode, secured: Server, data: bytes
+    node: RestNode, secured: GatewayClient, data: bytes
 ) -> None:
     revision = node.store.revision
     with node.loop.connect(node.port) as connection:

@@ -7,12 +7,12 @@ import pytest
 from raftkv.state_machine.commands import steps
 from raftkv.state_machine.engine.sharding.moves import execute_sharding_step
 from tests.support.api.node import RestNode
-from tests.support.etcd.servers import Server
+from tests.support.etcd.servers import GatewayClient
 
 
 @pytest.mark.parametrize("path", ["lease/leases", "lease/timetolive", "auth/user/delete"])
 def test_call_is_rejected_if_read_barrier_reveals_sharded_store(
-    node: RestNode, gateway: Server, monkeypatch: pytest.MonkeyPatch, path: str
+    node: RestNode, gateway: GatewayClient, monkeypatch: pytest.MonkeyPatch, path: str
 ) -> None:
     async def catch_up(deadline: float) -> None:
         execute_sharding_step(node.service.machine, "its id", steps.BeginSharding("g1", []))

@@ -24,35 +24,37 @@ from raftkv.database.database import NodeDatabase
 from raftkv.database.watching import Watch
 from raftkv.errors import NoQuorum, TooManyRequests
 from raftkv.state_machine.commands.operations import Put
-from tests.support.api.client import Connection, streamed
+from tests.support.api.client import Connection, open_streaming_response
 from tests.support.api.node import FakeService, RestNode
-from tests.support.archive.archived import Archived, fetching
-from tests.support.etcd.servers import Server
-from tests.support.etcd.stream import Stream
-from tests.support.state_machine.driven import restored
+from tests.support.archive.archived_machine import ArchivedMachine, start_backfill
+from tests.support.etcd.servers import GatewayClient
+from tests.support.etcd.stream import GrpcClientStream
 from tests.support.state_machine.encoded import encode_put
+from tests.support.state_machine.harness import copy_via_snapshot
 from tests.support.virtual_time import MemoryLoop
 
 MIB = 1 << 20
 WATCH = {"create_request": {"key": b"k"}}
-over_both = pytest.mark.parametrize("over_grpc", [False, True])
+over_json_and_grpc = pytest.mark.parametrize("over_grpc", [False, True])
 
 
-Call = Callable[..., Stream]
+Call = Callable[..., GrpcClientStream]
 
 
 @pytest.fixture
-def call(loop: MemoryLoop, node: RestNode, gateway: Server) -> Iterator[Call]:
+def call(loop: MemoryLoop, node: RestNode, gateway: GatewayClient) -> Iterator[Call]:
     with ExitStack() as stack:
-        yield lambda *given, **more: Stream(stack.enter_context(loop.connect(node.port)), *given, **more)
+        yield lambda *given, **more: GrpcClientStream(
+            stack.enter_context(loop.connect(node.port)), *given, **more
+        )
 
 
 @contextmanager
-def watching(node: RestNode, gateway: Server, over_grpc: bool) -> Iterator[Callable[[], list[int]]]:
+def watching(node: RestNode, gateway: GatewayClient, over_grpc: bool) -> Iterator[Callable[[], list[int]]]:
     """Yields a function that returns the revisions in the next message of a watch."""
     if over_grpc:
         with node.loop.connect(node.port) as socket:
-            stream = Stream(socket, "Watch", WATCH, token=gateway.token)
+            stream = GrpcClientStream(socket, "Watch", WATCH, token=gateway.token)
             assert stream.next().created
             yield lambda: [event.kv.mod_revision for event in stream.next().events]
     else:
@@ -79,7 +81,9 @@ def outage(node: RestNode, staleness_ms: float | None = 60_000) -> Iterator[None
     service.barrier_error = None
 
 
-def join_queue(node: RestNode, gateway: Server, call: Call, name: str, **metadata: str) -> Stream:
+def join_queue(
+    node: RestNode, gateway: GatewayClient, call: Call, name: str, **metadata: str
+) -> GrpcClientStream:
     """The key job/1 holds the lock, and the returned call waits with job/2."""
     for lease in (1, 2):
         gateway.call("lease/grant", ID=lease, TTL=600)
@@ -92,9 +96,9 @@ def join_queue(node: RestNode, gateway: Server, call: Call, name: str, **metadat
 # -- without a quorum --------------------------------------------------------------------------------------
 
 
-@over_both
+@over_json_and_grpc
 def test_watch_delivers_events_after_quorum_outage(
-    loop: MemoryLoop, node: RestNode, gateway: Server, over_grpc: bool
+    loop: MemoryLoop, node: RestNode, gateway: GatewayClient, over_grpc: bool
 ) -> None:
     with watching(node, gateway, over_grpc) as revisions:
         with outage(node):
@@ -139,7 +143,7 @@ def test_rejected_watch_counts_as_timeout_with_leader_and_no_quorum_without(
 
 
 def test_lock_released_during_quorum_outage_is_granted_after_recovery(
-    loop: MemoryLoop, node: RestNode, gateway: Server, call: Call
+    loop: MemoryLoop, node: RestNode, gateway: GatewayClient, call: Call
 ) -> None:
     waiter = join_queue(node, gateway, call, "Lock", hasleader="true")
     with outage(node):
@@ -149,7 +153,7 @@ def test_lock_released_during_quorum_outage_is_granted_after_recovery(
 
 
 def test_lock_call_succeeds_after_transient_read_overload(
-    loop: MemoryLoop, node: RestNode, gateway: Server, call: Call
+    loop: MemoryLoop, node: RestNode, gateway: GatewayClient, call: Call
 ) -> None:
     """The caller is first in the queue, so an error would hide that it holds the lock."""
     waiter = join_queue(node, gateway, call, "Lock")
@@ -160,7 +164,9 @@ def test_lock_call_succeeds_after_transient_read_overload(
     assert waiter.next().key == b"job/2"
 
 
-def test_put_and_keepalive_use_7_second_quorum_timeout(node: RestNode, gateway: Server, call: Call) -> None:
+def test_put_and_keepalive_use_7_second_quorum_timeout(
+    node: RestNode, gateway: GatewayClient, call: Call
+) -> None:
     node.service.timeouts_ms.clear()
     call("Put", {"key": b"k"}).next()
     gateway.call("kv/put", key=b"k")
@@ -171,10 +177,10 @@ def test_put_and_keepalive_use_7_second_quorum_timeout(node: RestNode, gateway: 
 # -- clients that don't read -------------------------------------------------------------------------------
 
 
-@over_both
+@over_json_and_grpc
 @pytest.mark.parametrize(("count", "size_bytes"), [(1, 100_000), (60, 10_000), (4, 300_000)])
 def test_paused_watcher_receives_all_events_after_resuming_reads(
-    *, loop: MemoryLoop, node: RestNode, gateway: Server, over_grpc: bool, count: int, size_bytes: int
+    *, loop: MemoryLoop, node: RestNode, gateway: GatewayClient, over_grpc: bool, count: int, size_bytes: int
 ) -> None:
     with watching(node, gateway, over_grpc) as revisions:
         written = [put(node, size_bytes) for _ in range(count)]
@@ -185,9 +191,9 @@ def test_paused_watcher_receives_all_events_after_resuming_reads(
         assert received == written
 
 
-@over_both
+@over_json_and_grpc
 def test_paused_watcher_does_not_block_large_read_and_survives_memory_pressure(
-    loop: MemoryLoop, node: RestNode, gateway: Server, over_grpc: bool
+    loop: MemoryLoop, node: RestNode, gateway: GatewayClient, over_grpc: bool
 ) -> None:
     pool = node.budget.client_pool
     with watching(node, gateway, over_grpc) as revisions:
@@ -201,10 +207,10 @@ def test_paused_watcher_does_not_block_large_read_and_survives_memory_pressure(
         assert revisions() == [revision]
 
 
-@over_both
+@over_json_and_grpc
 @pytest.mark.parametrize("node", [{"max_buffer_bytes": 10 * MIB}], indirect=True)
 def test_paused_watchers_beyond_memory_share_are_closed(
-    loop: MemoryLoop, node: RestNode, gateway: Server, over_grpc: bool
+    loop: MemoryLoop, node: RestNode, gateway: GatewayClient, over_grpc: bool
 ) -> None:
     with ExitStack() as stack:
         for _ in range(4):
@@ -243,7 +249,7 @@ def test_paused_stream_is_closed_when_queued_requests_exceed_memory_share(
 
 
 def test_value_held_by_paused_observer_counts_as_paused_stream_memory(
-    loop: MemoryLoop, node: RestNode, gateway: Server, call: Call
+    loop: MemoryLoop, node: RestNode, gateway: GatewayClient, call: Call
 ) -> None:
     gateway.call("kv/put", key=b"job/1", value=bytes(500_000))
     call("Observe", {"name": b"job"})
@@ -252,19 +258,21 @@ def test_value_held_by_paused_observer_counts_as_paused_stream_memory(
 
 
 @pytest.fixture
-def other(loop: MemoryLoop, tmp_path: Path) -> Iterator[Archived]:
+def other(loop: MemoryLoop, tmp_path: Path) -> Iterator[ArchivedMachine]:
     """Another member, which has two versions of ``k`` in its archive."""
-    other = Archived(tmp_path / "other")
+    other = ArchivedMachine(tmp_path / "other")
     other.run(Put(b"k", b"old"), Put(b"k", b"new"))
     yield other
     other.file.close()
 
 
 @pytest.fixture
-def newcomer(loop: MemoryLoop, other: Archived, tmp_path: Path) -> Iterator[RestNode]:
+def newcomer(loop: MemoryLoop, other: ArchivedMachine, tmp_path: Path) -> Iterator[RestNode]:
     """A node that got a snapshot from ``other``, and has since dropped the history from its memory."""
     node = RestNode(loop)
-    node.restart(FakeService(restored(other.machine), cluster_id="cluster", archive_path=tmp_path / "own"))
+    node.restart(
+        FakeService(copy_via_snapshot(other.machine), cluster_id="cluster", archive_path=tmp_path / "own")
+    )
     node.store.history.compact(node.store.revision)
     yield node
     node.close()
@@ -272,15 +280,15 @@ def newcomer(loop: MemoryLoop, other: Archived, tmp_path: Path) -> Iterator[Rest
 
 @pytest.mark.parametrize("first", [1, 2])
 def test_watch_from_old_revision_waits_for_history_backfill(
-    loop: MemoryLoop, newcomer: RestNode, other: Archived, first: int
+    loop: MemoryLoop, newcomer: RestNode, other: ArchivedMachine, first: int
 ) -> None:
     with loop.connect(newcomer.port) as socket:
-        stream = Stream(
+        stream = GrpcClientStream(
             socket, "Watch", {"create_request": {"key": b"k", "start_revision": first, "prev_kv": True}}
         )
         assert stream.next().created
         loop.skip(10)
-        backfill = loop.call(fetching, newcomer.service, other)
+        backfill = loop.call(start_backfill, newcomer.service, other)
         values = [(event.prev_kv.value, event.kv.value) for event in stream.next().events]
     loop.call(backfill.cancel)
     assert values == [(b"", b"old"), (b"old", b"new")][first - 1 :]
@@ -293,7 +301,7 @@ def test_rest_watch_reports_pending_backfill_instead_of_compaction(
     """After a ``compacted`` error, the client wouldn't try another node."""
     if has_begun:
         monkeypatch.setattr(NodeDatabase, "require_history_after", AsyncMock())
-    with streamed(newcomer, "/v1/watch?key=k&from=1") as reply:
+    with open_streaming_response(newcomer, "/v1/watch?key=k&from=1") as reply:
         body = reply.read()
     assert reply.status == (200 if has_begun else 504)
     assert (b"still fetching" in body, b"compacted" in body) == (True, False)
@@ -316,12 +324,14 @@ def test_progress_request_is_ignored_until_node_catches_up_with_all_watches(
 @pytest.fixture
 def blocked(loop: MemoryLoop, tmp_path: Path) -> Iterator[RestNode]:
     """A node whose archive is blocked until its next write. Only the archive has old versions of ``k``."""
-    other = Archived(tmp_path / "archive")
+    other = ArchivedMachine(tmp_path / "archive")
     other.run(Put(b"k", b"old"), Put(b"k", b"new"))
     other.trim()
     node = RestNode(loop)
     node.run(other.archive.close())
-    node.restart(FakeService(restored(other.machine), cluster_id="cluster", archive_path=other.file.path))
+    node.restart(
+        FakeService(copy_via_snapshot(other.machine), cluster_id="cluster", archive_path=other.file.path)
+    )
     assert node.service.archive is not None
     node.run(node.service.archive.flush())
     node.service.archive._error_guard.blocked_reason = "it is locked"
@@ -338,7 +348,7 @@ def test_watch_delivers_old_events_once_archive_is_unblocked(
 ) -> None:
     assert blocked.service.archive is not None
     with loop.connect(blocked.port) as socket:
-        stream = Stream(socket, "Watch", OLD_VERSIONS, hasleader=hasleader)
+        stream = GrpcClientStream(socket, "Watch", OLD_VERSIONS, hasleader=hasleader)
         assert stream.next().created
         loop.skip(blocked_s)
         blocked.run(blocked.service.archive.flush())
@@ -349,7 +359,7 @@ def test_watch_requiring_leader_fails_as_unavailable_if_archive_stays_blocked(
     loop: MemoryLoop, blocked: RestNode
 ) -> None:
     with loop.connect(blocked.port) as socket:
-        stream = Stream(socket, "Watch", OLD_VERSIONS, hasleader="true")
+        stream = GrpcClientStream(socket, "Watch", OLD_VERSIONS, hasleader="true")
         assert stream.next().created
         loop.skip(31)
         assert [code for *_, code in blocked.service.metrics.etcd_calls] == ["Unavailable"]
@@ -360,7 +370,7 @@ def test_watch_waiting_for_archive_does_not_block_new_watch_on_same_stream(
     loop: MemoryLoop, blocked: RestNode
 ) -> None:
     with loop.connect(blocked.port) as socket:
-        stream = Stream(socket, "Watch", OLD_VERSIONS)
+        stream = GrpcClientStream(socket, "Watch", OLD_VERSIONS)
         assert stream.next().created
         stream.send({"progress_request": {}})
         loop.skip(1)
@@ -376,14 +386,14 @@ def test_rest_watch_reports_blocked_archive_instead_of_compaction(
 ) -> None:
     if has_begun:
         monkeypatch.setattr(NodeDatabase, "require_history_after", AsyncMock())
-    with streamed(blocked, "/v1/watch?key=k&from=1") as reply:
+    with open_streaming_response(blocked, "/v1/watch?key=k&from=1") as reply:
         body = reply.read()
     assert reply.status == (200 if has_begun else 504)
     assert (b"because it is locked" in body, b"compacted" in body) == (True, False)
 
 
 def test_watch_awaiting_backfill_still_delivers_event_at_compaction_revision(
-    loop: MemoryLoop, node: RestNode, gateway: Server, call: Call, monkeypatch: pytest.MonkeyPatch
+    loop: MemoryLoop, node: RestNode, gateway: GatewayClient, call: Call, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The node gets a snapshot just after it has created the watch."""
     written = [put(node), put(node)]
@@ -399,7 +409,7 @@ def test_watch_awaiting_backfill_still_delivers_event_at_compaction_revision(
 
 
 def test_lagging_election_observer_skips_to_latest_value_after_compaction(
-    node: RestNode, gateway: Server, call: Call
+    node: RestNode, gateway: GatewayClient, call: Call
 ) -> None:
     gateway.call("kv/put", key=b"job/1", value=b"first")
     observer = call("Observe", {"name": b"job"})
@@ -415,7 +425,7 @@ def test_lagging_election_observer_skips_to_latest_value_after_compaction(
 
 @pytest.mark.parametrize("name", ["Lock", "Campaign"])
 def test_graceful_shutdown_ends_lock_wait_and_deletes_queue_key(
-    node: RestNode, gateway: Server, call: Call, name: str
+    node: RestNode, gateway: GatewayClient, call: Call, name: str
 ) -> None:
     waiter = join_queue(node, gateway, call, name)
     node.drain(5).result()
@@ -424,7 +434,7 @@ def test_graceful_shutdown_ends_lock_wait_and_deletes_queue_key(
 
 
 def test_lock_call_at_head_of_queue_succeeds_during_graceful_shutdown(
-    node: RestNode, gateway: Server, call: Call
+    node: RestNode, gateway: GatewayClient, call: Call
 ) -> None:
     waiter = join_queue(node, gateway, call, "Lock")
     with outage(node):
@@ -433,9 +443,9 @@ def test_lock_call_at_head_of_queue_succeeds_during_graceful_shutdown(
     assert waiter.next().key == b"job/2"
 
 
-@over_both
+@over_json_and_grpc
 def test_graceful_shutdown_closes_paused_watcher_and_frees_memory(
-    loop: MemoryLoop, node: RestNode, gateway: Server, over_grpc: bool
+    loop: MemoryLoop, node: RestNode, gateway: GatewayClient, over_grpc: bool
 ) -> None:
     with watching(node, gateway, over_grpc):
         put(node, MIB)
@@ -448,7 +458,7 @@ def test_graceful_shutdown_closes_paused_watcher_and_frees_memory(
 
 
 @pytest.fixture
-def log_in(gateway: Server, monkeypatch: pytest.MonkeyPatch) -> Callable[..., Any]:
+def log_in(gateway: GatewayClient, monkeypatch: pytest.MonkeyPatch) -> Callable[..., Any]:
     monkeypatch.setattr(passwords, "_SCRYPT_N", 2)
     gateway.call("auth/user/add", name="root", password="right")
     gateway.call("auth/user/grant", user="root", role="root")
@@ -457,7 +467,7 @@ def log_in(gateway: Server, monkeypatch: pytest.MonkeyPatch) -> Callable[..., An
 
 
 def test_watch_keeps_delivering_after_auth_token_expires(
-    node: RestNode, gateway: Server, log_in: Callable[..., Any]
+    node: RestNode, gateway: GatewayClient, log_in: Callable[..., Any]
 ) -> None:
     gateway.token = log_in(password="right")["token"]
     with watching(node, gateway, over_grpc=False) as revisions:
@@ -467,9 +477,9 @@ def test_watch_keeps_delivering_after_auth_token_expires(
         assert revisions() == [revision]
 
 
-@over_both
+@over_json_and_grpc
 def test_password_change_closes_paused_watcher_and_frees_memory(
-    loop: MemoryLoop, node: RestNode, gateway: Server, log_in: Callable[..., Any], over_grpc: bool
+    loop: MemoryLoop, node: RestNode, gateway: GatewayClient, log_in: Callable[..., Any], over_grpc: bool
 ) -> None:
     """Otherwise, an operator couldn't reclaim the watcher's memory and connection."""
     gateway.token = log_in(password="right")["token"]
@@ -484,7 +494,13 @@ def test_password_change_closes_paused_watcher_and_frees_memory(
 @pytest.mark.parametrize("name", ["Lock", "Campaign"])
 @pytest.mark.parametrize("is_repeated", [False, True])
 def test_lock_call_losing_permission_fails_and_deletes_key_unless_preexisting(
-    *, node: RestNode, gateway: Server, call: Call, log_in: Callable[..., Any], name: str, is_repeated: bool
+    *,
+    node: RestNode,
+    gateway: GatewayClient,
+    call: Call,
+    log_in: Callable[..., Any],
+    name: str,
+    is_repeated: bool,
 ) -> None:
     """The key of an earlier call stays, because that call may have acquired the lock."""
     gateway.token = log_in(password="right")["token"]

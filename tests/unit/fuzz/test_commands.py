@@ -20,10 +20,10 @@ from raftkv.state_machine.commands.commands import BATCH_VERSION
 from raftkv.state_machine.commands.cost import DEFAULT_WORK_LIMIT
 from raftkv.state_machine.engine.machine import KvMachine
 from raftkv.storage.disk import OsFileSystem
-from tests.support.fuzz.mutations import mutated
+from tests.support.fuzz.mutations import mutated_bytes
 from tests.support.scale import examples
-from tests.support.state_machine.dump import seen
-from tests.support.state_machine.strategies import COMMANDS, SCALARS, VALUES, unless_newer
+from tests.support.state_machine.dump import get_visible_state
+from tests.support.state_machine.strategies import COMMANDS, SCALARS, VALUES, discard_unsupported_level
 from tests.support.storage.samples import open_wal
 
 NUMBERS = st.integers(1, 4) | st.sampled_from([-(2**63), -1, 0, 2**63, 2**64 - 1])
@@ -37,7 +37,7 @@ batches = st.builds(
     st.sampled_from([DEFAULT_WORK_LIMIT, 3]) | NUMBERS,
     st.lists(COMMANDS.map(msgpack.packb), max_size=3),
 )
-datas = batches | mutated(batches) | VALUES.map(msgpack.packb) | st.binary(max_size=20)
+datas = batches | mutated_bytes(batches) | VALUES.map(msgpack.packb) | st.binary(max_size=20)
 
 
 def batch(*commands: bytes) -> bytes:
@@ -54,13 +54,13 @@ def test_arbitrary_entries_apply_identically_on_two_state_machines(entries: list
     one = KvMachine()
     other = KvMachine()
     for time_ms, data in enumerate(entries):
-        before = seen(one)
-        with unless_newer():
+        before = get_visible_state(one)
+        with discard_unsupported_level():
             applied = one.apply(time_ms, data)
         assert applied == other.apply(0, data)
         if applied is None or applied.results is None:
-            assert seen(one) == before
-    assert seen(one) == seen(other)
+            assert get_visible_state(one) == before
+    assert get_visible_state(one) == get_visible_state(other)
 
 
 @given(SCALARS)
@@ -76,7 +76,7 @@ def test_batch_creates_session_only_if_node_id_is_string(name: Any) -> None:
 _number = count()
 
 
-def a_log(tmp_path: Path, datas: Sequence[bytes]) -> Path:
+def write_log(tmp_path: Path, datas: Sequence[bytes]) -> Path:
     """Create a data directory whose log entries contain ``datas``."""
     path = tmp_path / f"log{next(_number)}"
     path.mkdir()
@@ -103,7 +103,7 @@ def run(*arguments: object) -> Result:
 def test_wal_dump_lists_arbitrary_entries_as_escaped_text_and_json(
     tmp_path: Path, datas: list[bytes]
 ) -> None:
-    directory = a_log(tmp_path, datas)
+    directory = write_log(tmp_path, datas)
     text_dump = run("dump", directory)
     assert text_dump.exit_code == 0, text_dump.output
     assert sum("ENTRY" in line for line in text_dump.stdout.splitlines()) == len(datas)
@@ -122,9 +122,9 @@ def test_wal_dump_lists_arbitrary_entries_as_escaped_text_and_json(
 def test_wal_commands_on_mutated_segment_succeed_or_fail_with_one_line(
     tmp_path: Path, data: st.DataObject
 ) -> None:
-    directory = a_log(tmp_path, [b"one", b"two"])
+    directory = write_log(tmp_path, [b"one", b"two"])
     (segment,) = directory.glob("*.log")
-    segment.write_bytes(data.draw(mutated(st.just(segment.read_bytes()))))
+    segment.write_bytes(data.draw(mutated_bytes(st.just(segment.read_bytes()))))
     for arguments in (["dump", directory], ["verify", directory], ["verify", directory, "--output", "json"]):
         result = run(*arguments)
         assert result.exit_code in (0, 1)

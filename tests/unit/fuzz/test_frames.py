@@ -18,12 +18,12 @@ from raftkv.transport.wire.codec import decode_envelopes, decode_frame, encode_e
 from raftkv.transport.wire.control_frames import decode_hello, encode_hello, encode_status
 from raftkv.transport.wire.frames import WireError
 from tests.support.fuzz.frames import frames
-from tests.support.fuzz.mutations import mutated
+from tests.support.fuzz.mutations import mutated_bytes
 from tests.support.scale import examples
-from tests.support.transport.nodes import identity
+from tests.support.transport.nodes import make_identity
 
 
-def read(decode: Callable[[bytes], Any], data: bytes) -> Any:
+def try_decode(decode: Callable[[bytes], Any], data: bytes) -> Any:
     """Decode ``data``. If it is rejected, assert that the error is one short line, and return None."""
     try:
         return decode(data)
@@ -34,7 +34,7 @@ def read(decode: Callable[[bytes], Any], data: bytes) -> Any:
     return None
 
 
-def makes_sense(envelope: Envelope) -> None:
+def assert_valid_envelope(envelope: Envelope) -> None:
     """Assert the message invariants that the consensus core relies on the codec to check."""
     message = envelope.message
     if isinstance(message, AppendEntries) and message.entries:
@@ -46,20 +46,20 @@ def makes_sense(envelope: Envelope) -> None:
 
 
 @pytest.mark.deep
-@given(mutated(frames))
+@given(mutated_bytes(frames))
 @examples(200)
 def test_mutated_frame_round_trips_or_raises_one_line_wire_error(frame: bytes) -> None:
-    received = read(decode_envelopes, frame)
+    received = try_decode(decode_envelopes, frame)
     if received is not None:
         assert decode_envelopes(encode_envelopes(received)) == received
         for envelope in received:
-            makes_sense(envelope)
-    hello = read(decode_hello, frame)
+            assert_valid_envelope(envelope)
+    hello = try_decode(decode_hello, frame)
     if hello is not None:
         assert decode_hello(encode_hello(hello)) == hello
-        rejection = find_hello_rejection(hello, identity("n1"), (NodeId("n2"),))
+        rejection = find_hello_rejection(hello, make_identity("n1"), (NodeId("n2"),))
         assert rejection is None or len(rejection.encoded_reason) <= 123
-    status = read(decode_frame, frame)
+    status = try_decode(decode_frame, frame)
     if isinstance(status, dict):
         # NB: not the values: a NaN differs from itself.
         assert list(decode_frame(encode_status(status))) == list(status)
@@ -78,5 +78,5 @@ def test_append_entries_decodes_only_with_consecutive_indexes_and_ordered_terms(
     prev, prev_term, entries, term = drawn
     items = [[index, entry_term, 1, 0, b""] for index, entry_term in entries]
     frame = msgpack.packb([1, [["n1", "n2", term, [4, prev, prev_term, items, 0]]]])
-    for envelope in read(decode_envelopes, frame) or ():
-        makes_sense(envelope)
+    for envelope in try_decode(decode_envelopes, frame) or ():
+        assert_valid_envelope(envelope)

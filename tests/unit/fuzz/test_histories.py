@@ -14,9 +14,9 @@ from hypothesis import strategies as st
 
 from raftkv.cli import main
 from raftkv.verify.jsonl import BadHistory, read_history, write_history
-from tests.support.fuzz.mutations import mutated
+from tests.support.fuzz.mutations import mutated_bytes
 from tests.support.scale import examples
-from tests.support.verify.histories import history
+from tests.support.verify.histories import generate_history
 
 NUMBERS = st.integers(-2, 5) | st.floats() | st.sampled_from([10**30, 10**400, -(10**400), 2**63, 1e308])
 SCALARS = st.none() | st.booleans() | NUMBERS | st.text(max_size=4) | st.sampled_from(["\ud800", "k", "YQ=="])
@@ -62,8 +62,10 @@ DOCUMENTS = st.fixed_dictionaries(
         "result": RESULTS | ANYTHING,
     },
 )
-SOUND = st.integers(0, 2**32).map(
-    lambda seed: "".join(write_history(history(Random(seed), 6, keys=2, lost=0.2, overlap=3))).encode()
+VALID_HISTORIES = st.integers(0, 2**32).map(
+    lambda seed: "".join(
+        write_history(generate_history(Random(seed), 6, keys=2, lost=0.2, overlap=3))
+    ).encode()
 )
 LINES = (
     DOCUMENTS.map(json.dumps)
@@ -97,7 +99,7 @@ def run(path: Path, content: bytes) -> Result:
 
 
 @given(
-    mutated(SOUND)
+    mutated_bytes(VALID_HISTORIES)
     | st.lists(DOCUMENTS.map(json.dumps), max_size=3).map(lambda lines: "\n".join(lines).encode())
 )
 @example(

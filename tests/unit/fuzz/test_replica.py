@@ -36,40 +36,40 @@ from raftkv.consensus.types import (
     UpdateAddress,
 )
 from raftkv.errors import Outcome, RaftkvError, TooManyRequests
-from tests.support.fuzz.player import ME, Player, batch, entry
+from tests.support.fuzz.replica_harness import LOCAL_NODE, ReplicaHarness, encode_put_batch, make_entry
 from tests.support.scale import examples
 from tests.support.transport.wire.strategies import memberships
 
 # -- invariant violations --------------------------------------------------------------------------------
 
-FATAL: dict[str, tuple[Callable[[Player], None], m.Message, str]] = {
+FATAL: dict[str, tuple[Callable[[ReplicaHarness], None], m.Message, str]] = {
     "another leader of our term, by a heartbeat": (
-        Player.lead,
+        ReplicaHarness.become_leader,
         m.Heartbeat(Index(0), Index(0), 1),
         r"both n2 and n1 lead term 4",
     ),
     "another leader of our term, by entries": (
-        Player.lead,
+        ReplicaHarness.become_leader,
         m.AppendEntries(Index(0), Term(0), (), Index(0)),
         r"both n2 and n1 lead term 4",
     ),
     "an acknowledgement of what was never sent": (
-        Player.lead,
+        ReplicaHarness.become_leader,
         m.AppendEntriesReply(Index(6)),
         r"n2 acknowledged entry 6, which was never sent",
     ),
     "an acknowledgement of ours that we never gave": (
-        Player.follow,
+        ReplicaHarness.become_follower,
         m.Heartbeat(Index(0), Index(5), 2),
         r"n2 says that this node acknowledged entry 5, but its log ends at 4: its data directory was lost",
     ),
     "another entry where one is committed": (
-        Player.follow,
-        m.AppendEntries(Index(1), Term(1), (entry(2, 2),), Index(0)),
+        ReplicaHarness.become_follower,
+        m.AppendEntries(Index(1), Term(1), (make_entry(2, 2),), Index(0)),
         r"a leader of term 2 sent another entry for committed index 2",
     ),
 }
-FATAL_WORDS = re.compile(
+FATAL_PATTERN = re.compile(
     r"both n[239] and n1 lead term \d+"
     r"|n[239] acknowledged entry \d+, which was never sent"
     r"|n[239] says that this node acknowledged entry \d+, but its log ends at \d+: its data directory was .*"
@@ -80,12 +80,12 @@ FATAL_WORDS = re.compile(
 @pytest.mark.parametrize("name", FATAL)
 def test_impossible_peer_message_raises_invariant_violation_and_keeps_log(name: str) -> None:
     prepare, message, pattern = FATAL[name]
-    player = Player()
+    player = ReplicaHarness()
     prepare(player)
     before = [entry.data for entry in player.node.log.slice(Index(1), 1 << 30)]
     with pytest.raises(InvariantViolation, match=pattern) as violation:
-        player.hear(message)
-    assert FATAL_WORDS.fullmatch(str(violation.value))
+        player.receive(message)
+    assert FATAL_PATTERN.fullmatch(str(violation.value))
     assert [entry.data for entry in player.node.log.slice(Index(1), 1 << 30)] == before, "and nothing was cut"
 
 
@@ -97,7 +97,13 @@ terms = st.integers(0, 6) | st.sampled_from([2**32, MAX_NUMBER - 2000])
 blobs = (
     st.binary(max_size=20)
     | st.just(b"")
-    | st.builds(batch, st.sampled_from(["n1", "n2"]), st.integers(4, 6), st.integers(1, 4), st.integers(0, 3))
+    | st.builds(
+        encode_put_batch,
+        st.sampled_from(["n1", "n2"]),
+        st.integers(4, 6),
+        st.integers(1, 4),
+        st.integers(0, 3),
+    )
 )
 
 
@@ -189,11 +195,11 @@ WAITS = st.sampled_from([0.0, 1.0, 60.0, 400.0, 10_000.0])
 TIMEOUTS = st.sampled_from([0.0, 100.0, 5000.0])
 LOST = st.sampled_from(["n2", "n3", "n9"])
 SENDERS = st.sampled_from(["n2", "n2", "n3", "n1", "n9"])
-RECEIVERS = st.sampled_from([ME] * 9 + [NodeId("n2")])
+RECEIVERS = st.sampled_from([LOCAL_NODE] * 9 + [NodeId("n2")])
 OTHER_TERMS = st.sampled_from(["ours", "ours", "ours", "next", "any"])
 
 
-def an_envelope(player: Player, data: st.DataObject) -> m.Envelope:
+def draw_envelope(player: ReplicaHarness, data: st.DataObject) -> m.Envelope:
     term: int = player.node.current_term
     match data.draw(OTHER_TERMS):
         case "next":
@@ -206,48 +212,53 @@ def an_envelope(player: Player, data: st.DataObject) -> m.Envelope:
     return m.Envelope(NodeId(sender), receiver, Term(term), message)
 
 
-def one_step(player: Player, data: st.DataObject) -> None:
+def run_random_step(player: ReplicaHarness, data: st.DataObject) -> None:
     match data.draw(STEPS):
         case 0:
-            player.wait(data.draw(WAITS))
+            player.advance(data.draw(WAITS))
         case 1:
             with suppress(TooManyRequests):
                 player.put(data.draw(TIMEOUTS))
         case 2:
             with suppress(TooManyRequests):
-                player.barrier(data.draw(TIMEOUTS))
+                player.add_read_barrier(data.draw(TIMEOUTS))
         case 3:
             change = data.draw(st.sampled_from(CHANGES))
             force = data.draw(st.booleans())
-            player.change(change, force, data.draw(TIMEOUTS))
+            player.change_members(change, force, data.draw(TIMEOUTS))
         case 4:
             player.replica.on_peer_lost(NodeId(data.draw(LOST)))
-            player.turn()
+            player.run_until_idle()
         case _:
             player.replica.set_time(player.now_ms)
-            player.replica.step(an_envelope(player, data))
-            player.turn()
+            player.replica.step(draw_envelope(player, data))
+            player.run_until_idle()
 
 
 @pytest.mark.deep
-@given(st.sampled_from([None, Player.follow, Player.stand, Player.lead]), st.data())
+@given(
+    st.sampled_from(
+        [None, ReplicaHarness.become_follower, ReplicaHarness.become_candidate, ReplicaHarness.become_leader]
+    ),
+    st.data(),
+)
 @examples(150)
 def test_arbitrary_messages_cause_known_violation_or_leave_no_pending_requests(
-    prepare: Callable[[Player], None] | None, data: st.DataObject
+    prepare: Callable[[ReplicaHarness], None] | None, data: st.DataObject
 ) -> None:
-    player = Player()
+    player = ReplicaHarness()
     if prepare is not None:
         prepare(player)
     try:
         for _ in range(data.draw(st.integers(1, 15), label="steps")):
-            one_step(player, data)
+            run_random_step(player, data)
     except InvariantViolation as violation:
-        if FATAL_WORDS.fullmatch(str(violation)) is None:
+        if FATAL_PATTERN.fullmatch(str(violation)) is None:
             raise
         return
     # Regardless of the messages, every request completes by its deadline and leaves no state behind.
-    player.wait(20_000)
-    assert set(player.answers) == set(range(1, player.tickets + 1))
+    player.advance(20_000)
+    assert set(player.results) == set(range(1, player.last_ticket + 1))
     assert player.replica.pending_counts == {
         "commands": 0,
         "command_bytes": 0,
@@ -265,28 +276,28 @@ def test_arbitrary_messages_cause_known_violation_or_leave_no_pending_requests(
 def test_forged_batch_with_local_id_leaves_pending_write_with_unknown_outcome() -> None:
     """The forged batch's results must not be returned for the real write."""
     for commands in (1, 3):
-        player = Player()
-        player.follow()
+        player = ReplicaHarness()
+        player.become_follower()
         ticket = player.put()
-        forged = entry(5, 3, batch("n1", 5, 1, commands))
-        player.hear(m.AppendEntries(Index(4), Term(3), (forged,), Index(5)))
+        forged = make_entry(5, 3, encode_put_batch("n1", 5, 1, commands))
+        player.receive(m.AppendEntries(Index(4), Term(3), (forged,), Index(5)))
         assert player.replica.last_applied == 5
-        assert player.answers == {}
+        assert player.results == {}
         for _ in range(50):
-            player.wait(40)
-            player.hear(m.Heartbeat(Index(5), Index(5), 1))
-        player.wait(4000)
-        (result,) = player.answers[ticket]
+            player.advance(40)
+            player.receive(m.Heartbeat(Index(5), Index(5), 1))
+        player.advance(4000)
+        (result,) = player.results[ticket]
         assert isinstance(result, RaftkvError)
         assert result.outcome is Outcome.UNKNOWN
 
 
 def test_unreachable_read_index_is_discarded_when_barrier_times_out() -> None:
-    player = Player()
-    player.follow()
+    player = ReplicaHarness()
+    player.become_follower()
     for _ in range(30):
-        player.barrier(timeout_ms=50)
-        player.hear(m.ReadIndexReply((5 << 32) + 1000, Index(MAX_NUMBER)))
-        player.wait(51)
-    assert len(player.answers) == 30
+        player.add_read_barrier(timeout_ms=50)
+        player.receive(m.ReadIndexReply((5 << 32) + 1000, Index(MAX_NUMBER)))
+        player.advance(51)
+    assert len(player.results) == 30
     assert player.replica._reads.granted == []

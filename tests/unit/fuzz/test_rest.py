@@ -13,14 +13,14 @@ from hypothesis import strategies as st
 
 from raftkv.replica.interfaces import PeerView
 from tests.support.api import error_codes
-from tests.support.api.client import Connection, Reply, chunked, quote, request_bytes
+from tests.support.api.client import Connection, Reply, encode_chunked, encode_http_request, quote
 from tests.support.api.node import N2, RestNode
 from tests.support.scale import examples
 from tests.support.transport.wire.strategies import json_values
 from tests.support.virtual_time import MemoryLoop
 
 CODES = {code: status for status, code in error_codes.STATUS.values()}
-NEVER = ("internal", "no_quorum", "shutting_down", "timeout", "too_many_requests")
+UNEXPECTED_CODES = ("internal", "no_quorum", "shutting_down", "timeout", "too_many_requests")
 
 
 @pytest.fixture
@@ -47,7 +47,7 @@ STATUS = {
 }
 
 
-def sound(reply: Reply) -> None:
+def assert_valid_reply(reply: Reply) -> None:
     """Assert that ``reply`` is a success or a valid problem document for a client error."""
     assert reply.status < 500, reply.body
     if reply.status < 400 or not reply.body:
@@ -56,7 +56,7 @@ def sound(reply: Reply) -> None:
     problem = reply.json
     assert {"type", "title", "status", "detail", "code", "outcome"} <= set(problem)
     assert CODES[problem["code"]] == problem["status"] == reply.status
-    assert problem["code"] not in NEVER
+    assert problem["code"] not in UNEXPECTED_CODES
     assert problem["outcome"] == "not_applied"
     assert problem["type"] == f"urn:raftkv:error:{problem['code']}"
 
@@ -182,10 +182,10 @@ def test_arbitrary_request_gets_success_or_well_formed_client_error(
     target = f"{path}?{query}" if query else path
     if in_chunks and body is not None:
         headers = [*headers, ("Transfer-Encoding", "chunked")]
-        body = chunked(*([body] if body else []))
+        body = encode_chunked(*([body] if body else []))
     with Connection(node) as client:
-        client.send(request_bytes(method, target.encode(), headers, body))
-        reply = client.reply(method)
+        client.send(encode_http_request(method, target.encode(), headers, body))
+        reply = client.read_response(method)
         if reply.is_from_aiohttp:
             assert reply.status == 400
             is_target_valid = target.isascii() and " " not in target and target.startswith("/")
@@ -193,7 +193,7 @@ def test_arbitrary_request_gets_success_or_well_formed_client_error(
             repeats_type = [name for name, _ in headers].count("Content-Type") > 1
             assert repeats_type or not is_target_valid, "it is valid HTTP"
         else:
-            sound(reply)
+            assert_valid_reply(reply)
     with Connection(node) as client:
         assert client.request("GET", "/livez").status == 200
 
@@ -207,7 +207,7 @@ def test_forged_cursor_cannot_bypass_prefix_limit_or_order(
         flag = "true" if reverse else "false"
         target = f"/v1/kv?prefix=k1&limit={limit}&reverse={flag}&cursor={quote(cursor.encode())}"
         reply = client.request("GET", target)
-        sound(reply)
+        assert_valid_reply(reply)
         if reply.status == 200:
             keys = [item["key"] for item in reply.json["items"]]
             assert all(key.startswith("k1") for key in keys)
@@ -242,12 +242,14 @@ def test_cluster_endpoint_returns_well_typed_members_for_arbitrary_peer_status(
 
 # -- raw bytes -----------------------------------------------------------------------------------------------
 
-SOUND = [
-    request_bytes("GET", "/livez"),
-    request_bytes("PUT", "/v1/kv/raw", body=b"value"),
-    request_bytes("PUT", "/v1/kv/raw", [("Transfer-Encoding", "chunked")], chunked(b"va", b"lue")),
-    request_bytes("GET", "/v1/kv?limit=2"),
-    request_bytes("DELETE", "/v1/kv/raw", [("If-Match", '"1"')]),
+VALID_REQUESTS = [
+    encode_http_request("GET", "/livez"),
+    encode_http_request("PUT", "/v1/kv/raw", body=b"value"),
+    encode_http_request(
+        "PUT", "/v1/kv/raw", [("Transfer-Encoding", "chunked")], encode_chunked(b"va", b"lue")
+    ),
+    encode_http_request("GET", "/v1/kv?limit=2"),
+    encode_http_request("DELETE", "/v1/kv/raw", [("If-Match", '"1"')]),
 ]
 NOISE = st.binary(max_size=20) | st.sampled_from(
     [
@@ -268,7 +270,7 @@ def pipelines(draw: st.DrawFn) -> list[bytes]:
     """Draw pipelined requests, some truncated or containing noise, split into chunks of any size."""
     data = b""
     for _ in range(draw(st.integers(1, 4))):
-        request = draw(st.sampled_from(SOUND))
+        request = draw(st.sampled_from(VALID_REQUESTS))
         cut = draw(st.just(len(request)) | st.integers(0, len(request)))
         data += request[:cut] + draw(st.just(b"") | NOISE) + (request[cut:] if draw(st.booleans()) else b"")
     pieces = sorted(draw(st.lists(st.integers(0, len(data)), max_size=3)))
@@ -287,9 +289,9 @@ def test_truncated_or_garbled_pipelined_requests_cause_no_server_error(
         except OSError:
             pass  # the server has closed the connection
         node.loop.skip(0.01)
-        client.end()
+        client.half_close()
         while not client.is_closed():
-            assert client.reply().status < 500
+            assert client.read_response().status < 500
     with Connection(node) as client:
         assert client.request("GET", "/livez").status == 200
 
@@ -309,14 +311,14 @@ FLOODS = {
         b"PUT /v1/kv/flood HTTP/1.1\r\nHost: x\r\nContent-Length: 3\r\n\r\n",
         b"v" * 1000,
     ),
-    "requests whose answers nobody reads": (b"", request_bytes("GET", "/v1/kv/k1") * 20),
+    "requests whose answers nobody reads": (b"", encode_http_request("GET", "/v1/kv/k1") * 20),
     "large requests behind one that waits": (
-        request_bytes("GET", "/v1/kv/k1?wait=60s"),
-        request_bytes("GET", "/livez", [(f"X-{number}", "x" * 16_000) for number in range(100)]),
+        encode_http_request("GET", "/v1/kv/k1?wait=60s"),
+        encode_http_request("GET", "/livez", [(f"X-{number}", "x" * 16_000) for number in range(100)]),
     ),
     "bodies behind a request that waits": (
-        request_bytes("GET", "/v1/kv/k1?wait=60s"),
-        request_bytes("PUT", "/nowhere", body=bytes(400_000)),
+        encode_http_request("GET", "/v1/kv/k1?wait=60s"),
+        encode_http_request("PUT", "/nowhere", body=bytes(400_000)),
     ),
     "bytes after CONNECT": (b"CONNECT a:80 HTTP/1.1\r\nHost: x\r\n\r\n", b"y" * 1000),
 }

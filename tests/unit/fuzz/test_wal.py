@@ -33,10 +33,17 @@ from raftkv.storage.segment import (
     decode_segment_header,
     encode_segment_header,
 )
-from tests.support.fuzz.mutations import mutated
+from tests.support.fuzz.mutations import mutated_bytes
 from tests.support.scale import examples
-from tests.support.storage.faulty_files import FaultyFiles
-from tests.support.storage.samples import DIRECTORY, entry, open_wal, segments_in, write, written
+from tests.support.storage.faulty_files import FaultyFileSystem
+from tests.support.storage.samples import (
+    DIRECTORY,
+    list_segments,
+    make_entry,
+    make_write,
+    open_wal,
+    read_used_bytes,
+)
 
 EXITS = {65, 78}
 SALT = 7
@@ -44,9 +51,9 @@ SALT = 7
 
 def first_header(**fields: Any) -> SegmentHeader:
     """Return the header of a node's first segment, with ``fields`` overridden."""
-    files = FaultyFiles()
+    files = FaultyFileSystem()
     open_wal(files)
-    (path,) = segments_in(files)
+    (path,) = list_segments(files)
     header = decode_segment_header(files.read(path), path)
     defaults = {"owner": header.owner, "number": 1, "first_index": 1, "first_batch_number": 1, "salt": SALT}
     return SegmentHeader(**{**defaults, **fields})
@@ -55,7 +62,7 @@ def first_header(**fields: Any) -> SegmentHeader:
 HEADER = first_header()
 
 
-def check(files: FaultyFiles) -> bool:
+def check(files: FaultyFileSystem) -> bool:
     """Assert that opening, verifying and dumping ``files`` agree, and return whether the WAL opens.
 
     A WAL that opens must open again with the same log.
@@ -92,8 +99,8 @@ def check(files: FaultyFiles) -> bool:
     return False
 
 
-def segment(content: bytes, header: bytes | None = None) -> FaultyFiles:
-    files = FaultyFiles()
+def segment(content: bytes, header: bytes | None = None) -> FaultyFileSystem:
+    files = FaultyFileSystem()
     files.put_durable_file(
         DIRECTORY / HEADER.file_name, (encode_segment_header(HEADER) if header is None else header) + content
     )
@@ -120,13 +127,13 @@ KINDS = [*RecordType, RecordType.ENTRY, RecordType.ENTRY, 9]
 
 
 @st.composite
-def follows(draw: st.DrawFn) -> bytes:
+def plausible_entries(draw: st.DrawFn) -> bytes:
     """Draw an entry record that is likely to be a valid successor of the previous entries."""
     fixed = struct.pack("<QQBQ", draw(st.integers(1, 4)), draw(st.integers(0, 3)), draw(st.integers(0, 1)), 0)
     return encode_record(SALT, RecordType.ENTRY, fixed, draw(st.binary(max_size=9)))
 
 
-records = follows() | st.builds(
+records = plausible_entries() | st.builds(
     lambda kind, payload: encode_record(SALT, kind, payload or b"\0"),
     st.sampled_from(KINDS),
     payloads,
@@ -156,7 +163,7 @@ def test_wal_with_arbitrary_checksummed_records_recovers_or_fails_cleanly(conten
     check(segment(content))
 
 
-@given(mutated(batches()))
+@given(mutated_bytes(batches()))
 @examples(100)
 def test_wal_with_mutated_record_bytes_recovers_or_fails_cleanly(content: bytes) -> None:
     check(segment(content))
@@ -165,7 +172,7 @@ def test_wal_with_mutated_record_bytes_recovers_or_fails_cleanly(content: bytes)
 @given(st.binary(max_size=2000))
 @examples(50)
 def test_random_bytes_are_rejected_as_segment_and_cause_no_crash_as_records(content: bytes) -> None:
-    files = FaultyFiles()
+    files = FaultyFileSystem()
     files.put_durable_file(DIRECTORY / HEADER.file_name, content)
     assert not check(files)
     check(segment(content))
@@ -174,13 +181,13 @@ def test_random_bytes_are_rejected_as_segment_and_cause_no_crash_as_records(cont
 # -- headers -----------------------------------------------------------------------------------------------
 
 
-def encoded(head: bytes) -> bytes:
+def checksummed_header(head: bytes) -> bytes:
     """Pad ``head`` to a segment header with a valid checksum."""
     head = head.ljust(FILE_HEADER_BYTES - 4, b"\0")[: FILE_HEADER_BYTES - 4]
     return head + struct.pack("<I", google_crc32c.value(head))
 
 
-@given(mutated(st.just(encode_segment_header(HEADER)[:120]), most=2))
+@given(mutated_bytes(st.just(encode_segment_header(HEADER)[:120]), most=2))
 @example(encode_segment_header(HEADER)[:48] + b"\0" + bytes(64))
 @example(encode_segment_header(HEADER)[:48] + b"\2" + b"\xff\xfe")
 @example(encode_segment_header(HEADER)[:48] + b"\x40" + b"x" * 64)
@@ -190,7 +197,7 @@ def test_wal_with_mutated_checksummed_header_recovers_or_fails_cleanly(head: byt
     check(
         segment(
             encode_boot_record(SALT, 1) + encode_commit_record(SALT, CommitRecordPayload(1, 1, 0)),
-            encoded(head),
+            checksummed_header(head),
         )
     )
 
@@ -200,7 +207,9 @@ NAMES = st.from_regex(r"wal-[0-9]{10}-[0-9]{20}\.log(\.tmp)?", fullmatch=True) |
 )
 
 
-@given(st.dictionaries(NAMES, mutated(st.just(encode_segment_header(HEADER))) | st.just(b""), max_size=3))
+@given(
+    st.dictionaries(NAMES, mutated_bytes(st.just(encode_segment_header(HEADER))) | st.just(b""), max_size=3)
+)
 @examples(60)
 def test_stray_segment_files_prevent_startup_unless_temporary(contents: dict[str, bytes]) -> None:
     files = segment(encode_boot_record(SALT, 1) + encode_commit_record(SALT, CommitRecordPayload(1, 1, 0)))
@@ -214,13 +223,13 @@ def test_stray_segment_files_prevent_startup_unless_temporary(contents: dict[str
 # -- regressions found by fuzzing --------------------------------------------------------------------------
 
 
-def small_log() -> tuple[FaultyFiles, bytes, int]:
+def small_log() -> tuple[FaultyFileSystem, bytes, int]:
     """A log of one entry of term 3, its bytes, and its salt."""
-    files = FaultyFiles()
+    files = FaultyFileSystem()
     wal, _ = open_wal(files)
-    wal.append_and_sync([write(entry(1, term=3), term=3)])
-    (path,) = segments_in(files)
-    data = written(files, path)
+    wal.append_and_sync([make_write(make_entry(1, term=3), term=3)])
+    (path,) = list_segments(files)
+    data = read_used_bytes(files, path)
     return files.copy_durable_files(), data, decode_segment_header(data, path).salt
 
 
@@ -237,7 +246,7 @@ def small_log() -> tuple[FaultyFiles, bytes, int]:
 )
 def test_decreasing_term_or_oversized_incarnation_is_fatal_corruption(record: Any, words: str) -> None:
     files, data, salt = small_log()
-    (path,) = segments_in(files)
+    (path,) = list_segments(files)
     files.put_durable_file(
         path, data + record(salt) + encode_commit_record(salt, CommitRecordPayload(3, 1, 0))
     )
@@ -251,7 +260,7 @@ def test_decreasing_term_or_oversized_incarnation_is_fatal_corruption(record: An
     ("length", "name"), [(0, b""), (2, b"\xff\xfe"), (65, b"x" * 64), (200, b"x" * 64)], ids=str
 )
 def test_invalid_node_id_in_segment_header_is_fatal_corruption(length: int, name: bytes) -> None:
-    files = segment(b"", encoded(encode_segment_header(HEADER)[:48] + bytes([length]) + name))
+    files = segment(b"", checksummed_header(encode_segment_header(HEADER)[:48] + bytes([length]) + name))
     with pytest.raises(FatalNodeError, match="damaged at byte 48: the node id is invalid") as raised:
         open_wal(files)
     assert raised.value.exit_code == 65

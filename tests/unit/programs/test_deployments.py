@@ -29,12 +29,12 @@ async def with_a_handler(client: AsyncClient, steps: list[str]) -> None:
     await work(steps)
 
 
-async def that_ignores_it(client: AsyncClient, steps: list[str]) -> None:
+async def ignoring_sigterm(client: AsyncClient, steps: list[str]) -> None:
     await with_a_handler(client, steps)
     await asyncio.Event().wait()
 
 
-async def with_a_part(client: AsyncClient, steps: list[str]) -> None:
+async def with_leader_task(client: AsyncClient, steps: list[str]) -> None:
     async def lead(leadership: AsyncLeadership, stop: asyncio.Event) -> None:
         await work(steps)
 
@@ -42,8 +42,8 @@ async def with_a_part(client: AsyncClient, steps: list[str]) -> None:
     assert (await client.leader("boss")) is None
 
 
-async def with_a_part_in_the_background(client: AsyncClient, steps: list[str]) -> None:
-    await asyncio.gather(with_a_part(client, steps), asyncio.Event().wait())
+async def with_background_leader_task(client: AsyncClient, steps: list[str]) -> None:
+    await asyncio.gather(with_leader_task(client, steps), asyncio.Event().wait())
 
 
 @pytest.mark.parametrize(
@@ -51,9 +51,9 @@ async def with_a_part_in_the_background(client: AsyncClient, steps: list[str]) -
     [
         (without_a_handler, [], 4),
         (with_a_handler, ["handled", "worked", "returned"], 4),
-        (that_ignores_it, ["handled", "worked"], 33),
-        (with_a_part, ["worked", "returned"], 4),
-        (with_a_part_in_the_background, ["worked"], 9),
+        (ignoring_sigterm, ["handled", "worked"], 33),
+        (with_leader_task, ["worked", "returned"], 4),
+        (with_background_leader_task, ["worked"], 9),
     ],
 )
 def test_redeploy_restarts_process_after_sigterm_handling_or_grace_period(

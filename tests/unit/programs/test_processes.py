@@ -20,12 +20,12 @@ from raftkv.cli import main
 from raftkv.sim.programs import faults
 from raftkv.testing import Sim, SimulationFailed, simulate
 from raftkv.verify.history import Item, ReadResult
-from tests.support.programs.faults import only, without_faults
+from tests.support.programs.faults import inject_single_fault, without_faults
 from tests.support.scale import scaled
 
 
 def test_killed_process_skips_cleanup_and_is_garbage_collected(monkeypatch: pytest.MonkeyPatch) -> None:
-    only(monkeypatch, "step", "kill")
+    inject_single_fault(monkeypatch, "step", "kill")
     cleaned = []
     clients = []
 
@@ -138,7 +138,7 @@ async def test_eventually_waits_for_slow_processes(sim: Sim) -> None:
 def test_simulation_detects_double_increment_after_outage_loses_response(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    only(monkeypatch, "commit", "outage")
+    inject_single_fault(monkeypatch, "commit", "outage")
 
     async def worker(client: AsyncClient) -> None:
         assert (await client.increment("n")).value == 1
@@ -156,7 +156,7 @@ def test_simulation_detects_double_increment_after_outage_loses_response(
     "kind", sorted({*faults._FAULTS_BY_TRIGGER["step"], *faults._FAULTS_BY_TRIGGER["commit"]})
 )
 def test_each_step_and_commit_fault_type_can_delay_write(monkeypatch: pytest.MonkeyPatch, kind: str) -> None:
-    only(monkeypatch, "step", kind)
+    inject_single_fault(monkeypatch, "step", kind)
     limit_s = 0.03 if kind in ("kill_node", "kill_leader") else 0.2
 
     @simulate(seeds=20)

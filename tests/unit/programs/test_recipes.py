@@ -90,7 +90,7 @@ async def test_cron_job_on_one_of_several_hosts(sim: Sim) -> None:
     sim.eventually(lambda: max(ran) > time.time() - 2 * period_s)
 
 
-class Late(Exception):
+class StaleFencingToken(Exception):
     pass
 
 
@@ -103,7 +103,7 @@ class Ledger:
         with closing(sqlite3.connect(":memory:")) as ledger:
             ledger.execute("CREATE TABLE account AS SELECT ? AS balance, ? AS fence", self.row)
             if not ledger.execute("UPDATE account SET fence = ? WHERE fence <= ?", (token, token)).rowcount:
-                raise Late
+                raise StaleFencingToken
             row = ledger.execute(statement, values).fetchone()
             self.row = ledger.execute("SELECT * FROM account").fetchone()
         self.deposits += len(values)
@@ -115,7 +115,7 @@ async def test_lock_with_a_fencing_token(sim: Sim) -> None:
     ledger = sim.service("ledger", Ledger())
 
     async def deposit(client: AsyncClient) -> None:
-        with suppress(Late):
+        with suppress(StaleFencingToken):
             async with client.lock("account", ttl=TTL_S) as lock:
                 (balance,) = await ledger.fenced(lock.fencing_token, "SELECT balance FROM account")
                 await asyncio.sleep(3)

@@ -17,7 +17,7 @@ from raftkv.testing import Sim, simulate
 without_faults = simulate(replay="0:none")
 
 
-def instants(expression: str, after: str, count: int) -> list[str]:
+def next_due_times(expression: str, after: str, count: int) -> list[str]:
     cron = CronExpression(expression, "Europe/Berlin")
     instant = datetime.fromisoformat(after).timestamp()
     due_times = []
@@ -28,22 +28,22 @@ def instants(expression: str, after: str, count: int) -> list[str]:
 
 
 def test_time_skipped_by_dst_is_due_right_after_clock_change() -> None:
-    assert instants("30 2 * * *", "2027-03-27T12:00+01:00", 2) == ["28 03:00+0200", "29 02:30+0200"]
+    assert next_due_times("30 2 * * *", "2027-03-27T12:00+01:00", 2) == ["28 03:00+0200", "29 02:30+0200"]
 
 
 def test_time_repeated_by_dst_is_due_only_once() -> None:
     """croniter 8.0.1 and APScheduler 3.11.4 run it twice."""
-    assert instants("30 2 * * *", "2026-10-24T12:00+02:00", 2) == ["25 02:30+0200", "26 02:30+0100"]
+    assert next_due_times("30 2 * * *", "2026-10-24T12:00+02:00", 2) == ["25 02:30+0200", "26 02:30+0100"]
 
 
 def test_next_due_time_from_repeated_dst_hour_is_not_in_past() -> None:
     """From within the repeated hour, cronsim 2.9 returns a time 40 minutes in the past."""
-    assert instants("30 2 * * *", "2026-10-25T02:10+01:00", 1) == ["26 02:30+0100"]
+    assert next_due_times("30 2 * * *", "2026-10-25T02:10+01:00", 1) == ["26 02:30+0100"]
 
 
 def test_interval_schedule_continues_during_repeated_dst_hour() -> None:
     """Celery 5.7.0 skips that hour."""
-    assert instants("*/30 * * * *", "2026-10-25T02:00+02:00", 3) == [
+    assert next_due_times("*/30 * * * *", "2026-10-25T02:00+02:00", 3) == [
         "25 02:30+0200",
         "25 02:00+0100",
         "25 02:30+0100",
@@ -130,7 +130,7 @@ def test_day_weekday_and_range_fields_follow_standard_cron_semantics(
     """APScheduler 3.11.4 and Celery 5.7.0 require both the day and the weekday, and the former takes 5 for
     Saturday. croniter 8.0.1 reads a range of one minute as every minute.
     """
-    assert instants(expression, "2027-01-01T12:00+01:00", 3) == [f"{day} 00:00+0100" for day in days]
+    assert next_due_times(expression, "2027-01-01T12:00+01:00", 3) == [f"{day} 00:00+0100" for day in days]
 
 
 @without_faults

@@ -11,7 +11,7 @@ import pytest
 
 from raftkv import AsyncClient
 from raftkv.testing import ServiceError, Sim, simulate
-from tests.support.programs.faults import only, without_faults
+from tests.support.programs.faults import inject_single_fault, without_faults
 
 
 class Table:
@@ -67,7 +67,7 @@ def test_service_call_completes_after_calling_process_exits() -> None:
 def test_failed_service_call_is_executed_on_lost_response_but_not_lost_request(
     monkeypatch: pytest.MonkeyPatch, kind: str, executed: list[int]
 ) -> None:
-    only(monkeypatch, "request", kind)
+    inject_single_fault(monkeypatch, "request", kind)
     fake: list[int] = []
 
     async def worker(client: AsyncClient, service: Any) -> None:

@@ -24,7 +24,7 @@ async def count(client: AsyncClient) -> None:
         await asyncio.sleep(0.5)
 
 
-def played() -> SimWorld:
+def run_simulation() -> SimWorld:
     """Run a seed in which a client is still open at the end."""
     worlds = []
 
@@ -41,13 +41,13 @@ def played() -> SimWorld:
 def test_http_proxy_variable_does_not_change_simulation_trace(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("http_proxy", raising=False)
     monkeypatch.delenv("HTTP_PROXY", raising=False)
-    digest = played().trace_digest
+    digest = run_simulation().trace_digest
     monkeypatch.setenv("HTTP_PROXY", "http://proxy.invalid:3128")
-    assert played().trace_digest == digest
+    assert run_simulation().trace_digest == digest
 
 
 def test_open_websocket_does_not_keep_finished_simulation_in_memory() -> None:
-    world = weakref.ref(played())
+    world = weakref.ref(run_simulation())
     gc.collect()
     assert world() is None
 

@@ -15,22 +15,24 @@ from raftkv.errors import Outcome, TimedOut
 from raftkv.state_machine.commands.results import PutResult
 from raftkv.transport.limits import LinkLimits
 from raftkv.transport.wire.codec import encode_envelope
-from tests.support.replica.harness import Cluster, Server
+from tests.support.replica.harness import ReplicaCluster, ReplicaServer
 
 LARGE = b"x" * (1 << 20)  # a follower sends it again after 8 s
 
 
-def full_leader(max_backlog_batches: int = 16) -> tuple[Cluster, Server]:
+def full_leader(max_backlog_batches: int = 16) -> tuple[ReplicaCluster, ReplicaServer]:
     """Fill a leader's pending bytes. Nothing is committed until ``cluster.drop`` is cleared."""
-    cluster = Cluster(node_limits=RaftLimits(max_pending_bytes=100, max_backlog_batches=max_backlog_batches))
+    cluster = ReplicaCluster(
+        node_limits=RaftLimits(max_pending_bytes=100, max_backlog_batches=max_backlog_batches)
+    )
     leader = cluster.elect()
-    cluster.drop = {AppendEntries}
+    cluster.dropped_types = {AppendEntries}
     leader.put(b"first", b"x" * 200)
     cluster.settle()
     return cluster, leader
 
 
-def backlog(leader: Server) -> list[str]:
+def backlog(leader: ReplicaServer) -> list[str]:
     role = leader.replica.node.role
     assert isinstance(role, Leader)
     return [sender for sender, _ in role.backlog]
@@ -42,16 +44,16 @@ def test_backlogged_large_write_commits_once_leader_has_capacity() -> None:
     follower = cluster.followers[0]
     follower.put(b"large", LARGE)
     cluster.advance(100)
-    cluster.drop = set()
+    cluster.dropped_types = set()
     cluster.advance(1000)
-    assert isinstance(follower.answer(b"large"), PutResult)
+    assert isinstance(follower.get_result(b"large"), PutResult)
 
 
 def test_backlogged_large_write_commits_after_failed_leadership_transfer() -> None:
-    cluster = Cluster()
+    cluster = ReplicaCluster()
     leader = cluster.elect()
     target, follower = cluster.followers
-    cluster.drop = {TimeoutNow}
+    cluster.dropped_types = {TimeoutNow}
     leader.replica.transfer_leadership(target.replica.node.node_id, "transfer", cluster.now_ms + 100)
     cluster.settle()
     follower.put(b"large", LARGE)
@@ -59,7 +61,7 @@ def test_backlogged_large_write_commits_after_failed_leadership_transfer() -> No
     assert backlog(leader) == [follower.name]
     cluster.advance(2000)
     assert cluster.leader is leader
-    assert isinstance(follower.answer(b"large"), PutResult)
+    assert isinstance(follower.get_result(b"large"), PutResult)
 
 
 def test_backlog_keeps_arrival_order_of_leader_and_follower_writes() -> None:
@@ -68,9 +70,11 @@ def test_backlog_keeps_arrival_order_of_leader_and_follower_writes() -> None:
     for writer in writers:
         writer.put(writer.name.encode(), b"x" * 200)
         cluster.settle()
-    cluster.drop = set()
+    cluster.dropped_types = set()
     cluster.advance(1000)
-    assert [writer.answer(writer.name.encode()) for writer in writers] == [PutResult(n, 1) for n in (2, 3, 4)]
+    assert [writer.get_result(writer.name.encode()) for writer in writers] == [
+        PutResult(n, 1) for n in (2, 3, 4)
+    ]
 
 
 def test_resent_batch_is_not_duplicated_in_backlog() -> None:
@@ -102,13 +106,13 @@ def test_timed_out_batches_do_not_keep_new_batch_out_of_backlog() -> None:
         cluster.advance(20)
     follower.put(b"large", LARGE)
     cluster.settle()
-    cluster.drop = set()
+    cluster.dropped_types = set()
     cluster.advance(1000)
-    assert isinstance(follower.answer(b"large"), PutResult)
+    assert isinstance(follower.get_result(b"large"), PutResult)
 
 
 def test_on_persisted_requests_turn_when_backlog_can_be_appended(monkeypatch: pytest.MonkeyPatch) -> None:
-    cluster = Cluster(node_limits=RaftLimits(max_pending_bytes=100))
+    cluster = ReplicaCluster(node_limits=RaftLimits(max_pending_bytes=100))
     leader = cluster.elect()
     persisted = leader.replica.node.on_persisted
     write_ids = list[StorageWriteId]()
@@ -125,31 +129,31 @@ def test_on_persisted_requests_turn_when_backlog_can_be_appended(monkeypatch: py
 def test_follower_forwards_no_more_than_send_queue_holds(
     value_bytes: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    cluster = Cluster()
+    cluster = ReplicaCluster()
     sent = list[Envelope]()
     cluster.elect()
     follower = cluster.followers[0]
     monkeypatch.setattr(cluster, "send", sent.append)
     for number in range((48 << 20) // value_bytes):
         follower.put(b"%d" % number, bytes(value_bytes))
-        follower.turn()
+        follower.run_until_idle()
     sizes = [len(encode_envelope(envelope)) for envelope in sent if isinstance(envelope.message, Propose)]
     assert value_bytes < sum(sizes) < LinkLimits().max_queue_bytes
 
 
 def test_large_write_covered_by_snapshot_fails_early_with_unknown_outcome() -> None:
-    cluster = Cluster()
+    cluster = ReplicaCluster()
     leader = cluster.elect()
     follower = cluster.followers[0]
     follower.put(b"large", LARGE, timeout_ms=30_000)
-    follower.turn()
-    cluster.cut = {follower.name}
+    follower.run_until_idle()
+    cluster.partitioned = {follower.name}
     cluster.advance(10)
     leader.take_snapshot()
-    cluster.cut = set()
+    cluster.partitioned = set()
     cluster.advance(120)
     follower.receive_snapshot(leader)
     cluster.advance(1000)
-    answer = follower.answer(b"large")
+    answer = follower.get_result(b"large")
     assert isinstance(answer, TimedOut)
     assert (answer.outcome, "snapshot" in answer.detail) == (Outcome.UNKNOWN, True)

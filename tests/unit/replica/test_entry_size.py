@@ -14,7 +14,7 @@ from raftkv.state_machine.commands.results import PutResult
 from raftkv.state_machine.engine.sharding.copying import CHUNK_BYTES
 from raftkv.transport.limits import LinkLimits
 from raftkv.transport.wire.codec import encode_envelope
-from tests.support.replica.harness import Cluster
+from tests.support.replica.harness import ReplicaCluster
 from tests.support.state_machine.encoded import encode_put
 
 VALUE_BYTES = MAX_COMMAND_BYTES - (len(encode_put(b"k", bytes(1 << 16))) - (1 << 16))  # the largest
@@ -22,7 +22,7 @@ VALUE_BYTES = MAX_COMMAND_BYTES - (len(encode_put(b"k", bytes(1 << 16))) - (1 <<
 
 @pytest.mark.parametrize("is_leader", [True, False])
 def test_oversized_command_is_rejected_without_being_appended(is_leader: bool) -> None:
-    cluster = Cluster()
+    cluster = ReplicaCluster()
     leader = cluster.elect()
     server = leader if is_leader else cluster.followers[0]
     last_index = leader.replica.node.log.last_index
@@ -33,7 +33,7 @@ def test_oversized_command_is_rejected_without_being_appended(is_leader: bool) -
 
 
 def test_leader_ignores_oversized_forwarded_batch() -> None:
-    cluster = Cluster()
+    cluster = ReplicaCluster()
     leader = cluster.elect()
     follower = cluster.followers[0]
     node = leader.replica.node
@@ -45,19 +45,19 @@ def test_leader_ignores_oversized_forwarded_batch() -> None:
 
 
 def test_appending_oversized_config_entry_raises_invariant_violation() -> None:
-    node = Cluster().elect().replica.node
+    node = ReplicaCluster().elect().replica.node
     with pytest.raises(InvariantViolation, match="couldn't be replicated"):
         node._replication.append(node._state.role, EntryKind.CONFIG, bytes(MAX_ENTRY_BYTES + 1))
 
 
 def test_largest_command_commits_and_fits_frame_and_send_queue_limits() -> None:
-    cluster = Cluster()
+    cluster = ReplicaCluster()
     leader = cluster.elect()
     follower = cluster.followers[0]
     follower.put(b"before")
     follower.put(b"k", bytes(VALUE_BYTES))
     cluster.advance(100)
-    assert isinstance(follower.answer(b"k"), PutResult)
+    assert isinstance(follower.get_result(b"k"), PutResult)
     message = AppendEntries(Index(1), Term(1), (leader.entries[-1],), Index(1))
     size_bytes = len(encode_envelope(Envelope(leader.name, follower.name, Term(1), message)))
     assert MAX_COMMAND_BYTES < size_bytes < LinkLimits().max_frame_bytes

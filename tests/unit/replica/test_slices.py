@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 from raftkv.state_machine.commands.results import LeaseResult
-from tests.support.replica.harness import Cluster
-from tests.support.replica.work import ask, costly, upgraded
-from tests.support.state_machine.driven import chunks_of
+from tests.support.replica.expensive_commands import encode_expensive_command, make_upgraded_cluster, propose
+from tests.support.replica.harness import ReplicaCluster
 from tests.support.state_machine.encoded import (
     encode_delete_range,
     encode_grant,
@@ -13,69 +12,70 @@ from tests.support.state_machine.encoded import (
     encode_puts,
     encode_tick,
 )
+from tests.support.state_machine.harness import export_chunks
 
 KEYS = 300
 TTL_MS = 1_000
 SLICE_MS = 10
 
 
-def deleting() -> Cluster:
+def start_sliced_delete() -> ReplicaCluster:
     """Return a cluster whose servers are applying a range delete, one slice every ``SLICE_MS``."""
-    cluster = upgraded()
-    ask(cluster.leader, "fill", encode_puts([(b"k%d" % number, b"") for number in range(KEYS)]))
-    ask(cluster.leader, "grant", encode_grant(TTL_MS, 7))
+    cluster = make_upgraded_cluster()
+    propose(cluster.leader, "fill", encode_puts([(b"k%d" % number, b"") for number in range(KEYS)]))
+    propose(cluster.leader, "grant", encode_grant(TTL_MS, 7))
     cluster.advance(50)
-    for server in cluster.living:
+    for server in cluster.live_servers:
         server.machine.store.rows_per_slice = 1
         server.stops_after_a_slice = True
-    ask(cluster.leader, "delete", encode_delete_range(b"k", b"l"), 60_000)
+    propose(cluster.leader, "delete", encode_delete_range(b"k", b"l"), 60_000)
     cluster.advance(100, SLICE_MS)
-    assert all(server.replica.has_partly_applied_entry for server in cluster.living)
+    assert all(server.replica.has_partly_applied_entry for server in cluster.live_servers)
     return cluster
 
 
 def test_long_sliced_delete_causes_no_election_or_lease_expiry() -> None:
-    cluster = deleting()
+    cluster = start_sliced_delete()
     leader = cluster.leader
     term = cluster.leader.replica.node.current_term
     started_ms = cluster.now_ms
-    while "delete" not in leader.answers:
+    while "delete" not in leader.results:
         cluster.advance(SLICE_MS, SLICE_MS)
     assert cluster.now_ms - started_ms > 2 * TTL_MS
-    assert (leader.answer("delete").deleted, cluster.leader.replica.node.current_term) == (KEYS, term)
-    ask(leader, "renew", encode_keep_alive(7))
+    assert (leader.get_result("delete").deleted, cluster.leader.replica.node.current_term) == (KEYS, term)
+    propose(leader, "renew", encode_keep_alive(7))
     cluster.advance(TTL_MS + 100, SLICE_MS)
-    assert isinstance(leader.answer("renew"), LeaseResult)
-    ask(leader, "tick", encode_tick())
+    assert isinstance(leader.get_result("renew"), LeaseResult)
+    propose(leader, "tick", encode_tick())
     cluster.advance(100, SLICE_MS)
     assert leader.machine.leases.get(7) is None, "cluster time runs again"
 
 
 def test_leader_snapshot_replaces_partly_applied_entry() -> None:
-    cluster = deleting()
+    cluster = start_sliced_delete()
     leader = cluster.leader
     slow, other = cluster.followers
     leader.stops_after_a_slice = other.stops_after_a_slice = False
-    cluster.cut.add(slow.name)
+    cluster.partitioned.add(slow.name)
     leader.put(b"k1")
     cluster.advance(100, SLICE_MS)
     leader.take_snapshot()
     assert slow.replica.has_partly_applied_entry
     slow.receive_snapshot(leader)
-    cluster.cut.clear()
+    cluster.partitioned.clear()
     leader.put(b"k2")
     cluster.advance(1_000, SLICE_MS)
-    assert chunks_of(slow.machine) == chunks_of(leader.machine)
+    assert export_chunks(slow.machine) == export_chunks(leader.machine)
     assert len(slow.machine.store) == 2
 
 
 def test_lease_renewal_overtakes_queued_expensive_commands() -> None:
-    cluster = upgraded()
+    cluster = make_upgraded_cluster()
     leader = cluster.leader
-    ask(leader, "grant", encode_grant(TTL_MS, 7))
+    propose(leader, "grant", encode_grant(TTL_MS, 7))
     cluster.settle()
     for ticket in ("first", "second"):
-        ask(leader, ticket, costly())
-    ask(leader, "renew", encode_keep_alive(7))
+        propose(leader, ticket, encode_expensive_command())
+    propose(leader, "renew", encode_keep_alive(7))
     cluster.advance(100)
-    assert list(leader.answers)[-3:] == ["renew", "first", "second"]
+    assert list(leader.results)[-3:] == ["renew", "first", "second"]

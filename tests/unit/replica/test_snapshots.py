@@ -8,15 +8,15 @@ from raftkv.consensus import ConsensusNode, Log
 from raftkv.consensus.messages import Envelope, InstallSnapshot
 from raftkv.consensus.types import Index, InvariantViolation, Membership, NodeId, SnapshotMeta
 from raftkv.errors import Outcome, RaftkvError
-from tests.support.replica.harness import Cluster, Server, feed
+from tests.support.replica.harness import ReplicaCluster, ReplicaServer, feed_chunks
 
 
-def elected_with_one_behind() -> tuple[Cluster, Server, Server]:
+def cluster_with_lagging_follower() -> tuple[ReplicaCluster, ReplicaServer, ReplicaServer]:
     """Return a cluster, its leader with a compacted log, and a follower partitioned since the election."""
-    cluster = Cluster()
+    cluster = ReplicaCluster()
     leader = cluster.elect()
     behind = cluster.followers[0]
-    cluster.cut.add(behind.name)
+    cluster.partitioned.add(behind.name)
     for number in range(5):
         leader.put(b"key%d" % number)
         cluster.settle()
@@ -27,9 +27,9 @@ def elected_with_one_behind() -> tuple[Cluster, Server, Server]:
 
 
 def test_install_snapshot_message_without_data_is_ignored() -> None:
-    cluster = Cluster()
+    cluster = ReplicaCluster()
     leader = cluster.elect()
-    follower = next(server for server in cluster.living if server is not leader)
+    follower = next(server for server in cluster.live_servers if server is not leader)
     term = leader.replica.node.current_term
     before = follower.replica.node.log.last_index
     message = InstallSnapshot(SnapshotMeta(Index(100), term, 5), cluster.membership)
@@ -39,8 +39,8 @@ def test_install_snapshot_message_without_data_is_ignored() -> None:
 
 
 def test_lagging_follower_catches_up_from_snapshot_then_entries() -> None:
-    cluster, leader, behind = elected_with_one_behind()
-    cluster.cut.clear()
+    cluster, leader, behind = cluster_with_lagging_follower()
+    cluster.partitioned.clear()
     cluster.advance(200)
     assert cluster.snapshots_due == [(leader.name, behind.name)]
     behind.receive_snapshot(leader)
@@ -52,8 +52,8 @@ def test_lagging_follower_catches_up_from_snapshot_then_entries() -> None:
 
 
 def test_duplicate_snapshot_does_not_roll_back_follower() -> None:
-    cluster, leader, behind = elected_with_one_behind()
-    cluster.cut.clear()
+    cluster, leader, behind = cluster_with_lagging_follower()
+    cluster.partitioned.clear()
     cluster.advance(200)
     behind.receive_snapshot(leader)
     leader.put(b"after")
@@ -64,21 +64,21 @@ def test_duplicate_snapshot_does_not_roll_back_follower() -> None:
 
 
 def test_pending_write_covered_by_snapshot_fails_with_unknown_outcome() -> None:
-    cluster = Cluster()
+    cluster = ReplicaCluster()
     leader = cluster.elect()
     writer = cluster.followers[0]
     writer.put(b"mine")
-    writer.turn()
-    cluster.cut.add(writer.name)  # its proposal is in flight, but it receives nothing
+    writer.run_until_idle()
+    cluster.partitioned.add(writer.name)  # its proposal is in flight, but it receives nothing
     cluster.settle()
     cluster.advance(200)
     assert leader.machine.store.get_mod_revision(b"mine") > 0
     leader.take_snapshot()
-    cluster.cut.clear()
+    cluster.partitioned.clear()
     cluster.advance(200)
     writer.receive_snapshot(leader)
     cluster.advance(2000)
-    answer = writer.answer(b"mine")
+    answer = writer.get_result(b"mine")
     assert isinstance(answer, RaftkvError)
     assert answer.outcome is Outcome.UNKNOWN
     assert not any(writer.replica.pending_counts.values())
@@ -86,7 +86,7 @@ def test_pending_write_covered_by_snapshot_fails_with_unknown_outcome() -> None:
 
 
 def test_restart_loads_snapshot_then_applies_later_entries() -> None:
-    cluster, leader, _ = elected_with_one_behind()
+    cluster, leader, _ = cluster_with_lagging_follower()
     leader.put(b"after")
     cluster.advance(200)
     cluster.kill(leader)
@@ -94,13 +94,13 @@ def test_restart_loads_snapshot_then_applies_later_entries() -> None:
     leader.start()
     assert leader.replica.last_applied == covered
     assert len(leader.machine.store) == 5
-    cluster.cut.clear()
+    cluster.partitioned.clear()
     cluster.advance(3000)
     assert len(leader.machine.store) == 6
 
 
 def test_restart_does_not_reapply_retained_entries_covered_by_snapshot() -> None:
-    cluster = Cluster(1)
+    cluster = ReplicaCluster(1)
     leader = cluster.elect()
     for _ in range(5):
         leader.put(b"key", ticket=object())
@@ -126,9 +126,9 @@ def test_last_applied_outside_log_range_raises_invariant_violation() -> None:
 
 
 def test_installing_received_snapshot_twice_raises_invariant_violation() -> None:
-    _, leader, behind = elected_with_one_behind()
+    _, leader, behind = cluster_with_lagging_follower()
     meta, chunks = leader.snapshot
-    restoring = feed(behind.replica.create_snapshot_restorer(), chunks)
+    restoring = feed_chunks(behind.replica.create_snapshot_restorer(), chunks)
     term = leader.replica.node.current_term
     membership = behind.cluster.membership
     behind.replica.install_snapshot(leader.name, term, meta, membership, restoring)
@@ -141,12 +141,12 @@ def test_installing_received_snapshot_twice_raises_invariant_violation() -> None
 
 
 def test_older_or_duplicate_snapshot_in_same_turn_does_not_replace_first() -> None:
-    _, leader, behind = elected_with_one_behind()
+    _, leader, behind = cluster_with_lagging_follower()
     meta, chunks = leader.snapshot
     term = leader.replica.node.current_term
     members = leader.replica.node.membership
     behind.replica.install_snapshot(
-        leader.name, term, meta, members, feed(behind.replica.create_snapshot_restorer(), chunks)
+        leader.name, term, meta, members, feed_chunks(behind.replica.create_snapshot_restorer(), chunks)
     )
     earlier = SnapshotMeta(Index(meta.index - 1), meta.term, meta.time_ms)
     behind.replica.install_snapshot(

@@ -8,14 +8,14 @@ from pathlib import Path
 import pytest
 
 from raftkv.errors import TimedOut
-from tests.support.server.embedded import configs, running
+from tests.support.server.embedded import make_configs, running_node
 
 
 @pytest.mark.parametrize("is_damaged", [False, True])
 async def test_check_after_unexpected_error_counts_corruption_only_if_archive_is_corrupt(
     tmp_path: Path, is_damaged: bool
 ) -> None:
-    async with running(configs(tmp_path, 1)[0]) as node, node.client(learn=False) as client:
+    async with running_node(make_configs(tmp_path, 1)[0]) as node, node.client(learn=False) as client:
         archive = node._started_runtime._history_monitor.archive
         assert archive is not None
         await client.put("k", "v")

@@ -15,13 +15,13 @@ from raftkv.errors import FatalNodeError
 from raftkv.server.background import BackgroundTaskSupervisor
 from raftkv.server.monitors.housekeeping import LeaderHousekeeper
 from tests.support.logs import capture_logs
-from tests.support.server.embedded import configs
-from tests.support.state_machine.words import Words
+from tests.support.server.embedded import make_configs
+from tests.support.state_machine.words import WordListMachine
 from tests.support.virtual_time import advance
 from tests.support.waiting import DEADLINE_S
 
 
-class Work:
+class FailingTask:
     """A task that raises the next of ``errors`` after ``after_ms`` on each run, and finally returns."""
 
     def __init__(self, *errors: BaseException, after_ms: float = 0) -> None:
@@ -47,7 +47,7 @@ class Work:
 @pytest.mark.parametrize("error", [TypeError("a bug"), asyncio.CancelledError()])
 async def test_failed_task_is_logged_counted_and_restarted(error: BaseException) -> None:
     with capture_logs() as lines:
-        work = Work(error)
+        work = FailingTask(error)
         assert work.failures == {"work": 0}
         await advance(60_000)
     assert (len(work.called_s), work.failures, work.fatal) == (2, {"work": 1}, [])
@@ -57,8 +57,8 @@ async def test_failed_task_is_logged_counted_and_restarted(error: BaseException)
 
 
 async def test_restart_backoff_grows_only_while_task_fails_immediately() -> None:
-    fails_immediately = Work(*[KeyError()] * 8)
-    fails_slowly = Work(*[KeyError()] * 3, after_ms=10_000)
+    fails_immediately = FailingTask(*[KeyError()] * 8)
+    fails_slowly = FailingTask(*[KeyError()] * 3, after_ms=10_000)
     await advance(60_000)
     assert fails_immediately.intervals_s == [0.1, 0.2, 0.4, 0.8, 1.6, 3.2, 5, 5]
     assert fails_slowly.intervals_s == [10.1] * 3
@@ -66,7 +66,7 @@ async def test_restart_backoff_grows_only_while_task_fails_immediately() -> None
 
 @pytest.mark.parametrize("stop_ms", [500, 1_050], ids=["running", "before its restart"])
 async def test_stopped_task_is_not_restarted(stop_ms: int) -> None:
-    work = Work(KeyError(), after_ms=1_000)
+    work = FailingTask(KeyError(), after_ms=1_000)
     await advance(stop_ms)
     work.tasks.stop()
     await advance(60_000)
@@ -85,8 +85,12 @@ async def test_node_restarts_failed_task_and_counts_failure_in_metrics(
         restarted.set()
 
     monkeypatch.setattr(LeaderHousekeeper, "run", run)
-    (config,) = configs(tmp_path, 1)
-    async with asyncio.timeout(DEADLINE_S), Node(config, Words()), aiohttp.ClientSession() as session:
+    (config,) = make_configs(tmp_path, 1)
+    async with (
+        asyncio.timeout(DEADLINE_S),
+        Node(config, WordListMachine()),
+        aiohttp.ClientSession() as session,
+    ):
         await restarted.wait()
         async with session.get(f"{config.client_url}/metrics") as response:
             lines = (await response.text()).splitlines()
@@ -101,7 +105,7 @@ async def test_invariant_violation_in_task_stops_node(
         raise InvariantViolation("two leaders")
 
     monkeypatch.setattr(LeaderHousekeeper, "run", run)
-    (config,) = configs(tmp_path, 1)
+    (config,) = make_configs(tmp_path, 1)
     with pytest.raises(FatalNodeError, match="a broken invariant: two leaders"):
-        async with asyncio.timeout(DEADLINE_S), Node(config, Words()) as node:
+        async with asyncio.timeout(DEADLINE_S), Node(config, WordListMachine()) as node:
             await node.wait()

@@ -20,12 +20,12 @@ from raftkv.state_machine.engine.machine import KvMachine
 from raftkv.state_machine.store.store import MAX_OPEN_SNAPSHOTS
 from raftkv.storage.backup import BackupSummary, check_backup
 from raftkv.storage.segment import OwningNode
-from tests.support.server.lone import Lone, lone
+from tests.support.server.standalone_node import StandaloneNode, standalone_node
 
 OWNER = OwningNode("0123456789abcdef", NodeId("n1"))
 
 
-def backup(node: Lone) -> BackupStream:
+def backup(node: StandaloneNode) -> BackupStream:
     return create_backup_stream(OWNER, node.replica, node.machine)
 
 
@@ -36,11 +36,11 @@ def read_back(stream: BackupStream) -> tuple[BackupSummary, KvMachine]:
 
 
 async def test_backup_plus_later_log_entries_reproduces_current_state(tmp_path: Path) -> None:
-    async with lone(tmp_path) as node:
-        await node.fill(1, 20)
+    async with standalone_node(tmp_path) as node:
+        await node.put_keys(1, 20)
         stream = backup(node)
         applied = node.replica.last_applied
-        await node.fill(11, 40)
+        await node.put_keys(11, 40)
         summary, machine = read_back(stream)
         log = node.replica.node.log
         assert summary.source == OWNER
@@ -49,12 +49,12 @@ async def test_backup_plus_later_log_entries_reproduces_current_state(tmp_path: 
         for entry in log.slice(Index(summary.meta.index + 1), 1 << 30):
             if entry.kind is EntryKind.BATCH:
                 machine.apply(entry.time_ms, entry.data)
-        assert list(machine.export()) == node.chunks()
+        assert list(machine.export()) == node.export_chunks()
 
 
 async def test_backup_beyond_concurrency_limit_is_rejected_until_others_close(tmp_path: Path) -> None:
-    async with lone(tmp_path) as node:
-        await node.fill(1, 3)
+    async with standalone_node(tmp_path) as node:
+        await node.put_keys(1, 3)
         held = [backup(node) for _ in range(MAX_OPEN_SNAPSHOTS)]
         with pytest.raises(TooManyRequests):
             backup(node)
@@ -78,8 +78,8 @@ async def test_backup_is_throttled_to_its_event_loop_share(
     async def sleep(seconds: float) -> None:
         sleeps.append(seconds)
 
-    async with lone(tmp_path) as node:
-        await node.fill(1, 3)
+    async with standalone_node(tmp_path) as node:
+        await node.put_keys(1, 3)
         stream = backup(node)
         ticks = count()
         with monkeypatch.context() as patch:
@@ -103,7 +103,7 @@ async def test_log_excerpts_are_paginated_and_compacted_only_up_to_backup_progre
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(backup_module, "EXCERPT_ENTRIES", 3)
-    async with lone(tmp_path, snapshot_margin_bytes=0) as node:
+    async with standalone_node(tmp_path, snapshot_margin_bytes=0) as node:
         monkeypatch.setattr(node.machine, "wall_clock", lambda: 500)
         for key in "abcde":
             await node.put(key)

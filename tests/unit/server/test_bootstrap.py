@@ -21,13 +21,13 @@ from raftkv.state_machine.commands.features import FEATURE_LEVEL
 from raftkv.state_machine.engine.machine import KvMachine
 from raftkv.storage.bootstrap import InitialClusterState, write_restored_data
 from tests.support.scale import scaled
-from tests.support.server.bootstrap import Machine, machines
-from tests.support.storage.bootstrap import META, machine
+from tests.support.server.bootstrap import SimulatedMember, make_initial_members
+from tests.support.storage.bootstrap import META, make_machine
 from tests.support.storage.samples import DIRECTORY
 from tests.support.virtual_time import advance
 
 
-def check_one_cluster(*all_machines: Machine) -> None:
+def check_one_cluster(*all_machines: SimulatedMember) -> None:
     """Assert that all bootstrapped machines have the same cluster ID and initial log."""
     members = [host for host in all_machines if host.identity.cluster_id]
     assert len({member.identity.cluster_id for member in members}) <= 1
@@ -35,7 +35,7 @@ def check_one_cluster(*all_machines: Machine) -> None:
 
 
 async def test_cluster_is_created_only_after_all_initial_members_respond() -> None:
-    n1, n2, n3 = machines()
+    n1, n2, n3 = make_initial_members()
     n1.start()
     n2.start()
     await advance(60_000)
@@ -57,7 +57,7 @@ async def test_cluster_is_created_only_after_all_initial_members_respond() -> No
 
 
 async def test_single_node_cluster_bootstraps_immediately_at_latest_feature_level() -> None:
-    (host,) = machines("n1")
+    (host,) = make_initial_members("n1")
     host.start()
     await advance(1)
     assert host.identity.cluster_id
@@ -71,7 +71,7 @@ async def test_single_node_cluster_bootstraps_immediately_at_latest_feature_leve
 @pytest.mark.parametrize("seed", range(scaled(24)))
 async def test_restarts_and_disk_loss_never_create_two_clusters(seed: int) -> None:
     random = Random(seed)
-    all_machines = machines()
+    all_machines = make_initial_members()
     lost: list[str] = []  # disks that were lost after a cluster had been created
     for _ in range(30):
         host = random.choice(all_machines)
@@ -106,14 +106,14 @@ async def test_restarts_and_disk_loss_never_create_two_clusters(seed: int) -> No
 async def test_initial_member_that_missed_cluster_creation_is_admitted_after_restart(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    n1, n2, n3 = machines()
+    n1, n2, n3 = make_initial_members()
     for host in (n1, n2, n3):
         host.start()
 
     def crash() -> None:
-        monkeypatch.setattr(n3, "answer", lambda question: None)
+        monkeypatch.setattr(n3, "handle_request", lambda question: None)
 
-    n1.begins = crash
+    n1.before_log_init = crash
     await advance(100)
     assert n1.identity.cluster_id == n2.identity.cluster_id != ""
     directory = n3.identity.directory
@@ -128,8 +128,8 @@ async def test_initial_member_that_missed_cluster_creation_is_admitted_after_res
 async def test_cancellation_while_receiving_initial_state_stops_bootstrap(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    n1, n2, n3 = machines()
-    answer = n2.answer
+    n1, n2, n3 = make_initial_members()
+    answer = n2.handle_request
     stopped = []
 
     def answer_and_stop(request: bytes) -> bytes | None:
@@ -141,7 +141,7 @@ async def test_cancellation_while_receiving_initial_state_stops_bootstrap(
                 stopped.append(n2.task.cancel())
         return answer(request)
 
-    monkeypatch.setattr(n2, "answer", answer_and_stop)
+    monkeypatch.setattr(n2, "handle_request", answer_and_stop)
     for host in (n1, n2, n3):
         host.start()
     await advance(100)
@@ -152,7 +152,7 @@ async def test_cancellation_while_receiving_initial_state_stops_bootstrap(
 
 
 async def test_initial_member_with_lost_disk_exits_with_member_replace_advice() -> None:
-    n1, n2, n3 = machines()
+    n1, n2, n3 = make_initial_members()
     for host in (n1, n2, n3):
         host.start()
     await advance(100)
@@ -167,10 +167,10 @@ async def test_initial_member_with_lost_disk_exits_with_member_replace_advice() 
 
 
 async def test_bootstrap_waits_until_all_members_have_same_restored_data() -> None:
-    n1, n2, n3 = all_machines = machines()
+    n1, n2, n3 = all_machines = make_initial_members()
 
-    def restore(host: Machine, keys: int) -> None:
-        chunks = machine(keys).export()
+    def restore(host: SimulatedMember, keys: int) -> None:
+        chunks = make_machine(keys).export()
         write_restored_data(
             host.files,
             DIRECTORY,
@@ -200,10 +200,10 @@ async def test_bootstrap_waits_until_all_members_have_same_restored_data() -> No
 
 
 async def test_mismatched_initial_member_lists_prevent_bootstrap() -> None:
-    network: dict[str, Machine] = {}
-    n1 = Machine("n1", network, ("n1", "n2"))
-    n2 = Machine("n2", network, ("n1", "n2", "n3"))
-    n3 = Machine("n3", network)
+    network: dict[str, SimulatedMember] = {}
+    n1 = SimulatedMember("n1", network, ("n1", "n2"))
+    n2 = SimulatedMember("n2", network, ("n1", "n2", "n3"))
+    n3 = SimulatedMember("n3", network)
     for host in (n1, n2, n3):
         host.start()
     await advance(5_000)

@@ -13,7 +13,7 @@ import pytest
 from raftkv import AsyncClient, Node, PermissionDenied, Unauthenticated
 from raftkv.errors import FatalNodeError
 from raftkv.server.bootstrap.discovery import open_http_discovery
-from tests.support.server.embedded import configs, create_token, put, role
+from tests.support.server.embedded import create_token, make_configs, make_role_body, put_json
 from tests.support.virtual_time import advance
 from tests.support.waiting import DEADLINE_S
 
@@ -29,14 +29,14 @@ def token_file(tmp_path: Path) -> Path:
 
 async def test_every_node_enforces_authentication_and_permissions(tmp_path: Path, token_file: Path) -> None:
     """The last node is started without ``root_token_file``."""
-    *members, last = configs(tmp_path, 3)
+    *members, last = make_configs(tmp_path, 3)
     members = [replace(config, root_token_file=token_file) for config in members]
     async with AsyncExitStack() as stack:
         nodes = [await stack.enter_async_context(Node(config)) for config in (*members, last)]
         admin = await stack.enter_async_context(nodes[0].client(learn=False))
         await admin.ready(timeout=DEADLINE_S)
-        await put(admin, "/v1/roles/app", role("app/"))
-        await put(admin, "/v1/users/app", {"roles": ["app"]})
+        await put_json(admin, "/v1/roles/app", make_role_body("app/"))
+        await put_json(admin, "/v1/users/app", {"roles": ["app"]})
         token = await create_token(admin, "app")
         for node in nodes:  # the token is immediately valid on every node
             client = await stack.enter_async_context(AsyncClient(node.url, token=token, learn=False))
@@ -46,11 +46,11 @@ async def test_every_node_enforces_authentication_and_permissions(tmp_path: Path
             anonymous = await stack.enter_async_context(AsyncClient(node.url, learn=False))
             with pytest.raises(Unauthenticated):
                 await anonymous.get("app/k")
-        await changed_under_load(admin, client)
-        await joins(members[0].client_url, token_file, tmp_path)
+        await check_role_changes_under_load(admin, client)
+        await check_join_requires_root_token(members[0].client_url, token_file, tmp_path)
 
 
-async def changed_under_load(admin: AsyncClient, client: AsyncClient) -> None:
+async def check_role_changes_under_load(admin: AsyncClient, client: AsyncClient) -> None:
     """Check that role changes fail no request that is permitted both before and after them."""
     is_over = False
 
@@ -65,16 +65,16 @@ async def changed_under_load(admin: AsyncClient, client: AsyncClient) -> None:
 
     working = [asyncio.create_task(load()) for _ in range(4)]
     for number in range(3):
-        await put(admin, "/v1/roles/app", role("app/", f"more/{number}/"))
+        await put_json(admin, "/v1/roles/app", make_role_body("app/", f"more/{number}/"))
         await client.put(f"more/{number}/k", "v")
         await create_token(admin, "app")
     is_over = True
     assert min(await asyncio.gather(*working)) > 0
 
 
-async def joins(url: str, token_file: Path, directory: Path) -> None:
+async def check_join_requires_root_token(url: str, token_file: Path, directory: Path) -> None:
     """Check that a joining node needs the root token to fetch the members."""
-    (config,) = configs(directory / "new", 1)
+    (config,) = make_configs(directory / "new", 1)
     async with open_http_discovery(config) as discovery:
         with pytest.raises(ValueError, match="requires credentials"):
             await discovery.fetch_cluster_info(url)
@@ -85,7 +85,7 @@ async def joins(url: str, token_file: Path, directory: Path) -> None:
 async def test_bootstrapping_node_accepts_only_root_token_but_serves_readyz(
     tmp_path: Path, token_file: Path
 ) -> None:
-    config, _ = configs(tmp_path, 2)
+    config, _ = make_configs(tmp_path, 2)
     async with Node(replace(config, root_token_file=token_file)) as node:
         async with AsyncClient(node.url, learn=False) as anonymous:
             with pytest.raises(Unauthenticated, match="only the root token is valid"):
@@ -105,7 +105,7 @@ async def test_bootstrapping_node_accepts_only_root_token_but_serves_readyz(
 async def test_invalid_http_request_is_not_logged_during_bootstrap(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    config, _ = configs(tmp_path, 2)
+    config, _ = make_configs(tmp_path, 2)
     async with (
         Node(config) as node,
         aiohttp.ClientSession() as session,
@@ -120,7 +120,7 @@ def test_missing_or_invalid_root_token_file_is_config_error(tmp_path: Path, cont
     file = tmp_path / "root.token"
     if content is not None:
         file.write_text(content, encoding="latin-1")
-    (config,) = configs(tmp_path, 1)
+    (config,) = make_configs(tmp_path, 1)
     with pytest.raises(FatalNodeError, match="--root-token-file: ") as caught:
         replace(config, root_token_file=file)
     assert caught.value.exit_code == 78
@@ -128,5 +128,5 @@ def test_missing_or_invalid_root_token_file_is_config_error(tmp_path: Path, cont
 
 
 def test_config_repr_omits_root_token(tmp_path: Path, token_file: Path) -> None:
-    (config,) = configs(tmp_path, 1, root_token_file=token_file)
+    (config,) = make_configs(tmp_path, 1, root_token_file=token_file)
     assert ROOT_TOKEN not in repr(config)

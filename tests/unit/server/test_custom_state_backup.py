@@ -13,12 +13,12 @@ from raftkv.errors import BadRequest, FatalNodeError
 from raftkv.state_machine.engine.custom_chunks import encode_custom_state_chunks
 from raftkv.state_machine.engine.machine import KvMachine
 from raftkv.state_machine.engine.snapshot import SnapshotChecker
-from tests.support.server.embedded import configs
-from tests.support.state_machine.words import Words
+from tests.support.server.embedded import make_configs
+from tests.support.state_machine.words import WordListMachine
 
 
-async def save_backup(directory: Path, machine: Words | None, words: list[str]) -> Path:
-    (config,) = configs(directory / "source", 1)
+async def save_backup(directory: Path, machine: WordListMachine | None, words: list[str]) -> Path:
+    (config,) = make_configs(directory / "source", 1)
     path = directory / "backup.snap"
     async with Node(config, machine) as node, node.client() as client:
         await client.put("key", "value")
@@ -35,14 +35,14 @@ def restore(path: Path, config: Config) -> None:
 
 @pytest.mark.parametrize("words", [[], ["one", "x" * 200_000]], ids=["empty", "several chunks"])
 async def test_restored_members_have_custom_state_and_keys(tmp_path: Path, words: list[str]) -> None:
-    source = Words()
+    source = WordListMachine()
     path = await save_backup(tmp_path, source, words)
     assert backup.verify(path)["custom_state_bytes"] == len(source.snapshot())
     async with AsyncExitStack() as stack:
         nodes = []
-        for config in configs(tmp_path, 3):
+        for config in make_configs(tmp_path, 3):
             restore(path, config)
-            nodes.append(await stack.enter_async_context(Node(config, Words())))
+            nodes.append(await stack.enter_async_context(Node(config, WordListMachine())))
         await nodes[0].propose(b"new")
         for node in nodes:
             await node.barrier()
@@ -57,21 +57,21 @@ async def test_restored_node_fails_to_start_on_custom_state_machine_mismatch(
     tmp_path: Path, has_custom_state: bool
 ) -> None:
     words = ["one"] if has_custom_state else []
-    path = await save_backup(tmp_path, Words() if has_custom_state else None, words)
-    (config,) = configs(tmp_path, 1)
+    path = await save_backup(tmp_path, WordListMachine() if has_custom_state else None, words)
+    (config,) = make_configs(tmp_path, 1)
     restore(path, config)
     with pytest.raises(FatalNodeError, match=r"custom state machine, but this node .* intact") as raised:
-        await Node(config, None if has_custom_state else Words()).start()
+        await Node(config, None if has_custom_state else WordListMachine()).start()
     assert raised.value.exit_code == EXIT_CONFIG
-    machine = Words()
+    machine = WordListMachine()
     async with Node(config, machine if has_custom_state else None) as node:
         await node.barrier()
     assert machine.words == words
 
 
 async def test_node_that_skipped_custom_commands_rejects_backup(tmp_path: Path) -> None:
-    (config,) = configs(tmp_path, 1)
-    async with Node(config, Words()) as node:
+    (config,) = make_configs(tmp_path, 1)
+    async with Node(config, WordListMachine()) as node:
         await node.propose(b"one")
     async with Node(config) as node:
         await node.barrier()
@@ -80,8 +80,8 @@ async def test_node_that_skipped_custom_commands_rejects_backup(tmp_path: Path) 
 
 
 async def test_node_with_custom_state_rejects_continuous_backup(tmp_path: Path) -> None:
-    (config,) = configs(tmp_path, 1)
-    async with Node(config, Words()) as node, node.client() as client:
+    (config,) = make_configs(tmp_path, 1)
+    async with Node(config, WordListMachine()) as node, node.client() as client:
         with pytest.raises(BadRequest, match="continuous backups only support keys"):
             await client.snapshots.read_log(0)
 

@@ -9,7 +9,7 @@ import pytest
 from aiohttp import web
 
 from raftkv.server.bootstrap.discovery import open_http_discovery
-from tests.support.server.embedded import configs
+from tests.support.server.embedded import make_configs
 from tests.support.virtual_time import advance
 
 
@@ -33,10 +33,10 @@ async def address() -> AsyncIterator[str]:
 
 
 async def test_split_cluster_response_is_read_completely(address: str, tmp_path: Path) -> None:
-    async with open_http_discovery(*configs(tmp_path, 1)) as discovery:
+    async with open_http_discovery(*make_configs(tmp_path, 1)) as discovery:
         assert await discovery.fetch_cluster_info(f"http://{address}") == b"first second"
 
 
 async def test_split_bootstrap_response_is_read_completely(address: str, tmp_path: Path) -> None:
-    async with open_http_discovery(*configs(tmp_path, 1)) as discovery:
+    async with open_http_discovery(*make_configs(tmp_path, 1)) as discovery:
         assert await discovery.query_initial_member(address, b"") == b"first second"

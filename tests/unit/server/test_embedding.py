@@ -14,15 +14,15 @@ from raftkv import Node, RaftkvError
 from raftkv.errors import BadRequest, FatalNodeError
 from raftkv.server.bootstrap.force_new_cluster import load_surviving_node_state
 from raftkv.storage.disk import OsFileSystem
-from tests.support.server.embedded import configs
-from tests.support.state_machine.words import Words
-from tests.support.virtual_time import after
+from tests.support.server.embedded import make_configs
+from tests.support.state_machine.words import WordListMachine
+from tests.support.virtual_time import deadline_after
 from tests.support.waiting import DEADLINE_S
 
 
 async def test_custom_state_machine_is_replicated_and_recovered_after_restart(tmp_path: Path) -> None:
-    members = configs(tmp_path, 3)
-    words = [Words(), Words(), Words()]
+    members = make_configs(tmp_path, 3)
+    words = [WordListMachine(), WordListMachine(), WordListMachine()]
     async with AsyncExitStack() as stack:
         nodes = [
             await stack.enter_async_context(Node(config, machine))
@@ -42,9 +42,9 @@ async def test_custom_state_machine_is_replicated_and_recovered_after_restart(tm
             assert item is not None
             assert (item.value, item.mod_revision) == (b"v", put.revision)
         for node in nodes:
-            await node._started_runtime.service.take_snapshot(after(DEADLINE_S * 1000))
+            await node._started_runtime.service.take_snapshot(deadline_after(DEADLINE_S * 1000))
         assert await nodes[0].propose(b"two") == 2
-    recovered = [Words(), Words(), Words()]
+    recovered = [WordListMachine(), WordListMachine(), WordListMachine()]
     async with AsyncExitStack() as stack:
         nodes = [
             await stack.enter_async_context(Node(config, each))
@@ -59,17 +59,17 @@ async def test_custom_state_machine_is_replicated_and_recovered_after_restart(tm
 async def test_disaster_recovery_rejects_data_directory_with_custom_state(
     tmp_path: Path, has_snapshot: bool
 ) -> None:
-    (config,) = configs(tmp_path, 1)
-    async with Node(config, Words()) as node:
+    (config,) = make_configs(tmp_path, 1)
+    async with Node(config, WordListMachine()) as node:
         await node.propose(b"one", idempotency_key="key")
         if has_snapshot:
-            await node._started_runtime.service.take_snapshot(after(DEADLINE_S * 1000))
+            await node._started_runtime.service.take_snapshot(deadline_after(DEADLINE_S * 1000))
     with pytest.raises(FatalNodeError, match=r"only support keys\. Nothing was changed"):
         load_surviving_node_state(OsFileSystem(), config.data_dir)
 
 
 async def test_start_fails_if_data_dir_is_in_use_or_node_already_started(tmp_path: Path) -> None:
-    (config,) = configs(tmp_path, 1)
+    (config,) = make_configs(tmp_path, 1)
     async with Node(config):
         with pytest.raises(FatalNodeError, match="in use by process"):
             await Node(config).start()
@@ -82,7 +82,7 @@ async def test_start_fails_if_data_dir_is_in_use_or_node_already_started(tmp_pat
 
 
 async def test_node_can_start_after_earlier_starts_were_canceled(tmp_path: Path) -> None:
-    (config,) = configs(tmp_path, 1)
+    (config,) = make_configs(tmp_path, 1)
     for turns in (1, 2, 3, 5):
         starting = asyncio.create_task(Node(config).start())
         for _ in range(turns):
@@ -90,13 +90,13 @@ async def test_node_can_start_after_earlier_starts_were_canceled(tmp_path: Path)
         starting.cancel()
         with pytest.raises(asyncio.CancelledError):
             await starting
-    async with Node(config, Words()) as node:
+    async with Node(config, WordListMachine()) as node:
         with pytest.raises(TypeError, match="a command must be bytes"):
             await node.propose("text")  # type: ignore[arg-type]
 
 
 async def test_unstarted_node_allows_stop_but_barrier_raises(tmp_path: Path) -> None:
-    (config,) = configs(tmp_path, 1)
+    (config,) = make_configs(tmp_path, 1)
     node = Node(config)
     await node.stop()
     with pytest.raises(RuntimeError, match="isn't started"):
@@ -104,11 +104,11 @@ async def test_unstarted_node_allows_stop_but_barrier_raises(tmp_path: Path) -> 
 
 
 async def test_exception_in_custom_apply_stops_node_with_fatal_error(tmp_path: Path) -> None:
-    class Broken(Words):
+    class Broken(WordListMachine):
         def apply(self, time_ms: int, command: bytes) -> int:
             raise ZeroDivisionError("a bug in it")
 
-    (config,) = configs(tmp_path, 1)
+    (config,) = make_configs(tmp_path, 1)
     node = Node(config, Broken())
     await node.start()
     await node.barrier(timeout=DEADLINE_S)
@@ -119,8 +119,8 @@ async def test_exception_in_custom_apply_stops_node_with_fatal_error(tmp_path: P
 
 
 async def test_metrics_count_batches_elections_turns_and_fsyncs(tmp_path: Path) -> None:
-    (config,) = configs(tmp_path, 1)
-    async with Node(config, Words()) as node, aiohttp.ClientSession() as session:
+    (config,) = make_configs(tmp_path, 1)
+    async with Node(config, WordListMachine()) as node, aiohttp.ClientSession() as session:
         for number in range(3):
             await node.propose(b"%d" % number)
         async with session.get(f"{node.url}/metrics") as reply:

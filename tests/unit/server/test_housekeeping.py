@@ -15,7 +15,7 @@ from raftkv.server.environment import TaskIntervals
 from raftkv.server.monitors.housekeeping import LeaderHousekeeper
 from raftkv.state_machine.commands.commands import RaiseFeatureLevel, Tick, TrimHistory
 from raftkv.state_machine.commands.features import FEATURE_LEVEL
-from tests.support.database.table import Table
+from tests.support.database.lock_node import FakeLockNode
 from tests.support.state_machine.encoded import encode_compact, encode_put, encode_tick
 from tests.support.state_machine.next_release import NEXT_LEVEL, next_release
 from tests.support.virtual_time import advance
@@ -23,7 +23,7 @@ from tests.support.virtual_time import advance
 CONFIG = SimpleNamespace(history_changes=10, history_ms=1000)
 
 
-def housekeeping(table: Table, *peers: PeerView, leads: bool = True) -> LeaderHousekeeper:
+def housekeeping(table: FakeLockNode, *peers: PeerView, leads: bool = True) -> LeaderHousekeeper:
     """Return the housekeeper of n1, in a cluster of n1 and n2. It proposes to ``table``."""
     now_ms = round(asyncio.get_running_loop().time() * 1000) if leads else None
     node = SimpleNamespace(
@@ -43,7 +43,7 @@ def housekeeping(table: Table, *peers: PeerView, leads: bool = True) -> LeaderHo
 async def test_feature_level_is_raised_only_when_all_members_support_it(
     level: int | None, raised: bool
 ) -> None:
-    table = Table()
+    table = FakeLockNode()
     status = None if level is None else {"supported_level": level}
     peer = PeerView(NodeId("n2"), "a:1", True, None, status, 1.0)
     with next_release():
@@ -52,7 +52,7 @@ async def test_feature_level_is_raised_only_when_all_members_support_it(
 
 
 async def test_due_lease_triggers_tick_during_rolling_upgrade() -> None:
-    table = Table()
+    table = FakeLockNode()
     table.grant(1000)
     await advance(1001)
     with next_release():
@@ -61,7 +61,7 @@ async def test_due_lease_triggers_tick_during_rolling_upgrade() -> None:
 
 async def test_restored_history_gets_start_time_before_first_write(monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise the first write couldn't be undone by a rollback to a point in time."""
-    table = Table()
+    table = FakeLockNode()
     table.machine.timeline.start_history_at(0)
     monkeypatch.setattr(table.machine, "wall_clock", lambda: 1_000_000)
     running = asyncio.create_task(housekeeping(table).run(TaskIntervals().housekeeping_s))
@@ -71,7 +71,7 @@ async def test_restored_history_gets_start_time_before_first_write(monkeypatch: 
 
 
 async def test_leader_expires_due_lease_after_failed_proposals() -> None:
-    table = Table()
+    table = FakeLockNode()
     table.grant(1000)
     assert housekeeping(table)._next_command() is None
     await advance(1001)
@@ -88,7 +88,7 @@ async def test_leader_expires_due_lease_after_failed_proposals() -> None:
 
 
 async def test_idle_follower_frees_compacted_history() -> None:
-    table = Table()
+    table = FakeLockNode()
     for command in (encode_put(b"key", b"old"), encode_put(b"key", b"new"), encode_compact(2)):
         await table.propose(command, float("inf"))
     history = table.machine.store.history
@@ -102,7 +102,7 @@ async def test_idle_follower_frees_compacted_history() -> None:
 
 
 async def test_mass_lease_expiry_uses_several_entries_within_one_interval() -> None:
-    table = Table()
+    table = FakeLockNode()
     for _ in range(2_000):
         table.grant(1000)
     await advance(6_000)
@@ -118,7 +118,7 @@ async def test_mass_lease_expiry_uses_several_entries_within_one_interval() -> N
 async def test_periodic_tick_is_due_only_while_leases_exist(ttl_ms: int | None, due_ms: int | None) -> None:
     """An outage of all nodes loses the cluster time since the last entry."""
 
-    table = Table()
+    table = FakeLockNode()
     if ttl_ms is None or due_ms is None:
         await advance(900)
         assert housekeeping(table)._next_command() is None
@@ -134,7 +134,7 @@ async def test_periodic_tick_is_due_only_while_leases_exist(ttl_ms: int | None, 
 async def test_low_disk_space_trims_history_after_grace_period_if_peer_is_down(
     others_disk: str, forgotten_after_ms: int
 ) -> None:
-    table = Table()
+    table = FakeLockNode()
     table.apply(encode_put(b"key", b"value"))
     housekeeper = housekeeping(table, PeerView(NodeId("n2"), "a:1", others_disk == "there", None, None, 1.0))
     housekeeper.on_disk_space_measured(is_cluster_out_of_space=True)

@@ -12,7 +12,7 @@ from raftkv import Node
 from raftkv.config import Address
 from raftkv.consensus.types import NodeId
 from raftkv.server.bootstrap.rules import InitialMemberMessage, encode_bootstrap_message
-from tests.support.server.embedded import configs
+from tests.support.server.embedded import make_configs
 from tests.support.waiting import until
 
 
@@ -24,7 +24,7 @@ async def test_host_header_selects_published_or_internal_member_urls(tmp_path: P
             cluster={node: Address(f"10.0.0.{node[1]}", at.port) for node, at in config.cluster.items()},
             advertise=f"http://127.0.0.1:{number}",
         )
-        for number, config in enumerate(configs(tmp_path, 2), 1)
+        for number, config in enumerate(make_configs(tmp_path, 2), 1)
     )
     port = first.listen.port
     published = ["http://127.0.0.1:1", "http://127.0.0.1:2"]

@@ -28,11 +28,11 @@ from tests.support.waiting import DEADLINE_S
 
 CLUSTER = "n1=127.0.0.1:9001,n2=127.0.0.1:9002"
 CLUSTER_ID = "0123456789abcdef"
-ANSWER = {
+CLUSTER_RESPONSE = {
     "cluster_id": CLUSTER_ID,
     "members": [{"node": "n1", "peer_address": "a:1"}, {"node": "n4", "peer_address": "d:4"}],
 }
-NOWHERE = "http://127.0.0.1:1"
+UNREACHABLE_URL = "http://127.0.0.1:1"
 
 
 def config(directory: Path, **fields: Any) -> Config:
@@ -46,7 +46,7 @@ def config(directory: Path, **fields: Any) -> Config:
     return Config(**{**defaults, **fields})
 
 
-async def enter(config: Config) -> NodeIdentity:
+async def resolve_identity(config: Config) -> NodeIdentity:
     return await joining.join_or_bootstrap(config, OsFileSystem(), open_http_discovery(config))
 
 
@@ -78,17 +78,17 @@ async def member(*answers: Any) -> AsyncIterator[tuple[str, list[str]]]:
 
 async def test_bootstrapped_node_keeps_its_identity_and_rejects_other_node_id(tmp_path: Path) -> None:
     lone = parse_cluster_members("n1=127.0.0.1:9001")
-    identity = await enter(config(tmp_path, cluster=lone))
+    identity = await resolve_identity(config(tmp_path, cluster=lone))
     assert len(identity.cluster_id) == 16
     assert (identity.node_id, identity.contacts) == ("n1", {"n1": "127.0.0.1:9001"})
     for options in (
         {"cluster": lone},
         {"cluster": parse_cluster_members(CLUSTER)},
-        {"cluster": {}, "join": (NOWHERE,)},
+        {"cluster": {}, "join": (UNREACHABLE_URL,)},
     ):
-        assert await enter(config(tmp_path, **options)) == identity
+        assert await resolve_identity(config(tmp_path, **options)) == identity
     with pytest.raises(FatalNodeError, match="this data directory belongs to node 'n1'") as raised:
-        await enter(config(tmp_path, node_id=NodeId("n2")))
+        await resolve_identity(config(tmp_path, node_id=NodeId("n2")))
     assert raised.value.exit_code == 78
 
 
@@ -138,8 +138,11 @@ async def test_bootstrap_reports_missing_member_over_http_and_completes_when_it_
 
 async def test_joining_node_retries_until_it_gets_valid_cluster_response(tmp_path: Path) -> None:
     with capture_logs() as lines:
-        async with member(503, 503, "<html>", {**ANSWER, "members": []}, ANSWER) as (url, requests):
-            identity = await enter(joiner(tmp_path, NOWHERE, url))
+        async with member(503, 503, "<html>", {**CLUSTER_RESPONSE, "members": []}, CLUSTER_RESPONSE) as (
+            url,
+            requests,
+        ):
+            identity = await resolve_identity(joiner(tmp_path, UNREACHABLE_URL, url))
     assert (identity.cluster_id, identity.node_id, identity.contacts) == (CLUSTER_ID, "n4", {"n1": "a:1"})
     assert requests == ["GET /v1/cluster"] * 5
     reasons = [
@@ -147,41 +150,41 @@ async def test_joining_node_retries_until_it_gets_valid_cluster_response(tmp_pat
     ]
     assert len(reasons) == 4  # unreachable; 503 (logged once); not JSON; no members
     assert reasons[1] == "answered HTTP 503"
-    assert await enter(joiner(tmp_path, NOWHERE)) == identity
+    assert await resolve_identity(joiner(tmp_path, UNREACHABLE_URL)) == identity
 
 
 @pytest.mark.parametrize(("entries", "follows"), [(0, True), (1, False)])
 async def test_self_adding_node_switches_cluster_only_while_its_log_is_empty(
     tmp_path: Path, entries: int, follows: bool
 ) -> None:
-    async with member(ANSWER, {**ANSWER, "cluster_id": "f" * 16}) as (url, _):
+    async with member(CLUSTER_RESPONSE, {**CLUSTER_RESPONSE, "cluster_id": "f" * 16}) as (url, _):
         adding = replace(joiner(tmp_path, url), add_self=True)
-        first = await enter(adding)
+        first = await resolve_identity(adding)
         wal, _ = open_wal(OsFileSystem(), tmp_path, cluster_id=first.cluster_id, node_id=first.node_id)
         entry = Entry(Index(1), Term(1), EntryKind.BATCH, 0, b"")
         wal.append_and_sync([StorageWrite(HardState(Term(1), None), (entry,) * entries)])
         wal.close()
-        assert (await enter(adding) != first) == follows
+        assert (await resolve_identity(adding) != first) == follows
 
 
 async def test_joining_node_adopts_new_join_target_until_it_has_raft_state(tmp_path: Path) -> None:
     files = OsFileSystem()
-    async with member(ANSWER) as (url, _):
-        first = await enter(joiner(tmp_path, url))
-    assert await enter(joiner(tmp_path, NOWHERE)) == first
-    moved = {**ANSWER, "members": [{"node": "n1", "peer_address": "b:2"}]}
+    async with member(CLUSTER_RESPONSE) as (url, _):
+        first = await resolve_identity(joiner(tmp_path, url))
+    assert await resolve_identity(joiner(tmp_path, UNREACHABLE_URL)) == first
+    moved = {**CLUSTER_RESPONSE, "members": [{"node": "n1", "peer_address": "b:2"}]}
     async with member(moved) as (url, _):
-        again = await enter(joiner(tmp_path, url))
+        again = await resolve_identity(joiner(tmp_path, url))
     assert again == replace(first, contacts={"n1": "b:2"})
-    async with member({**ANSWER, "cluster_id": "f" * 16}) as (url, _):
-        other = await enter(joiner(tmp_path, url))
+    async with member({**CLUSTER_RESPONSE, "cluster_id": "f" * 16}) as (url, _):
+        other = await resolve_identity(joiner(tmp_path, url))
         assert (other.cluster_id, other.contacts) == ("f" * 16, {"n1": "a:1"})
         assert other.directory != first.directory
         wal, _ = open_wal(files, tmp_path, cluster_id=other.cluster_id, node_id=other.node_id)
         wal.append_and_sync([StorageWrite(HardState(Term(1), None), ())])
         wal.close()
-    async with member(ANSWER) as (url, requests):
-        assert await enter(joiner(tmp_path, url)) == other
+    async with member(CLUSTER_RESPONSE) as (url, requests):
+        assert await resolve_identity(joiner(tmp_path, url)) == other
         assert requests == [], "it has voted, or could have"
 
 

@@ -16,21 +16,21 @@ from raftkv import Node
 from raftkv.consensus.messages import AppendEntries, Envelope
 from raftkv.server.monitors.log_monitor import StuckLogMonitor
 from raftkv.transport.network import PeerNetwork
-from tests.support.replica.harness import Cluster, Server
-from tests.support.server.embedded import configs
-from tests.support.state_machine.words import Words
+from tests.support.replica.harness import ReplicaCluster, ReplicaServer
+from tests.support.server.embedded import make_configs
+from tests.support.state_machine.words import WordListMachine
 from tests.support.waiting import until
 
 INTERVAL_S = 0.25
 
 
-def monitored_leader() -> tuple[Cluster, Server, StuckLogMonitor]:
-    cluster = Cluster()
+def monitored_leader() -> tuple[ReplicaCluster, ReplicaServer, StuckLogMonitor]:
+    cluster = ReplicaCluster()
     leader = cluster.elect()
     return cluster, leader, StuckLogMonitor(cast(Any, SimpleNamespace(replica=leader.replica, network=None)))
 
 
-def stuck_checks(cluster: Cluster, monitor: StuckLogMonitor, checks: int) -> int:
+def stuck_checks(cluster: ReplicaCluster, monitor: StuckLogMonitor, checks: int) -> int:
     """Run ``checks`` checks, one per interval, and return how many found the log stuck."""
     stuck = 0
     for _ in range(checks):
@@ -42,12 +42,12 @@ def stuck_checks(cluster: Cluster, monitor: StuckLogMonitor, checks: int) -> int
 
 def test_log_is_stuck_after_five_seconds_without_commit_until_next_apply() -> None:
     cluster, leader, monitor = monitored_leader()
-    cluster.drop = {AppendEntries}
+    cluster.dropped_types = {AppendEntries}
     assert stuck_checks(cluster, monitor, 30) == 0, "nothing waits"
     leader.put(b"k")
     assert stuck_checks(cluster, monitor, 19) == 0
     assert stuck_checks(cluster, monitor, 30) == 30, "although the write has timed out"
-    cluster.drop = set()
+    cluster.dropped_types = set()
     cluster.advance(500)
     assert not monitor.is_stuck
 
@@ -56,15 +56,15 @@ def test_slowly_committing_log_is_not_reported_as_stuck() -> None:
     """Entries wait at every check, each for four seconds."""
     cluster, leader, monitor = monitored_leader()
     for number in range(4):
-        cluster.drop = {AppendEntries}
+        cluster.dropped_types = {AppendEntries}
         leader.put(b"%d" % number)
         assert stuck_checks(cluster, monitor, 16) == 0
-        cluster.drop = set()
+        cluster.dropped_types = set()
         cluster.advance(500)
 
 
 def test_follower_trusts_stuck_report_only_from_leader_in_current_term() -> None:
-    cluster = Cluster()
+    cluster = ReplicaCluster()
     leader = cluster.elect()
     follower, other = cluster.followers
     term = follower.replica.node.current_term
@@ -92,9 +92,9 @@ async def test_readyz_returns_503_on_all_nodes_while_log_is_stuck(
         send(network, [envelope for envelope in envelopes if type(envelope.message) not in lost])
 
     monkeypatch.setattr(PeerNetwork, "send", send_some)
-    members = configs(tmp_path, 3)
+    members = make_configs(tmp_path, 3)
     async with AsyncExitStack() as stack:
-        nodes = [await stack.enter_async_context(Node(config, Words())) for config in members]
+        nodes = [await stack.enter_async_context(Node(config, WordListMachine())) for config in members]
         session = await stack.enter_async_context(aiohttp.ClientSession())
         await nodes[0].propose(b"one")
         services = [node._started_runtime.database.node_interface for node in nodes]

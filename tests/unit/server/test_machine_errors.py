@@ -12,13 +12,13 @@ import pytest
 from raftkv import Node
 from raftkv.config import Config
 from raftkv.errors import FatalNodeError, RaftkvError, ShuttingDown
-from tests.support.server.embedded import configs
-from tests.support.state_machine.words import Words
-from tests.support.virtual_time import after
+from tests.support.server.embedded import make_configs
+from tests.support.state_machine.words import WordListMachine
+from tests.support.virtual_time import deadline_after
 from tests.support.waiting import DEADLINE_S
 
 
-def break_method(machine: Words, method: str, error: Exception) -> Words:
+def break_method(machine: WordListMachine, method: str, error: Exception) -> WordListMachine:
     def buggy_method(*args: object) -> None:
         raise error
 
@@ -27,18 +27,18 @@ def break_method(machine: Words, method: str, error: Exception) -> Words:
 
 
 async def take_snapshot(node: Node) -> None:
-    await node._started_runtime.service.take_snapshot(after(DEADLINE_S * 1000))
+    await node._started_runtime.service.take_snapshot(deadline_after(DEADLINE_S * 1000))
 
 
 async def wait_for_cause(node: Node, method: str) -> BaseException | None:
-    with pytest.raises(FatalNodeError, match=rf"Words\.{method}\(\) failed") as raised:
+    with pytest.raises(FatalNodeError, match=rf"WordListMachine\.{method}\(\) failed") as raised:
         await asyncio.wait_for(node.wait(), DEADLINE_S)
     assert raised.value.exit_code == 70
     return raised.value.__cause__
 
 
 async def words_after_restart(config: Config) -> list[str]:
-    machine = Words()
+    machine = WordListMachine()
     async with Node(config, machine) as node:
         await node.barrier()
     return machine.words
@@ -49,10 +49,10 @@ async def test_apply_error_is_printed_and_chained_live_and_in_replay(
 ) -> None:
     # Hide pytest's handlers, as in a program that doesn't configure logging.
     monkeypatch.setattr(logging.getLogger("raftkv.server"), "propagate", False)
-    (config,) = configs(tmp_path, 1)
+    (config,) = make_configs(tmp_path, 1)
     for is_replay in (False, True):
         error = KeyError("bug")
-        node = Node(config, break_method(Words(), "apply", error))
+        node = Node(config, break_method(WordListMachine(), "apply", error))
         await node.start()
         with pytest.raises(ShuttingDown) as raised:
             await (node.barrier() if is_replay else node.propose(b"one"))
@@ -66,10 +66,10 @@ async def test_apply_error_is_printed_and_chained_live_and_in_replay(
 async def test_snapshot_returning_str_fails_startup_before_bootstrap(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    machine: Any = Words()
+    machine: Any = WordListMachine()
     monkeypatch.setattr(machine, "snapshot", lambda: "text")
     with pytest.raises(FatalNodeError, match="must return bytes, not str"):
-        async with Node(configs(tmp_path, 3)[0], machine):
+        async with Node(make_configs(tmp_path, 3)[0], machine):
             pass
 
 
@@ -77,8 +77,8 @@ async def test_snapshot_returning_str_fails_startup_before_bootstrap(
 async def test_snapshot_error_stops_node_and_keeps_log(
     tmp_path: Path, error: Exception | None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    (config,) = configs(tmp_path, 1)
-    node = Node(config, Words())
+    (config,) = make_configs(tmp_path, 1)
+    node = Node(config, WordListMachine())
     await node.start()
     await node.propose(b"one")
     if error is None:
@@ -96,13 +96,13 @@ async def test_snapshot_error_stops_node_and_keeps_log(
 async def test_restore_error_at_startup_is_not_treated_as_corruption(
     tmp_path: Path, error: Exception, caplog: pytest.LogCaptureFixture
 ) -> None:
-    (config,) = configs(tmp_path, 1)
-    async with Node(config, Words()) as node:
+    (config,) = make_configs(tmp_path, 1)
+    async with Node(config, WordListMachine()) as node:
         await node.propose(b"one")
         await take_snapshot(node)
         await node.propose(b"two")
-    with pytest.raises(FatalNodeError, match=r"Words\.restore\(\) failed") as raised:
-        await Node(config, break_method(Words(), "restore", error)).start()
+    with pytest.raises(FatalNodeError, match=r"WordListMachine\.restore\(\) failed") as raised:
+        await Node(config, break_method(WordListMachine(), "restore", error)).start()
     assert raised.value.__cause__ is error
     assert "in buggy_method" in caplog.text
     assert await words_after_restart(config) == ["one", "two"]
@@ -110,8 +110,8 @@ async def test_restore_error_at_startup_is_not_treated_as_corruption(
 
 
 async def test_restore_error_during_snapshot_install_stops_only_follower(tmp_path: Path) -> None:
-    members = configs(tmp_path, 3, snapshot_margin_bytes=0, max_kept_log_bytes=1)
-    async with Node(members[0], Words()) as first, Node(members[1], Words()) as second:
+    members = make_configs(tmp_path, 3, snapshot_margin_bytes=0, max_kept_log_bytes=1)
+    async with Node(members[0], WordListMachine()) as first, Node(members[1], WordListMachine()) as second:
         assert await words_after_restart(members[2]) == []
         for word in (b"one", b"two"):
             await first.propose(word)
@@ -119,7 +119,7 @@ async def test_restore_error_during_snapshot_install_stops_only_follower(tmp_pat
             await node.barrier()
             await take_snapshot(node)
         error = ValueError("bug")
-        follower = Node(members[2], break_method(Words(), "restore", error))
+        follower = Node(members[2], break_method(WordListMachine(), "restore", error))
         await follower.start()
         assert await wait_for_cause(follower, "restore") is error
         await first.propose(b"three")
@@ -127,7 +127,7 @@ async def test_restore_error_during_snapshot_install_stops_only_follower(tmp_pat
 
 
 async def test_stopped_node_reports_no_leader(tmp_path: Path) -> None:
-    async with Node(configs(tmp_path, 1)[0]) as node:
+    async with Node(make_configs(tmp_path, 1)[0]) as node:
         await node.barrier()
         assert node.status()["role"] == "leader"
     status = node.status()
@@ -138,10 +138,10 @@ async def test_stopped_node_reports_no_leader(tmp_path: Path) -> None:
 async def test_snapshot_error_during_backup_fails_only_backup(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    async with Node(configs(tmp_path, 1)[0], Words()) as node:
+    async with Node(make_configs(tmp_path, 1)[0], WordListMachine()) as node:
         await node.barrier()
         break_method(node.machine, "snapshot", RuntimeError("bug"))
-        with pytest.raises(RaftkvError, match=r"no backup was made: Words\.snapshot\(\) failed"):
+        with pytest.raises(RaftkvError, match=r"no backup was made: WordListMachine\.snapshot\(\) failed"):
             await node._started_runtime.service.backup()
         assert "in buggy_method" in caplog.text
         assert await node.propose(b"one") == 1
@@ -151,8 +151,8 @@ async def test_node_without_state_machine_reports_skipped_commands(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(logging.getLogger("raftkv.server"), "propagate", False)
-    (config,) = configs(tmp_path, 1)
-    async with Node(config, Words()) as node:
+    (config,) = make_configs(tmp_path, 1)
+    async with Node(config, WordListMachine()) as node:
         await node.propose(b"one")
         await node.propose(b"two")
     async with Node(config) as node:
@@ -162,6 +162,6 @@ async def test_node_without_state_machine_reports_skipped_commands(
 
 
 def test_node_rejects_class_as_state_machine(tmp_path: Path) -> None:
-    machine: Any = Words
-    with pytest.raises(TypeError, match=r"pass Words\(\)"):
-        Node(configs(tmp_path, 1)[0], machine)
+    machine: Any = WordListMachine
+    with pytest.raises(TypeError, match=r"pass WordListMachine\(\)"):
+        Node(make_configs(tmp_path, 1)[0], machine)

@@ -34,25 +34,25 @@ from raftkv.server.monitors.rejection import build_membership_report
 from raftkv.storage.identity import NodeIdentity
 from raftkv.transport.hello import CloseCode
 from tests.support.logs import capture_logs
-from tests.support.server.lone import lone
-from tests.support.virtual_time import advance, after, settle
+from tests.support.server.standalone_node import standalone_node
+from tests.support.virtual_time import advance, deadline_after, settle
 
 N1 = NodeId("n1")
 N2 = NodeId("n2")
 N3 = NodeId("n3")
 DISK = "0123456789abcdef"
 START = "fedcba9876543210"
-RUN = Incarnation(DISK, 3, START)
-AT = {"n1": "a:1", "n2": "b:2", "n3": "c:3"}
-THREE = Membership.from_voters("n1", "n2", "n3", addresses=AT)
+INCARNATION = Incarnation(DISK, 3, START)
+ADDRESSES = {"n1": "a:1", "n2": "b:2", "n3": "c:3"}
+THREE = Membership.from_voters("n1", "n2", "n3", addresses=ADDRESSES)
 WITHOUT_ME = Membership.from_voters("n2", "n3", addresses={"n2": "b:2", "n3": "c:3"})
 
 
 def listed(*nodes: NodeId) -> dict[NodeId, str]:
-    return {node: AT[node] for node in nodes}
+    return {node: ADDRESSES[node] for node in nodes}
 
 
-class Process:
+class MonitorHarness:
     """n1's ``MembershipMonitor``, with a fake driver and network that record their calls."""
 
     def __init__(
@@ -133,7 +133,7 @@ class Process:
 
 
 async def test_peer_connections_follow_current_membership() -> None:
-    process = Process(THREE)
+    process = MonitorHarness(THREE)
     process.members.start()
     process.members.handle_membership_change(SimpleNamespace(membership=None))  # type: ignore[arg-type]
     process.turn(Membership.from_voters("n1", "n2", addresses={"n1": "a:1", "n2": "b:9"}), 5)
@@ -143,7 +143,7 @@ async def test_peer_connections_follow_current_membership() -> None:
 async def test_lagging_node_learns_replaced_data_directory_from_peer_status() -> None:
     """Otherwise it would permanently reject the replacement, which may be the leader."""
     incarnations = ((N2, Incarnation("disk2", 4, START)), (N3, Incarnation("disk3", 4, START)))
-    process = Process(replace(THREE, incarnations=incarnations))
+    process = MonitorHarness(replace(THREE, incarnations=incarnations))
     process.members.start()
     for index, directories in ((0, {N3: "new"}), (7, {N2: "disk2", N3: 7}), (7, {N2: "disk2", N3: "new"})):
         assert process.runs == dict(incarnations)
@@ -158,7 +158,7 @@ async def test_lagging_node_learns_replaced_data_directory_from_peer_status() ->
 async def test_peer_incarnations_are_enforced_only_once_node_is_voter() -> None:
     """A new member's log starts with old memberships, whose members may all have been replaced since."""
     incarnations = ((N2, Incarnation("disk2", 4, START)), (N3, Incarnation("disk3", 4, START)))
-    process = Process(replace(WITHOUT_ME, incarnations=incarnations))
+    process = MonitorHarness(replace(WITHOUT_ME, incarnations=incarnations))
     process.members.start()
     assert process.runs == {}
     process.turn(replace(THREE, incarnations=incarnations), 7)
@@ -167,14 +167,14 @@ async def test_peer_incarnations_are_enforced_only_once_node_is_voter() -> None:
 
 def test_membership_report_omits_data_directories_of_learners() -> None:
     """A lagging learner might vote for a stale node, which would mistake it for the voter that had its ID."""
-    incarnations = ((N1, RUN), (N2, Incarnation("disk2", 4, START)))
+    incarnations = ((N1, INCARNATION), (N2, Incarnation("disk2", 4, START)))
     membership = Membership((N1,), learners=(Learner(N2, True),), incarnations=incarnations)
     node: Any = SimpleNamespace(committed_membership=(Index(7), membership))
     assert build_membership_report(node)["directories"] == {N1: DISK}
 
 
 async def test_joining_node_connects_to_contacts_and_logs_member_add_command() -> None:
-    process = Process(NO_MEMBERS)
+    process = MonitorHarness(NO_MEMBERS)
     with capture_logs() as lines:
         process.members.start()
     assert process.linked == [({N2: "b:2"}, "")]
@@ -183,7 +183,7 @@ async def test_joining_node_connects_to_contacts_and_logs_member_add_command() -
 
 
 async def test_removed_node_exits_once_after_removal_is_applied_and_log_is_quiet() -> None:
-    process = Process(THREE)
+    process = MonitorHarness(THREE)
     process.members.start()
     process.turn(WITHOUT_ME, 7)
     await process.look_for(3)  # in effect, but not applied: the entry may still be truncated
@@ -201,7 +201,7 @@ async def test_removed_node_exits_once_after_removal_is_applied_and_log_is_quiet
 
 
 async def test_node_replaying_its_old_removal_while_catching_up_keeps_running() -> None:
-    process = Process(THREE)
+    process = MonitorHarness(THREE)
     process.members.start()
     process.turn(WITHOUT_ME, 7)
     for applied in range(7, 27):  # entries keep arriving
@@ -214,7 +214,7 @@ async def test_node_replaying_its_old_removal_while_catching_up_keeps_running() 
 
 
 async def test_joining_node_keeps_running_when_old_membership_omits_it() -> None:
-    process = Process(NO_MEMBERS)
+    process = MonitorHarness(NO_MEMBERS)
     process.members.start()
     process.turn(WITHOUT_ME, 7)  # an entry from before this node was added
     process.replica.last_applied = Index(7)
@@ -226,14 +226,14 @@ async def test_removed_node_also_exits_after_restart() -> None:
     log = Log()
     for index, membership in ((1, THREE), (2, WITHOUT_ME)):
         log.append(Entry(Index(index), Term(1), EntryKind.CONFIG, 0, encode_membership(membership)))
-    process = Process(WITHOUT_ME, log=log)
+    process = MonitorHarness(WITHOUT_ME, log=log)
     process.members.start()
     await process.look_for(3)
     assert process.ended == 1
 
 
 async def test_incarnation_and_address_registration_is_retried_until_in_membership() -> None:
-    process = Process(THREE, at="new:1")
+    process = MonitorHarness(THREE, at="new:1")
     process.members.start()
     process.node.leader = None
     await process.look_for(1)
@@ -242,14 +242,14 @@ async def test_incarnation_and_address_registration_is_retried_until_in_membersh
     process.move_error = ChangeRefused("another membership change is in progress")
     with capture_logs() as lines:
         await process.look_for(4)
-    assert process.asked[0] == RegisterIncarnation(N1, "new:1", RUN)
+    assert process.asked[0] == RegisterIncarnation(N1, "new:1", INCARNATION)
     assert 3 <= len(process.asked) <= 4
     assert len(lines) == 1, "said once"
     process.move_error = None
     process.members.reconcile()
     await settle()
     process.node.membership = Membership(
-        (N1, N2), addresses=((N1, "new:1"), (N2, "b:2")), incarnations=((N1, RUN),)
+        (N1, N2), addresses=((N1, "new:1"), (N2, "b:2")), incarnations=((N1, INCARNATION),)
     )
     count = len(process.asked)
     await process.look_for(3)
@@ -258,16 +258,16 @@ async def test_incarnation_and_address_registration_is_retried_until_in_membersh
 
 
 async def test_node_without_advertised_address_registers_its_listed_address() -> None:
-    process = Process(THREE, at="")
+    process = MonitorHarness(THREE, at="")
     process.members.start()
     process.members.reconcile()
     await settle()
-    assert process.asked == [RegisterIncarnation(N1, "a:1", RUN)]
+    assert process.asked == [RegisterIncarnation(N1, "a:1", INCARNATION)]
     await process.members.stop()
 
 
 async def test_member_list_shows_last_reported_index_for_disconnected_member() -> None:
-    process = Process(THREE)
+    process = MonitorHarness(THREE)
     process.node.role = Leader.__new__(Leader)
     process.node.role.progress = {node: Progress(Index(10), last_contact_at_ms=0.0) for node in (N2, N3)}
     view = process.members.build_member_list(
@@ -278,7 +278,7 @@ async def test_member_list_shows_last_reported_index_for_disconnected_member() -
 
 async def test_member_list_reports_address_role_lag_and_health() -> None:
     membership = Membership((N1, N2), (N1, N3), (Learner(NodeId("n4"), True, N2),), ((N1, "a:1"),))
-    process = Process(membership)
+    process = MonitorHarness(membership)
     process.node.commit_index = Index(9)
     process.node.leader = N1
     peers = [
@@ -310,22 +310,22 @@ async def test_member_list_reports_address_role_lag_and_health() -> None:
 
 async def test_membership_is_restored_from_snapshot_after_restart(tmp_path: Path) -> None:
     """The membership entries have been compacted out of the log."""
-    async with lone(tmp_path) as node:
+    async with standalone_node(tmp_path) as node:
         await node.driver.change_members(
-            AddLearner(N2, "b:2", promote=False), force=False, deadline=after(5000)
+            AddLearner(N2, "b:2", promote=False), force=False, deadline=deadline_after(5000)
         )
-        await node.fill(1, 20)
+        await node.put_keys(1, 20)
         snapshot = await node.snapshots.take_snapshot()
         membership = node.replica.node.membership
         assert membership.get_learner(N2) == Learner(N2)
         assert snapshot.meta.index > node.replica.node.membership_index
-    async with lone(tmp_path) as node:
+    async with standalone_node(tmp_path) as node:
         assert node.replica.node.log.boundary.index == snapshot.meta.index
         assert node.replica.node.membership == membership
 
 
 async def test_empty_node_with_data_dir_conflict_logs_remove_and_add_commands() -> None:
-    process = Process(NO_MEMBERS)
+    process = MonitorHarness(NO_MEMBERS)
     with capture_logs() as lines:
         await process.look_for(1)
         assert lines == []
@@ -335,7 +335,7 @@ async def test_empty_node_with_data_dir_conflict_logs_remove_and_add_commands() 
 
 
 async def test_self_adding_node_logs_no_member_commands() -> None:
-    process = Process(NO_MEMBERS, add_self=True)
+    process = MonitorHarness(NO_MEMBERS, add_self=True)
     process.rejecting[N2] = (CloseCode.DATA_DIR_CONFLICT, "another data directory is registered for it")
     with capture_logs() as lines:
         process.members.start()

@@ -30,10 +30,10 @@ from raftkv.server.os_environment import build_api_limits
 from raftkv.state_machine.commands.operations import Delete, Put
 from raftkv.state_machine.engine.machine import KvMachine
 from tests.support.api.node import FakeService
-from tests.support.server.lone import Lone, config_of, lone
-from tests.support.state_machine.driven import Driven
-from tests.support.state_machine.encoded import encode_batch_of, encode_compact, encode_put, encode_tick
-from tests.support.virtual_time import advance, after
+from tests.support.server.standalone_node import StandaloneNode, make_config, standalone_node
+from tests.support.state_machine.encoded import encode_batch_command, encode_compact, encode_put, encode_tick
+from tests.support.state_machine.harness import StateMachineHarness
+from tests.support.virtual_time import advance, deadline_after
 from tests.support.waiting import until
 
 MIB = 1 << 20
@@ -80,22 +80,22 @@ def test_memory_limits_are_derived_from_ulimits_and_machine_memory(
 
 
 def test_api_buffer_limit_scales_with_node_memory(tmp_path: Path) -> None:
-    sizes = [build_api_limits(config_of(tmp_path), mib * MIB).max_buffer_bytes for mib in (100, 576, 9000)]
+    sizes = [build_api_limits(make_config(tmp_path), mib * MIB).max_buffer_bytes for mib in (100, 576, 9000)]
     assert sizes == [6 * MIB, 20 * MIB, 256 * MIB]
 
 
 @pytest.mark.parametrize("ttl_ms", [0, 60_000])
 def test_memory_estimate_for_tiny_keys_is_between_one_and_two_times_actual(ttl_ms: int) -> None:
-    driven = Driven()
+    driven = StateMachineHarness()
     store = driven.machine.store
     leases = driven.machine.leases
     tracemalloc.start()
     try:
         for first in range(0, 3_000, 100):
             puts = [encode_put(b"%d" % number, b"", ttl_ms=ttl_ms) for number in range(first, first + 100)]
-            driven.do(encode_batch_of(puts))
+            driven.execute(encode_batch_command(puts))
         for command in (encode_compact(store.revision), *[encode_tick()] * 5):
-            driven.do(command)
+            driven.execute(command)
         driven.log.clear()
         gc.collect()  # Python keeps freed tuples
         used_bytes = tracemalloc.get_traced_memory()[0]
@@ -110,9 +110,9 @@ def test_memory_estimate_for_tiny_keys_is_between_one_and_two_times_actual(ttl_m
 
 
 def test_restored_store_shares_row_objects_with_history() -> None:
-    driven = Driven()
+    driven = StateMachineHarness()
     machine = KvMachine()
-    driven.do(encode_put(b"k", b"value"))
+    driven.execute(encode_put(b"k", b"value"))
     restoring = machine.create_restorer()
     for chunk in driven.machine.export():
         restoring.feed(chunk)
@@ -120,7 +120,7 @@ def test_restored_store_shares_row_objects_with_history() -> None:
     assert machine.store.get_row(b"k") is next(machine.store.changes_since(0))[3]
 
 
-def monitor_of(node: Lone, memory_bytes: int, *peers: PeerView) -> MemoryMonitor:
+def create_monitor(node: StandaloneNode, memory_bytes: int, *peers: PeerView) -> MemoryMonitor:
     network: Any = SimpleNamespace(get_peer_views=lambda: peers)
     core = replace(node.core, network=network, memory_bytes=memory_bytes)
     monitor = MemoryMonitor(core, node.snapshots, LeaderHousekeeper(core))
@@ -134,14 +134,14 @@ def monitor_of(node: Lone, memory_bytes: int, *peers: PeerView) -> MemoryMonitor
 async def test_quota_option_overrides_memory_based_default(
     tmp_path: Path, quota_bytes: int, wanted: Quota
 ) -> None:
-    async with lone(tmp_path, quota_bytes=quota_bytes) as node:
+    async with standalone_node(tmp_path, quota_bytes=quota_bytes) as node:
         await node.put("k")
-        assert monitor_of(node, 16 * MIB).quota == wanted
+        assert create_monitor(node, 16 * MIB).quota == wanted
 
 
 async def test_history_is_trimmed_to_its_memory_share(tmp_path: Path) -> None:
-    async with lone(tmp_path) as node:
-        await node.fill(1, 10, 300_000)
+    async with standalone_node(tmp_path) as node:
+        await node.put_keys(1, 10, 300_000)
         housekeeping = LeaderHousekeeper(node.core)
         history = node.machine.store.history
         MemoryMonitor(
@@ -154,13 +154,13 @@ async def test_history_is_trimmed_to_its_memory_share(tmp_path: Path) -> None:
 
 
 async def test_full_log_is_reported_until_snapshot_completes(tmp_path: Path) -> None:
-    async with lone(tmp_path) as node:
+    async with standalone_node(tmp_path) as node:
         node.worker.pause()
-        monitor = monitor_of(node, 24 * MIB)  # a MiB for the log
-        await node.fill(1, 4, 100_000)
+        monitor = create_monitor(node, 24 * MIB)  # a MiB for the log
+        await node.put_keys(1, 4, 100_000)
         assert node.snapshots.is_taking_snapshot
         assert monitor.status_fields() == {}
-        await node.fill(5, 14, 100_000)
+        await node.put_keys(5, 14, 100_000)
         monitor.refresh_usage()
         assert monitor.status_fields() == {"log_at_limit": True, "log_full": True}
         assert monitor.quota.blocking_members_text == "n1 (the leader)"
@@ -178,9 +178,11 @@ async def test_full_log_is_reported_until_snapshot_completes(tmp_path: Path) -> 
 async def test_quota_waits_for_peer_with_full_log_only_if_peer_is_live(
     tmp_path: Path, connected: bool, age_ms: float, waits: bool
 ) -> None:
-    async with lone(tmp_path, cluster=parse_cluster_members("n1=127.0.0.1:2,n2=127.0.0.1:3")) as node:
+    async with standalone_node(
+        tmp_path, cluster=parse_cluster_members("n1=127.0.0.1:2,n2=127.0.0.1:3")
+    ) as node:
         peer = PeerView(NodeId("n2"), "a:1", connected, None, {"log_at_limit": True}, age_ms)
-        assert bool(monitor_of(node, 0, peer).quota.blocking_members_text) == waits
+        assert bool(create_monitor(node, 0, peer).quota.blocking_members_text) == waits
 
 
 # "asks" is a member that believes that the majority needs it.
@@ -228,13 +230,13 @@ async def test_full_log_blocks_puts_but_not_deletes() -> None:
     database = FakeService(quota_bytes=1000).database
     database.quota.blocking_members_text = "n1 (the leader)"
     with pytest.raises(Overloaded, match=r"faster than n1 \(the leader\) can take snapshots"):
-        await database.execute(Put(b"k", b"v"), deadline=after(1000))
-    await database.execute(Delete(b"k"), deadline=after(1000))
-    waiting = asyncio.ensure_future(database.execute(Put(b"k", b"v"), deadline=after(1000)))
+        await database.execute(Put(b"k", b"v"), deadline=deadline_after(1000))
+    await database.execute(Delete(b"k"), deadline=deadline_after(1000))
+    waiting = asyncio.ensure_future(database.execute(Put(b"k", b"v"), deadline=deadline_after(1000)))
     await advance(300)
     assert not waiting.done()
     database.quota.blocking_members_text = ""
     assert (await waiting).version == 1
     database.quota.overhead_bytes = 990
     with pytest.raises(QuotaExceeded):
-        await database.execute(Put(b"k", b"v"), deadline=after(1000))
+        await database.execute(Put(b"k", b"v"), deadline=deadline_after(1000))

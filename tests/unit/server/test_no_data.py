@@ -9,11 +9,11 @@ from pathlib import Path
 import aiohttp
 
 from raftkv import AsyncClient, Node
-from tests.support.server.embedded import configs
+from tests.support.server.embedded import make_configs
 
 
 async def test_empty_node_returns_503_for_member_list_and_client_fails_over(tmp_path: Path) -> None:
-    first, second, third = configs(tmp_path, 3)
+    first, second, third = make_configs(tmp_path, 3)
     async with Node(second) as member, Node(third):
         async with Node(first) as node:
             await node.barrier()

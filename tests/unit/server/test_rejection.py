@@ -26,7 +26,7 @@ N3 = NodeId("n3")
 WRONG_DATA = (CloseCode.DATA_DIR_CONFLICT, "older copy")
 
 
-class Process:
+class MonitorHarness:
     def __init__(self, *voters: str, node: ConsensusNode | None = None) -> None:
         incarnations = tuple(
             (NodeId(voter), Incarnation(f"disk of {voter}", 1, "x")) for voter in sorted(voters)
@@ -59,7 +59,7 @@ class Process:
 
 
 async def test_node_stops_only_when_majority_rejects_its_data_directory() -> None:
-    process = Process("n1", "n2", "n3")
+    process = MonitorHarness("n1", "n2", "n3")
     process.rejecting[N2] = WRONG_DATA
     await process.look_for(60)
     assert (process.failures, process.standing.rejected_by) == ([], {"n2": "older copy"})
@@ -71,7 +71,7 @@ async def test_node_stops_only_when_majority_rejects_its_data_directory() -> Non
 
 
 async def test_rejections_from_other_cluster_or_non_member_do_not_stop_node() -> None:
-    process = Process("n1", "n2", "n3")
+    process = MonitorHarness("n1", "n2", "n3")
     process.rejecting = {
         N2: (CloseCode.WRONG_CLUSTER, "of cluster c2"),
         N3: WRONG_DATA,
@@ -82,7 +82,7 @@ async def test_rejections_from_other_cluster_or_non_member_do_not_stop_node() ->
 
 
 async def test_node_is_removed_only_if_leaderless_and_newest_peer_membership_omits_it() -> None:
-    process = Process("n1", "n2", "n3")
+    process = MonitorHarness("n1", "n2", "n3")
     process.statuses[N2] = {"members_index": 5, "members": ["n2", "n3"]}  # not later
     await process.look_for(10)
     process.statuses[N2] = {"members_index": 9, "members": ["n1", "n2"]}
@@ -102,7 +102,7 @@ async def test_node_is_removed_only_if_leaderless_and_newest_peer_membership_omi
 
 WITH = Membership.from_voters("n1", "n2", "n3")
 WITHOUT = Membership.from_voters("n2", "n3")
-NAMESAKE = Membership(WITH.voters, incarnations=((N1, Incarnation("lost", 1, "x")),))
+WITH_EARLIER_N1 = Membership(WITH.voters, incarnations=((N1, Incarnation("lost", 1, "x")),))
 
 
 @pytest.mark.parametrize(
@@ -111,7 +111,7 @@ NAMESAKE = Membership(WITH.voters, incarnations=((N1, Incarnation("lost", 1, "x"
         pytest.param([WITH, WITHOUT], 1, id="its removal, not known to be committed"),
         pytest.param([WITH, WITH, WITH], 1, id="its own changes as a leader that was cut off"),
         pytest.param([WITH, WITHOUT, WITH], 0, id="its return, which the peer doesn't know yet"),
-        pytest.param([NAMESAKE], 0, id="an earlier node with its id"),
+        pytest.param([WITH_EARLIER_N1], 0, id="an earlier node with its id"),
         pytest.param([WITHOUT], 0, id="nothing about it"),
     ],
 )
@@ -126,14 +126,14 @@ async def test_peer_reported_removal_counts_only_if_node_joined_before_it(
     node = ConsensusNode(
         N1, WITHOUT, uniform=min, now_ms=0, hard_state=state, log=Log(entries), directory_id="own"
     )
-    process = Process("n1", node=node)
+    process = MonitorHarness("n1", node=node)
     process.statuses[N2] = {"members_index": 2, "members": ["n2", "n3"]}
     await process.look_for(10)
     assert process.removed == removed
 
 
 async def test_acknowledged_index_survives_step_down_and_resets_for_new_data_directory() -> None:
-    process = Process("n1", "n2", "n3")
+    process = MonitorHarness("n1", "n2", "n3")
     progress = {
         N2: Progress(Index(1), last_contact_at_ms=0.0),
         N3: Progress(Index(1), last_contact_at_ms=0.0),

@@ -22,9 +22,9 @@ from raftkv.storage.cluster_conflict import write_conflict_marker
 from raftkv.storage.disk import OsFileSystem
 from raftkv.storage.identity import NodeIdentity, read_identity, write_identity
 from raftkv.storage.staging import STAGING_NAME, discard_staged_data, maybe_install_staged_data
-from tests.support.backup.files import OWNER, content, sample
+from tests.support.backup.files import OWNER, encode_backup, make_sample_machine
 from tests.support.logs import capture_logs
-from tests.support.server.embedded import configs
+from tests.support.server.embedded import make_configs
 from tests.support.waiting import until
 
 
@@ -46,14 +46,14 @@ class GrowingBackup:
         if self.is_lost:
             raise FatalNodeError("there is no backup", restoring.EXIT_NO_BACKUP)
         keys = int(moment) if moment.isdigit() else next(self._moments)
-        (file := self._directory / "backup.snap").write_bytes(content(sample(keys)))
+        (file := self._directory / "backup.snap").write_bytes(encode_backup(make_sample_machine(keys)))
         backup.restore(file, directory, node_id=config.node_id, cluster=f"{config.node_id}=a:1")
         return str(keys)
 
 
 class Members:
     def __init__(self, directory: Path) -> None:
-        self.configs = configs(directory, 3)
+        self.configs = make_configs(directory, 3)
         self.backup = GrowingBackup(directory)
         self.nodes: dict[int, Node] = {}
 
@@ -216,7 +216,7 @@ async def test_restored_node_keeps_its_data_and_exits_instead_of_joining_cluster
 
 
 async def test_restore_moves_conflict_marker_aside(members: Members) -> None:
-    (config,) = members.configs = configs(members.configs[0].data_dir.parent, 1)
+    (config,) = members.configs = make_configs(members.configs[0].data_dir.parent, 1)
     await members.restart(0)
     write_conflict_marker(OsFileSystem(), config.data_dir, "cluster c2")
     await members.restart(0, restore_from="backup")
@@ -259,7 +259,7 @@ async def test_node_with_cluster_and_join_options_bootstraps_then_rejoins_after_
 
 
 def test_restore_fingerprint_is_stable_and_depends_on_each_option(tmp_path: Path) -> None:
-    config = replace(configs(tmp_path, 1)[0], restore_from="s3://backups/prod")
+    config = replace(make_configs(tmp_path, 1)[0], restore_from="s3://backups/prod")
     assert config.restore_mark == replace(config, restore_at="latest").restore_mark == "a3e19aae"
     changes: dict[str, Any] = {"from": "other", "at": "1h", "name": "2", "group": "g2", "bump_revision": 0}
     for name, value in changes.items():
@@ -297,7 +297,9 @@ def test_interrupted_install_of_staged_data_resumes(tmp_path: Path, renames: int
     for directory, cluster_id in ids.items():
         directory.mkdir(exist_ok=True)
         write_identity(
-            OsFileSystem(), directory, NodeIdentity(configs(tmp_path, 1)[0].node_id, "0" * 16, cluster_id)
+            OsFileSystem(),
+            directory,
+            NodeIdentity(make_configs(tmp_path, 1)[0].node_id, "0" * 16, cluster_id),
         )
         (directory / "MANIFEST").write_text(cluster_id)
     (tmp_path / "archive.sqlite").touch()

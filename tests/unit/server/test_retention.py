@@ -12,14 +12,14 @@ from raftkv.consensus.roles import Follower, Leader
 from raftkv.consensus.types import Index, NodeId
 from raftkv.server.snapshots.retention import STALL_TIMEOUT_S, LogRetention
 from tests.support.logs import capture_logs
-from tests.support.server.lone import Lone, lone
+from tests.support.server.standalone_node import StandaloneNode, standalone_node
 from tests.support.waiting import until
 
 N2 = NodeId("n2")
 N3 = NodeId("n3")
 
 
-def behind(node: Lone, **members: int) -> None:
+def simulate_lagging_members(node: StandaloneNode, **members: int) -> None:
     """Simulate members that are making progress, with the given match indexes."""
     progress = {
         NodeId(name): Progress(Index(index + 1), 0.0, has_responded=True, match_index=Index(index))
@@ -32,53 +32,53 @@ def behind(node: Lone, **members: int) -> None:
     )
 
 
-async def begin_after_snapshot(node: Lone, entries: int = 50) -> int:
+async def boundary_after_snapshot(node: StandaloneNode, entries: int = 50) -> int:
     """Append entries, take a snapshot, and return the boundary index of the in-memory log."""
-    await node.fill(1, entries)
+    await node.put_keys(1, entries)
     await node.snapshots.take_snapshot()
     return node.replica.node.log.boundary.index
 
 
 async def test_log_after_sent_snapshot_is_retained_until_receiver_catches_up(tmp_path: Path) -> None:
     """Otherwise a member on a slow link would receive one snapshot after another."""
-    async with lone(tmp_path) as node:
-        sent = await begin_after_snapshot(node)
+    async with standalone_node(tmp_path) as node:
+        sent = await boundary_after_snapshot(node)
         with node.snapshots.log_retention.retain_while_sending(N2, Index(sent)):
             for _ in range(3):
-                assert await begin_after_snapshot(node) == sent
-        assert await begin_after_snapshot(node) == sent, "it has yet to install what arrived"
-        behind(node, n2=sent + 20)
-        assert await begin_after_snapshot(node) == sent + 20, "it has yet to get the rest"
+                assert await boundary_after_snapshot(node) == sent
+        assert await boundary_after_snapshot(node) == sent, "it has yet to install what arrived"
+        simulate_lagging_members(node, n2=sent + 20)
+        assert await boundary_after_snapshot(node) == sent + 20, "it has yet to get the rest"
 
 
 async def test_wal_segments_are_not_retained_for_lagging_members(tmp_path: Path) -> None:
-    async with lone(tmp_path) as node:
-        behind(node, n2=10)
+    async with standalone_node(tmp_path) as node:
+        simulate_lagging_members(node, n2=10)
         segments = 0
         for _ in range(4):
-            segments = max(segments, len(node.names("wal-*")))
-            assert await begin_after_snapshot(node, 100) == 10
-        await until(lambda: len(node.names("wal-*")) <= segments)
+            segments = max(segments, len(node.list_files("wal-*")))
+            assert await boundary_after_snapshot(node, 100) == 10
+        await until(lambda: len(node.list_files("wal-*")) <= segments)
 
 
 async def test_exceeding_retention_limit_drops_log_only_for_slowest_member(tmp_path: Path) -> None:
-    async with lone(tmp_path, max_kept_log_bytes=100_000) as node:
-        behind(node, n2=10, n3=250)
-        assert await begin_after_snapshot(node, 50) == 10
+    async with standalone_node(tmp_path, max_kept_log_bytes=100_000) as node:
+        simulate_lagging_members(node, n2=10, n3=250)
+        assert await boundary_after_snapshot(node, 50) == 10
         with capture_logs() as lines:
-            assert await begin_after_snapshot(node, 400) == 250
+            assert await boundary_after_snapshot(node, 400) == 250
         (line,) = [line for line in lines if "is too far behind" in line["event"]]
         assert (line["peer"], line["max_kept_log_bytes"]) == (N2, 100_000)
 
 
 async def test_large_store_retains_log_beyond_limit_during_snapshot_transfer(tmp_path: Path) -> None:
     """Otherwise the next snapshot would waste a transfer in progress, however little was written."""
-    async with lone(tmp_path, max_kept_log_bytes=10_000) as node:
-        await node.fill(1, 100, value_bytes=10_000)
-        sent = await begin_after_snapshot(node, 0)
+    async with standalone_node(tmp_path, max_kept_log_bytes=10_000) as node:
+        await node.put_keys(1, 100, value_bytes=10_000)
+        sent = await boundary_after_snapshot(node, 0)
         with node.snapshots.log_retention.retain_while_sending(N2, Index(sent)):
-            await node.fill(1, 30, value_bytes=10_000)
-            assert await begin_after_snapshot(node, 0) == sent
+            await node.put_keys(1, 30, value_bytes=10_000)
+            assert await boundary_after_snapshot(node, 0) == sent
 
 
 def leader(**members: Progress) -> Leader:

@@ -10,13 +10,13 @@ from raftkv.consensus.types import EntryKind, Incarnation, Membership
 from raftkv.server.bootstrap import startup
 from raftkv.storage.bootstrap import InitialClusterState, initialize_log, load_or_create_identity
 from raftkv.storage.disk import OsFileSystem
-from tests.support.server.lone import config_of
+from tests.support.server.standalone_node import make_config
 
 
 def test_member_with_reused_id_keeps_all_its_incarnations(tmp_path: Path) -> None:
     """Regression: it dropped those below the removed member's incarnation, and was rejected (seed 708255)."""
     files = OsFileSystem()
-    config = config_of(tmp_path)
+    config = make_config(tmp_path)
     former = replace(
         Membership.from_voters("n1"), incarnations=((config.node_id, Incarnation("a" * 16, 7, "b" * 16)),)
     )

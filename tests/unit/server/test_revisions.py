@@ -14,8 +14,8 @@ from raftkv.server.revisions import RevisionWaiters
 from raftkv.state_machine.commands import steps
 from raftkv.state_machine.commands.commands import encode
 from raftkv.state_machine.store.ring import shard_of_key
-from tests.support.server.embedded import configs
-from tests.support.virtual_time import after, settle
+from tests.support.server.embedded import make_configs
+from tests.support.virtual_time import deadline_after, settle
 
 
 class Machine:
@@ -26,7 +26,7 @@ class Machine:
         self.waiters = RevisionWaiters(lambda: self.revision, max_waiting)
 
     def ask(self, revision: int, timeout_ms: float = 5000) -> asyncio.Task[None]:
-        return asyncio.create_task(self.waiters.wait_for_revision(revision, after(timeout_ms)))
+        return asyncio.create_task(self.waiters.wait_for_revision(revision, deadline_after(timeout_ms)))
 
     async def turn(self, revision: int) -> None:
         self.revision = revision
@@ -36,7 +36,7 @@ class Machine:
 
 async def test_wait_for_reached_revision_returns_immediately() -> None:
     machine = Machine()
-    await machine.waiters.wait_for_revision(5, after(0))
+    await machine.waiters.wait_for_revision(5, deadline_after(0))
     assert len(machine.waiters) == 0
 
 
@@ -59,7 +59,7 @@ async def test_wait_raises_revision_not_reached_at_deadline() -> None:
     loop = asyncio.get_running_loop()
     started_s = loop.time()
     with pytest.raises(RevisionNotReached, match="is at revision 5 and did not get to 7") as caught:
-        await machine.waiters.wait_for_revision(7, after(40))
+        await machine.waiters.wait_for_revision(7, deadline_after(40))
     assert caught.value.outcome is Outcome.NOT_APPLIED
     assert 0.04 <= loop.time() - started_s < 0.05
     assert len(machine.waiters) == 0
@@ -84,7 +84,7 @@ async def test_waiter_beyond_limit_raises_too_many_requests() -> None:
     waiting = [machine.ask(9) for _ in range(2)]
     await settle()
     with pytest.raises(TooManyRequests):
-        await machine.waiters.wait_for_revision(6, after(100))
+        await machine.waiters.wait_for_revision(6, deadline_after(100))
     await machine.turn(9)
     assert all(task.done() for task in waiting)
 
@@ -100,17 +100,20 @@ async def test_stop_fails_waiters_with_shutting_down() -> None:
 
 async def test_read_waiting_for_revision_raises_shard_moved_when_shard_is_frozen(tmp_path: Path) -> None:
     """The revision belongs to the shard's new group, and this node has only now learned of the move."""
-    (config,) = configs(tmp_path, 1)
+    (config,) = make_configs(tmp_path, 1)
     async with Node(config) as node:
         database = node._started_runtime.database
         rpc_handler = node._started_runtime.database.shard_admin.rpc_handler
         await rpc_handler.call(
-            "steps", "home", [encode(steps.BeginSharding("g1", []))], deadline=after(60_000)
+            "steps", "home", [encode(steps.BeginSharding("g1", []))], deadline=deadline_after(60_000)
         )
         fresh = Consistency("stale", min_revision=1_000)
-        reading = asyncio.create_task(database.get(b"k", deadline=after(20_000), consistency=fresh))
+        reading = asyncio.create_task(database.get(b"k", deadline=deadline_after(20_000), consistency=fresh))
         await rpc_handler.call(
-            "steps", "home", [encode(steps.FreezeShard(shard_of_key(b"k"), 2))], deadline=after(60_000)
+            "steps",
+            "home",
+            [encode(steps.FreezeShard(shard_of_key(b"k"), 2))],
+            deadline=deadline_after(60_000),
         )
         with pytest.raises(ShardMoved):
             await reading

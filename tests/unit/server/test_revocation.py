@@ -13,7 +13,13 @@ from raftkv.client.requests import Request
 from raftkv.database.auth.account_rows import User
 from raftkv.state_machine.commands.etcd import BeginImport, EtcdImport, FollowImport, ImportPart
 from raftkv.state_machine.commands.operations import Delete
-from tests.support.server.embedded import OLD, create_token, put, running, with_token
+from tests.support.server.embedded import (
+    OLD_ROOT_TOKEN,
+    create_token,
+    make_config_with_token,
+    put_json,
+    running_node,
+)
 from tests.support.waiting import DEADLINE_S
 
 ALARMS = {"alarm for space": 1, "alarm for corruption": 2}
@@ -23,7 +29,7 @@ def deadline() -> float:
     return asyncio.get_running_loop().time() + DEADLINE_S
 
 
-async def enter(state: str, node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+async def block_key_writes(state: str, node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     database = node._started_runtime.database
     if state in ("loading", "following"):
         await database.execute(Delete(b"k"), deadline=deadline())
@@ -44,18 +50,20 @@ async def enter(state: str, node: Node, monkeypatch: pytest.MonkeyPatch) -> None
 async def test_credentials_can_be_revoked_while_key_writes_are_blocked(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, state: str
 ) -> None:
-    config, _ = with_token(tmp_path)
+    config, _ = make_config_with_token(tmp_path)
     async with (
-        running(config) as node,
+        running_node(config) as node,
         node.client(timeout=DEADLINE_S) as admin,
-        aiohttp.ClientSession(node.url, headers={"Authorization": OLD}) as etcd,
+        aiohttp.ClientSession(node.url, headers={"Authorization": OLD_ROOT_TOKEN}) as etcd,
     ):
         tokens = {}
-        await put(admin, "/v1/roles/app", {"permissions": [{"actions": ["read", "watch"], "prefix": "k"}]})
+        await put_json(
+            admin, "/v1/roles/app", {"permissions": [{"actions": ["read", "watch"], "prefix": "k"}]}
+        )
         for user in ("ada", "bob", "eve"):
-            await put(admin, f"/v1/users/{user}", {"roles": ["app"]})
+            await put_json(admin, f"/v1/users/{user}", {"roles": ["app"]})
             tokens[user] = await create_token(admin, user)
-        await enter(state, node, monkeypatch)
+        await block_key_writes(state, node, monkeypatch)
         async with etcd.post("/v3/kv/put", json={"key": "aw=="}) as response:
             assert response.status != 200
         revision = node.database.revision
@@ -87,9 +95,9 @@ async def test_credentials_can_be_revoked_while_key_writes_are_blocked(
 async def test_concurrent_role_revocations_during_import_both_apply(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async with running(with_token(tmp_path)[0]) as node:
+    async with running_node(make_config_with_token(tmp_path)[0]) as node:
         accounts = node._started_runtime.database.accounts
-        await enter("following", node, monkeypatch)
+        await block_key_writes("following", node, monkeypatch)
         await accounts.update_user("ada", lambda _: User("ada", ("a", "b", "c")), deadline=deadline())
 
         async def revoke(role: str) -> None:

@@ -8,8 +8,8 @@ import pytest
 
 from raftkv import Node
 from raftkv.storage.disk import WalWriterStatistics
-from tests.support.server.embedded import configs
-from tests.support.server.in_memory import MemoryDisk
+from tests.support.server.embedded import make_configs
+from tests.support.server.in_memory import FakeWalWriter
 
 
 @pytest.mark.parametrize(
@@ -28,8 +28,8 @@ from tests.support.server.in_memory import MemoryDisk
 async def test_disk_slow_warning_requires_recent_run_of_slow_fsyncs_or_stalled_fsync(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, disk: WalWriterStatistics, warns: bool
 ) -> None:
-    [config] = configs(tmp_path, 1)
+    [config] = make_configs(tmp_path, 1)
     async with Node(config) as node:
-        monkeypatch.setattr(MemoryDisk, "statistics", lambda self: disk)
+        monkeypatch.setattr(FakeWalWriter, "statistics", lambda self: disk)
         status = node.status()
         assert (f"{status['node']}/disk_slow" in status["warnings"]) == warns

@@ -12,8 +12,8 @@ from raftkv import Node
 from raftkv.archive.archive import Archive
 from raftkv.storage.disk import WalWriterStatistics
 from tests.support.logs import capture_logs
-from tests.support.server.embedded import configs, running
-from tests.support.server.in_memory import MemoryDisk, MemoryWorker
+from tests.support.server.embedded import make_configs, running_node
+from tests.support.server.in_memory import FakeIoThread, FakeWalWriter
 
 
 def archive_of(node: Node) -> Archive:
@@ -22,9 +22,9 @@ def archive_of(node: Node) -> Archive:
     return archive
 
 
-def thread_of(node: Node) -> MemoryWorker:
+def thread_of(node: Node) -> FakeIoThread:
     thread = node._started_runtime._history_monitor._io_thread
-    assert isinstance(thread, MemoryWorker)
+    assert isinstance(thread, FakeIoThread)
     return thread
 
 
@@ -37,7 +37,7 @@ async def take_snapshot(node: Node) -> None:
     await node._started_runtime._snapshots.coordinator.take_snapshot()
 
 
-async def virtual_s(work: Awaitable[object]) -> float:
+async def measure_virtual_s(work: Awaitable[object]) -> float:
     loop = asyncio.get_running_loop()
     start_s = loop.time()
     await asyncio.wait_for(work, 60)
@@ -45,38 +45,38 @@ async def virtual_s(work: Awaitable[object]) -> float:
 
 
 Action = Callable[[Node], Awaitable[object]]
-both = pytest.mark.parametrize("action", [take_snapshot, Node.stop])
+for_snapshot_and_shutdown = pytest.mark.parametrize("action", [take_snapshot, Node.stop])
 
 
-@both
+@for_snapshot_and_shutdown
 @pytest.mark.parametrize(("hung_s", "limit_s"), [(0, 2.5), (4, 0.2), (60, 0.2)])
 async def test_snapshot_and_shutdown_warn_and_proceed_when_archive_hangs(
     tmp_path: Path, action: Action, hung_s: int, limit_s: float
 ) -> None:
-    async with running(configs(tmp_path, 1)[0]) as node:
+    async with running_node(make_configs(tmp_path, 1)[0]) as node:
         thread = thread_of(node)
         thread.pause()
         await asyncio.sleep(hung_s)
         await put(node)
         with capture_logs() as logs:
-            took_s = await virtual_s(action(node))
+            took_s = await measure_virtual_s(action(node))
         thread.resume()
     assert took_s < limit_s
     assert any(record["log_level"] == "warning" and "archive" in record["event"] for record in logs)
 
 
-@both
+@for_snapshot_and_shutdown
 @pytest.mark.parametrize("is_disk_slow", [False, True])
 @pytest.mark.parametrize("write_s", [6, 30])
 async def test_snapshot_and_shutdown_wait_up_to_ten_seconds_for_busy_archive(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, action: Action, is_disk_slow: bool, write_s: int
 ) -> None:
-    async with running(configs(tmp_path, 1)[0]) as node:
+    async with running_node(make_configs(tmp_path, 1)[0]) as node:
         archive = archive_of(node)
         thread = thread_of(node)
         if is_disk_slow:
             monkeypatch.setattr(
-                MemoryDisk, "statistics", lambda _: WalWriterStatistics(last_fsync_duration_s=2.0)
+                FakeWalWriter, "statistics", lambda _: WalWriterStatistics(last_fsync_duration_s=2.0)
             )
 
         async def write() -> None:
@@ -88,14 +88,14 @@ async def test_snapshot_and_shutdown_wait_up_to_ten_seconds_for_busy_archive(
         thread.pause()
         revision = await put(node)
         writing = asyncio.create_task(write())
-        assert await virtual_s(action(node)) < 10.5
+        assert await measure_virtual_s(action(node)) < 10.5
         assert (archive.state.current_span.until_revision == revision) == (write_s < 10)
         await writing
 
 
 async def test_shutdown_with_hung_archive_loses_no_history(tmp_path: Path) -> None:
-    config = configs(tmp_path, 1)[0]
-    async with running(config) as node:
+    config = make_configs(tmp_path, 1)[0]
+    async with running_node(config) as node:
         await archive_of(node).flush()
         thread = thread_of(node)
         thread.pause()
@@ -103,7 +103,7 @@ async def test_shutdown_with_hung_archive_loses_no_history(tmp_path: Path) -> No
         revision = await put(node)
 
     # The restarted node finds the archive file locked until the old thread resumes.
-    async with running(config) as node:
+    async with running_node(config) as node:
         await asyncio.sleep(2)
         assert archive_of(node).is_blocked
         thread.resume()

@@ -9,7 +9,7 @@ import msgspec
 from raftkv import Node
 from raftkv.api.admin.cluster import StatusResponse
 from raftkv.database.status import NodeStatus, StatusReportForPeers
-from tests.support.server.embedded import configs
+from tests.support.server.embedded import make_configs
 
 # The fields of release 0.1.0. New ones may be added, but none of these may be renamed or removed.
 SENT_TO_PEERS = """
@@ -35,7 +35,7 @@ def test_openapi_status_fields_are_subset_of_node_status_fields() -> None:
 
 
 async def test_status_of_running_node_matches_declared_fields_and_types(tmp_path: Path) -> None:
-    first, second = configs(tmp_path, 2)
+    first, second = make_configs(tmp_path, 2)
     async with Node(first) as one, Node(second) as two:
         await one.barrier()
         for node in (one, two):

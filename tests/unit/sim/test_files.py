@@ -15,7 +15,7 @@ DIRECTORY = Path("/data")
 NAME = DIRECTORY / "wal-1.log"
 
 
-def written(files: SimFileSystem, data: bytes = b"durable") -> SimAppendFile:
+def create_synced_file(files: SimFileSystem, data: bytes = b"durable") -> SimAppendFile:
     file = files.create(NAME)
     file.append(data)
     file.sync()
@@ -27,7 +27,7 @@ def written(files: SimFileSystem, data: bytes = b"durable") -> SimAppendFile:
 @pytest.mark.parametrize("seed", range(scaled(20)))
 def test_synced_data_survives_power_loss(tear: TornWriteMode, seed: int) -> None:
     files = SimFileSystem(Random(seed))
-    file = written(files)
+    file = create_synced_file(files)
     file.append(b"x" * 2000)
     files.lose_power(tear)
     assert files.read(NAME).startswith(b"durable")
@@ -38,7 +38,7 @@ def test_power_loss_drops_keeps_or_tears_unsynced_bytes() -> None:
     for seed in range(40):
         for tear in TornWriteMode:
             files = SimFileSystem(Random(seed))
-            written(files).append(b"x" * 2000)
+            create_synced_file(files).append(b"x" * 2000)
             files.lose_power(tear)
             tails.add(files.read(NAME)[7:])
     assert {b"", b"x" * 2000} < tails
@@ -57,7 +57,7 @@ def test_power_loss_may_drop_file_whose_directory_was_not_synced() -> None:
 
 def test_process_death_keeps_unsynced_data_but_invalidates_file_handles() -> None:
     files = SimFileSystem(Random(0))
-    file = written(files)
+    file = create_synced_file(files)
     file.append(b"!")
     files.on_process_death()
     assert files.read(NAME) == b"durable!"
@@ -67,7 +67,7 @@ def test_process_death_keeps_unsynced_data_but_invalidates_file_handles() -> Non
 
 def test_data_of_failed_fsync_stays_readable_but_is_lost_on_power_loss() -> None:
     files = SimFileSystem(Random(0))
-    file = written(files)
+    file = create_synced_file(files)
     file.append(b"!")
     files.syncs_to_fail = 1
     with pytest.raises(OSError, match="Input/output"):
@@ -80,7 +80,7 @@ def test_data_of_failed_fsync_stays_readable_but_is_lost_on_power_loss() -> None
 
 def test_append_beyond_free_space_raises_and_writes_no_more_than_fits() -> None:
     files = SimFileSystem(Random(1))
-    file = written(files)
+    file = create_synced_file(files)
     files.fill_disk(50)
     with pytest.raises(OSError, match="No space"):
         file.append(b"x" * 100)
@@ -89,7 +89,7 @@ def test_append_beyond_free_space_raises_and_writes_no_more_than_fits() -> None:
 
 def test_injected_read_error_fails_only_next_read() -> None:
     files = SimFileSystem(Random(1))
-    written(files)
+    create_synced_file(files)
     files.reads_to_fail = 1
     with pytest.raises(OSError, match="Input/output"):
         files.read(NAME)
@@ -98,7 +98,7 @@ def test_injected_read_error_fails_only_next_read() -> None:
 
 def test_power_cut_countdown_fires_after_given_calls_and_disarms() -> None:
     files = SimFileSystem(Random(0))
-    file = written(files)
+    file = create_synced_file(files)
     files.calls_until_power_cut = 1
     file.append(b"1")
     with pytest.raises(PowerCut):
@@ -119,7 +119,7 @@ def test_file_lock_is_held_until_release_or_process_death() -> None:
 
 def test_put_durable_file_replaces_contents_and_survives_power_loss() -> None:
     files = SimFileSystem(Random(0))
-    written(files).append(b"not synced")
+    create_synced_file(files).append(b"not synced")
     files.put_durable_file(NAME, b"another")
     files.lose_power(TornWriteMode.LOST)
     assert files.read(NAME) == b"another"
@@ -131,7 +131,7 @@ def test_put_durable_file_replaces_contents_and_survives_power_loss() -> None:
 
 def test_flip_random_bit_changes_exactly_one_bit_of_synced_data() -> None:
     files = SimFileSystem(Random(0))
-    written(files).append(b"not synced")
+    create_synced_file(files).append(b"not synced")
     files.flip_random_bit()
     data = files.read(NAME)
     differing = [a ^ b for a, b in zip(data, b"durablenot synced", strict=True) if a != b]

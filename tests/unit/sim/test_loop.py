@@ -12,7 +12,7 @@ from raftkv.sim.world.loop import VirtualLoop
 from raftkv.sim.world.world import SimWorld
 
 
-async def virtually(seconds: float) -> None:
+async def virtual_sleep(seconds: float) -> None:
     await asyncio.sleep(seconds)
 
 
@@ -27,7 +27,7 @@ def test_timers_fire_in_deadline_order_in_virtual_time() -> None:
     seen: list[tuple[str, float]] = []
 
     async def sleeper(name: str, seconds: float) -> None:
-        await virtually(seconds)
+        await virtual_sleep(seconds)
         seen.append((name, round(asyncio.get_running_loop().time())))
 
     async def program() -> None:
@@ -40,7 +40,7 @@ def test_timers_fire_in_deadline_order_in_virtual_time() -> None:
 
 def test_clock_rate_scales_loop_time_relative_to_world_time() -> None:
     async def program() -> None:
-        await virtually(2)
+        await virtual_sleep(2)
 
     world, loop = start(program(), rate=2.0)
     world.run(1_000)
@@ -81,7 +81,7 @@ def test_paused_loop_defers_due_timer_until_resumed() -> None:
     seen: list[float] = []
 
     async def program() -> None:
-        await virtually(1)
+        await virtual_sleep(1)
         seen.append(world.now_ms)
 
     world, loop = start(program())
@@ -99,10 +99,10 @@ def test_killed_loop_closes_without_finishing_task_or_its_async_cleanup() -> Non
 
     async def program() -> None:
         try:
-            await virtually(1)
+            await virtual_sleep(1)
             seen.append("woke")
         finally:
-            await virtually(1)
+            await virtual_sleep(1)
             seen.append("cleaned up")
 
     world, loop = start(program())

@@ -8,9 +8,9 @@ from itertools import count
 import pytest
 
 from tests.support.scale import scaled
+from tools.shared_client.queue_fairness import simulate_queue_fairness
 from tools.shared_client.queue_run import PROBES, play
-from tools.shared_client.queue_stream import stream_jobs
-from tools.shared_client.queue_turns import take_turns
+from tools.shared_client.queue_stream import simulate_job_stream
 
 # The mutant tests run the earlier seeds. Four consecutive seeds cover each type of store.
 FIRST_SEED = 3
@@ -18,7 +18,7 @@ FIRST_SEED = 3
 
 @pytest.mark.parametrize("seed", range(2))
 def test_streamed_jobs_share_log_entries_and_stay_in_order(seed: int) -> None:
-    assert stream_jobs(seed).failure is None
+    assert simulate_job_stream(seed).failure is None
 
 
 @pytest.mark.deep
@@ -36,5 +36,5 @@ def test_queue_simulations_pass_and_hit_every_probe() -> None:
 @pytest.mark.deep
 @pytest.mark.parametrize("seed", range(scaled(2)))
 def test_queue_with_backlog_does_not_starve_other_queues(seed: int) -> None:
-    report = take_turns(seed)
+    report = simulate_queue_fairness(seed)
     assert report.failure is None, f"{report.failure}\n{report.trace}"

@@ -11,7 +11,7 @@ from raftkv.sim.faults.swarm import draw_base_plan
 from raftkv.sim.report import SimulationReport, run_and_report
 from raftkv.sim.run import Simulation
 from tests.support.scale import scaled
-from tools.mutants.damage import SCENARIOS
+from tools.mutants.corruption import SCENARIOS
 
 
 @pytest.mark.parametrize("name", SCENARIOS)
@@ -21,7 +21,7 @@ def test_scripted_corruption_repair_scenarios_pass(name: str) -> None:
         assert report.failure is None, f"seed {seed}: {report.failure}\n{report.trace}"
 
 
-def play_with_repairs(seed: int) -> SimulationReport:
+def simulate_with_bit_flips(seed: int) -> SimulationReport:
     """Run a random simulation with frequent bit flips. With odd seeds, nodes also scrub their files."""
     plan = draw_base_plan(Random(f"repairs of {seed}"))
     faults = {**dict(plan.fault_rates), "flipped_bit": 6_000 / plan.duration_ms}
@@ -39,7 +39,7 @@ def play_with_repairs(seed: int) -> SimulationReport:
 def test_simulations_with_frequent_bit_flips_repair_corruption_and_pass() -> None:
     repairs = 0
     for seed in range(max(4, scaled(8))):
-        report = play_with_repairs(seed)
+        report = simulate_with_bit_flips(seed)
         assert report.failure is None, f"seed {seed}: {report.failure}\n{report.trace}"
         repairs += report.probes["damage repaired"]
     assert repairs

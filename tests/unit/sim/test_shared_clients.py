@@ -9,7 +9,7 @@ import pytest
 
 from tests.support.scale import scaled
 from tools.shared_client.run import PROBES, has_websockets, play
-from tools.shared_client.transport import ANSWERED
+from tools.shared_client.transport import RESPONSE_PROBE
 
 # This many seeds cover each type of store and proxy.
 SEEDS = 5
@@ -25,7 +25,7 @@ def test_shared_client_simulations_pass_and_hit_every_probe_and_outcome() -> Non
         assert seed < scaled(4) + 100, f"never seen: {[name for name in PROBES if not probes[name]]}"
         report = play(seed)
         assert report.failure is None, f"seed {seed}: {report.failure}\n{report.trace}"
-        assert bool(report.probes[ANSWERED]) == has_websockets(seed), f"seed {seed}"
+        assert bool(report.probes[RESPONSE_PROBE]) == has_websockets(seed), f"seed {seed}"
         probes.update(report.probes)
         outcomes.update(report.outcomes)
     assert outcomes.keys() == {"ok", "fail", "unknown", "cancelled"}

@@ -24,7 +24,7 @@ def numbers_in(report: SimulationReport) -> tuple[int, ...]:
     return tuple(fault.number for fault in report.faults)
 
 
-def fails_with(
+def shrink_fake_run(
     *needed: int, total: int = 40, failure: str = "Broken: by {}"
 ) -> tuple[SimulationReport, list[int]]:
     """Shrink a run that fails given the ``needed`` faults. Return the result and each attempt's size."""
@@ -40,12 +40,12 @@ def fails_with(
 
 def test_shrinking_keeps_only_faults_needed_for_failure() -> None:
     for needed in ((), (1,), (40,), (7, 8), (3, 21, 40)):
-        assert numbers_in(fails_with(*needed)[0]) == needed
+        assert numbers_in(shrink_fake_run(*needed)[0]) == needed
 
 
 def test_shrinking_isolates_one_of_40_faults_within_25_runs() -> None:
     for needed in range(1, 41):
-        assert len(fails_with(needed)[1]) <= 25
+        assert len(shrink_fake_run(needed)[1]) <= 25
 
 
 def test_shrinking_ignores_runs_that_fail_with_different_error() -> None:

@@ -56,7 +56,7 @@ BATCHES = (
 )
 
 
-def played(batches: int) -> tuple[ReferenceModelChecker, KvMachine]:
+def make_reference_and_machine(batches: int) -> tuple[ReferenceModelChecker, KvMachine]:
     """Return a reference with all of ``BATCHES``, and a machine that has applied the first ``batches``."""
     reference = ReferenceModelChecker()
     whole = KvMachine()
@@ -71,7 +71,7 @@ def played(batches: int) -> tuple[ReferenceModelChecker, KvMachine]:
 
 @pytest.mark.parametrize("batches", range(len(BATCHES) + 1))
 def test_snapshot_matches_reference_model_after_each_batch(batches: int) -> None:
-    reference, machine = played(batches)
+    reference, machine = make_reference_and_machine(batches)
     reference.check_machine("n1", batches, machine)
     reference.check_snapshot("n1", batches, machine.export())
 
@@ -79,7 +79,7 @@ def test_snapshot_matches_reference_model_after_each_batch(batches: int) -> None
 @pytest.mark.parametrize("batches", range(len(BATCHES)))
 def test_model_detects_snapshot_that_is_one_batch_behind(batches: int) -> None:
     """The exception is the duplicate batch, which changes nothing."""
-    reference, machine = played(batches)
+    reference, machine = make_reference_and_machine(batches)
     if batches != 2:
         with pytest.raises(InvariantViolation, match="differs from the model"):
             reference.check_snapshot("n1", batches + 1, machine.export())
@@ -87,7 +87,7 @@ def test_model_detects_snapshot_that_is_one_batch_behind(batches: int) -> None:
 
 @pytest.mark.parametrize("name", [BatchId("n1", 1, 3, 2), BatchId("n1", 1, 2, 1), BatchId("n1", 2, 2, 2)])
 def test_model_detects_snapshot_with_different_session(name: BatchId) -> None:
-    reference, machine = played(3)
+    reference, machine = make_reference_and_machine(3)
     machine.apply(0, machine.encode_batch(name, BATCHES[3][1]))
     with pytest.raises(InvariantViolation, match="differs from the model"):
         reference.check_snapshot("n1", 4, machine.export())
@@ -95,7 +95,7 @@ def test_model_detects_snapshot_with_different_session(name: BatchId) -> None:
 
 @pytest.mark.parametrize("value", [b"5", b""])
 def test_model_detects_snapshot_with_different_value(value: bytes) -> None:
-    reference, machine = played(3)
+    reference, machine = make_reference_and_machine(3)
     machine.apply(0, machine.encode_batch(BATCHES[3][0], [encode_put(b"b", value)]))
     with pytest.raises(InvariantViolation, match="differs from the model"):
         reference.check_snapshot("n1", 4, machine.export())

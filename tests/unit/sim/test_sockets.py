@@ -10,7 +10,7 @@ from raftkv.sim.world.sockets import MAX_LATE_DELIVERY_MS, SocketFaultRates, Soc
 from raftkv.sim.world.world import SimWorld
 
 
-class End(asyncio.Protocol):
+class RecordingEndpoint(asyncio.Protocol):
     """One end of a connection, in a process of its own. It records what arrives, and when."""
 
     transport: asyncio.Transport
@@ -33,12 +33,12 @@ class End(asyncio.Protocol):
         self.ended_ms = self.world.now_ms
 
 
-def connected(faults: SocketFaultRates | None) -> tuple[SimWorld, End, End]:
+def connected(faults: SocketFaultRates | None) -> tuple[SimWorld, RecordingEndpoint, RecordingEndpoint]:
     world = SimWorld(0)
     sockets = SocketNetwork(world)
     sockets.faults = faults
-    client = End(sockets, "client")
-    server = End(sockets, "server")
+    client = RecordingEndpoint(sockets, "client")
+    server = RecordingEndpoint(sockets, "server")
     sockets.listeners["server"] = server.loop, lambda: server
     client.loop.create_task(client.loop.create_connection(lambda: client, "server"))
     world.run(100.0)

@@ -13,27 +13,27 @@ import pytest
 
 from raftkv.state_machine.engine.custom_machine import CustomMachineError
 from raftkv.testing import check_state_machine
-from tests.support.state_machine.words import Words
+from tests.support.state_machine.words import WordListMachine
 
 COMMANDS = [b"one", b"two", b"one"]
 
 
-class RandomState(Words):
+class RandomState(WordListMachine):
     def apply(self, time_ms: int, command: bytes) -> int:
         return super().apply(time_ms, uuid4().hex.encode())
 
 
-class RandomResult(Words):
+class RandomResult(WordListMachine):
     def apply(self, time_ms: int, command: bytes) -> Any:
         return uuid4().hex
 
 
-class MergingRestore(Words):
+class MergingRestore(WordListMachine):
     def restore(self, data: bytes) -> None:
         self.words += data.decode().split()
 
 
-class ForgottenSlot(Words):
+class ForgottenSlot(WordListMachine):
     __slots__ = ("last",)
 
     def apply(self, time_ms: int, command: bytes) -> int:
@@ -41,7 +41,7 @@ class ForgottenSlot(Words):
         return 0
 
 
-class WithLock(Words):
+class WithLock(WordListMachine):
     def __init__(self) -> None:
         super().__init__()
         self.lock = threading.Lock()
@@ -69,14 +69,14 @@ class IntegerKeysInJson(Pickled):
         self.rows = json.loads(data)
 
 
-@pytest.mark.parametrize("factory", [Words, WithLock, Pickled])
+@pytest.mark.parametrize("factory", [WordListMachine, WithLock, Pickled])
 def test_deterministic_machine_with_complete_snapshot_passes_check(factory: Any) -> None:
     check_state_machine(factory, COMMANDS, ignore=["times_ms"])
 
 
 def test_field_missing_from_snapshot_is_reported_even_if_results_match() -> None:
     with pytest.raises(AssertionError, match=r"command 1 .*'times_ms' is \[\] instead of \[1000\]"):
-        check_state_machine(Words, COMMANDS)
+        check_state_machine(WordListMachine, COMMANDS)
 
 
 @pytest.mark.parametrize(
@@ -96,7 +96,7 @@ def test_check_reports_nondeterminism_and_faulty_snapshot_restore(factory: Any, 
 
 @pytest.mark.parametrize("method", ["apply", "snapshot", "restore"])
 def test_sys_exit_is_reported_as_failure(method: str) -> None:
-    exiting = type("Exiting", (Words,), {method: lambda *args: sys.exit(0)})
+    exiting = type("Exiting", (WordListMachine,), {method: lambda *args: sys.exit(0)})
     with pytest.raises(CustomMachineError, match=rf"{method}\(\) failed with SystemExit"):
         check_state_machine(exiting, [b"one"])
 
@@ -104,11 +104,11 @@ def test_sys_exit_is_reported_as_failure(method: str) -> None:
 @pytest.mark.parametrize("commands", [["one"], b"one"])
 def test_commands_other_than_list_of_bytes_raise_type_error(commands: Any) -> None:
     with pytest.raises(TypeError, match="must be a list of bytes"):
-        check_state_machine(Words, commands)
+        check_state_machine(WordListMachine, commands)
 
 
 def test_check_fails_if_all_commands_are_rejected() -> None:
-    class Numbers(Words):
+    class Numbers(WordListMachine):
         def apply(self, time_ms: int, command: bytes) -> int:
             return int(command)
 

@@ -15,11 +15,16 @@ from raftkv.state_machine.engine.custom_machine import (
     CustomStateMachine,
 )
 from raftkv.state_machine.engine.machine import KvMachine
-from tests.support.state_machine.encoded import encode_batch_of, encode_custom, encode_once, encode_put
-from tests.support.state_machine.words import Words
+from tests.support.state_machine.encoded import (
+    encode_batch_command,
+    encode_custom,
+    encode_idempotent,
+    encode_put,
+)
+from tests.support.state_machine.words import WordListMachine
 
 
-class Host:
+class CompositeMachineDriver:
     """Applies commands to a ``CompositeMachine``, one per batch."""
 
     def __init__(self, custom: CustomStateMachine) -> None:
@@ -45,8 +50,8 @@ def copy(source: CompositeMachine, custom: CustomStateMachine) -> CompositeMachi
 
 
 def test_custom_commands_interleave_with_puts_and_see_monotonic_time() -> None:
-    words = Words()
-    host = Host(words)
+    words = WordListMachine()
+    host = CompositeMachineDriver(words)
     assert host.do(encode_custom(b"one"), time_ms=7) == CustomResult(1)
     assert host.do(encode_put(b"k", b"v")) == PutResult(1, 1)
     assert host.do(encode_custom(b"two"), time_ms=3) == CustomResult(2)
@@ -55,41 +60,41 @@ def test_custom_commands_interleave_with_puts_and_see_monotonic_time() -> None:
 
 
 def test_rejected_custom_command_returns_malformed_result_and_changes_nothing() -> None:
-    words = Words()
-    host = Host(words)
+    words = WordListMachine()
+    host = CompositeMachineDriver(words)
     host.do(encode_custom(b"one"))
     assert host.do(encode_custom(b"one")) == MalformedResult("'one' is there already")
     assert words.words == ["one"]
 
 
 def test_custom_commands_support_idempotency_keys_and_batches() -> None:
-    words = Words()
-    host = Host(words)
-    idempotent = encode_once("payment", b"fingerprint", encode_custom(b"one"))
+    words = WordListMachine()
+    host = CompositeMachineDriver(words)
+    idempotent = encode_idempotent("payment", b"fingerprint", encode_custom(b"one"))
     assert host.do(idempotent) == host.do(idempotent) == CustomResult(1)
-    rejected = encode_once("another", b"fingerprint", encode_custom(b"one"))
+    rejected = encode_idempotent("another", b"fingerprint", encode_custom(b"one"))
     assert host.do(rejected) == host.do(rejected) == MalformedResult("'one' is there already")
-    batch = host.do(encode_batch_of([encode_custom(b"two"), encode_put(b"k", b"v")]))
+    batch = host.do(encode_batch_command([encode_custom(b"two"), encode_put(b"k", b"v")]))
     assert getattr(batch, "results", None) == (CustomResult(2), PutResult(1, 1))
 
 
 @pytest.mark.parametrize("result", [[b"one"], 1.5, 1 << 63])
 def test_unsupported_custom_result_raises_custom_machine_error(result: Any) -> None:
-    class Bad(Words):
+    class Bad(WordListMachine):
         def apply(self, time_ms: int, command: bytes) -> int:
             return result  # type: ignore[no-any-return]
 
     with pytest.raises(CustomMachineError, match="a state machine's result must be"):
-        Host(Bad()).do(encode_custom(b"one"))
+        CompositeMachineDriver(Bad()).do(encode_custom(b"one"))
 
 
 @pytest.mark.parametrize("count", [0, 1, 30_000])
 def test_snapshot_restores_keys_and_replaces_custom_state(count: int) -> None:
-    words = Words()
-    host = Host(words)
+    words = WordListMachine()
+    host = CompositeMachineDriver(words)
     host.do(encode_put(b"k", b"v"))
     words.words = [f"w{number}" for number in range(count)]
-    other = Words()
+    other = WordListMachine()
     other.words = ["before"]
     copied = copy(host.machine, other)
     assert other.words == words.words
@@ -98,12 +103,12 @@ def test_snapshot_restores_keys_and_replaces_custom_state(count: int) -> None:
 
 
 def test_snapshot_excludes_custom_commands_applied_after_export_starts() -> None:
-    words = Words()
-    host = Host(words)
+    words = WordListMachine()
+    host = CompositeMachineDriver(words)
     host.do(encode_custom(b"one"))
     export = host.machine.export()
     host.do(encode_custom(b"two"))
-    other = Words()
+    other = WordListMachine()
     restoring = CompositeMachine(other).create_restorer()
     for chunk in export:
         restoring.feed(chunk)
@@ -112,11 +117,11 @@ def test_snapshot_excludes_custom_commands_applied_after_export_starts() -> None
 
 
 def test_restore_fails_if_only_snapshot_or_only_node_has_custom_machine() -> None:
-    host = Host(Words())
+    host = CompositeMachineDriver(WordListMachine())
     plain = KvMachine()
     host.do(encode_put(b"k", b"v"))
     with pytest.raises(ValueError, match="no custom state machine"):
-        CompositeMachine(Words()).create_restorer().feed(next(plain.export()))
+        CompositeMachine(WordListMachine()).create_restorer().feed(next(plain.export()))
     with pytest.raises(ValueError, match="this node has none"):
         plain.create_restorer().feed(next(host.machine.export()))
 
@@ -133,7 +138,7 @@ def test_restore_fails_if_only_snapshot_or_only_node_has_custom_machine() -> Non
     ],
 )
 def test_malformed_custom_state_chunks_are_rejected_without_changing_state(chunks: list[object]) -> None:
-    words = Words()
+    words = WordListMachine()
     words.words = ["before"]
     restoring = CompositeMachine(words).create_restorer()
     *before, last = map(msgpack.packb, chunks)
@@ -145,7 +150,7 @@ def test_malformed_custom_state_chunks_are_rejected_without_changing_state(chunk
 
 
 def test_text_snapshot_of_earlier_release_is_restored_as_utf8() -> None:
-    words = Words()
+    words = WordListMachine()
     restoring = CompositeMachine(words).create_restorer()
     restoring.feed(msgpack.packb(["guest", 5, 3, "café "]))
     restoring.feed(msgpack.packb(["guest", 5, 0, "thé"]))
@@ -156,18 +161,18 @@ def test_text_snapshot_of_earlier_release_is_restored_as_utf8() -> None:
 
 
 def test_restore_that_returns_new_instance_is_an_error() -> None:
-    class Factory(Words):
+    class Factory(WordListMachine):
         @classmethod
         def restore(cls, data: bytes) -> Any:
             return cls()
 
     with pytest.raises(CustomMachineError, match="must change self in place"):
-        copy(CompositeMachine(Words()), Factory())
+        copy(CompositeMachine(WordListMachine()), Factory())
 
 
 def test_incomplete_snapshot_raises_and_leaves_custom_state_unchanged() -> None:
-    host = Host(Words())
-    words = Words()
+    host = CompositeMachineDriver(WordListMachine())
+    words = WordListMachine()
     words.words = ["before"]
     host.do(encode_custom(b"one"))
     chunks = list(host.machine.export())

@@ -19,34 +19,36 @@ from raftkv.state_machine.idempotency import keys as idempotency_keys
 from raftkv.state_machine.idempotency import numbered_keys as idempotency_numbers
 from raftkv.state_machine.idempotency.numbered_keys import format_sequenced_key
 from raftkv.state_machine.store.fair_share import NO_USER, FairShareQuota
-from tests.support.state_machine.driven import Driven, chunks_of, restored
 from tests.support.state_machine.encoded import (
     encode_as_user,
-    encode_batch_of,
+    encode_batch_command,
     encode_delete,
     encode_grant,
+    encode_idempotent,
     encode_increment,
     encode_keep_alive,
-    encode_once,
     encode_put,
     encode_revoke,
     encode_tick,
     encode_txn,
 )
+from tests.support.state_machine.harness import StateMachineHarness, copy_via_snapshot, export_chunks
 
 COUNT = encode_increment(b"n", 1)
-ROOM = 40
-WAYS: dict[str, Callable[[int], bytes]] = {
-    "keys": lambda number: encode_once(f"{number:05}", b"print", COUNT),
-    "clients": lambda number: encode_once(format_sequenced_key(f"{number:032x}", 1, 1), b"print", COUNT),
-    "writes of a client": lambda number: encode_once(
+CAPACITY = 40
+COMMAND_FACTORIES: dict[str, Callable[[int], bytes]] = {
+    "keys": lambda number: encode_idempotent(f"{number:05}", b"print", COUNT),
+    "clients": lambda number: encode_idempotent(
+        format_sequenced_key(f"{number:032x}", 1, 1), b"print", COUNT
+    ),
+    "writes of a client": lambda number: encode_idempotent(
         format_sequenced_key("0" * 32, number, 1), b"print", COUNT
     ),
     "leases": lambda number: encode_grant(1000),
     "leases of etcd": lambda number: encode(EtcdEnvelope(etcd.EtcdGrant(-number, 1000))),
     "TTLs": lambda number: encode_put(b"%d" % number, b"", ttl_ms=1000),
-    "TTLs in batches": lambda number: encode_batch_of([encode_put(b"%d" % number, b"", ttl_ms=1000)]),
-    "TTLs with keys": lambda number: encode_once(
+    "TTLs in batches": lambda number: encode_batch_command([encode_put(b"%d" % number, b"", ttl_ms=1000)]),
+    "TTLs with keys": lambda number: encode_idempotent(
         format_sequenced_key("0" * 32, number, number),
         b"",
         encode_txn([], [encode_put(b"%d" % number, b"", ttl_ms=1000)], []),
@@ -56,74 +58,76 @@ WAYS: dict[str, Callable[[int], bytes]] = {
 
 @pytest.fixture(autouse=True)
 def _small_tables(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(idempotency_keys, "MAX_BYTES", ROOM * 220)
-    monkeypatch.setattr(idempotency_numbers, "MAX_BYTES", ROOM * 220)
-    monkeypatch.setattr(idempotency_numbers, "MAX_CLIENTS", ROOM)
-    monkeypatch.setattr(txn, "MAX_LEASES", ROOM)
+    monkeypatch.setattr(idempotency_keys, "MAX_BYTES", CAPACITY * 220)
+    monkeypatch.setattr(idempotency_numbers, "MAX_BYTES", CAPACITY * 220)
+    monkeypatch.setattr(idempotency_numbers, "MAX_CLIENTS", CAPACITY)
+    monkeypatch.setattr(txn, "MAX_LEASES", CAPACITY)
 
 
-def do(driven: Driven, user: str, command: bytes) -> Any:
-    return driven.do(command if user == NO_USER else encode_as_user(user, command))
+def do(driven: StateMachineHarness, user: str, command: bytes) -> Any:
+    return driven.execute(command if user == NO_USER else encode_as_user(user, command))
 
 
-def taken(driven: Driven, user: str, way: str) -> int:
+def fill_quota(driven: StateMachineHarness, user: str, way: str) -> int:
     """Return how many more commands of type ``way`` the user can apply before one is rejected."""
-    for count in range(2 * ROOM):
-        result = do(driven, user, WAYS[way](driven.seq))
+    for count in range(2 * CAPACITY):
+        result = do(driven, user, COMMAND_FACTORIES[way](driven.seq))
         if isinstance(result.results[0] if isinstance(result, BatchResult) else result, RejectedResult):
             return count
     raise AssertionError("there is no limit")
 
 
-def founded(machine: KvMachine) -> KvMachine:
+def restore_as_new_cluster(machine: KvMachine) -> KvMachine:
     restoring = KvMachine().create_restorer()
-    for chunk in convert_for_new_cluster(chunks_of(machine), 10**6):
+    for chunk in convert_for_new_cluster(export_chunks(machine), 10**6):
         restoring.feed(chunk)
     return restoring.finish()
 
 
-@pytest.mark.parametrize("past", [lambda machine: machine, restored, founded])
-@pytest.mark.parametrize("way", WAYS)
+@pytest.mark.parametrize("past", [lambda machine: machine, copy_via_snapshot, restore_as_new_cluster])
+@pytest.mark.parametrize("way", COMMAND_FACTORIES)
 def test_each_user_may_fill_only_half_of_remaining_table_capacity(
     way: str, past: Callable[[KvMachine], KvMachine]
 ) -> None:
-    driven = Driven()
-    assert taken(driven, "greedy", way) == pytest.approx(ROOM / 2, abs=1)
+    driven = StateMachineHarness()
+    assert fill_quota(driven, "greedy", way) == pytest.approx(CAPACITY / 2, abs=1)
     driven.machine = past(driven.machine)
-    assert taken(driven, "greedy", way) == 0
-    assert taken(driven, "second", way) == pytest.approx(ROOM / 4, abs=1)
-    assert taken(driven, "third", way) > 0
+    assert fill_quota(driven, "greedy", way) == 0
+    assert fill_quota(driven, "second", way) == pytest.approx(CAPACITY / 4, abs=1)
+    assert fill_quota(driven, "third", way) > 0
     driven.time_ms += idempotency_keys.RETENTION_MS
-    driven.do(encode_tick())
-    assert taken(driven, "greedy", way) == pytest.approx(ROOM / 2, abs=1), "all of it has expired"
+    driven.execute(encode_tick())
+    assert fill_quota(driven, "greedy", way) == pytest.approx(CAPACITY / 2, abs=1), "all of it has expired"
 
 
-@pytest.mark.parametrize("way", WAYS)
+@pytest.mark.parametrize("way", COMMAND_FACTORIES)
 def test_commands_without_user_may_fill_whole_table(way: str) -> None:
-    assert taken(Driven(), NO_USER, way) == pytest.approx(ROOM, abs=2)
+    assert fill_quota(StateMachineHarness(), NO_USER, way) == pytest.approx(CAPACITY, abs=2)
 
 
 def test_released_write_results_no_longer_count_toward_quota() -> None:
-    driven = Driven()
-    for seq in range(1, 2 * ROOM):
+    driven = StateMachineHarness()
+    for seq in range(1, 2 * CAPACITY):
         assert (
-            do(driven, "ada", encode_once(format_sequenced_key("0" * 32, seq, seq), b"print", COUNT)).value
+            do(
+                driven, "ada", encode_idempotent(format_sequenced_key("0" * 32, seq, seq), b"print", COUNT)
+            ).value
             == seq
         )
-    assert taken(driven, "bob", "writes of a client") == pytest.approx(ROOM / 2, abs=1)
+    assert fill_quota(driven, "bob", "writes of a client") == pytest.approx(CAPACITY / 2, abs=1)
 
 
 def test_lease_granted_without_user_is_not_charged_to_previous_user() -> None:
     """Otherwise, a replica that loaded a snapshot between the two commands would diverge."""
-    driven = Driven()
+    driven = StateMachineHarness()
     do(driven, "ada", encode_grant(1000))
-    driven.do(encode_grant(1000))
+    driven.execute(encode_grant(1000))
     shares = driven.machine.leases.count_by_user
     assert (shares["ada"], shares.total_usage) == (1, 2)
 
 
 def test_lease_is_charged_to_its_creator_until_removed() -> None:
-    driven = Driven()
+    driven = StateMachineHarness()
     lease = do(driven, "ada", encode_grant(1000)).lease
     do(driven, "ada", encode_put(b"k", b"", ttl_ms=1000))
     do(
@@ -136,25 +140,27 @@ def test_lease_is_charged_to_its_creator_until_removed() -> None:
     shares = driven.machine.leases.count_by_user
     assert (shares["ada"], shares.total_usage) == (2, 2)
     do(driven, "bob", encode_revoke(lease))
-    driven.do(encode_delete(b"k"))
+    driven.execute(encode_delete(b"k"))
     assert (shares.users(), shares.total_usage) == ([], 0)
 
 
 @pytest.mark.parametrize("key", ["payment", format_sequenced_key("0" * 32, 1, 1)])
 def test_idempotency_keys_are_scoped_per_user(key: str) -> None:
-    driven = Driven()
+    driven = StateMachineHarness()
     for _ in range(2):
-        assert do(driven, "ada", encode_once(key, b"print", COUNT)).value == 1
-        assert do(driven, "bob", encode_once(key, b"print", COUNT)).value == 2, "not her result"
-        assert do(driven, "eve", encode_once(key, b"other", COUNT)).value == 3, "not a reused key"
-        driven.machine = restored(driven.machine)
+        assert do(driven, "ada", encode_idempotent(key, b"print", COUNT)).value == 1
+        assert do(driven, "bob", encode_idempotent(key, b"print", COUNT)).value == 2, "not her result"
+        assert do(driven, "eve", encode_idempotent(key, b"other", COUNT)).value == 3, "not a reused key"
+        driven.machine = copy_via_snapshot(driven.machine)
     assert [driven.machine.has_stored_result(user, key) for user in ("ada", "joe")] == [True, False]
 
 
 def test_user_cannot_release_numbered_keys_of_another_user() -> None:
-    driven = Driven()
-    do(driven, "eve", encode_once(format_sequenced_key("0" * 32, 9, 9), b"print", COUNT))
-    assert do(driven, "ada", encode_once(format_sequenced_key("0" * 32, 1, 1), b"print", COUNT)).value == 2
+    driven = StateMachineHarness()
+    do(driven, "eve", encode_idempotent(format_sequenced_key("0" * 32, 9, 9), b"print", COUNT))
+    assert (
+        do(driven, "ada", encode_idempotent(format_sequenced_key("0" * 32, 1, 1), b"print", COUNT)).value == 2
+    )
 
 
 @pytest.mark.parametrize("key", ["payment", format_sequenced_key("0" * 32, 1, 1)])
@@ -162,16 +168,16 @@ def test_user_cannot_release_numbered_keys_of_another_user() -> None:
 def test_retry_is_deduplicated_after_authentication_is_enabled_or_disabled(
     key: str, users: tuple[str, str]
 ) -> None:
-    driven = Driven()
-    assert [do(driven, user, encode_once(key, b"print", COUNT)).value for user in users] == [1, 1]
+    driven = StateMachineHarness()
+    assert [do(driven, user, encode_idempotent(key, b"print", COUNT)).value for user in users] == [1, 1]
 
 
 def test_user_command_nested_in_another_command_is_malformed() -> None:
-    driven = Driven()
+    driven = StateMachineHarness()
     inner = encode_as_user("ada", COUNT)
     assert isinstance(do(driven, "bob", inner), MalformedResult)
-    assert isinstance(driven.do(encode_once("key", b"", inner)), MalformedResult)
-    assert isinstance(driven.do(encode_batch_of([inner])), MalformedResult)
+    assert isinstance(driven.execute(encode_idempotent("key", b"", inner)), MalformedResult)
+    assert isinstance(driven.execute(encode_batch_command([inner])), MalformedResult)
 
 
 @given(st.integers(2, 1000), st.integers(0, 5000))

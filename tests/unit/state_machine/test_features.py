@@ -25,8 +25,8 @@ from raftkv.state_machine.commands.etcd import EtcdPut, EtcdTxn
 from raftkv.state_machine.commands.features import COMMAND_LEVELS, STABLE_NAMES_BY_CLASS
 from raftkv.state_machine.commands.operations import Increment, Put, Txn
 from raftkv.state_machine.commands.steps import FenceGroup
-from tests.support.state_machine.driven import Driven
 from tests.support.state_machine.encoded import encode_level
+from tests.support.state_machine.harness import StateMachineHarness
 from tests.support.state_machine.next_release import NEXT_LEVEL, next_release
 
 # Each released level, with a checksum of its commands and their fields. Never change an entry.
@@ -51,12 +51,12 @@ NESTED = Txn([], [OLD], [Txn([], [OLD, NEW], [])])
     ids=lambda command: command.op,
 )
 def test_new_command_is_rejected_until_feature_level_is_raised(command: Command) -> None:
-    driven = Driven()
+    driven = StateMachineHarness()
     with next_release(Increment, EtcdPut, FenceGroup):
         with pytest.raises(UpgradeUnfinished, match=f"needs feature level {NEXT_LEVEL}") as raised:
             driven.machine.check_command_supported(encode(command))
         assert raised.value.outcome == Outcome.NOT_APPLIED
-        driven.do(encode_level(NEXT_LEVEL))
+        driven.execute(encode_level(NEXT_LEVEL))
         driven.machine.check_command_supported(encode(command))
 
 
@@ -64,13 +64,13 @@ def test_new_command_is_rejected_until_feature_level_is_raised(command: Command)
     "command", [encode(BatchCommand([Txn([], [OLD], [])])), encode_level(NEXT_LEVEL), b"?"]
 )
 def test_feature_check_accepts_commands_without_new_features_during_upgrade(command: bytes) -> None:
-    machine = Driven().machine
+    machine = StateMachineHarness().machine
     with next_release(Increment):
         machine.check_command_supported(command)
 
 
 def test_feature_check_skips_decoding_at_newest_level() -> None:
-    machine = Driven().machine
+    machine = StateMachineHarness().machine
     with patch("raftkv.state_machine.engine.machine.decode", side_effect=AssertionError):
         machine.check_command_supported(encode(OLD))
 

@@ -22,27 +22,27 @@ from raftkv.state_machine.idempotency import numbered_keys as idempotency_number
 from raftkv.state_machine.idempotency.numbered_keys import format_sequenced_key, parse_sequenced_key
 from raftkv.state_machine.store.row import Item
 from tests.support.scale import examples
-from tests.support.state_machine.driven import Driven, chunks_of, restored
 from tests.support.state_machine.encoded import (
     encode_as_user,
     encode_delete,
     encode_get,
+    encode_idempotent,
     encode_increment,
-    encode_once,
     encode_put,
     encode_txn,
 )
+from tests.support.state_machine.harness import StateMachineHarness, copy_via_snapshot, export_chunks
 
 COUNT = encode_txn([], [encode_increment(b"n", 1)], [])
-ONE = "0123456789abcdef" * 2
-OTHER = "f" * 32
+CLIENT = "0123456789abcdef" * 2
+OTHER_CLIENT = "f" * 32
 
 
-def once(driven: Driven, key: str, command: bytes = COUNT) -> Any:
-    return driven.do(encode_once(key, b"print", command))
+def apply_with_key(driven: StateMachineHarness, key: str, command: bytes = COUNT) -> Any:
+    return driven.execute(encode_idempotent(key, b"print", command))
 
 
-def counted(driven: Driven) -> int:
+def counter_value(driven: StateMachineHarness) -> int:
     item = driven.machine.store.get(b"n")
     return 0 if item is None else int(item.value)
 
@@ -55,104 +55,116 @@ def test_full_idempotency_table_rejects_new_keys_instead_of_evicting_old_keys(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(idempotency_keys, "MAX_BYTES", 5_000)
-    driven = Driven()
-    first = once(driven, "payment")
+    driven = StateMachineHarness()
+    first = apply_with_key(driven, "payment")
     results = []
     for number in range(100):
         driven.time_ms += 1_000
-        results.append(reason_of(once(driven, f"other {number}")))
+        results.append(reason_of(apply_with_key(driven, f"other {number}")))
     assert results[0] is None
     assert results[-1] is RejectionCode.TOO_MANY_IDEMPOTENCY_KEYS
     accepted = results.count(None)
     assert results == [None] * accepted + [RejectionCode.TOO_MANY_IDEMPOTENCY_KEYS] * (100 - accepted)
     driven.time_ms = idempotency_keys.RETENTION_MS - 1
-    assert once(driven, "payment") == first
-    assert counted(driven) == 1 + accepted, "what is rejected isn't done"
+    assert apply_with_key(driven, "payment") == first
+    assert counter_value(driven) == 1 + accepted, "what is rejected isn't done"
     driven.time_ms = idempotency_keys.RETENTION_MS
-    assert reason_of(once(driven, "late")) is None, "there is room again"
+    assert reason_of(apply_with_key(driven, "late")) is None, "there is room again"
 
 
 def test_retry_of_txn_with_large_result_returns_summary_without_reapplying() -> None:
-    driven = Driven()
-    driven.do(encode_put(b"big", b"v" * 5_000))
+    driven = StateMachineHarness()
+    driven.execute(encode_put(b"big", b"v" * 5_000))
     command = encode_txn([], [encode_increment(b"n", 1), encode_get(b"big")], [])
-    first = once(driven, "key", command)
-    driven.machine = restored(driven.machine)
-    again = once(driven, "key", command)
+    first = apply_with_key(driven, "key", command)
+    driven.machine = copy_via_snapshot(driven.machine)
+    again = apply_with_key(driven, "key", command)
     assert len(first.results) == 2
     assert again == TxnResult(True, None, first.revision)
-    assert counted(driven) == 1
-    assert sum(map(len, chunks_of(driven.machine))) < 3 * 5_000, "the value is there once, and in the history"
+    assert counter_value(driven) == 1
+    assert sum(map(len, export_chunks(driven.machine))) < 3 * 5_000, (
+        "the value is there once, and in the history"
+    )
 
 
 def test_numbered_keys_deduplicate_until_client_watermark_releases_them() -> None:
-    driven = Driven()
-    first = once(driven, format_sequenced_key(ONE, 1, 1))
-    assert once(driven, format_sequenced_key(ONE, 1, 1)) == first
-    assert reason_of(once(driven, format_sequenced_key(ONE, 2, 1))) is None  # both are in flight
-    assert once(driven, format_sequenced_key(ONE, 1, 1)) == first
-    driven.machine = restored(driven.machine)
-    assert reason_of(once(driven, format_sequenced_key(ONE, 3, 3))) is None
+    driven = StateMachineHarness()
+    first = apply_with_key(driven, format_sequenced_key(CLIENT, 1, 1))
+    assert apply_with_key(driven, format_sequenced_key(CLIENT, 1, 1)) == first
+    assert reason_of(apply_with_key(driven, format_sequenced_key(CLIENT, 2, 1))) is None  # both are in flight
+    assert apply_with_key(driven, format_sequenced_key(CLIENT, 1, 1)) == first
+    driven.machine = copy_via_snapshot(driven.machine)
+    assert reason_of(apply_with_key(driven, format_sequenced_key(CLIENT, 3, 3))) is None
     assert [len(row.results) for row in driven.machine.client_sessions.export_sessions()] == [1]
     for late in (1, 2):  # a delayed duplicate, or a write that the client has abandoned
         assert (
-            reason_of(once(driven, format_sequenced_key(ONE, late, 1)))
+            reason_of(apply_with_key(driven, format_sequenced_key(CLIENT, late, 1)))
             is RejectionCode.IDEMPOTENCY_KEY_RELEASED
         )
-    assert counted(driven) == 3
+    assert counter_value(driven) == 3
 
 
 def test_late_write_below_client_watermark_is_rejected_as_released() -> None:
-    driven = Driven()
-    once(driven, format_sequenced_key(ONE, 6, 6))
-    assert reason_of(once(driven, format_sequenced_key(ONE, 5, 5))) is RejectionCode.IDEMPOTENCY_KEY_RELEASED
-    assert counted(driven) == 1
+    driven = StateMachineHarness()
+    apply_with_key(driven, format_sequenced_key(CLIENT, 6, 6))
+    assert (
+        reason_of(apply_with_key(driven, format_sequenced_key(CLIENT, 5, 5)))
+        is RejectionCode.IDEMPOTENCY_KEY_RELEASED
+    )
+    assert counter_value(driven) == 1
 
 
 def test_plain_and_numbered_idempotency_keys_have_separate_limits(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(idempotency_keys, "MAX_BYTES", 1)
     monkeypatch.setattr(idempotency_numbers, "MAX_CLIENTS", 1)
-    driven = Driven()
-    assert reason_of(once(driven, "a user's")) is None
-    assert reason_of(once(driven, "another user's")) is RejectionCode.TOO_MANY_IDEMPOTENCY_KEYS
+    driven = StateMachineHarness()
+    assert reason_of(apply_with_key(driven, "a user's")) is None
+    assert reason_of(apply_with_key(driven, "another user's")) is RejectionCode.TOO_MANY_IDEMPOTENCY_KEYS
     for number in range(1, 1_000):  # one client can write any number of times
-        assert reason_of(once(driven, format_sequenced_key(ONE, number, number))) is None
-    assert reason_of(once(driven, format_sequenced_key(OTHER, 1, 1))) is RejectionCode.TOO_MANY_CLIENTS
+        assert reason_of(apply_with_key(driven, format_sequenced_key(CLIENT, number, number))) is None
+    assert (
+        reason_of(apply_with_key(driven, format_sequenced_key(OTHER_CLIENT, 1, 1)))
+        is RejectionCode.TOO_MANY_CLIENTS
+    )
     driven.time_ms = idempotency_numbers.RETENTION_MS  # the first client's session expires
-    assert reason_of(once(driven, format_sequenced_key(OTHER, 1, 1))) is None
+    assert reason_of(apply_with_key(driven, format_sequenced_key(OTHER_CLIENT, 1, 1))) is None
 
 
 def test_numbered_writes_are_rejected_at_byte_limit_until_results_are_released(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(idempotency_numbers, "MAX_BYTES", 2_000)
-    driven = Driven()
-    results = [reason_of(once(driven, format_sequenced_key(ONE, number, 1))) for number in range(1, 50)]
+    driven = StateMachineHarness()
+    results = [
+        reason_of(apply_with_key(driven, format_sequenced_key(CLIENT, number, 1))) for number in range(1, 50)
+    ]
     assert results[0] is None
     assert results[-1] is RejectionCode.TOO_MANY_CLIENTS
-    assert reason_of(once(driven, format_sequenced_key(ONE, 50, 50))) is None, "it has released them"
+    assert reason_of(apply_with_key(driven, format_sequenced_key(CLIENT, 50, 50))) is None, (
+        "it has released them"
+    )
 
 
 @pytest.mark.parametrize(
     "key",
     [
         "client:",
-        f"client:{ONE}:1",
-        f"client:{ONE[1:]}:1:1",
-        f"client:{ONE.upper()}:1:1",
-        f"client:{ONE}:0:0",
-        f"client:{ONE}:1:2",
-        f"client:{ONE}:x:1",
-        f"client:{ONE}:{10**15}:{10**15}",
-        f"client:{ONE}:{idempotency_numbers.MAX_SEQ_WINDOW + 1}:1",
+        f"client:{CLIENT}:1",
+        f"client:{CLIENT[1:]}:1:1",
+        f"client:{CLIENT.upper()}:1:1",
+        f"client:{CLIENT}:0:0",
+        f"client:{CLIENT}:1:2",
+        f"client:{CLIENT}:x:1",
+        f"client:{CLIENT}:{10**15}:{10**15}",
+        f"client:{CLIENT}:{idempotency_numbers.MAX_SEQ_WINDOW + 1}:1",
     ],
 )
 def test_invalid_numbered_key_is_treated_as_plain_idempotency_key(key: str) -> None:
     assert parse_sequenced_key(key) is None
-    driven = Driven()
-    once(driven, key)
-    once(driven, key)
-    assert counted(driven) == 1
+    driven = StateMachineHarness()
+    apply_with_key(driven, key)
+    apply_with_key(driven, key)
+    assert counter_value(driven) == 1
     assert len(driven.machine.idempotency_keys) == 1
 
 
@@ -177,14 +189,16 @@ def test_oversized_result_is_summarized_without_being_serialized_first(
 
 
 def numbered_write(user: str, client: str, seq: int, behind: int, command: bytes) -> bytes:
-    encoded = encode_once(format_sequenced_key(client, seq, max(1, seq - behind)), command[-4:], command)
+    encoded = encode_idempotent(
+        format_sequenced_key(client, seq, max(1, seq - behind)), command[-4:], command
+    )
     return encode_as_user(user, encoded) if user else encoded
 
 
 NUMBERED_WRITES = st.builds(
     numbered_write,
     st.sampled_from(["", "", "", "ada"]),
-    st.sampled_from([ONE, ONE, ONE, OTHER]),
+    st.sampled_from([CLIENT, CLIENT, CLIENT, OTHER_CLIENT]),
     st.integers(1, 8),
     st.sampled_from([8, 8, 2, 0]),
     st.sampled_from([encode_put(b"a", b"1"), encode_put(b"b", b"2"), encode_delete(b"a"), COUNT]),
@@ -196,17 +210,17 @@ NUMBERED_WRITES = st.builds(
 def test_numbered_writes_have_same_effect_in_bulk_as_individually(
     commands: list[bytes], is_small: bool
 ) -> None:
-    together = Driven()
-    apart = Driven()
+    together = StateMachineHarness()
+    apart = StateMachineHarness()
     with pytest.MonkeyPatch.context() as patch:
         if is_small:
             patch.setattr(idempotency_numbers, "MAX_BYTES", 1_500)
-        bulk_results = together.do_all(commands)
+        bulk_results = together.execute_batch(commands)
         with pytest.MonkeyPatch.context() as other_patch:
             other_patch.setattr(
                 "raftkv.state_machine.engine.machine.bulk_execute_sequenced_writes", lambda *_: []
             )
-            assert bulk_results == [apart.do(command) for command in commands]
+            assert bulk_results == [apart.execute(command) for command in commands]
     bulk = together.machine
     single = apart.machine
     assert bulk.client_sessions.export_sessions() == single.client_sessions.export_sessions()
@@ -219,17 +233,19 @@ def test_numbered_writes_have_same_effect_in_bulk_as_individually(
 def test_consecutive_new_writes_of_known_client_are_committed_in_bulk(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    driven = Driven()
+    driven = StateMachineHarness()
     changes = list[Any]()
     monkeypatch.setattr(driven.machine.store, "on_changes", changes.append)
-    driven.do_all([numbered_write("ada", ONE, seq, 9, encode_put(b"k", b"v")) for seq in (1, 2, 3, 4, 3, 5)])
+    driven.execute_batch(
+        [numbered_write("ada", CLIENT, seq, 9, encode_put(b"k", b"v")) for seq in (1, 2, 3, 4, 3, 5)]
+    )
     assert list(map(len, changes)) == [1, 3, 1]
 
 
 def test_watermark_raised_earlier_in_same_entry_rejects_lower_numbered_write() -> None:
-    driven = Driven()
+    driven = StateMachineHarness()
     put = encode_put(b"k", b"v")
     numbers = [(1, 0), (2, 1), (4, 0), (3, 2)]
-    outcomes = driven.do_all([numbered_write("", ONE, seq, behind, put) for seq, behind in numbers])
+    outcomes = driven.execute_batch([numbered_write("", CLIENT, seq, behind, put) for seq, behind in numbers])
     assert list(map(reason_of, outcomes)) == [None, None, None, RejectionCode.IDEMPOTENCY_KEY_RELEASED]
     assert [list(dict(row.results)) for row in driven.machine.client_sessions.export_sessions()] == [[4]]

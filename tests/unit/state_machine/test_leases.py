@@ -17,7 +17,7 @@ from raftkv.state_machine.store.lease import (
 
 FIRST_SHARDED = 256
 SHARD_OF = {MIN_ID: NO_SHARD, -1: NO_SHARD, 1: NO_SHARD, 256: 0, 257: 1, 513: 1, 769: 1, MAX_ID: 255}
-OWN = {1, 257, 769}  # implicit leases, each created for one key's TTL
+IMPLICIT_IDS = {1, 257, 769}  # implicit leases, each created for one key's TTL
 _STEPS = [*["grant", "resume"] * 2, "renew", "remove", "remove own", "hold", "restart", "restore", "wait"]
 
 
@@ -29,13 +29,13 @@ def _restarted(rows: dict[int, Lease]) -> LeaseTable:
     return restarted
 
 
-def _held(lease: int, ttl_ms: int) -> Lease:
+def _paused_lease(lease: int, ttl_ms: int) -> Lease:
     """Return a paused lease with its full TTL remaining."""
     expires_ms = PAUSED_UNSHARDED_EXPIRY_MS if SHARD_OF[lease] == NO_SHARD else PAUSE_OFFSET_MS + ttl_ms
-    return Lease(ttl_ms, expires_ms, lease in OWN)
+    return Lease(ttl_ms, expires_ms, lease in IMPLICIT_IDS)
 
 
-def _later(row: Lease, by_ms: int) -> Lease:
+def _shift_expiry(row: Lease, by_ms: int) -> Lease:
     expires_ms = (
         PAUSE_OFFSET_MS + row.ttl_ms if row.expires_at_ms == PAUSED_UNSHARDED_EXPIRY_MS else row.expires_at_ms
     )
@@ -59,11 +59,11 @@ def test_lease_expiry_matches_model_across_pause_resume_and_restart(
         shard = SHARD_OF[lease]
         of_shard = {each: row for each, row in expected.items() if SHARD_OF[each] == shard}
         if step == "grant" and shard in paused:  # imported from another group
-            leases.add(lease, _held(lease, ttl_ms))
-            expected[lease] = _held(lease, ttl_ms)
+            leases.add(lease, _paused_lease(lease, ttl_ms))
+            expected[lease] = _paused_lease(lease, ttl_ms)
         elif step == "grant" and lease not in expected:
-            leases.grant(ttl_ms, now_ms, is_implicit=lease in OWN, lease_id=lease)
-            expected[lease] = Lease(ttl_ms, now_ms + ttl_ms, lease in OWN)
+            leases.grant(ttl_ms, now_ms, is_implicit=lease in IMPLICIT_IDS, lease_id=lease)
+            expected[lease] = Lease(ttl_ms, now_ms + ttl_ms, lease in IMPLICIT_IDS)
         elif step == "renew" and shard not in paused and leases.keep_alive(lease, now_ms):
             expected[lease] = expected[lease]._replace(expires_at_ms=now_ms + expected[lease].ttl_ms)
         elif step == "remove":
@@ -75,19 +75,23 @@ def test_lease_expiry_matches_model_across_pause_resume_and_restart(
         elif step == "hold" and shard != NO_SHARD:
             leases.pause_shard(shard, now_ms)
             if shard not in paused:
-                expected |= {each: _later(row, PAUSE_OFFSET_MS - now_ms) for each, row in of_shard.items()}
+                expected |= {
+                    each: _shift_expiry(row, PAUSE_OFFSET_MS - now_ms) for each, row in of_shard.items()
+                }
             paused.add(shard)
         elif step == "resume":
             leases.resume_shard(shard, now_ms)
             if shard in paused:
-                expected |= {each: _later(row, now_ms - PAUSE_OFFSET_MS) for each, row in of_shard.items()}
+                expected |= {
+                    each: _shift_expiry(row, now_ms - PAUSE_OFFSET_MS) for each, row in of_shard.items()
+                }
             paused.discard(shard)
         elif step == "restart":
             leases = _restarted(dict(leases.iter_snapshot()))
         elif step == "restore":
             leases.reset_and_pause_all()
             paused |= {SHARD_OF[each] for each in expected}
-            expected = {each: _held(each, row.ttl_ms) for each, row in expected.items()}
+            expected = {each: _paused_lease(each, row.ttl_ms) for each, row in expected.items()}
         assert list(leases.iter_snapshot()) == sorted(expected.items())
         assert leases.get(lease) == expected.get(lease)
         assert leases.list_ids_without_keys(1, {}) == sorted(each for each in expected if SHARD_OF[each] == 1)

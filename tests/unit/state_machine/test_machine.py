@@ -15,12 +15,12 @@ from raftkv.state_machine.commands.cost import DEFAULT_WORK_LIMIT
 from raftkv.state_machine.commands.interface import ApplyResult
 from raftkv.state_machine.commands.results import MalformedResult, PutResult
 from raftkv.state_machine.engine.machine import KvMachine
-from tests.support.state_machine.dump import seen
+from tests.support.state_machine.dump import get_visible_state
 from tests.support.state_machine.encoded import encode_put, encode_step
-from tests.support.state_machine.strategies import COMMANDS, SCALARS, VALUES, unless_newer
+from tests.support.state_machine.strategies import COMMANDS, SCALARS, VALUES, discard_unsupported_level
 
 
-def started() -> KvMachine:
+def machine_with_key() -> KvMachine:
     """A machine with ``b"k"`` at revision 1, put by the first batch of ``n1``."""
     machine = KvMachine()
     assert apply(machine, 1, encode_put(b"k", b"first")) == [PutResult(1, 1)]
@@ -38,15 +38,15 @@ def check_agreement(data: bytes) -> None:
 
     If ``data`` is not a batch, it must change nothing.
     """
-    first = started()
-    second = started()
-    before = seen(first)
-    with unless_newer():
+    first = machine_with_key()
+    second = machine_with_key()
+    before = get_visible_state(first)
+    with discard_unsupported_level():
         result = first.apply(1, data)
     assert result == second.apply(2, data)
-    assert seen(first) == seen(second)
+    assert get_visible_state(first) == get_visible_state(second)
     if result is None:
-        assert seen(first) == before
+        assert get_visible_state(first) == before
     assert apply(first, 99, encode_put(b"z", b"")) == apply(second, 99, encode_put(b"z", b""))
 
 
@@ -82,13 +82,13 @@ def test_random_commands_are_applied_deterministically_without_raising(
 
 @given(st.lists(COMMANDS, min_size=1, max_size=4))
 def test_malformed_command_uses_no_revision_and_next_command_in_batch_succeeds(commands: list[Any]) -> None:
-    machine = started()
+    machine = machine_with_key()
     for command in commands:
         seq = machine.store.revision + 1
-        before = seen(machine)
+        before = get_visible_state(machine)
         batch = BatchId("n2", seq, seq, 1)
         data = machine.encode_batch(batch, [msgpack.packb(command), encode_put(b"s", b"")])
-        with unless_newer():
+        with discard_unsupported_level():
             applied = machine.apply(0, data)
         assert applied is not None
         assert applied.results is not None
@@ -153,23 +153,23 @@ BROKEN: list[Any] = [
 
 @pytest.mark.parametrize("command", BROKEN, ids=repr)
 def test_malformed_command_returns_malformed_result_and_changes_nothing(command: Any) -> None:
-    machine = started()
-    before = seen(machine)
+    machine = machine_with_key()
+    before = get_visible_state(machine)
     (result,) = apply(machine, 2, msgpack.packb(command))
     assert isinstance(result, MalformedResult)
-    assert seen(machine) == before
+    assert get_visible_state(machine) == before
 
 
 @pytest.mark.parametrize("command", BROKEN, ids=repr)
 def test_malformed_command_returns_malformed_result_in_sharded_store(command: Any) -> None:
-    machine = started()
+    machine = machine_with_key()
     begin = encode_step("home", steps.BeginSharding, "g1", [])
     *_, result = apply(machine, 2, begin, msgpack.packb(command))
     assert isinstance(result, MalformedResult)
 
 
 def test_condition_with_negative_or_huge_revision_is_not_met() -> None:
-    machine = started()
+    machine = machine_with_key()
     for i, revision in enumerate((-(2**63), -1, 2**63, 2**64 - 1)):
         (not_met,) = apply(machine, 2 + i, msgpack.packb([2, b"k", [2, [revision]]]))
         assert not_met.mod_revision == 1
@@ -184,14 +184,14 @@ BEFORE_COMMANDS = encode_batch(BatchId("n1", 1, 2, 1), [])[:-1]
 
 def test_put_with_trailing_optional_fields_omitted_is_applied() -> None:
     """So a later release can add a field with a default, and still read the logs of this one."""
-    assert apply(started(), 2, msgpack.packb([1, b"k", b"v"])) == [PutResult(2, 2)]
+    assert apply(machine_with_key(), 2, msgpack.packb([1, b"k", b"v"])) == [PutResult(2, 2)]
 
 
 @pytest.mark.parametrize("txn", [b"\x94\x09", b"\x94\x04"], ids=["own", "etcd"])
 def test_deeply_nested_transaction_is_rejected_as_malformed(txn: bytes) -> None:
     for depth in (40, 500, 5_000, 100_000):
         nested = (txn + b"\x90\x90\x91") * depth + txn + b"\x90\x90\x90"
-        (result,) = apply(started(), 2, nested if txn == b"\x94\x09" else b"\x92\x12" + nested)
+        (result,) = apply(machine_with_key(), 2, nested if txn == b"\x94\x09" else b"\x92\x12" + nested)
         assert isinstance(result, MalformedResult)
         assert "nested" in result.reason
 
@@ -211,7 +211,7 @@ def test_msgpack_with_huge_declared_length_is_applied_without_raising() -> None:
 
 
 def test_duplicate_batch_returns_its_id_without_being_reapplied() -> None:
-    machine = started()
+    machine = machine_with_key()
     data = machine.encode_batch(BatchId("n1", 1, 2, 1), [encode_put(b"k", b"second")])
     assert machine.apply(0, data) == ApplyResult(BatchId("n1", 1, 2, 1), [PutResult(2, 2)])
     assert machine.apply(5, data) == ApplyResult(BatchId("n1", 1, 2, 1), None)

@@ -28,28 +28,28 @@ from raftkv.state_machine.store.lease import MAX_CLIENT_CHOSEN_ID, MAX_ID
 from raftkv.state_machine.store.range_reader import RangeReader
 from raftkv.state_machine.store.row import unpack_item
 from tests.support.scale import scaled
-from tests.support.state_machine.driven import Driven, chunks_of, restored
 from tests.support.state_machine.encoded import (
-    encode_batch_of,
+    encode_batch_command,
     encode_compact,
     encode_delete,
     encode_delete_range,
     encode_get,
     encode_grant,
+    encode_idempotent,
     encode_increment,
     encode_keep_alive,
     encode_level,
-    encode_once,
     encode_put,
     encode_revoke,
     encode_txn,
 )
-from tests.support.state_machine.model import Model
+from tests.support.state_machine.harness import StateMachineHarness, copy_via_snapshot, export_chunks
+from tests.support.state_machine.model import StoreModel
 
 KEYS = [b"a", b"a/1", b"a/2", b"b", b"c/x", b"c/y"]
 
 
-def draw(random: Random, driven: Driven, model: Model) -> None:  # noqa: PLR0915 - a case a command
+def apply_random_command(random: Random, driven: StateMachineHarness, model: StoreModel) -> None:  # noqa: PLR0915 - a case a command
     """Apply one random command to both the machine and the model."""
     key = random.choice(KEYS)
     now = model.revision + 1
@@ -57,70 +57,70 @@ def draw(random: Random, driven: Driven, model: Model) -> None:  # noqa: PLR0915
         case 0 | 1:
             value = random.randbytes(3)
             content_type = random.choice([None, "text/plain"])
-            driven.do(encode_put(key, value, content_type))
-            model.step({key: model.put(model.now, key, value, content_type, 0)})
+            driven.execute(encode_put(key, value, content_type))
+            model.apply_changes({key: model.build_row(model.rows, key, value, content_type, 0)})
         case 2:
-            driven.do(encode_delete(key))
-            model.step({key: None} if key in model.now else {})
+            driven.execute(encode_delete(key))
+            model.apply_changes({key: None} if key in model.rows else {})
         case 3:
-            keys = [each for each in model.now if b"a" <= each < b"b"]
-            assert driven.do(encode_delete_range(b"a", b"b")).deleted == len(keys)
-            model.step(dict.fromkeys(keys))
+            keys = [each for each in model.rows if b"a" <= each < b"b"]
+            assert driven.execute(encode_delete_range(b"a", b"b")).deleted == len(keys)
+            model.apply_changes(dict.fromkeys(keys))
         case 4:
             ttl_ms = random.choice([200, 1000])
-            granted = driven.do(encode_grant(ttl_ms))
+            granted = driven.execute(encode_grant(ttl_ms))
             assert granted.lease == model.next_lease
             model.leases[model.next_lease] = (ttl_ms, driven.time_ms + ttl_ms, False)
             model.next_lease += 1
         case 5:
             lease = random.choice(list(model.leases) or [99])
-            result = driven.do(encode_put(key, b"leased", lease=lease))
+            result = driven.execute(encode_put(key, b"leased", lease=lease))
             assert isinstance(result, PutResult) == (lease in model.leases)
             if lease in model.leases:
-                model.step({key: model.put(model.now, key, b"leased", None, lease)})
+                model.apply_changes({key: model.build_row(model.rows, key, b"leased", None, lease)})
         case 6:
-            result = driven.do(encode_put(key, b"mortal", ttl_ms=300))
+            result = driven.execute(encode_put(key, b"mortal", ttl_ms=300))
             assert result.lease == model.next_lease
             model.leases[model.next_lease] = (300, driven.time_ms + 300, True)
             model.next_lease += 1
-            model.step({key: model.put(model.now, key, b"mortal", None, result.lease)})
+            model.apply_changes({key: model.build_row(model.rows, key, b"mortal", None, result.lease)})
         case 7:
             other = random.choice(KEYS)
             commands = [encode_put(key, b"one"), encode_delete(other), encode_put(key, b"two")]
-            driven.do(encode_txn([], commands, []))
-            first = model.put(model.now, key, b"one", None, 0)
-            held = {**model.now, key: first}
+            driven.execute(encode_txn([], commands, []))
+            first = model.build_row(model.rows, key, b"one", None, 0)
+            held = {**model.rows, key: first}
             gone = held.pop(other, None)
-            last = model.put(held, key, b"two", None, 0)
+            last = model.build_row(held, key, b"two", None, 0)
             changes: dict[bytes, Any] = {key: last}
             if gone is not None and other != key:
                 changes[other] = None
-            model.step(changes)
+            model.apply_changes(changes)
         case 8:
             name = f"payment{random.randrange(20)}"
-            driven.do(encode_once(name, b"print", encode_increment(b"n", 2)))
+            driven.execute(encode_idempotent(name, b"print", encode_increment(b"n", 2)))
             if name not in model.idempotency_keys:
                 model.idempotency_keys.add(name)
                 counted = b"%d" % (2 * len(model.idempotency_keys))
-                model.step({b"n": model.put(model.now, b"n", counted, None, 0)})
+                model.apply_changes({b"n": model.build_row(model.rows, b"n", counted, None, 0)})
         case _:
             lease = random.choice(list(model.leases) or [99])
             if random.random() < 0.5:
-                driven.do(encode_keep_alive(lease))
+                driven.execute(encode_keep_alive(lease))
                 if lease in model.leases:
                     ttl_ms, _, is_implicit = model.leases[lease]
                     model.leases[lease] = (ttl_ms, driven.time_ms + ttl_ms, is_implicit)
             else:
-                driven.do(encode_revoke(lease))
+                driven.execute(encode_revoke(lease))
                 if model.leases.pop(lease, None):
-                    model.step({each: None for each, row in model.now.items() if row[5] == lease})
+                    model.apply_changes({each: None for each, row in model.rows.items() if row[5] == lease})
     assert now in {model.revision, model.revision + 1}
 
 
-def compare(machine: KvMachine, model: Model, random: Random) -> None:
+def compare(machine: KvMachine, model: StoreModel, random: Random) -> None:
     store = machine.store
     assert store.revision == model.revision
-    assert {key: _row(item) for key, item in store.read_page(b"", None, 100).items} == model.now
+    assert {key: _row(item) for key, item in store.read_page(b"", None, 100).items} == model.rows
     assert {lease: row[:3] for lease, row in machine.leases.iter_snapshot()} == model.leases
     assert store.history is not None
     oldest = store.history.compacted_revision
@@ -129,21 +129,21 @@ def compare(machine: KvMachine, model: Model, random: Random) -> None:
         (revision, key, old and _row(unpack_item(old)), new and _row(unpack_item(new)))
         for revision, key, old, new in store.history.changes_since(after)
     ]
-    assert sorted(changes, key=lambda change: change[:2]) == model.events(after)
+    assert sorted(changes, key=lambda change: change[:2]) == model.list_events(after)
     everything = RangeReader(store, after, b"", None)
     part = RangeReader(store, after, b"a", b"b")
     assert everything.catch_up()
     assert part.catch_up()
     past = {key: _row(item) for key, item in everything.read_page(100).items}
-    assert past == model.past[after]
+    assert past == model.history[after]
     backwards = part.read_page(100, reverse=True).items
     assert [key for key, _ in backwards] == sorted((k for k in past if b"a" <= k < b"b"), reverse=True)
     for key in KEYS:
         item = store.get_at_revision(key, after)
-        assert (item and _row(item)) == model.past[after].get(key)
+        assert (item and _row(item)) == model.history[after].get(key)
 
 
-def derived(machine: KvMachine) -> Any:
+def derived_state(machine: KvMachine) -> Any:
     """Return the state that a restore rebuilds instead of reading it from the snapshot."""
     store = machine.store
     history = machine.store.history
@@ -181,21 +181,21 @@ def test_machine_matches_model_under_random_commands_and_snapshot_restores(
     random = Random(seed)
     monkeypatch.setattr(history, "BLOCK_BYTES", random.choice([1, 400, 256 << 10]))
     monkeypatch.setattr(history, "MAX_CHANGES", random.choice([10, 100_000]))
-    driven = Driven()
-    model = Model()
+    driven = StateMachineHarness()
+    model = StoreModel()
     driven.machine.store.history.compact(0)  # type: ignore[union-attr]
     for _ in range(300):
         driven.time_ms += random.choice([0, 1, 50])
-        model.pass_time(driven.time_ms)
-        draw(random, driven, model)
+        model.expire_leases(driven.time_ms)
+        apply_random_command(random, driven, model)
         if random.random() < 0.05:
-            driven.do(encode_compact(random.randint(0, model.revision)))
+            driven.execute(encode_compact(random.randint(0, model.revision)))
         if random.random() < 0.2:
             compare(driven.machine, model, random)
         if random.random() < 0.1:
-            copy = restored(driven.machine)
-            assert chunks_of(copy) == chunks_of(driven.machine)
-            assert derived(copy) == derived(driven.machine)
+            copy = copy_via_snapshot(driven.machine)
+            assert export_chunks(copy) == export_chunks(driven.machine)
+            assert derived_state(copy) == derived_state(driven.machine)
             assert copy.store.history.checksum_checkpoint in {
                 None,
                 driven.machine.store.history.checksum_checkpoint,
@@ -205,51 +205,59 @@ def test_machine_matches_model_under_random_commands_and_snapshot_restores(
     replayed = KvMachine()
     for time_ms, data in driven.log:
         replayed.apply(time_ms, data)
-    assert chunks_of(replayed) == chunks_of(driven.machine)
+    assert export_chunks(replayed) == export_chunks(driven.machine)
     assert replayed.checksum == driven.machine.checksum
 
 
 def test_unsupported_feature_level_raises_fatal_node_error() -> None:
-    driven = Driven()
+    driven = StateMachineHarness()
     with pytest.raises(FatalNodeError, match="features of a newer release") as raised:
-        driven.do(encode_level(FEATURE_LEVEL + 1))
+        driven.execute(encode_level(FEATURE_LEVEL + 1))
     assert raised.value.exit_code == 78
     assert driven.machine.feature_level == FEATURE_LEVEL
 
 
 def test_generated_lease_ids_continue_after_highest_client_chosen_id() -> None:
-    driven = Driven()
-    assert [driven.do(encode_grant(500, lease)).lease for lease in (0, 10, 5, 0, 0)] == [1, 10, 5, 11, 12]
+    driven = StateMachineHarness()
+    assert [driven.execute(encode_grant(500, lease)).lease for lease in (0, 10, 5, 0, 0)] == [
+        1,
+        10,
+        5,
+        11,
+        12,
+    ]
 
 
 def test_client_chosen_lease_id_is_capped_to_leave_range_for_generated_ids() -> None:
-    driven = Driven()
-    assert isinstance(driven.do(encode_grant(500, MAX_CLIENT_CHOSEN_ID + 1)), MalformedResult)
-    assert driven.do(encode_grant(500, MAX_CLIENT_CHOSEN_ID)).lease == MAX_CLIENT_CHOSEN_ID
-    assert driven.do(encode_grant(500)).lease == MAX_CLIENT_CHOSEN_ID + 1
+    driven = StateMachineHarness()
+    assert isinstance(driven.execute(encode_grant(500, MAX_CLIENT_CHOSEN_ID + 1)), MalformedResult)
+    assert driven.execute(encode_grant(500, MAX_CLIENT_CHOSEN_ID)).lease == MAX_CLIENT_CHOSEN_ID
+    assert driven.execute(encode_grant(500)).lease == MAX_CLIENT_CHOSEN_ID + 1
     assert MAX_ID - MAX_CLIENT_CHOSEN_ID > 1 << 51
 
 
 def test_idempotency_key_replays_result_and_rejects_reuse_until_it_expires() -> None:
-    driven = Driven()
-    command = encode_batch_of([encode_increment(b"n", 2), encode_put(b"k", b"v")])
-    first = driven.do(encode_once("payment", b"print", command))
-    driven.machine = restored(driven.machine)
-    assert driven.do(encode_once("payment", b"print", command)) == first
-    other = driven.do(encode_once("payment", b"other", command))
+    driven = StateMachineHarness()
+    command = encode_batch_command([encode_increment(b"n", 2), encode_put(b"k", b"v")])
+    first = driven.execute(encode_idempotent("payment", b"print", command))
+    driven.machine = copy_via_snapshot(driven.machine)
+    assert driven.execute(encode_idempotent("payment", b"print", command)) == first
+    other = driven.execute(encode_idempotent("payment", b"other", command))
     assert isinstance(other, RejectedResult)
     assert other.reason is RejectionCode.IDEMPOTENCY_KEY_REUSED
     driven.time_ms += 3_600_000
-    assert driven.do(encode_once("payment", b"other", command)).results[0] == IncrementResult(4, 3, 2)
+    assert driven.execute(encode_idempotent("payment", b"other", command)).results[0] == IncrementResult(
+        4, 3, 2
+    )
 
 
 def test_results_keep_value_and_type_through_pack_and_unpack() -> None:
-    driven = Driven()
-    driven.do(encode_put(b"k", b"v", "text/plain"))
+    driven = StateMachineHarness()
+    driven.execute(encode_put(b"k", b"v", "text/plain"))
     nested = encode_txn(
         [], [encode_get(b"k"), encode_get(b"none"), encode_txn([], [encode_delete(b"k")], [])], []
     )
-    result = driven.do(nested)
+    result = driven.execute(nested)
     assert result.results[2].results == (DeleteResult(1, 2),)
     for original in (result, RejectedResult(RejectionCode.COMPACTED, "gone", 7), LeaseResult(1, 2, 3)):
         assert unpack_result(pack_result(original)) == original
@@ -257,14 +265,14 @@ def test_results_keep_value_and_type_through_pack_and_unpack() -> None:
 
 
 def test_read_of_compacted_revision_and_compaction_of_future_revision_fail() -> None:
-    driven = Driven()
+    driven = StateMachineHarness()
     for number in range(5):
-        driven.do(encode_put(b"k", b"%d" % number))
-    assert driven.do(encode_compact(3)) == CompactResult(3, 5)
+        driven.execute(encode_put(b"k", b"%d" % number))
+    assert driven.execute(encode_compact(3)) == CompactResult(3, 5)
     store = driven.machine.store
     item = store.get_at_revision(b"k", 3)
     assert item is not None
     assert item.value == b"2"
     with pytest.raises(CompactedError, match="before 3"):
         store.get_at_revision(b"k", 2)
-    assert driven.do(encode_compact(9)).reason is RejectionCode.FUTURE_REVISION
+    assert driven.execute(encode_compact(9)).reason is RejectionCode.FUTURE_REVISION

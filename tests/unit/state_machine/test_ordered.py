@@ -18,7 +18,7 @@ from tests.support.scale import examples
 KEYS = st.binary(max_size=2).map(lambda key: bytes(byte % 8 for byte in key))
 
 
-class AgainstADict(RuleBasedStateMachine):
+class OrderedRowsAgainstDict(RuleBasedStateMachine):
     def __init__(self) -> None:
         super().__init__()
         self.rows = OrderedRows(max_bucket_keys=8)
@@ -74,8 +74,8 @@ class AgainstADict(RuleBasedStateMachine):
         assert all(sizes) or len(sizes) == 1
 
 
-AgainstADict.TestCase.settings = examples(60, stateful_step_count=40)
-TestOrderedRows = AgainstADict.TestCase
+OrderedRowsAgainstDict.TestCase.settings = examples(60, stateful_step_count=40)
+TestOrderedRows = OrderedRowsAgainstDict.TestCase
 
 
 def sizes_of(rows: OrderedRows) -> list[int]:

@@ -9,23 +9,25 @@ from raftkv.state_machine.commands.features import FEATURE_LEVEL
 from raftkv.state_machine.commands.results import PutResult
 from raftkv.state_machine.engine.restore import choose_unused_revision, convert_for_new_cluster
 from raftkv.state_machine.store.row import MAX_REVISION
-from tests.support.state_machine.dump import seen
+from tests.support.state_machine.dump import get_visible_state
 from tests.support.state_machine.encoded import encode_put
 from tests.support.state_machine.snapshots import (
-    advanced,
-    chunks_of,
-    filled,
-    key_chunks,
-    newer,
-    restored,
-    sample,
+    bump_format_version,
+    export_chunks,
+    export_key_chunks,
+    make_machine_with_history,
+    make_machine_with_keys,
+    make_machine_with_sessions,
+    restore_from_chunks,
 )
 
 
 def test_restored_cluster_keeps_keys_and_drops_node_sessions() -> None:
-    machine = sample()
-    new = restored(convert_for_new_cluster(iter(chunks_of(machine)), machine.store.revision + 1_000))
-    assert seen(new)[1] == seen(machine)[1]
+    machine = make_machine_with_sessions()
+    new = restore_from_chunks(
+        convert_for_new_cluster(iter(export_chunks(machine)), machine.store.revision + 1_000)
+    )
+    assert get_visible_state(new)[1] == get_visible_state(machine)[1]
     assert new.store.revision == machine.store.revision + 1_000
     assert len(new.applied_batches) == 0
     first = BatchId("n1", 1, 1, 1)  # the new n1's first incarnation; the old n1 reached its ninth
@@ -35,15 +37,15 @@ def test_restored_cluster_keeps_keys_and_drops_node_sessions() -> None:
 
 
 def test_conversion_for_new_cluster_leaves_key_chunks_unchanged() -> None:
-    machine = filled(3_000)
-    assert list(convert_for_new_cluster([b"", *chunks_of(machine)], 0))[1:] == key_chunks(machine)
+    machine = make_machine_with_keys(3_000)
+    assert list(convert_for_new_cluster([b"", *export_chunks(machine)], 0))[1:] == export_key_chunks(machine)
 
 
 def test_restore_advances_revision_and_lease_ids_but_keeps_leases_and_cached_results() -> None:
     """Clients of the old cluster remember revisions and leases from after the backup."""
-    old = advanced()
+    old = make_machine_with_history()
     start_revision = old.store.revision + 1_000
-    new = restored(convert_for_new_cluster(chunks_of(old), start_revision))
+    new = restore_from_chunks(convert_for_new_cluster(export_chunks(old), start_revision))
     assert new.store.restored_revision == new.store.revision == start_revision
     history = new.store.history
     assert history is not None
@@ -57,33 +59,39 @@ def test_restore_advances_revision_and_lease_ids_but_keeps_leases_and_cached_res
     assert new.idempotency_keys.export_results() == old.idempotency_keys.export_results(), (
         "a retry is still done once"
     )
-    assert restored(chunks_of(new)).store.restored_revision == start_revision, "snapshots keep it"
+    assert restore_from_chunks(export_chunks(new)).store.restored_revision == start_revision, (
+        "snapshots keep it"
+    )
 
 
 def test_second_restore_updates_restored_revision() -> None:
-    once = restored(convert_for_new_cluster(chunks_of(advanced()), 5_000))
+    once = restore_from_chunks(convert_for_new_cluster(export_chunks(make_machine_with_history()), 5_000))
     once.apply(0, once.encode_batch(BatchId("n1", 1, 1, 1), [encode_put(b"k", b"v")]))
-    twice = restored(convert_for_new_cluster(chunks_of(once), once.store.revision + 1_000))
+    twice = restore_from_chunks(convert_for_new_cluster(export_chunks(once), once.store.revision + 1_000))
     assert twice.store.restored_revision == once.store.revision + 1_000
 
 
 def test_restored_cluster_starts_at_newest_feature_level_and_requested_revision() -> None:
-    new = restored(convert_for_new_cluster(chunks_of(filled(10)), filled(10).store.revision + 5))
+    new = restore_from_chunks(
+        convert_for_new_cluster(
+            export_chunks(make_machine_with_keys(10)), make_machine_with_keys(10).store.revision + 5
+        )
+    )
     assert new.feature_level == FEATURE_LEVEL
-    assert new.store.restored_revision == new.store.revision == filled(10).store.revision + 5
+    assert new.store.restored_revision == new.store.revision == make_machine_with_keys(10).store.revision + 5
 
 
 def test_restore_never_lowers_revision_and_rejects_overflow_or_invalid_snapshot() -> None:
-    chunks = chunks_of(filled(10))
-    revision = filled(10).store.revision
-    assert restored(convert_for_new_cluster(chunks, MAX_REVISION)).store.revision == MAX_REVISION
-    assert restored(convert_for_new_cluster(chunks, revision - 1)).store.revision == revision, (
+    chunks = export_chunks(make_machine_with_keys(10))
+    revision = make_machine_with_keys(10).store.revision
+    assert restore_from_chunks(convert_for_new_cluster(chunks, MAX_REVISION)).store.revision == MAX_REVISION
+    assert restore_from_chunks(convert_for_new_cluster(chunks, revision - 1)).store.revision == revision, (
         "it is never lowered"
     )
     with pytest.raises(ValueError, match="can't be raised"):
         list(convert_for_new_cluster(chunks, MAX_REVISION + 1))
     with pytest.raises(ValueError, match="version"):
-        list(convert_for_new_cluster(newer(chunks), 0))
+        list(convert_for_new_cluster(bump_format_version(chunks), 0))
     with pytest.raises(ValueError, match="can't be decoded"):
         list(convert_for_new_cluster([], 0))
 
@@ -97,4 +105,9 @@ def test_unused_revision_follows_wall_clock_and_advances_even_if_clock_is_behind
         == first + 60_000_000
     )
     assert choose_unused_revision(first, 0.0) == first + 1_000_000_000, "the clock is wrong"
-    assert restored(convert_for_new_cluster(chunks_of(filled(10)), first)).store.restored_revision == first
+    assert (
+        restore_from_chunks(
+            convert_for_new_cluster(export_chunks(make_machine_with_keys(10)), first)
+        ).store.restored_revision
+        == first
+    )

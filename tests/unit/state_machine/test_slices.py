@@ -37,7 +37,7 @@ from raftkv.state_machine.store import history
 from raftkv.state_machine.store.locks import LOCK, LockId
 from raftkv.state_machine.store.range_reader import RangeReader
 from raftkv.state_machine.store.slices import SLICE_ROWS, batched
-from tests.support.state_machine.driven import Driven, chunks_of, restored
+from tests.support.state_machine.harness import StateMachineHarness, copy_via_snapshot, export_chunks
 
 LEASE = 1_000_000
 TTL_MS = 1_000
@@ -76,16 +76,16 @@ COMMANDS: dict[str, Command] = {
 }
 
 
-def filled(keys: int, slice_rows: int = SLICE_ROWS) -> Driven:
+def filled(keys: int, slice_rows: int = SLICE_ROWS) -> StateMachineHarness:
     """A third of the keys is attached to ``LEASE``, and a third has TTLs."""
-    driven = Driven()
-    driven.do(encode(GrantLease(LEASE, TTL_MS)))
+    driven = StateMachineHarness()
+    driven.execute(encode(GrantLease(LEASE, TTL_MS)))
     puts = [
         Put(b"k%06d" % n, b"v", lease=LEASE * (n % 3 == 1), ttl_ms=10**6 * (n % 3 == 2)) for n in range(keys)
     ]
     Random(1).shuffle(puts)
     for batch in batched([*puts, Put(QUEUE.entry_key(b"1"), b"", lease=LEASE)], 300):
-        assert isinstance(driven.do(encode(Txn([], batch, []))), TxnResult)
+        assert isinstance(driven.execute(encode(Txn([], batch, []))), TxnResult)
     driven.machine.store.rows_per_slice = slice_rows
     return driven
 
@@ -137,10 +137,10 @@ def test_sliced_command_is_atomic_to_readers_and_matches_unsliced_result(name: s
     seen = []
     result = apply(sliced, name, lambda: seen.append(visible(sliced)))
     assert content(result) == content(apply(whole, name, pytest.fail))
-    assert chunks_of(sliced) == chunks_of(whole)
+    assert export_chunks(sliced) == export_chunks(whole)
     assert isinstance(result, RejectedResult) == (name == "failure")
     assert sliced.store.revision == revision + (name != "failure")
-    after = visible(restored(whole))
+    after = visible(copy_via_snapshot(whole))
     assert visible(sliced) == after
     assert len(seen) > 3
     assert seen == [before] * seen.count(before) + [after] * (len(seen) - seen.count(before))
@@ -201,7 +201,7 @@ def test_next_write_does_not_evict_oversized_revision_from_history(
     before = driven.machine.store.revision
     monkeypatch.setattr(history, "MAX_CHANGES", 4_000)
     apply(driven.machine, "deletion")
-    driven.do(encode(Put(b"next", b"")))
+    driven.execute(encode(Put(b"next", b"")))
     assert len(list(driven.machine.store.changes_since(before))) == 5_001
 
 

@@ -18,9 +18,14 @@ from raftkv.state_machine.engine.snapshot import StateExporter
 from raftkv.state_machine.store import row as row_module
 from raftkv.state_machine.store import store_snapshot
 from raftkv.state_machine.store.store import MAX_OPEN_SNAPSHOTS
-from tests.support.state_machine.dump import seen
+from tests.support.state_machine.dump import get_visible_state
 from tests.support.state_machine.encoded import encode_delete, encode_put
-from tests.support.state_machine.snapshots import chunks_of, filled, key_chunks, restored
+from tests.support.state_machine.snapshots import (
+    export_chunks,
+    export_key_chunks,
+    make_machine_with_keys,
+    restore_from_chunks,
+)
 
 KEYS = st.sampled_from([bytes([letter]) for letter in b"abcdefgh"] + [b"", b"a\0", b"\xff"])
 CONDITIONS = st.none() | st.builds(
@@ -69,21 +74,21 @@ def test_machine_restored_from_export_during_writes_behaves_like_original(
                 meanwhile += [(batch, apply(machine, [batch]))]
         chunks += export
         chunks = [chunk for chunk in chunks if chunk]
-        assert chunks == chunks_of(idle), "the same as if nothing had been written meanwhile"
-    other = restored(chunks)
-    assert seen(other) == seen(idle)
+        assert chunks == export_chunks(idle), "the same as if nothing had been written meanwhile"
+    other = restore_from_chunks(chunks)
+    assert get_visible_state(other) == get_visible_state(idle)
     for batch, results in meanwhile:
         assert apply(other, [batch]) == results
     assert apply(other, after) == apply(machine, after)
-    assert chunks_of(other) == chunks_of(machine)
+    assert export_chunks(other) == export_chunks(machine)
 
 
 def test_large_export_is_unaffected_by_concurrent_puts_and_deletes() -> None:
     """Keys are updated, created and deleted on both sides of the export's position, over several chunks."""
     rng = random.Random(2)
-    machine = filled(6_000)
-    before = chunks_of(machine)
-    state = seen(machine)
+    machine = make_machine_with_keys(6_000)
+    before = export_chunks(machine)
+    state = get_visible_state(machine)
     assert len(before) > 8
     names = [name for name, _ in state[1]]
     chunks = []
@@ -95,16 +100,16 @@ def test_large_export_is_unaffected_by_concurrent_puts_and_deletes() -> None:
         for name in rng.sample(names, 200):
             machine.store.delete(name)
             machine.store.put(name[:-1] + b"x", b"new", None)
-    assert seen(machine)[1] != state[1]
+    assert get_visible_state(machine)[1] != state[1]
     assert [chunk for chunk in chunks if chunk] == before
-    assert seen(restored(before)) == state
-    assert seen(restored(chunks)) == state, "empty chunks change nothing"
+    assert get_visible_state(restore_from_chunks(before)) == state
+    assert get_visible_state(restore_from_chunks(chunks)) == state, "empty chunks change nothing"
 
 
 def test_export_includes_last_keys_even_if_deleted_before_being_read() -> None:
-    machine = filled(3_000)
-    before = chunks_of(machine)
-    names = [name for name, _ in seen(machine)[1]]
+    machine = make_machine_with_keys(3_000)
+    before = export_chunks(machine)
+    names = [name for name, _ in get_visible_state(machine)[1]]
     export = machine.export()
     chunks = [next(export), next(export)]
     for name in names[-5:]:
@@ -127,7 +132,7 @@ def test_export_step_visits_bounded_number_of_rows_despite_many_new_keys(
     machine = KvMachine()
     for name in (b"%06d" % (old - 1), b"z"):
         machine.store.put(name, b"", None)
-    before = chunks_of(machine)
+    before = export_chunks(machine)
     export = machine.export()
     for number in range(5 * store_snapshot.MAX_VISITED_ROWS):
         if number != old - 1:
@@ -152,8 +157,8 @@ def test_export_chunk_boundaries_do_not_depend_on_later_writes() -> None:
     machine = KvMachine()
     for number in range(900):
         machine.store.put(b"%c%06d" % (b"a" if number < 300 else b"z", number), bytes(100), None)
-    before = chunks_of(machine)
-    assert len(key_chunks(machine)) == 2
+    before = export_chunks(machine)
+    assert len(export_key_chunks(machine)) == 2
     export = machine.export()
     for number in range(2 * store_snapshot.MAX_VISITED_ROWS):
         machine.store.put(b"m%06d" % number, b"", None)
@@ -161,19 +166,19 @@ def test_export_chunk_boundaries_do_not_depend_on_later_writes() -> None:
 
 
 def test_key_chunks_are_limited_to_about_64_kib_and_by_row_count() -> None:
-    *full, last = key_chunks(filled(6_000))
+    *full, last = export_key_chunks(make_machine_with_keys(6_000))
     assert full
     assert all(64 << 10 <= len(chunk) <= 70 << 10 for chunk in full)
     assert len(last) <= 70 << 10
     small = KvMachine()
     for number in range(2_500):
         small.store.put(b"%d" % number, b"", None)
-    assert len(key_chunks(small)) == 3
+    assert len(export_key_chunks(small)) == 3
 
 
 def test_store_snapshot_retains_only_changed_rows_that_are_still_unread() -> None:
-    machine = filled(3_000)
-    names = [name for name, _ in seen(machine)[1]]
+    machine = make_machine_with_keys(3_000)
+    names = [name for name, _ in get_visible_state(machine)[1]]
     snapshot = machine.store.open_snapshot()
     assert snapshot.read_chunk()
     for _ in range(3):
@@ -193,7 +198,7 @@ def test_store_snapshot_retains_only_changed_rows_that_are_still_unread() -> Non
 
 
 def test_export_beyond_open_snapshot_limit_raises_until_another_closes_or_finishes() -> None:
-    machine = filled(2_000)
+    machine = make_machine_with_keys(2_000)
     export, *others = [machine.export() for _ in range(MAX_OPEN_SNAPSHOTS)]
     next(export)
     with pytest.raises(RuntimeError, match="open snapshots"):
@@ -212,11 +217,11 @@ def test_export_beyond_open_snapshot_limit_raises_until_another_closes_or_finish
 
 def test_concurrent_exports_each_reflect_state_at_their_start() -> None:
     rng = random.Random(3)
-    machine = filled(3_000)
-    names = [name for name, _ in seen(machine)[1]]
+    machine = make_machine_with_keys(3_000)
+    names = [name for name, _ in get_visible_state(machine)[1]]
     open_exports: list[tuple[StateExporter, list[bytes], list[bytes]]] = []
     for _ in range(MAX_OPEN_SNAPSHOTS - 1):
-        open_exports.append((machine.export(), [], chunks_of(machine)))
+        open_exports.append((machine.export(), [], export_chunks(machine)))
         for export, read, _ in open_exports:
             read.append(next(export))
         for name in rng.sample(names, 300):
@@ -228,8 +233,8 @@ def test_concurrent_exports_each_reflect_state_at_their_start() -> None:
 
 
 def test_closed_or_exhausted_export_retains_no_rows() -> None:
-    machine = filled(2_000)
-    last = seen(machine)[1][-1][0]
+    machine = make_machine_with_keys(2_000)
+    last = get_visible_state(machine)[1][-1][0]
     for end in (StateExporter.close, list):
         export = machine.export()
         next(export)
@@ -239,26 +244,26 @@ def test_closed_or_exhausted_export_retains_no_rows() -> None:
 
 
 def test_restore_replaces_state_only_at_finish_and_leaves_open_export_intact() -> None:
-    source = filled(3_000)
-    machine = filled(2_000, seed=5)
+    source = make_machine_with_keys(3_000)
+    machine = make_machine_with_keys(2_000, seed=5)
     store = machine.store
-    state = seen(machine)
+    state = get_visible_state(machine)
     open_export = machine.export()
-    expected = chunks_of(filled(2_000, seed=5))
+    expected = export_chunks(make_machine_with_keys(2_000, seed=5))
     restore = machine.create_restorer()
     chunks = [next(open_export)]
-    for chunk in chunks_of(source):
-        assert seen(machine) == state
+    for chunk in export_chunks(source):
+        assert get_visible_state(machine) == state
         restore.feed(chunk)
     assert restore.finish() is machine
     assert machine.store is store, "whoever reads the store goes on reading it"
-    assert seen(machine) == seen(source)
+    assert get_visible_state(machine) == get_visible_state(source)
     assert apply(machine, [(BatchId("n1", 1, 1, 1), [encode_put(b"k", b"")])]) == apply(
         source, [(BatchId("n1", 1, 1, 1), [encode_put(b"k", b"")])]
     )
     chunks += open_export
     assert chunks == expected, "an export goes on to its end"
-    assert chunks_of(machine) == chunks_of(source)
+    assert export_chunks(machine) == export_chunks(source)
 
 
 def test_batch_deduplication_survives_snapshot_restore() -> None:
@@ -268,7 +273,7 @@ def test_batch_deduplication_survives_snapshot_restore() -> None:
         for seq, low in [(1, 1), (4, 1), (7, 3), (2**63, 3)]
     ]
     apply(machine, batches)
-    other = restored(chunks_of(machine))
+    other = restore_from_chunks(export_chunks(machine))
     for dropped in (*batches, (BatchId("n1", 1, 9, 1), []), (BatchId("n1", 2, 2, 1), [])):
         (applied,) = apply(other, [dropped])
         assert applied is not None
@@ -279,9 +284,9 @@ def test_batch_deduplication_survives_snapshot_restore() -> None:
 
 
 def test_store_replaced_by_restore_is_freed_incrementally() -> None:
-    machine = filled(20_000)
+    machine = make_machine_with_keys(20_000)
     restore = machine.create_restorer()
-    for chunk in chunks_of(KvMachine()):
+    for chunk in export_chunks(KvMachine()):
         restore.feed(chunk)
     restore.finish()
     before = len(machine._buckets_to_free)

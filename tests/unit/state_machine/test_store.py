@@ -16,7 +16,7 @@ KEYS = st.binary(max_size=3).map(lambda key: bytes(b"\x00\x61\x62\xff"[byte % 4]
 
 
 @dataclass
-class Known:
+class ModelItem:
     value: bytes
     content_type: str | None
     create_revision: int
@@ -32,7 +32,7 @@ class StoreAgainstModel(RuleBasedStateMachine):
     def __init__(self) -> None:
         super().__init__()
         self.store = Store()
-        self.known: dict[bytes, Known] = {}
+        self.known: dict[bytes, ModelItem] = {}
         self.revision = 0
 
     @rule(key=KEYS, value=st.binary(max_size=4), content_type=st.none() | st.text(max_size=4))
@@ -41,7 +41,7 @@ class StoreAgainstModel(RuleBasedStateMachine):
         old = self.known.get(key)
         created = self.revision if old is None else old.create_revision
         version = 1 if old is None else old.version + 1
-        self.known[key] = Known(value, content_type, created, self.revision, version)
+        self.known[key] = ModelItem(value, content_type, created, self.revision, version)
         assert self.store.put(key, value, content_type) == version
         assert self.store.get(key) == self.known[key].item
 

@@ -10,7 +10,7 @@ from raftkv.state_machine.commands.commands import Compact, PurgeKeyHistory, Tic
 from raftkv.state_machine.commands.operations import Put
 from raftkv.state_machine.engine.restore import convert_for_new_cluster
 from raftkv.state_machine.engine.timeline import MAX_REWINDS, ClockRewind, Timeline
-from tests.support.state_machine.driven import Driven, chunks_of, restored
+from tests.support.state_machine.harness import StateMachineHarness, copy_via_snapshot, export_chunks
 
 START = 1_800_000_000_000
 YEAR = 365 * 86_400_000
@@ -112,7 +112,7 @@ def test_idle_timeline_requests_two_timestamped_entries_to_confirm_clock_rewind(
 def test_recorded_clock_rewinds_are_capped_and_survive_snapshot_restore() -> None:
     random = Random(1)
     clocks = Clocks()
-    node = Driven()
+    node = StateMachineHarness()
     times = []
     for _ in range(4 * MAX_REWINDS):
         clocks.error_ms += random.choice((-60_000, -5_000, 9_000))
@@ -121,20 +121,20 @@ def test_recorded_clock_rewinds_are_capped_and_survive_snapshot_restore() -> Non
     assert (times, len(clocks.timeline.rewinds)) == (sorted(times), MAX_REWINDS)
     node.machine.timeline = clocks.timeline
     for command in (Put(b"k", b"1"), Compact(1), PurgeKeyHistory(b"k")):
-        node.do(encode(command))
-    assert restored(node.machine).timeline == clocks.timeline
+        node.execute(encode(command))
+    assert copy_via_snapshot(node.machine).timeline == clocks.timeline
     assert (clocks.timeline.compacted_revision, clocks.timeline.purged_revision) == (1, 2)
 
 
 def test_history_of_restored_cluster_starts_at_first_timestamped_entry(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    old = Driven()
-    new = Driven()
+    old = StateMachineHarness()
+    new = StateMachineHarness()
     monkeypatch.setattr(old.machine, "wall_clock", lambda: START + YEAR)
-    old.do(encode(Put(b"k", b"1")))
+    old.execute(encode(Put(b"k", b"1")))
     restore = new.machine.create_restorer()
-    for chunk in convert_for_new_cluster(chunks_of(old.machine), 1000):
+    for chunk in convert_for_new_cluster(export_chunks(old.machine), 1000):
         restore.feed(chunk)
     restore.finish()
     new.machine.wall_clock = lambda: START
@@ -148,7 +148,7 @@ def test_history_of_restored_cluster_starts_at_first_timestamped_entry(
         False,
         True,
     )
-    new.do(encode(Tick()))
+    new.execute(encode(Tick()))
     assert (
         timeline.covers_time(START - 1),
         timeline.covers_time(START),

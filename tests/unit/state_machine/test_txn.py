@@ -19,7 +19,6 @@ from raftkv.state_machine.commands.results import (
     RejectionCode,
     TxnResult,
 )
-from tests.support.state_machine.driven import Driven, chunks_of
 from tests.support.state_machine.encoded import (
     encode_claim,
     encode_delete,
@@ -31,28 +30,31 @@ from tests.support.state_machine.encoded import (
     encode_revoke,
     encode_txn,
 )
+from tests.support.state_machine.harness import StateMachineHarness, export_chunks
 
 
 def test_rejected_txn_leaves_store_and_leases_unchanged() -> None:
-    driven = Driven()
-    driven.do(encode_put(b"text", b"x"))
-    before = chunks_of(driven.machine)[-1], dict(driven.machine.leases.iter_snapshot())
-    result = driven.do(encode_txn([], [encode_put(b"k", b"v", ttl_ms=500), encode_increment(b"text", 1)], []))
+    driven = StateMachineHarness()
+    driven.execute(encode_put(b"text", b"x"))
+    before = export_chunks(driven.machine)[-1], dict(driven.machine.leases.iter_snapshot())
+    result = driven.execute(
+        encode_txn([], [encode_put(b"k", b"v", ttl_ms=500), encode_increment(b"text", 1)], [])
+    )
     assert isinstance(result, RejectedResult)
     assert result.reason is RejectionCode.NOT_A_NUMBER
-    assert (chunks_of(driven.machine)[-1], dict(driven.machine.leases.iter_snapshot())) == before
+    assert (export_chunks(driven.machine)[-1], dict(driven.machine.leases.iter_snapshot())) == before
     assert driven.machine.store.revision == 1
 
 
 def test_txn_operation_sees_effects_of_earlier_operations() -> None:
     """This includes range deletes, and the compares of nested transactions."""
-    driven = Driven()
-    driven.do(encode_put(b"a", b"old"))
+    driven = StateMachineHarness()
+    driven.execute(encode_put(b"a", b"old"))
 
     def encode_exists_txn(start: bytes, end: bytes) -> bytes:
         return encode_txn([Compare(start, CompareTarget.EXISTS, CompareOperator.EQUAL, 1, end)], [], [])
 
-    result = driven.do(
+    result = driven.execute(
         encode_txn(
             [],
             [
@@ -73,61 +75,61 @@ def test_txn_operation_sees_effects_of_earlier_operations() -> None:
 
 
 def test_txn_succeeds_only_if_all_compares_hold() -> None:
-    driven = Driven()
+    driven = StateMachineHarness()
     for exists in ((1, 0), (0, 1), (0, 0)):
         compares = [
             Compare(b"none", CompareTarget.EXISTS, CompareOperator.EQUAL, operand) for operand in exists
         ]
-        assert driven.do(encode_txn(compares, [], [])).succeeded == (exists == (0, 0))
-    assert driven.do(encode_txn([], [], [])).succeeded
+        assert driven.execute(encode_txn(compares, [], [])).succeeded == (exists == (0, 0))
+    assert driven.execute(encode_txn([], [], [])).succeeded
 
 
 def test_failed_condition_in_txn_reports_unchanged_store_revision() -> None:
-    driven = Driven()
-    driven.do(encode_put(b"k", b"v"))
+    driven = StateMachineHarness()
+    driven.execute(encode_put(b"k", b"v"))
     conditional_put = encode_put(b"k", b"w", None, Condition(ConditionKind.ABSENT))
-    assert driven.do(encode_txn([], [encode_put(b"other", b"v"), conditional_put], [])) == ConditionNotMet(
-        1, 1
-    )
+    assert driven.execute(
+        encode_txn([], [encode_put(b"other", b"v"), conditional_put], [])
+    ) == ConditionNotMet(1, 1)
     assert driven.machine.store.revision == 1
 
 
 @pytest.mark.parametrize("there", [True, False])
 def test_failed_condition_reports_key_revision_from_before_txn(there: bool) -> None:
-    driven = Driven()
-    driven.do(encode_put(b"k" if there else b"other", b"v"))
+    driven = StateMachineHarness()
+    driven.execute(encode_put(b"k" if there else b"other", b"v"))
     conditional_put = encode_put(b"k", b"w", None, Condition(ConditionKind.REVISION_IN, (1,)))
-    assert driven.do(encode_txn([], [encode_put(b"k", b"v"), conditional_put], [])) == ConditionNotMet(
+    assert driven.execute(encode_txn([], [encode_put(b"k", b"v"), conditional_put], [])) == ConditionNotMet(
         int(there), 1
     )
 
 
 @pytest.mark.parametrize("delete", [encode_delete(b"k"), encode_delete_range(b"k", b"l")])
 def test_key_created_and_deleted_in_same_txn_records_no_change(delete: bytes) -> None:
-    driven = Driven()
-    driven.do(encode_put(b"other", b"v"))
-    before = chunks_of(driven.machine)[-1]
-    result = driven.do(encode_txn([], [encode_put(b"k", b"v"), delete], []))
+    driven = StateMachineHarness()
+    driven.execute(encode_put(b"other", b"v"))
+    before = export_chunks(driven.machine)[-1]
+    result = driven.execute(encode_txn([], [encode_put(b"k", b"v"), delete], []))
     assert (result.results[1].deleted, result.revision) == (1, 1)
     assert driven.machine.store.revision == 1, "a revision without a change"
-    assert chunks_of(driven.machine)[-1] == before
+    assert export_chunks(driven.machine)[-1] == before
     # Deleting an existing key, and putting a key again after its deletion, are recorded.
     operations = [encode_put(b"k", b"v"), delete, encode_delete(b"other"), encode_put(b"k", b"w")]
-    assert driven.do(encode_txn([], operations, [])).revision == 2
+    assert driven.execute(encode_txn([], operations, [])).revision == 2
     assert driven.machine.store.history is not None
     changes = [(key, new is None) for _, key, _, new in driven.machine.store.history.changes_since(1)]
     assert changes == [(b"other", True), (b"k", False)]
 
 
 def test_ttl_put_overwritten_or_deleted_in_same_txn_leaks_no_lease() -> None:
-    driven = Driven()
+    driven = StateMachineHarness()
     ttl_put = encode_put(b"k", b"v", ttl_ms=500)
-    result = driven.do(encode_txn([], [ttl_put, ttl_put], []))
+    result = driven.execute(encode_txn([], [ttl_put, ttl_put], []))
     leases = driven.machine.leases
     assert list(dict(leases.iter_snapshot())) == [result.results[1].lease]
-    driven.do(encode_txn([], [encode_put(b"new", b"v", ttl_ms=500), encode_delete(b"new")], []))
+    driven.execute(encode_txn([], [encode_put(b"new", b"v", ttl_ms=500), encode_delete(b"new")], []))
     assert list(dict(leases.iter_snapshot())) == [result.results[1].lease]
-    driven.do(encode_txn([], [ttl_put, encode_put(b"k", b"for ever")], []))
+    driven.execute(encode_txn([], [ttl_put, encode_put(b"k", b"for ever")], []))
     assert not dict(leases.iter_snapshot())
 
 
@@ -147,10 +149,10 @@ def test_ttl_put_overwritten_or_deleted_in_same_txn_leaks_no_lease() -> None:
     ],
 )
 def test_compare_outcome_selects_success_or_failure_branch(compare: Compare, holds: bool) -> None:
-    driven = Driven()
-    driven.do(encode_put(b"n", b"5"))
-    driven.do(encode_put(b"z", b"6"))
-    result = driven.do(encode_txn([compare], [encode_get(b"n")], [encode_increment(b"n", -7)]))
+    driven = StateMachineHarness()
+    driven.execute(encode_put(b"n", b"5"))
+    driven.execute(encode_put(b"z", b"6"))
+    result = driven.execute(encode_txn([compare], [encode_get(b"n")], [encode_increment(b"n", -7)]))
     assert isinstance(result, TxnResult)
     assert result.succeeded == holds
     if holds:
@@ -160,49 +162,49 @@ def test_compare_outcome_selects_success_or_failure_branch(compare: Compare, hol
 
 
 def test_claimed_key_cannot_be_claimed_again_until_lease_is_revoked() -> None:
-    driven = Driven()
+    driven = StateMachineHarness()
     for command in (
         encode_grant(1000, 7),
         encode_grant(1000, 8),
         encode_put(b"a", b"1", "text/plain"),
         encode_put(b"a.", b"2"),
     ):
-        driven.do(command)
+        driven.execute(command)
 
     def claim(lease: int) -> tuple[bytes, int] | None:
-        claimed = driven.do(encode_claim(b"a", b"b", lease)).claimed
+        claimed = driven.execute(encode_claim(b"a", b"b", lease)).claimed
         assert claimed is None or claimed[1] == driven.machine.store.get(claimed[0])
         return claimed and (claimed[0], claimed[1].version)
 
     assert [claim(7), claim(8), claim(8)] == [(b"a", 2), (b"a.", 2), None]
     assert driven.machine.store.get(b"a/claim").lease == 7
     assert driven.machine.store.get(b"a").content_type == "text/plain"
-    driven.do(encode_revoke(7))
-    assert driven.do(encode_claim(b"a", b"b", 7)).reason is RejectionCode.NO_SUCH_LEASE
+    driven.execute(encode_revoke(7))
+    assert driven.execute(encode_claim(b"a", b"b", 7)).reason is RejectionCode.NO_SUCH_LEASE
     assert claim(8) == (b"a", 3)
 
 
 def test_claim_writes_nothing_outside_its_range() -> None:
     """Permissions are checked for the range."""
-    driven = Driven()
-    driven.do(encode_grant(1000, 7))
-    driven.do(encode_put(b"a", b"1"))
-    assert driven.do(encode_claim(b"a", b"a/claim", 7)).claimed is None
+    driven = StateMachineHarness()
+    driven.execute(encode_grant(1000, 7))
+    driven.execute(encode_put(b"a", b"1"))
+    assert driven.execute(encode_claim(b"a", b"a/claim", 7)).claimed is None
     assert driven.machine.store.revision == 1
 
 
-def with_waiters(*leases: int) -> Driven:
-    driven = Driven()
+def with_waiters(*leases: int) -> StateMachineHarness:
+    driven = StateMachineHarness()
     for position, lease in enumerate(leases):
-        driven.do(encode_grant(1000, lease))
-        assert driven.do(encode_claim(b"q/", b"q0", lease, b"%d" % position)).claimed is None
+        driven.execute(encode_grant(1000, lease))
+        assert driven.execute(encode_claim(b"q/", b"q0", lease, b"%d" % position)).claimed is None
     return driven
 
 
 def test_new_queue_key_is_delivered_to_first_waiter_with_receipt() -> None:
     driven = with_waiters(8, 7)
     for key, lease in ((b"q/a", 8), (b"q/z", 7), (b"q/b", None)):
-        _, claim = driven.do(
+        _, claim = driven.execute(
             encode_txn([], [encode_put(key, b"job"), encode_claim(b"q/", b"q0")], [])
         ).results
         if lease is None:
@@ -212,7 +214,7 @@ def test_new_queue_key_is_delivered_to_first_waiter_with_receipt() -> None:
             receipt = b"q/handed/%d" % lease
             assert set(driven.machine.store.list_leased_keys(lease)) == {key + b"/claim", receipt}
             assert driven.machine.store.get(receipt).value == b"3:%bjob" % key
-    restorer = Driven().machine.create_restorer()
+    restorer = StateMachineHarness().machine.create_restorer()
     for chunk in driven.machine.export():
         restorer.feed(chunk)
     assert restorer.finish().store.get(b"q/a").version == 2
@@ -221,19 +223,19 @@ def test_new_queue_key_is_delivered_to_first_waiter_with_receipt() -> None:
 @pytest.mark.parametrize(("value_bytes", "receipt_bytes"), [(2045, 2050), (2046, 0)])
 def test_receipt_copies_value_only_up_to_size_limit(value_bytes: int, receipt_bytes: int) -> None:
     driven = with_waiters(7)
-    driven.do(encode_txn([], [encode_put(b"q/a", bytes(value_bytes)), encode_claim(b"q/", b"q0")], []))
+    driven.execute(encode_txn([], [encode_put(b"q/a", bytes(value_bytes)), encode_claim(b"q/", b"q0")], []))
     assert len(driven.machine.store.get(b"q/handed/7").value) == receipt_bytes
 
 
 def test_previously_claimed_key_goes_to_waiter_only_on_explicit_claim() -> None:
     driven = with_waiters(7, 8)
-    driven.do(encode_txn([], [encode_put(b"q/a", b"job"), encode_claim(b"q/", b"q0")], []))
-    driven.do(encode_revoke(7))
-    assert driven.do(encode_claim(b"q/", b"q0")).claimed is None
-    assert driven.do(encode_claim(b"q/", b"q0", 8, b"1")).claimed[1].version == 3
+    driven.execute(encode_txn([], [encode_put(b"q/a", b"job"), encode_claim(b"q/", b"q0")], []))
+    driven.execute(encode_revoke(7))
+    assert driven.execute(encode_claim(b"q/", b"q0")).claimed is None
+    assert driven.execute(encode_claim(b"q/", b"q0", 8, b"1")).claimed[1].version == 3
     assert list(driven.machine.store.list_leased_keys(8)) == [b"q/a/claim"]
 
 
 @pytest.mark.parametrize("end", [None, b"r"])
 def test_claim_for_waiters_is_rejected_if_range_is_not_a_prefix(end: bytes | None) -> None:
-    assert "must begin with its start" in str(Driven().do(encode_claim(b"q/", end)))
+    assert "must begin with its start" in str(StateMachineHarness().execute(encode_claim(b"q/", end)))

@@ -25,7 +25,7 @@ CHANGES = st.dictionaries(st.sampled_from(KEYS), st.none() | st.binary(max_size=
 Event = tuple[int, bytes, bool]  # revision, key, whether it was put
 
 
-def make(store: Store, changes: dict[bytes, bytes | None]) -> None:
+def commit_changes(store: Store, changes: dict[bytes, bytes | None]) -> None:
     """Commit the changes at one revision."""
     revision = store.revision + 1
     store.commit(
@@ -37,7 +37,7 @@ def make(store: Store, changes: dict[bytes, bytes | None]) -> None:
 
 
 @dataclass(eq=False)
-class Seer:
+class TrackedWatcher:
     """A watcher, with its key filter and the events that it has received."""
 
     first: int  # revision
@@ -57,7 +57,7 @@ class HubAgainstList(RuleBasedStateMachine):
         self.hub = WatchHub(self.store, self.soon.append)
         self.made: list[dict[bytes, bytes | None]] = []
         self.events: list[Event] = []
-        self.seers: list[Seer] = []
+        self.seers: list[TrackedWatcher] = []
 
     # -- store operations ----------------------------------------------------------------------------------
 
@@ -66,7 +66,7 @@ class HubAgainstList(RuleBasedStateMachine):
         for _ in range(times):
             existing_keys = {key for key in KEYS if self.store.get_row(key) is not None}
             self.made.append(changes)
-            make(self.store, changes)
+            commit_changes(self.store, changes)
             revision = self.store.revision
             self.events += [
                 (revision, key, value is not None)
@@ -87,7 +87,7 @@ class HubAgainstList(RuleBasedStateMachine):
         other = Store()
         other.history = ChangeHistory(0)
         for changes in self.made:
-            make(other, changes)
+            commit_changes(other, changes)
         local_store = self.store
         self.store = other
         for changes in more:
@@ -105,7 +105,7 @@ class HubAgainstList(RuleBasedStateMachine):
         position = None if after is None else max(0, self.store.revision + after)
         end = prefix_end(start)
         wants: Callable[[bytes], bool]
-        box: list[Seer] = []
+        box: list[TrackedWatcher] = []
 
         def wake() -> None:
             assert not box[0].was_woken, "once, until it has pulled"
@@ -122,7 +122,7 @@ class HubAgainstList(RuleBasedStateMachine):
                 watcher = self.hub.watch_range(start, None, position, wake)
                 wants = lambda key: key >= start  # noqa: E731
         first = (self.store.revision if position is None else position) + 1
-        box.append(Seer(first, wants, watcher))
+        box.append(TrackedWatcher(first, wants, watcher))
         self.seers += box
 
     @precondition(lambda self: self.seers)
@@ -147,7 +147,7 @@ class HubAgainstList(RuleBasedStateMachine):
         awake = [seer for seer in self.seers if seer.is_awake]
         self._pull(awake[number % len(awake)])
 
-    def _pull(self, seer: Seer) -> None:
+    def _pull(self, seer: TrackedWatcher) -> None:
         assert self.store.history is not None
         seer.was_woken = False
         try:
@@ -164,7 +164,7 @@ class HubAgainstList(RuleBasedStateMachine):
             assert new is None or unpack_mod_revision(new) == revision
         self._check(seer)
 
-    def _check(self, seer: Seer) -> None:
+    def _check(self, seer: TrackedWatcher) -> None:
         """Assert that the watcher has received exactly the matching events up to its position."""
         last = seer.watcher.position
         assert seer.events == [
@@ -204,7 +204,7 @@ HubAgainstList.TestCase.settings = examples(40, stateful_step_count=40)
 TestHub = HubAgainstList.TestCase
 
 
-class Counted(WatchHub):
+class CountingHub(WatchHub):
     """A hub that counts the watchers that polling visits."""
 
     touched = 0
@@ -217,14 +217,14 @@ class Counted(WatchHub):
 def test_poll_visits_only_watchers_of_changed_keys() -> None:
     store = Store()
     store.history = ChangeHistory(0)
-    hub = Counted(store, lambda work: None)
+    hub = CountingHub(store, lambda work: None)
     for number in range(1000):
         hub.watch_key(b"k%d" % number, None, lambda: None)
         hub.watch_prefix(b"p%d" % number, prefix_end(b"p%d" % number), None, lambda: None)
-    make(store, {b"other": b"v"})
+    commit_changes(store, {b"other": b"v"})
     hub.poll_changes()
     assert hub.touched == 0
-    make(store, {b"k7": b"v", b"p8": b"v"})
+    commit_changes(store, {b"k7": b"v", b"p8": b"v"})
     hub.poll_changes()
     assert hub.touched == 2
 
@@ -232,11 +232,11 @@ def test_poll_visits_only_watchers_of_changed_keys() -> None:
 def test_poll_visits_each_watcher_once_when_several_of_its_keys_change() -> None:
     store = Store()
     store.history = ChangeHistory(0)
-    hub = Counted(store, lambda work: None)
+    hub = CountingHub(store, lambda work: None)
     for _ in range(10):
         hub.watch_prefix(b"p", b"q", None, lambda: None)
     for number in range(3):
-        make(store, {b"p%d" % number: b"v"})
+        commit_changes(store, {b"p%d" % number: b"v"})
     hub.poll_changes()
     assert hub.touched == 10
 
@@ -260,10 +260,10 @@ def test_skip_to_latest_drops_past_changes_and_delivers_later_changes() -> None:
     store.history = ChangeHistory(0)
     hub = WatchHub(store, lambda work: None)
     watcher = hub.watch_key(b"k", None, lambda: None)
-    make(store, {b"k": b"v"})
+    commit_changes(store, {b"k": b"v"})
     watcher.skip_to_latest()
     assert (watcher.position, watcher.pull().changes) == (1, [])
-    make(store, {b"k": b"w"})
+    commit_changes(store, {b"k": b"w"})
     assert [change[0] for change in watcher.pull().changes] == [2]
 
 
@@ -289,7 +289,7 @@ def test_large_revision_is_scanned_in_steps_and_returned_in_single_pull() -> Non
         hub.watch_range(start, None, None, lambda: None) for start in (b"k1", b"x", b"k")
     )
     keys = [b"k%02d" % number for number in range(100)]
-    make(store, dict.fromkeys(keys, b"v"))
+    commit_changes(store, dict.fromkeys(keys, b"v"))
 
     def pulls(watcher: Watcher) -> list[list[bytes]]:
         batches = []

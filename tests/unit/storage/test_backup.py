@@ -17,7 +17,7 @@ from raftkv.state_machine.engine.snapshot import SnapshotChecker
 from raftkv.storage.backup import BackupSummary, CorruptBackupError, check_backup, read_backup_chunks
 from raftkv.storage.segment import OwningNode
 from raftkv.storage.snapshot import SnapshotEncoder
-from tests.support.scale import spread
+from tests.support.scale import sample_cases
 from tests.support.storage.samples import CLUSTER, NODE
 
 OLD = OwningNode(CLUSTER, NodeId("n2"))
@@ -36,7 +36,7 @@ def machine(keys: int = 2_500) -> KvMachine:
     return machine
 
 
-def backup_of(chunks: Iterable[bytes], meta: SnapshotMeta = META) -> bytes:
+def encode_backup(chunks: Iterable[bytes], meta: SnapshotMeta = META) -> bytes:
     encoder = SnapshotEncoder(OLD, meta)
     parts = [encoder.encode_header(b"")]
     parts += [encoder.encode_chunk(chunk) for chunk in chunks if chunk]
@@ -49,7 +49,7 @@ def files_with(content: bytes, seed: int = 1) -> SimFileSystem:
     return files
 
 
-def checked(files: SimFileSystem) -> tuple[BackupSummary, SnapshotChecker]:
+def check_backup_file(files: SimFileSystem) -> tuple[BackupSummary, SnapshotChecker]:
     checker = SnapshotChecker()
     summary = check_backup(FILE, files.open(FILE), checker.feed)
     checker.finish()
@@ -57,33 +57,33 @@ def checked(files: SimFileSystem) -> tuple[BackupSummary, SnapshotChecker]:
 
 
 def test_check_backup_reports_source_metadata_size_and_digest() -> None:
-    content = backup_of(machine().export())
-    summary, checker = checked(files_with(content))
+    content = encode_backup(machine().export())
+    summary, checker = check_backup_file(files_with(content))
     assert (summary.source, summary.meta, summary.size_bytes) == (OLD, META, len(content))
     assert (checker.key_count, checker.revision) == (2_500, 2_500)
-    other, _ = checked(files_with(backup_of(machine(2_499).export())))
+    other, _ = check_backup_file(files_with(encode_backup(machine(2_499).export())))
     assert other.digest != summary.digest
 
 
-@pytest.mark.parametrize("first", spread(range(STRIDE), STRIDE))
+@pytest.mark.parametrize("first", sample_cases(range(STRIDE), STRIDE))
 def test_truncated_backup_is_rejected_with_byte_offset(first: int) -> None:
-    content = backup_of(machine(30).export())
+    content = encode_backup(machine(30).export())
     for cut in range(first, len(content), STRIDE):
         with pytest.raises(
             CorruptBackupError, match=rf"^{FILE}: damaged at byte \d+: the file ends "
         ) as raised:
-            checked(files_with(content[:cut]))
+            check_backup_file(files_with(content[:cut]))
         assert raised.value.exit_code == 65
         assert raised.value.offset <= cut
 
 
-@pytest.mark.parametrize("first", spread(range(STRIDE), STRIDE))
+@pytest.mark.parametrize("first", sample_cases(range(STRIDE), STRIDE))
 def test_backup_with_flipped_bit_is_rejected_as_corrupt(first: int) -> None:
-    content = backup_of(machine(30).export())
+    content = encode_backup(machine(30).export())
     for offset in range(first, len(content), STRIDE):
         changed = content[:offset] + bytes([content[offset] ^ 4]) + content[offset + 1 :]
         with pytest.raises(CorruptBackupError, match="damaged at byte"):
-            checked(files_with(changed))
+            check_backup_file(files_with(changed))
 
 
 @pytest.mark.parametrize(
@@ -97,29 +97,29 @@ def test_backup_with_flipped_bit_is_rejected_as_corrupt(first: int) -> None:
 )
 def test_non_backup_file_is_rejected_with_format_specific_hint(content: bytes, hint: str) -> None:
     with pytest.raises(FatalNodeError, match=f"{hint}$"):
-        checked(files_with(content))
+        check_backup_file(files_with(content))
 
 
 def test_backup_with_undecodable_or_missing_chunks_is_rejected() -> None:
     head, first, *_ = chunks = [chunk for chunk in machine().export() if chunk]
-    content = backup_of([*chunks, b"more"])
+    content = encode_backup([*chunks, b"more"])
     with pytest.raises(CorruptBackupError, match="can't be decoded") as raised:
-        checked(files_with(content))
+        check_backup_file(files_with(content))
     assert raised.value.offset == content.index(b"more") - 12
     with pytest.raises(CorruptBackupError, match=r"byte 524: a chunk can't be decoded"):
-        checked(files_with(backup_of([b"", *[b"\xc1"]])))
+        check_backup_file(files_with(encode_backup([b"", *[b"\xc1"]])))
     with pytest.raises(ValueError, match="of 2500 changes were found"):
-        checked(files_with(backup_of([head, first])))
+        check_backup_file(files_with(encode_backup([head, first])))
     with pytest.raises(CorruptBackupError, match="it contains no data"):
-        checked(files_with(backup_of(chunks, SnapshotMeta(Index(0), Term(0), 0))))
+        check_backup_file(files_with(encode_backup(chunks, SnapshotMeta(Index(0), Term(0), 0))))
 
 
 def test_backup_modified_after_check_is_rejected_on_read() -> None:
-    files = files_with(backup_of(machine().export()))
-    summary, _ = checked(files)
+    files = files_with(encode_backup(machine().export()))
+    summary, _ = check_backup_file(files)
     assert b"".join(read_backup_chunks(FILE, files.open(FILE), summary.digest)) == b"".join(
         machine().export()
     )
-    files.put_durable_file(FILE, backup_of(machine(2_499).export()))
+    files.put_durable_file(FILE, encode_backup(machine(2_499).export()))
     with pytest.raises(CorruptBackupError, match="the file was changed"):
         list(read_backup_chunks(FILE, files.open(FILE), summary.digest))

@@ -26,8 +26,8 @@ from raftkv.storage.bootstrap import (
 from raftkv.storage.identity import IDENTITY_NAME, NodeIdentity, read_identity
 from raftkv.storage.snapshot import snapshot_file_name
 from raftkv.storage.startup import OpenedStorage, open_storage
-from tests.support.state_machine.dump import seen
-from tests.support.storage.bootstrap import META, machine
+from tests.support.state_machine.dump import get_visible_state
+from tests.support.storage.bootstrap import META, make_machine
 from tests.support.storage.samples import DIRECTORY, open_wal
 
 N1 = NodeId("n1")
@@ -35,7 +35,7 @@ N2 = NodeId("n2")
 CLUSTER_ID = "fedcba9876543210"
 OLD_ID = "0123456789abcdef"
 MEMBERS = encode_membership(Membership.from_voters("n1", "n2", addresses={"n1": "a:1", "n2": "b:2"}))
-BEGINNING = InitialClusterState(
+INITIAL_STATE = InitialClusterState(
     CLUSTER_ID, {N1: "a:1", N2: "b:2"}, ((EntryKind.CONFIG, MEMBERS), (EntryKind.BATCH, b"level"))
 )
 
@@ -46,9 +46,9 @@ def new_files(seed: int = 1) -> SimFileSystem:
     return files
 
 
-def restored(files: SimFileSystem, keys: int = 300) -> NodeIdentity:
+def restore_directory(files: SimFileSystem, keys: int = 300) -> NodeIdentity:
     return write_restored_data(
-        files, DIRECTORY, N1, last_entry=META, cluster_ids=(OLD_ID,), chunks=machine(keys).export()
+        files, DIRECTORY, N1, last_entry=META, cluster_ids=(OLD_ID,), chunks=make_machine(keys).export()
     )
 
 
@@ -76,7 +76,7 @@ def test_directory_id_is_unique_and_survives_power_loss() -> None:
 
 def test_initialize_log_persists_cluster_identity_and_initial_entries() -> None:
     files = new_files()
-    initialize_log(files, DIRECTORY, load_or_create_identity(files, DIRECTORY, N1), BEGINNING)
+    initialize_log(files, DIRECTORY, load_or_create_identity(files, DIRECTORY, N1), INITIAL_STATE)
     files.lose_power(TornWriteMode.LOST)
     identity, opened = start(files)
     assert (identity.cluster_id, identity.contacts) == (CLUSTER_ID, {N1: "a:1", N2: "b:2"})
@@ -89,10 +89,10 @@ def test_initialize_log_persists_cluster_identity_and_initial_entries() -> None:
 
 def test_restored_log_starts_after_restored_snapshot() -> None:
     files = new_files()
-    identity = restored(files)
+    identity = restore_directory(files)
     assert identity.starting_data is not None
     assert identity.starting_data.cluster_ids == (OLD_ID,)
-    initialize_log(files, DIRECTORY, identity, BEGINNING)
+    initialize_log(files, DIRECTORY, identity, INITIAL_STATE)
     files.lose_power(TornWriteMode.LOST)
     _, opened = start(files)
     assert opened.snapshot == META
@@ -103,12 +103,15 @@ def test_restored_log_starts_after_restored_snapshot() -> None:
     with opened.snapshots.open(META) as reader:
         for chunk in reader:
             restorer.feed(chunk)
-    assert seen(restorer.finish()) == seen(machine())
+    assert get_visible_state(restorer.finish()) == get_visible_state(make_machine())
     assert files.list_directory(DIRECTORY / RESTORED_DIRECTORY_NAME) == []
 
 
 def test_restored_data_checksum_depends_only_on_data() -> None:
-    sums = [restored(new_files(seed), keys).starting_data for seed, keys in ((1, 300), (2, 300), (3, 299))]
+    sums = [
+        restore_directory(new_files(seed), keys).starting_data
+        for seed, keys in ((1, 300), (2, 300), (3, 299))
+    ]
     assert [None if data is None else data.checksum for data in sums].count(sums[0].checksum) == 2  # type: ignore[union-attr]
 
 
@@ -119,17 +122,19 @@ def test_bootstrap_interrupted_by_power_loss_is_complete_or_can_be_retried(
 ) -> None:
     def prepared(seed: int) -> tuple[SimFileSystem, NodeIdentity]:
         files = new_files(seed)
-        return files, restored(files, 30) if is_restored else load_or_create_identity(files, DIRECTORY, N1)
+        return files, restore_directory(files, 30) if is_restored else load_or_create_identity(
+            files, DIRECTORY, N1
+        )
 
     files, identity = prepared(0)
     files.calls_until_power_cut = 1_000
-    initialize_log(files, DIRECTORY, identity, BEGINNING)
+    initialize_log(files, DIRECTORY, identity, INITIAL_STATE)
     members = 0
     for calls in range(1_000 - files.calls_until_power_cut):
         files, identity = prepared(calls)
         files.calls_until_power_cut = calls
         with pytest.raises(PowerCut):
-            initialize_log(files, DIRECTORY, identity, BEGINNING)
+            initialize_log(files, DIRECTORY, identity, INITIAL_STATE)
         files.lose_power(tear)
         files.clear_faults()
         reloaded = load_or_create_identity(files, DIRECTORY, N1)
@@ -137,7 +142,7 @@ def test_bootstrap_interrupted_by_power_loss_is_complete_or_can_be_retried(
             members += 1
         else:
             assert reloaded == identity, "it is the same directory, and may begin anew"
-            initialize_log(files, DIRECTORY, reloaded, BEGINNING)
+            initialize_log(files, DIRECTORY, reloaded, INITIAL_STATE)
         _, opened = start(files)
         assert len(opened.recovery.log.entries) == 2
     assert members > 0 or not is_restored
@@ -146,7 +151,7 @@ def test_bootstrap_interrupted_by_power_loss_is_complete_or_can_be_retried(
 def test_compacted_log_without_entries_does_not_count_as_empty() -> None:
     """Otherwise, a node with ``--add-self`` could leave its cluster, and forget its promises."""
     files = new_files(0)
-    identity = initialize_log(files, DIRECTORY, load_or_create_identity(files, DIRECTORY, N1), BEGINNING)
+    identity = initialize_log(files, DIRECTORY, load_or_create_identity(files, DIRECTORY, N1), INITIAL_STATE)
     wal = open_storage(files, DIRECTORY, CLUSTER_ID, N1).wal
     wal.request_rotation(wal.active_segment_path)
     wal.append_and_sync([])
@@ -190,12 +195,12 @@ def test_empty_directory_finishes_switching_cluster_after_power_loss(tear: TornW
 def test_partially_restored_directory_is_rejected_at_startup(tear: TornWriteMode) -> None:
     files = new_files()
     files.calls_until_power_cut = 1_000
-    restored(files, 30)
+    restore_directory(files, 30)
     for calls in range(1_000 - files.calls_until_power_cut):
         files = new_files(calls)
         files.calls_until_power_cut = calls
         with pytest.raises(PowerCut):
-            restored(files, 30)
+            restore_directory(files, 30)
         files.lose_power(tear)
         files.clear_faults()
         names = files.list_directory(DIRECTORY)
@@ -228,7 +233,7 @@ def test_empty_directory_check_ignores_lock_and_lost_found_but_rejects_other_fil
 
 def test_bootstrap_error_names_leftover_file_that_cannot_be_removed(monkeypatch: pytest.MonkeyPatch) -> None:
     files = new_files()
-    identity = restored(files)
+    identity = restore_directory(files)
     first, second = (DIRECTORY / snapshot_file_name(replace(META, index=Index(index))) for index in (2, 1))
     for path in (first, second):
         files.create(path).close()
@@ -239,4 +244,4 @@ def test_bootstrap_error_names_leftover_file_that_cannot_be_removed(monkeypatch:
 
     monkeypatch.setattr(SimFileSystem, "unlink", unlink)
     with pytest.raises(FatalNodeError, match=f"{second}: removing the file failed"):
-        initialize_log(files, DIRECTORY, identity, BEGINNING)
+        initialize_log(files, DIRECTORY, identity, INITIAL_STATE)

@@ -15,10 +15,10 @@ from raftkv.errors import FatalNodeError
 from raftkv.sim.world.files import SimFileLock
 from raftkv.storage.datadir import lock_data_dir, renew_data_dir_lock
 from raftkv.storage.disk import OsFileSystem
-from tests.support.storage.faulty_files import FaultyFiles
+from tests.support.storage.faulty_files import FaultyFileSystem
 
 
-def refusal(path: Path, files: OsFileSystem | FaultyFiles | None = None) -> FatalNodeError:
+def lock_error(path: Path, files: OsFileSystem | FaultyFileSystem | None = None) -> FatalNodeError:
     with pytest.raises(FatalNodeError) as raised:
         lock_data_dir(files or OsFileSystem(), path)
     assert raised.value.exit_code == 73
@@ -35,7 +35,7 @@ def test_data_dir_is_created_with_parents_and_mode_0700(tmp_path: Path) -> None:
 
 def test_second_lock_is_rejected_until_first_is_released(tmp_path: Path) -> None:
     first = lock_data_dir(OsFileSystem(), tmp_path)
-    assert f"in use by process {os.getpid()};" in str(refusal(tmp_path))
+    assert f"in use by process {os.getpid()};" in str(lock_error(tmp_path))
     first.release()
     lock_data_dir(OsFileSystem(), tmp_path).release()
 
@@ -43,7 +43,7 @@ def test_second_lock_is_rejected_until_first_is_released(tmp_path: Path) -> None
 def test_second_lock_is_rejected_even_after_lock_file_is_deleted(tmp_path: Path) -> None:
     first = lock_data_dir(OsFileSystem(), tmp_path)
     (tmp_path / "LOCK").unlink()
-    assert "in use by another process;" in str(refusal(tmp_path))
+    assert "in use by another process;" in str(lock_error(tmp_path))
     assert list(tmp_path.iterdir()) == []
     first.release()
 
@@ -61,7 +61,7 @@ def lock_as_the_first_release(path: Path) -> BinaryIO:
 
 def test_lock_is_mutually_exclusive_with_file_only_lock_of_first_release(tmp_path: Path) -> None:
     with lock_as_the_first_release(tmp_path):
-        assert "in use" in str(refusal(tmp_path))
+        assert "in use" in str(lock_error(tmp_path))
     lock = lock_data_dir(OsFileSystem(), tmp_path)
     with pytest.raises(BlockingIOError):
         lock_as_the_first_release(tmp_path)
@@ -118,28 +118,28 @@ def test_lock_is_exclusive_on_file_system_that_cannot_lock_directories(
 
     monkeypatch.setattr(fcntl, "flock", only_files)
     lock = lock_data_dir(OsFileSystem(), tmp_path)
-    assert "in use" in str(refusal(tmp_path))
+    assert "in use" in str(lock_error(tmp_path))
     lock.release()
 
 
 def test_data_dir_path_at_or_below_regular_file_is_rejected(tmp_path: Path) -> None:
     path = tmp_path / "data"
     path.write_text("")
-    assert "Not a directory" in str(refusal(path))
-    assert "Not a directory" in str(refusal(path / "below"))
+    assert "Not a directory" in str(lock_error(path))
+    assert "Not a directory" in str(lock_error(path / "below"))
 
 
-class Forbidden(FaultyFiles):
+class PermissionDeniedFiles(FaultyFileSystem):
     def lock(self, path: Path) -> SimFileLock:
         raise PermissionError(13, "Permission denied", str(path))
 
 
 def test_permission_error_names_lock_file_and_user_id(tmp_path: Path) -> None:
-    message = str(refusal(tmp_path, Forbidden()))
+    message = str(lock_error(tmp_path, PermissionDeniedFiles()))
     assert f"{tmp_path / 'LOCK'}: permission denied for user {os.geteuid()}" in message
 
 
 @pytest.mark.skipif(os.geteuid() == 0, reason="Not applicable: root may do anything")
 def test_read_only_data_dir_is_rejected_with_permission_denied(tmp_path: Path) -> None:
     (tmp_path / "data").mkdir(mode=0o500)
-    assert "permission denied" in str(refusal(tmp_path / "data"))
+    assert "permission denied" in str(lock_error(tmp_path / "data"))

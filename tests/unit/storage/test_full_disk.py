@@ -24,8 +24,17 @@ from raftkv.storage.identity import NodeIdentity, read_identity, write_identity
 from raftkv.storage.segment import FILE_HEADER_BYTES, NO_SPACE_ADVICE, OwningNode, make_disk_failure_error
 from raftkv.storage.snapshot_files import SnapshotStore
 from raftkv.storage.startup import open_storage
-from tests.support.storage.faulty_files import FaultyFiles, Room, TornWriteMode
-from tests.support.storage.samples import CLUSTER, DIRECTORY, NODE, entry, indexes, open_wal, position, write
+from tests.support.storage.faulty_files import FaultyFileSystem, FullUntilUnlinkFileSystem, TornWriteMode
+from tests.support.storage.samples import (
+    CLUSTER,
+    DIRECTORY,
+    NODE,
+    get_entry_indexes,
+    make_entry,
+    make_snapshot_meta,
+    make_write,
+    open_wal,
+)
 
 
 @pytest.mark.parametrize("tear", list(TornWriteMode))
@@ -34,9 +43,9 @@ def test_wal_append_on_full_disk_succeeds_once_space_is_freed(
     tear: TornWriteMode, segment_bytes: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The failed attempts leave neither a gap nor a duplicate."""
-    files = FaultyFiles()
+    files = FaultyFileSystem()
     wal, _ = open_wal(files, segment_bytes=segment_bytes)
-    wal.append_and_sync([write(entry(1))])
+    wal.append_and_sync([make_write(make_entry(1))])
     attempts = []
 
     def wait_for_space() -> bool:
@@ -46,12 +55,12 @@ def test_wal_append_on_full_disk_succeeds_once_space_is_freed(
 
     monkeypatch.setattr(wal, "wait_for_space", wait_for_space)
     files.is_full = True
-    wal.append_and_sync([write(entry(2, b"x" * 3000), entry(3))])
-    wal.append_and_sync([write(entry(4))])
+    wal.append_and_sync([make_write(make_entry(2, b"x" * 3000), make_entry(3))])
+    wal.append_and_sync([make_write(make_entry(4))])
     assert len(attempts) == 3
     files.lose_power(tear)
     _, recovered = open_wal(files)
-    assert indexes(recovered) == [1, 2, 3, 4]
+    assert get_entry_indexes(recovered) == [1, 2, 3, 4]
     assert recovered.log.entries[1].data == b"x" * 3000
 
 
@@ -61,10 +70,10 @@ def test_power_loss_during_wal_recovery_on_full_disk_keeps_synced_entries(tear: 
     calls = 0
     lost_power = True
     while lost_power:
-        files = FaultyFiles(seed=calls)
+        files = FaultyFileSystem(seed=calls)
         wal, _ = open_wal(files)
-        wal.append_and_sync([write(entry(1), entry(2))])
-        wal.append([write(entry(3, b"never acknowledged"))])
+        wal.append_and_sync([make_write(make_entry(1), make_entry(2))])
+        wal.append([make_write(make_entry(3, b"never acknowledged"))])
         files.lose_power(TornWriteMode.RANDOM_SECTORS)
         # Only the first write, which copies the segment, runs out of space.
         files.write_errno = errno.ENOSPC
@@ -72,13 +81,13 @@ def test_power_loss_during_wal_recovery_on_full_disk_keeps_synced_entries(tear: 
         files.calls_until_power_cut = calls
         try:
             _, recovered = open_wal(files)
-            assert indexes(recovered)[:2] == [1, 2]
+            assert get_entry_indexes(recovered)[:2] == [1, 2]
             lost_power = False
         except PowerCut:
             pass
         files.lose_power(tear)
         _, recovered = open_wal(files)
-        assert indexes(recovered)[:2] == [1, 2]
+        assert get_entry_indexes(recovered)[:2] == [1, 2]
         calls += 1
     assert calls > 4
 
@@ -106,7 +115,7 @@ def test_os_file_can_be_rewound_overwritten_and_resized_in_place(tmp_path: Path)
 
 
 def test_identity_write_on_full_disk_uses_reserve_and_fails_once_exhausted() -> None:
-    files = Room()
+    files = FullUntilUnlinkFileSystem()
     identity = NodeIdentity(NodeId("n1"), "00ff" * 4)
     files.create(DIRECTORY / "RESERVE.0").close()
     files.is_full = True
@@ -141,7 +150,7 @@ def test_lock_is_acquired_even_if_writing_pid_hits_full_disk(
     OsFileSystem().lock(tmp_path / "LOCK").release()
 
 
-class RunningOut(SimFileSystem):
+class LimitedSpaceFiles(SimFileSystem):
     """A disk that has space for ``appends`` more writes, and then fails with ``code``."""
 
     def __init__(self, code: int, appends: int) -> None:
@@ -160,7 +169,9 @@ class RunningOut(SimFileSystem):
 
 def restore_and_start(files: SimFileSystem) -> None:
     lock_data_dir(files, DIRECTORY)
-    write_restored_data(files, DIRECTORY, NODE, last_entry=position(1), cluster_ids=(), chunks=[b"data"])
+    write_restored_data(
+        files, DIRECTORY, NODE, last_entry=make_snapshot_meta(1), cluster_ids=(), chunks=[b"data"]
+    )
     initialize_log(
         files, DIRECTORY, load_or_create_identity(files, DIRECTORY, NODE), InitialClusterState(CLUSTER, {})
     )
@@ -172,7 +183,7 @@ def test_full_disk_at_any_write_of_restore_or_first_startup_reports_no_space(cod
     failures: list[FatalNodeError] = []
     while True:
         try:
-            restore_and_start(RunningOut(code, appends=len(failures)))
+            restore_and_start(LimitedSpaceFiles(code, appends=len(failures)))
             break
         except FatalNodeError as error:
             failures.append(error)
@@ -195,13 +206,13 @@ def test_snapshot_on_full_disk_may_use_all_but_last_reserve_file() -> None:
     snapshots.space_reserve.allocate()
     file_bytes = snapshots.space_reserve.file_sizes()[0]
     files.fill_disk(0)
-    writer = snapshots.create_writer(position(1), b"")
+    writer = snapshots.create_writer(make_snapshot_meta(1), b"")
     writer.append(bytes(2 * file_bytes))
     writer.finish()
-    snapshots.verify(position(1))
+    snapshots.verify(make_snapshot_meta(1))
     assert len(snapshots.space_reserve.file_sizes()) == 5
     with pytest.raises(FatalNodeError, match=NO_SPACE_ADVICE):
-        snapshots.create_writer(position(2), b"").append(bytes(5 * file_bytes))
+        snapshots.create_writer(make_snapshot_meta(2), b"").append(bytes(5 * file_bytes))
     assert snapshots.space_reserve.file_sizes() == [file_bytes]
 
 

@@ -23,8 +23,8 @@ from raftkv.storage.identity import (
 
 N1 = NodeId("n1")
 N2 = NodeId("n2")
-RUNS = {3: "aa" * 8, 4: "bb" * 8}
-IDENTITY = NodeIdentity(N1, "00ff" * 4, "0123456789abcdef", {N2: "b:2"}, RUNS)
+INCARNATION_IDS = {3: "aa" * 8, 4: "bb" * 8}
+IDENTITY = NodeIdentity(N1, "00ff" * 4, "0123456789abcdef", {N2: "b:2"}, INCARNATION_IDS)
 RESTORED = RestoredDataMetadata("cd" * 32, SnapshotMeta(Index(7), Term(2), 99), ("fedcba9876543210",))
 
 

@@ -12,15 +12,23 @@ from raftkv.errors import FatalNodeError
 from raftkv.storage.disk import OsFileSystem
 from raftkv.storage.inspect import dump_wal, verify_data_dir
 from raftkv.storage.record import RecordType
-from tests.support.storage.samples import CLUSTER, NODE, entry, open_wal, segments_in, write, written
+from tests.support.storage.samples import (
+    CLUSTER,
+    NODE,
+    list_segments,
+    make_entry,
+    make_write,
+    open_wal,
+    read_used_bytes,
+)
 
 
 def write_log(directory: Path, *more: StorageWrite) -> None:
     wal, _ = open_wal(OsFileSystem(), directory, segment_bytes=1200)
-    wal.append_and_sync([write(term=2, vote="n3")])
-    wal.append_and_sync([write(entry(1, b"one"), entry(2, bytes(600)))])
-    wal.append_and_sync([write(entry(1, b"uno", term=2))])
-    wal.append_and_sync([write(entry(2, b"two", term=2))])
+    wal.append_and_sync([make_write(term=2, vote="n3")])
+    wal.append_and_sync([make_write(make_entry(1, b"one"), make_entry(2, bytes(600)))])
+    wal.append_and_sync([make_write(make_entry(1, b"uno", term=2))])
+    wal.append_and_sync([make_write(make_entry(2, b"two", term=2))])
     wal.append_and_sync(more)
     wal.close()
 
@@ -39,7 +47,7 @@ def test_dump_lists_every_record_without_modifying_files(directory: Path) -> Non
     before = contents(directory)
     lines = list(dump_wal(directory))
     assert contents(directory) == before
-    first, second = (path.name for path in segments_in(OsFileSystem(), directory))
+    first, second = (path.name for path in list_segments(OsFileSystem(), directory))
     assert [(line.file, line.batch, line.type.name) for line in lines] == [
         (first, 1, "BOOT"), (first, 1, "COMMIT"),
         (first, 2, "HARD_STATE"), (first, 2, "COMMIT"),
@@ -66,7 +74,9 @@ def test_verify_summarizes_intact_log_without_modifying_files(directory: Path) -
     assert contents(directory) == before
     assert (report["cluster_id"], report["node"]) == (CLUSTER, NODE)
     assert (report["incarnation"], report["segments"], report["batches"], report["records"]) == (1, 2, 6, 9)
-    assert report["total_bytes"] == sum(len(written(files, path)) for path in segments_in(files, directory))
+    assert report["total_bytes"] == sum(
+        len(read_used_bytes(files, path)) for path in list_segments(files, directory)
+    )
     assert report["log"] == {
         "term": 2, "voted_for": "n3", "begins_after_index": 0, "begins_after_term": 0,
         "entries": 2, "first_index": 1, "last_index": 2, "last_term": 2,
@@ -75,8 +85,8 @@ def test_verify_summarizes_intact_log_without_modifying_files(directory: Path) -
 
 
 def test_verify_reports_torn_tail_but_no_corruption(tmp_path: Path) -> None:
-    write_log(directory := tmp_path, write(entry(3, b"x" * 600, term=2)))
-    last = segments_in(OsFileSystem(), directory)[-1]
+    write_log(directory := tmp_path, make_write(make_entry(3, b"x" * 600, term=2)))
+    last = list_segments(OsFileSystem(), directory)[-1]
     # Only the first sector of the last batch was written.
     last.write_bytes(last.read_bytes()[:1024] + bytes(1024))
     report = verify_data_dir(directory)
@@ -88,7 +98,7 @@ def test_verify_reports_torn_tail_but_no_corruption(tmp_path: Path) -> None:
 
 
 def test_verify_reports_corruption_with_same_message_as_startup(directory: Path) -> None:
-    first = segments_in(OsFileSystem(), directory)[0]
+    first = list_segments(OsFileSystem(), directory)[0]
     data = bytearray(first.read_bytes())
     data[600] ^= 1
     first.write_bytes(data)

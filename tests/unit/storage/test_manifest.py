@@ -34,22 +34,22 @@ from raftkv.storage.segment import CorruptionError
 from raftkv.storage.startup import OpenedStorage, open_storage
 from raftkv.storage.wal import MANIFEST_TERM_HEADROOM
 from tests.support.scale import scaled
-from tests.support.storage.faulty_files import FaultyFiles
-from tests.support.storage.machine import all_of, take
-from tests.support.storage.samples import CLUSTER, DIRECTORY, NODE, entry, position, write
+from tests.support.storage.faulty_files import FaultyFileSystem
+from tests.support.storage.machine import recover_all_entries, write_entry_snapshot
+from tests.support.storage.samples import CLUSTER, DIRECTORY, NODE, make_entry, make_snapshot_meta, make_write
 
 MANIFEST = DIRECTORY / MANIFEST_NAME
 IDENTITY = DIRECTORY / IDENTITY_NAME
 SEGMENT_BYTES = 1_500
 LATE_TERM = 2 * MANIFEST_TERM_HEADROOM
-ENDS = [*TornWriteMode, None]  # None: the process is killed
+CRASH_MODES = [*TornWriteMode, None]  # None: the process is killed
 
 
 @dataclass
 class Node:
     """Uses storage as a node does, and tracks the term and entries that it has acknowledged."""
 
-    files: FileSystem = field(default_factory=FaultyFiles)
+    files: FileSystem = field(default_factory=FaultyFileSystem)
     directory: Path = DIRECTORY
     term: int = 0
     entries: list[Entry] = field(default_factory=list)
@@ -87,28 +87,28 @@ class Node:
         )
 
     def vote(self, term: int) -> None:
-        self.opened.wal.append_and_sync([write(term=term, vote="n2")])
+        self.opened.wal.append_and_sync([make_write(term=term, vote="n2")])
         self.term = term
 
     def append(self, *sizes_bytes: int) -> None:
         for size_bytes in sizes_bytes:
-            new = entry(len(self.entries) + 1, b"v" * size_bytes, self.term)
-            self.opened.wal.append_and_sync([write(new)])
+            new = make_entry(len(self.entries) + 1, b"v" * size_bytes, self.term)
+            self.opened.wal.append_and_sync([make_write(new)])
             self.entries.append(new)
 
     def snapshot(self) -> None:
-        last = position(len(self.entries), self.entries[-1].term)
-        take(self.opened.snapshots, last, self.entries, encode_membership(NO_MEMBERS))
+        last = make_snapshot_meta(len(self.entries), self.entries[-1].term)
+        write_entry_snapshot(self.opened.snapshots, last, self.entries, encode_membership(NO_MEMBERS))
 
     def on(self, contents: Mapping[Path, bytes], seed: int = 0) -> Node:
         """The same node on a disk with ``contents``."""
-        files = FaultyFiles(seed)
+        files = FaultyFileSystem(seed)
         files.replace_all_files(contents)
         return Node(files, DIRECTORY, self.term, list(self.entries))
 
     @property
-    def disk(self) -> FaultyFiles:
-        assert isinstance(self.files, FaultyFiles)
+    def disk(self) -> FaultyFileSystem:
+        assert isinstance(self.files, FaultyFileSystem)
         return self.files
 
     @property
@@ -126,19 +126,19 @@ class Node:
         opened = self.start()
         assert not opened.manifest_problem
         assert opened.recovery.log.hard_state.current_term >= self.term
-        assert all_of(opened)[: len(self.entries)] == self.entries
+        assert recover_all_entries(opened)[: len(self.entries)] == self.entries
 
     def check_keeps_promises(self) -> None:
         """Assert that nothing acknowledged is lost, unless a repair has recorded the old log end."""
         opened = self.start(repairs=True)
         log = opened.recovery.log
         assert log.hard_state.current_term >= self.term + self.was_repaired
-        if all_of(opened)[: len(self.entries)] != self.entries:
+        if recover_all_entries(opened)[: len(self.entries)] != self.entries:
             assert log.is_repairing
             assert log.log_end_before_repair >= LogEnd.from_entry(self.entries[-1])
 
 
-def written(*, is_stopped: bool) -> Node:
+def populated_node(*, is_stopped: bool) -> Node:
     """Return a node with two segments.
 
     Its last vote is in a term without entries, beyond the manifest's initial term limit.
@@ -161,13 +161,13 @@ def without(contents: Mapping[Path, bytes], *paths: Path) -> dict[Path, bytes]:
     return {path: data for path, data in contents.items() if path not in paths}
 
 
-def places(size_bytes: int) -> list[int]:
+def sample_offsets(size_bytes: int) -> list[int]:
     """Return all aligned record offsets, and a sample of the other offsets (all at full scale)."""
     others = Random(0).sample(range(size_bytes), min(size_bytes, scaled(200)))
     return sorted({*range(0, size_bytes, 32), *others})
 
 
-def lost_ends(node: Node) -> Iterator[dict[Path, bytes]]:
+def truncated_logs(node: Node) -> Iterator[dict[Path, bytes]]:
     """A shortened newest segment, a missing one, and no segment at all."""
     contents = node.contents
     last = last_segment(contents)
@@ -181,20 +181,20 @@ def lost_ends(node: Node) -> Iterator[dict[Path, bytes]]:
 
 @pytest.mark.parametrize("is_stopped", [False, True])
 def test_last_segment_truncated_at_any_offset_is_repaired(is_stopped: bool) -> None:
-    node = written(is_stopped=is_stopped)
+    node = populated_node(is_stopped=is_stopped)
     contents = node.contents
     last, size_bytes = node.opened.wal.synced_path_and_offset
-    for offset in places(size_bytes):
+    for offset in sample_offsets(size_bytes):
         damaged = node.on({**contents, last: contents[last][:offset]})
         damaged.check_keeps_promises()
         assert damaged.was_repaired, offset
 
 
 def test_zeroed_log_tail_is_repaired_after_graceful_shutdown() -> None:
-    node = written(is_stopped=True)
+    node = populated_node(is_stopped=True)
     contents = node.contents
     last, size_bytes = node.opened.wal.synced_path_and_offset
-    for offset in places(len(contents[last].rstrip(b"\0"))):
+    for offset in sample_offsets(len(contents[last].rstrip(b"\0"))):
         damaged = node.on({**contents, last: contents[last][:offset] + bytes(size_bytes - offset)})
         damaged.check_keeps_promises()
         assert damaged.was_repaired, offset
@@ -202,16 +202,16 @@ def test_zeroed_log_tail_is_repaired_after_graceful_shutdown() -> None:
 
 def test_zeroed_last_batch_goes_undetected_after_crash() -> None:
     """The zeros look like preallocated space. This limitation is documented."""
-    node = written(is_stopped=False)
+    node = populated_node(is_stopped=False)
     last, size_bytes = node.opened.wal.synced_path_and_offset
     node.append(10)
     node.end(None)
     node.disk.lose_file_tail(last, size_bytes, leaves_zeros=True)
-    assert all_of(node.start()) == node.entries[:-1]
+    assert recover_all_entries(node.start()) == node.entries[:-1]
 
 
 def test_flipped_bit_that_hides_last_vote_is_repaired() -> None:
-    node = written(is_stopped=False)
+    node = populated_node(is_stopped=False)
     last, size_bytes = node.opened.wal.synced_path_and_offset
     for offset in (10, size_bytes - 40, size_bytes - 10):
         damaged = node.on(node.contents)
@@ -222,16 +222,16 @@ def test_flipped_bit_that_hides_last_vote_is_repaired() -> None:
 
 @pytest.mark.parametrize("is_stopped", [False, True])
 def test_log_with_missing_or_truncated_segments_is_repaired(is_stopped: bool) -> None:
-    node = written(is_stopped=is_stopped)
-    for contents in lost_ends(node):
+    node = populated_node(is_stopped=is_stopped)
+    for contents in truncated_logs(node):
         damaged = node.on(contents)
         damaged.check_keeps_promises()
         assert damaged.was_repaired
 
 
 def test_repair_after_graceful_shutdown_uses_exact_term_and_log_end() -> None:
-    node = written(is_stopped=True)
-    log = node.on(next(lost_ends(node))).start(repairs=True).recovery.log
+    node = populated_node(is_stopped=True)
+    log = node.on(next(truncated_logs(node))).start(repairs=True).recovery.log
     assert (log.hard_state.current_term, log.log_end_before_repair) == (
         LATE_TERM + 1,
         LogEnd(Term(1), Index(4)),
@@ -239,16 +239,16 @@ def test_repair_after_graceful_shutdown_uses_exact_term_and_log_end() -> None:
 
 
 def test_graceful_shutdown_during_repair_preserves_original_log_end() -> None:
-    node = written(is_stopped=True)
-    node = node.on(next(lost_ends(node)))
+    node = populated_node(is_stopped=True)
+    node = node.on(next(truncated_logs(node)))
     node.start(repairs=True).wal.close_cleanly()
-    for contents in lost_ends(node):
+    for contents in truncated_logs(node):
         node.on(contents).check_keeps_promises()
 
 
 @pytest.mark.parametrize("is_stopped", [False, True])
 def test_stale_segment_from_before_last_startup_or_shutdown_is_repaired(is_stopped: bool) -> None:
-    node = written(is_stopped=False)
+    node = populated_node(is_stopped=False)
     last = node.opened.wal.active_segment_path
     older = node.contents[last]
     if not is_stopped:
@@ -264,7 +264,7 @@ def test_stale_segment_from_before_last_startup_or_shutdown_is_repaired(is_stopp
 
 
 def test_truncating_only_preallocated_space_needs_no_repair() -> None:
-    node = written(is_stopped=False)
+    node = populated_node(is_stopped=False)
     contents = node.contents
     last, size_bytes = node.opened.wal.synced_path_and_offset
     node.on({**contents, last: contents[last][: size_bytes + 32]}).check_intact()
@@ -304,7 +304,7 @@ def test_losing_any_single_file_never_silently_drops_term_or_entries(is_stopped:
 
 
 def test_missing_or_corrupt_manifest_is_reported_and_rewritten_at_startup() -> None:
-    node = written(is_stopped=False)
+    node = populated_node(is_stopped=False)
     for contents in (without(node.contents, MANIFEST), {**node.contents, MANIFEST: bytes(512)}):
         damaged = node.on(contents)
         report = verify_data_dir(DIRECTORY, damaged.files)
@@ -315,7 +315,7 @@ def test_missing_or_corrupt_manifest_is_reported_and_rewritten_at_startup() -> N
 
 
 def test_truncated_log_is_unrepairable_without_current_manifest() -> None:
-    node = written(is_stopped=False)
+    node = populated_node(is_stopped=False)
     older = node.contents[MANIFEST]
     node.end(None)
     node.start()
@@ -330,8 +330,8 @@ def test_truncated_log_is_unrepairable_without_current_manifest() -> None:
 
 
 def test_offline_tools_detect_truncated_log_as_startup_does() -> None:
-    node = written(is_stopped=True)
-    for contents in lost_ends(node):
+    node = populated_node(is_stopped=True)
+    for contents in truncated_logs(node):
         damaged = node.on(contents)
         with pytest.raises(TruncatedLogError) as raised:
             damaged.start()
@@ -356,8 +356,8 @@ def test_log_truncated_to_its_first_batch_does_not_count_as_empty() -> None:
 
 
 def test_sole_member_with_truncated_log_fails_to_start_and_suggests_remedies() -> None:
-    node = written(is_stopped=True)
-    node = node.on(next(lost_ends(node)))
+    node = populated_node(is_stopped=True)
+    node = node.on(next(truncated_logs(node)))
     identity = read_identity(node.files, DIRECTORY)
     assert identity is not None
     write_identity(node.files, DIRECTORY, replace(identity, contacts={}))
@@ -372,9 +372,9 @@ def test_scrub_reports_truncated_or_missing_segment_manifest_and_identity() -> N
         steps = scrub(node.files, node.opened.snapshots, node.opened.wal.synced_path_and_offset)
         return [step.path for step in steps if isinstance(step, CorruptFileReport)]
 
-    last, size_bytes = written(is_stopped=False).opened.wal.synced_path_and_offset
+    last, size_bytes = populated_node(is_stopped=False).opened.wal.synced_path_and_offset
     for path in (last, MANIFEST, IDENTITY):
-        node = written(is_stopped=False)
+        node = populated_node(is_stopped=False)
         assert corrupt_paths(node) == []
         node.disk.lose_file_tail(path, size_bytes - 32 if path == last else 100)
         assert corrupt_paths(node) == [path]
@@ -385,7 +385,7 @@ def test_scrub_reports_truncated_or_missing_segment_manifest_and_identity() -> N
 # -- crashes are not mistaken for corruption ---------------------------------------------------------------
 
 
-def live(node: Node) -> None:
+def run_workload(node: Node) -> None:
     """Run every operation that writes the manifest or changes a segment's size."""
     node.start()
     node.vote(1)
@@ -399,7 +399,7 @@ def live(node: Node) -> None:
     node.opened.wal.close_cleanly()
 
 
-def live_on_a_full_disk(node: Node) -> None:
+def run_workload_on_full_disk(node: Node) -> None:
     """Run a workload in which startup has no space to copy a segment, and writes must wait for space."""
 
     def free_space() -> bool:
@@ -433,17 +433,19 @@ def interrupted(script: Callable[[Node], object], make: Callable[[int], Node]) -
 
 
 def new_node(seed: int) -> Node:
-    return Node(FaultyFiles(seed))
+    return Node(FaultyFileSystem(seed))
 
 
-@pytest.mark.parametrize("script", [live, pytest.param(live_on_a_full_disk, marks=pytest.mark.deep)])
+@pytest.mark.parametrize(
+    "script", [run_workload, pytest.param(run_workload_on_full_disk, marks=pytest.mark.deep)]
+)
 @pytest.mark.parametrize(
     "tear",
     [
         TornWriteMode.RANDOM_SECTORS_AND_TRUNCATED,
         *(
             pytest.param(mode, marks=pytest.mark.deep)
-            for mode in ENDS
+            for mode in CRASH_MODES
             if mode is not TornWriteMode.RANDOM_SECTORS_AND_TRUNCATED
         ),
     ],
@@ -457,7 +459,7 @@ def test_crash_at_any_file_system_call_leaves_log_intact(
 
 
 @pytest.mark.deep
-@pytest.mark.parametrize(("script", "is_full"), [(live, False), (live_on_a_full_disk, True)])
+@pytest.mark.parametrize(("script", "is_full"), [(run_workload, False), (run_workload_on_full_disk, True)])
 @pytest.mark.parametrize("first", [None, TornWriteMode.RANDOM_SECTORS])
 def test_second_crash_during_recovery_leaves_log_intact(
     script: Callable[[Node], None], is_full: bool, first: TornWriteMode | None
@@ -488,12 +490,12 @@ def test_second_crash_during_recovery_leaves_log_intact(
 def test_failure_of_any_write_or_sync_leaves_log_intact(call: str, restarts: bool) -> None:
     """After a failed sync, a restart reads data from the page cache that a power cut then discards."""
     complete = Node()
-    live(complete)
+    run_workload(complete)
     for number in range(1, getattr(complete.disk, f"{call}s") + 1):
         node = new_node(number)
         setattr(node.disk, f"fail_{call}_at", number)
         with suppress(FatalNodeError):
-            live(node)
+            run_workload(node)
         if restarts:
             node.end(None)
             node.check_intact()
@@ -502,7 +504,7 @@ def test_failure_of_any_write_or_sync_leaves_log_intact(call: str, restarts: boo
 
 
 @pytest.mark.deep
-@pytest.mark.parametrize("script", [live, live_on_a_full_disk])
+@pytest.mark.parametrize("script", [run_workload, run_workload_on_full_disk])
 @pytest.mark.parametrize("tear", TornWriteMode)
 def test_truncation_after_crash_never_silently_drops_term_or_entries(
     script: Callable[[Node], None], tear: TornWriteMode
@@ -510,14 +512,14 @@ def test_truncation_after_crash_never_silently_drops_term_or_entries(
     for node in interrupted(script, new_node):
         node.end(tear)
         if node.entries:
-            for contents in lost_ends(node):
+            for contents in truncated_logs(node):
                 node.on(contents).check_keeps_promises()
 
 
 @pytest.mark.parametrize("tear", TornWriteMode)
 def test_crash_during_repair_preserves_term_and_original_log_end(tear: TornWriteMode) -> None:
-    whole = written(is_stopped=tear is TornWriteMode.LOST)
-    for contents in lost_ends(whole):
+    whole = populated_node(is_stopped=tear is TornWriteMode.LOST)
+    for contents in truncated_logs(whole):
         for node in interrupted(lambda node: node.start(repairs=True), lambda seed: whole.on(contents, seed)):  # noqa: B023
             node.end(tear)
             node.check_keeps_promises()

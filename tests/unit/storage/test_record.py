@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from raftkv.consensus.types import Entry, EntryKind, HardState, Index, NodeId, Term
 from raftkv.storage import record as r
-from tests.support.storage.samples import entry
+from tests.support.storage.samples import make_entry
 
 U32 = st.integers(0, 2**32 - 1)
 U64 = st.integers(0, 2**64 - 1)
@@ -183,4 +183,4 @@ def test_encoding_rejects_empty_and_oversized_payloads() -> None:
     with pytest.raises(ValueError, match="must be 1-"):
         r.encode_record(0, r.RecordType.BOOT, b"")
     with pytest.raises(ValueError, match="must be 1-"):
-        r.encode_entry_parts(0, entry(1, bytes(r.MAX_PAYLOAD_BYTES)))
+        r.encode_entry_parts(0, make_entry(1, bytes(r.MAX_PAYLOAD_BYTES)))

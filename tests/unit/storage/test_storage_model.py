@@ -21,8 +21,8 @@ from raftkv.storage.identity import NodeIdentity, write_identity
 from raftkv.storage.inspect import verify_data_dir
 from raftkv.storage.recovery import NO_HARD_STATE
 from tests.support.scale import examples
-from tests.support.storage.machine import all_of, start, take
-from tests.support.storage.samples import CLUSTER, DIRECTORY, NODE, entry
+from tests.support.storage.machine import open_sample_storage, recover_all_entries, write_entry_snapshot
+from tests.support.storage.samples import CLUSTER, DIRECTORY, NODE, make_entry
 
 SIZES = st.sampled_from([1, 1, 200, 700])
 TEARS = st.sampled_from(TornWriteMode)
@@ -43,9 +43,9 @@ class StorageModel(RuleBasedStateMachine):
         """Start, and assert that the state is the acknowledged state or one of ``in_flight``."""
         report = verify_data_dir(DIRECTORY, self.files)
         assert report["damage"] is None, report["damage"]
-        self.opened = start(self.files, self.segment_bytes)
+        self.opened = open_sample_storage(self.files, self.segment_bytes)
         self.wal = self.opened.wal
-        recovered = self.opened.recovery.log.hard_state, all_of(self.opened)
+        recovered = self.opened.recovery.log.hard_state, recover_all_entries(self.opened)
         assert recovered in [(self.hard_state, self.entries), *in_flight]
         self.hard_state, self.entries = recovered
         covered = self.opened.snapshot.index if self.opened.snapshot else 0
@@ -62,7 +62,7 @@ class StorageModel(RuleBasedStateMachine):
         first = data.draw(st.integers(max(self.final, len(entries) - 3) + 1, len(entries) + 1), label="first")
         term = Term(self.hard_state.current_term + (first <= len(entries)))
         sizes = data.draw(st.lists(SIZES, max_size=4), label="sizes")
-        new = [entry(first + n, bytes(size), max(1, term)) for n, size in enumerate(sizes)]
+        new = [make_entry(first + n, bytes(size), max(1, term)) for n, size in enumerate(sizes)]
         after = [*entries[: first - 1], *new] if new else entries
         vote = data.draw(st.sampled_from([None, None, NodeId("n2")]), label="vote")
         hard_state = HardState(Term(max(1, term)), vote)
@@ -81,7 +81,7 @@ class StorageModel(RuleBasedStateMachine):
         """Take a snapshot, and treat the entries that it covers as committed."""
         index = data.draw(st.integers(max(1, self.final), len(entries)), label="index")
         self.final = index
-        take(self.opened.snapshots, self.meta(entries, index), entries[:index])
+        write_entry_snapshot(self.opened.snapshots, self.meta(entries, index), entries[:index])
         self.opened.snapshots.remove_all_but_newest(2)
 
     @precondition(lambda self: self.entries)
@@ -115,13 +115,13 @@ class StorageModel(RuleBasedStateMachine):
         else:
             term = Term(self.hard_state.current_term + 1)
             kept = data.draw(st.integers(self.final, len(self.entries)), label="kept")
-            new = [entry(kept + 1 + n, b"leader's", term) for n in range(more + 1)]
+            new = [make_entry(kept + 1 + n, b"leader's", term) for n in range(more + 1)]
             entries = covered = [*self.entries[:kept], *new]
             hard_state = HardState(term, None)
         boundary = self.meta(covered, len(covered))
 
         def work() -> None:
-            take(self.opened.snapshots, boundary, covered)
+            write_entry_snapshot(self.opened.snapshots, boundary, covered)
             self.opened.snapshots.remove_all_but_newest(2)
             self.wal.append_and_sync([StorageWrite(hard_state, (), boundary)])
 
@@ -184,7 +184,7 @@ class StorageModel(RuleBasedStateMachine):
         self.files.on_process_death()
         self.files.calls_until_power_cut = calls
         with suppress(PowerCut):
-            start(self.files, self.segment_bytes)
+            open_sample_storage(self.files, self.segment_bytes)
         self.crash(tear, [])
 
     @rule(calls=st.integers(0, 5), tear=st.none() | TEARS)
@@ -214,7 +214,7 @@ class StorageModel(RuleBasedStateMachine):
             assert self.opened.quarantine_reasons
             return
         with pytest.raises(FatalNodeError, match=f"^{path}: damaged at byte "):
-            start(self.files, self.segment_bytes)
+            open_sample_storage(self.files, self.segment_bytes)
         self.files.put_durable_file(path, intact)
         self.start([])
 

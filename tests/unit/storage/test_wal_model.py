@@ -18,8 +18,8 @@ from raftkv.storage.recovery import RecoveredLog, WalRecoveryState, recover_wal
 from raftkv.storage.segment import OwningNode
 from raftkv.storage.wal import Wal
 from tests.support.scale import examples
-from tests.support.storage.faulty_files import FaultyFiles, TornWriteMode
-from tests.support.storage.samples import CLUSTER, DIRECTORY, NODE, apply
+from tests.support.storage.faulty_files import FaultyFileSystem, TornWriteMode
+from tests.support.storage.samples import CLUSTER, DIRECTORY, NODE, apply_writes
 
 VALUES = st.one_of(
     st.binary(max_size=64),
@@ -32,7 +32,7 @@ VOTES = st.none() | st.builds(HardState, st.integers(1, 99).map(Term), st.none()
 class WalModel(RuleBasedStateMachine):
     @initialize(seed=st.integers(0, 2**32), segment_bytes=st.sampled_from([600, 3000, 1 << 20]))
     def begin(self, seed: int, segment_bytes: int) -> None:
-        self.files = FaultyFiles(seed)
+        self.files = FaultyFileSystem(seed)
         self.segment_bytes = segment_bytes
         self.acknowledged = RecoveredLog()
         self.under_way: RecoveredLog | None = None  # with the batch that was written but not acknowledged
@@ -74,7 +74,7 @@ class WalModel(RuleBasedStateMachine):
         model = self.acknowledged
         for _ in range(data.draw(st.integers(1, 3), label="writes")):
             writes.append(self.a_write(data, model))
-            model = apply(model, writes[-1:])
+            model = apply_writes(model, writes[-1:])
         return writes, model
 
     @precondition(lambda self: self.wal is not None)

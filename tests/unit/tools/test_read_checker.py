@@ -7,28 +7,28 @@ from unittest.mock import Mock
 
 import pytest
 
-from tests.support.cluster.connection import Connection, Response
-from tests.support.cluster.load import Writes
+from tests.support.cluster.connection import RawHttpConnection, RawResponse
+from tests.support.cluster.load import WriteOutcomes
 from tools.e2e.read_checker import ReadChecker
 
 
 @pytest.mark.parametrize(
     ("stale", "message"),
     [
-        (Response(404, {}, b""), "didn't return the acknowledged write"),
-        (Response(200, {"raftkv-revision": "6"}, b"value"), "revision 6 after an earlier read"),
+        (RawResponse(404, {}, b""), "didn't return the acknowledged write"),
+        (RawResponse(200, {"raftkv-revision": "6"}, b"value"), "revision 6 after an earlier read"),
     ],
 )
 async def test_read_checker_fails_on_missing_write_or_decreasing_revision(
-    monkeypatch: pytest.MonkeyPatch, stale: Response, message: str
+    monkeypatch: pytest.MonkeyPatch, stale: RawResponse, message: str
 ) -> None:
-    responses = [Response(200, {"raftkv-revision": "7"}, b"value"), Response(503, {}, b""), stale]
+    responses = [RawResponse(200, {"raftkv-revision": "7"}, b"value"), RawResponse(503, {}, b""), stale]
 
-    async def request(*_: object) -> Response:
+    async def request(*_: object) -> RawResponse:
         await asyncio.sleep(0)
         return responses.pop(0)
 
-    monkeypatch.setattr(Connection, "request", request)
+    monkeypatch.setattr(RawHttpConnection, "request", request)
     with pytest.raises(AssertionError, match=message):
-        async with ReadChecker([Mock()], Writes(acknowledged={"key": "value"})) as reads:
+        async with ReadChecker([Mock()], WriteOutcomes(acknowledged={"key": "value"})) as reads:
             await reads.until_checked(2)

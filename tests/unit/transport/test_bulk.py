@@ -10,18 +10,24 @@ from contextlib import asynccontextmanager
 from raftkv.consensus.messages import Envelope, Propose
 from raftkv.consensus.types import NodeId, Term
 from raftkv.transport.hello import BULK_PATH
-from tests.support.transport.nodes import NOWHERE, Node, envelope, pair, running
+from tests.support.transport.nodes import (
+    UNREACHABLE_ADDRESS,
+    RecordingPeer,
+    make_envelope,
+    make_peer_pair,
+    running_peers,
+)
 from tests.support.waiting import until
 
 N1 = NodeId("n1")
 N2 = NodeId("n2")
 
 
-def large(size: int) -> Envelope:
+def bulk_envelope(size: int) -> Envelope:
     return Envelope(N1, N2, Term(1), Propose((b"x" * size,)), bulk=True)
 
 
-def received(node: Node) -> list[int]:
+def received_sizes(node: RecordingPeer) -> list[int]:
     """Return the sizes of the bulk messages that ``node`` has received."""
     return [
         len(delivered.message.batches[0])
@@ -33,7 +39,7 @@ def received(node: Node) -> list[int]:
 class Relay:
     """A TCP relay to ``node`` that stalls bulk connections until ``is_open`` is set."""
 
-    def __init__(self, node: Node) -> None:
+    def __init__(self, node: RecordingPeer) -> None:
         self._node = node
         self.is_open = asyncio.Event()
         self.address = ""
@@ -63,7 +69,7 @@ class Relay:
 
 
 @asynccontextmanager
-async def relayed(node: Node) -> AsyncIterator[Relay]:
+async def relayed(node: RecordingPeer) -> AsyncIterator[Relay]:
     relay = Relay(node)
     server = await asyncio.start_server(relay.serve, "127.0.0.1", 0, limit=8192)
     host, port = server.sockets[0].getsockname()
@@ -76,48 +82,48 @@ async def relayed(node: Node) -> AsyncIterator[Relay]:
 
 
 async def test_small_messages_are_not_blocked_by_stalled_bulk_message() -> None:
-    sender = Node("n1", {})
-    receiver = Node("n2", {"n1": NOWHERE})
-    async with running(receiver, sender), relayed(receiver) as relay:
+    sender = RecordingPeer("n1", {})
+    receiver = RecordingPeer("n2", {"n1": UNREACHABLE_ADDRESS})
+    async with running_peers(receiver, sender), relayed(receiver) as relay:
         sender.network.set_peers({N2: relay.address})
         await until(lambda: sender.bulk_up)
-        sender.network.send([large(4 << 20)])
+        sender.network.send([bulk_envelope(4 << 20)])
         for number in range(100):
-            sender.network.send([envelope("n1", "n2", number)])
+            sender.network.send([make_envelope("n1", "n2", number)])
             await until(lambda number=number: number in receiver.rounds)  # type: ignore[misc]
-        assert received(receiver) == []
+        assert received_sizes(receiver) == []
         relay.is_open.set()
-        await until(lambda: received(receiver) == [4 << 20])
+        await until(lambda: received_sizes(receiver) == [4 << 20])
 
 
 async def test_bulk_messages_arrive_in_order() -> None:
-    sender, receiver = pair()
-    async with running(sender, receiver):
+    sender, receiver = make_peer_pair()
+    async with running_peers(sender, receiver):
         await until(lambda: sender.bulk_up)
         sizes = [300_000 - number for number in range(20)]
-        sender.network.send([large(size) for size in sizes])
-        await until(lambda: len(received(receiver)) == len(sizes))
-        assert received(receiver) == sizes
+        sender.network.send([bulk_envelope(size) for size in sizes])
+        await until(lambda: len(received_sizes(receiver)) == len(sizes))
+        assert received_sizes(receiver) == sizes
 
 
 async def test_broken_bulk_connection_reconnects_without_reporting_peer_lost() -> None:
-    sender = Node("n1", {})
-    receiver = Node("n2", {"n1": NOWHERE})
-    async with running(receiver, sender), relayed(receiver) as relay:
+    sender = RecordingPeer("n1", {})
+    receiver = RecordingPeer("n2", {"n1": UNREACHABLE_ADDRESS})
+    async with running_peers(receiver, sender), relayed(receiver) as relay:
         relay.is_open.set()
         sender.network.set_peers({N2: relay.address})
         await until(lambda: sender.bulk_up)
         relay.bulk[0].transport.abort()
         await until(lambda: len(sender.bulk_up) == 2)
-        sender.network.send([large(100_000)])
-        await until(lambda: received(receiver) == [100_000])
-        assert (sender.lost, receiver.lost) == ([], [])
+        sender.network.send([bulk_envelope(100_000)])
+        await until(lambda: received_sizes(receiver) == [100_000])
+        assert (sender.lost_peers, receiver.lost_peers) == ([], [])
 
 
 async def test_bulk_connection_is_reopened_when_main_link_breaks() -> None:
     """The receiver must also drop the old connection, because a dead peer never closes it."""
-    sender, receiver = pair()
-    async with running(sender, receiver):
+    sender, receiver = make_peer_pair()
+    async with running_peers(sender, receiver):
         await until(lambda: sender.bulk_up and receiver.network._listener._bulk_links)
         link = receiver.network._listener._main_links[N1]
         assert link.request.transport is not None

@@ -15,7 +15,7 @@ from raftkv.base.certificate_names import get_common_name, is_node_certificate
 from raftkv.cli.admin.certificates import CertificateAuthority, CertificatePaths
 from raftkv.transport.tls.certificates import CertificateError, TlsFiles, load_tls_contexts
 from raftkv.transport.tls.reloading import CertificateReloader
-from tests.support.certificates import DAY_S, HOST, Minimal, ca, files_of, install
+from tests.support.certificates import DAY_S, HOST, MinimalCertificate, ca, install_certificates, to_tls_files
 from tests.support.logs import capture_logs
 from tests.support.waiting import until
 
@@ -29,7 +29,7 @@ def broken_files(directory: Path) -> dict[str, tuple[TlsFiles, str]]:
     user = own.issue_user_cert("alice")
     text = directory / "text"
     text.write_text("not a certificate\n")
-    valid = files_of(node)
+    valid = to_tls_files(node)
     return {
         "missing": (TlsFiles(directory / "no", node.key, node.ca), "can't read .*no: No such file"),
         "not PEM": (TlsFiles(text, node.key, node.ca), "aren't a certificate and its key in PEM format"),
@@ -40,11 +40,14 @@ def broken_files(directory: Path) -> dict[str, tuple[TlsFiles, str]]:
             "--tls-ca must contain the CA that signed it|self-signed",
         ),
         "a user's": (
-            files_of(user),
+            to_tls_files(user),
             "can't be used: unsuitable certificate purpose. "
             "A node certificate needs .* clientAuth|isn't a node's",
         ),
-        "expired": (files_of(own.issue_node_cert(["old"], -0.01)), "can't be used: certificate has expired"),
+        "expired": (
+            to_tls_files(own.issue_node_cert(["old"], -0.01)),
+            "can't be used: certificate has expired",
+        ),
         "another host": (valid, "Hostname mismatch, certificate is not valid for 'kv2'"),
     }
 
@@ -58,7 +61,7 @@ def test_invalid_tls_files_fail_to_load_with_single_line_error(tmp_path: Path) -
 
 def test_outgoing_tls_context_always_checks_hostname() -> None:
     for host in ("", HOST):
-        assert load_tls_contexts(files_of(ca().issue_node_cert(["some"])), host).outgoing.check_hostname
+        assert load_tls_contexts(to_tls_files(ca().issue_node_cert(["some"])), host).outgoing.check_hostname
 
 
 def test_only_certificate_with_node_uri_counts_as_node_certificate() -> None:
@@ -75,7 +78,7 @@ def replace(files: TlsFiles, issued: CertificatePaths) -> None:
 
 
 async def test_reloader_loads_valid_replacement_and_logs_invalid_replacement(tmp_path: Path) -> None:
-    files = files_of(CertificateAuthority(tmp_path).issue_node_cert([HOST], days=30))
+    files = to_tls_files(CertificateAuthority(tmp_path).issue_node_cert([HOST], days=30))
     reloader = CertificateReloader(files, HOST)
     first = reloader.current
     with capture_logs() as lines:
@@ -96,7 +99,7 @@ async def test_reloader_loads_valid_replacement_and_logs_invalid_replacement(tmp
 
 
 async def test_request_reload_reloads_unchanged_certificate_files() -> None:
-    reloader = CertificateReloader(files_of(ca().issue_node_cert([HOST])), HOST)
+    reloader = CertificateReloader(to_tls_files(ca().issue_node_cert([HOST])), HOST)
     first = reloader.current
     watch_task = asyncio.create_task(reloader.watch_files())
     reloader.request_reload()
@@ -117,7 +120,7 @@ async def test_request_reload_reloads_unchanged_certificate_files() -> None:
 async def test_expiry_warning_is_logged_only_near_or_after_certificate_expiry(
     lifetime_days: float, left_days: float, event: str | None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    reloader = CertificateReloader(files_of(ca().issue_node_cert(["old"], lifetime_days)), HOST)
+    reloader = CertificateReloader(to_tls_files(ca().issue_node_cert(["old"], lifetime_days)), HOST)
     now_s = reloader.current.expires_at_s - left_days * 86_400
     monkeypatch.setattr("raftkv.transport.tls.reloading.time", SimpleNamespace(time=lambda: now_s))
     with capture_logs() as lines:
@@ -132,13 +135,15 @@ async def test_expiry_warning_is_logged_only_near_or_after_certificate_expiry(
 async def test_expiry_time_and_warning_use_earliest_expiring_certificate_in_chain(
     tmp_path: Path, first: str, is_issuer_trusted: bool
 ) -> None:
-    by_name: dict[str, Minimal] = {}
+    by_name: dict[str, MinimalCertificate] = {}
     issuer = None
     for name in ("root ca", "issuing ca", "node"):
-        issuer = by_name[name] = Minimal(name, issuer, (-90 * DAY_S, DAY_S if name == first else 90 * DAY_S))
+        issuer = by_name[name] = MinimalCertificate(
+            name, issuer, (-90 * DAY_S, DAY_S if name == first else 90 * DAY_S)
+        )
     root, issuing, node = by_name.values()
     chain, cas = ([node], [root, issuing]) if is_issuer_trusted else ([node, issuing], [root])
-    reloader = CertificateReloader(install(tmp_path, chain, cas), HOST)
+    reloader = CertificateReloader(install_certificates(tmp_path, chain, cas), HOST)
     assert reloader.current.expires_at_s == by_name[first].expires_at_s
     with capture_logs() as lines:
         await reloader.reload_if_changed()
@@ -149,12 +154,14 @@ async def test_expiry_time_and_warning_use_earliest_expiring_certificate_in_chai
 
 def test_chain_expiry_uses_signing_ca_when_two_cas_share_name(tmp_path: Path) -> None:
     """This happens during CA rotation."""
-    old = Minimal("ca", None, (-DAY_S, DAY_S))
-    new = Minimal("ca", None, (-DAY_S, 9 * DAY_S))
+    old = MinimalCertificate("ca", None, (-DAY_S, DAY_S))
+    new = MinimalCertificate("ca", None, (-DAY_S, 9 * DAY_S))
     for signer in (old, new):
         for cas in ([old, new], [new, old]):
             assert (
-                load_tls_contexts(install(tmp_path, [Minimal("node", signer)], cas)).expires_at_s
+                load_tls_contexts(
+                    install_certificates(tmp_path, [MinimalCertificate("node", signer)], cas)
+                ).expires_at_s
                 == signer.expires_at_s
             )
 
@@ -164,10 +171,10 @@ async def test_reloader_keeps_old_certificate_until_all_files_are_fully_replaced
     tmp_path: Path, order: tuple[str, ...]
 ) -> None:
     """The files are replaced in any order, and each is temporarily empty and then partly written."""
-    old_ca = Minimal("old ca")
-    new_ca = Minimal("new ca")
-    new = Minimal("node", new_ca, (-DAY_S, 50 * DAY_S))
-    files = install(tmp_path, [Minimal("node", old_ca)], [old_ca])
+    old_ca = MinimalCertificate("old ca")
+    new_ca = MinimalCertificate("new ca")
+    new = MinimalCertificate("node", new_ca, (-DAY_S, 50 * DAY_S))
+    files = install_certificates(tmp_path, [MinimalCertificate("node", old_ca)], [old_ca])
     reloader = CertificateReloader(files, HOST)
     first = reloader.current
     for name in order:
@@ -185,16 +192,16 @@ async def test_just_issued_certificate_is_delayed_unless_current_is_about_to_exp
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, left_s: int, is_used: bool
 ) -> None:
     """The delay allows for peers whose clocks are behind."""
-    authority = Minimal("ca")
+    authority = MinimalCertificate("ca")
     clock = SimpleNamespace(time=lambda: now_s)
-    old = Minimal("node", authority, (-DAY_S, DAY_S))
-    new = Minimal("node", authority, (0, 50 * DAY_S))
-    reloader = CertificateReloader(install(tmp_path, [old], [authority]), HOST)
+    old = MinimalCertificate("node", authority, (-DAY_S, DAY_S))
+    new = MinimalCertificate("node", authority, (0, 50 * DAY_S))
+    reloader = CertificateReloader(install_certificates(tmp_path, [old], [authority]), HOST)
     now_s = new.expires_at_s - 50 * DAY_S + 1
     chain = (reloader.current.chain_validity[0]._replace(expires_at_s=now_s + left_s),)
     reloader.current = dataclasses.replace(reloader.current, chain_validity=chain)
     monkeypatch.setattr("raftkv.transport.tls.reloading.time", clock)
-    install(tmp_path, [new], [authority])
+    install_certificates(tmp_path, [new], [authority])
     await reloader.reload_if_changed()
     await reloader.reload_if_changed()
     assert (reloader.current.expires_at_s == new.expires_at_s) is is_used

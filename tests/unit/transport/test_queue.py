@@ -24,23 +24,23 @@ from raftkv.transport.queue import SendQueue
 from raftkv.transport.wire.codec import decode_envelopes, decode_frame, encode_envelope
 from raftkv.transport.wire.control_frames import encode_hello, encode_status
 from tests.support.logs import capture_logs
-from tests.support.transport.nodes import Node, envelope, hello, running
+from tests.support.transport.nodes import RecordingPeer, make_envelope, make_hello, running_peers
 from tests.support.waiting import until
 
 N2 = NodeId("n2")
 
 
-def opened(**limits: Any) -> SendQueue:
+def open_queue(**limits: Any) -> SendQueue:
     queue = SendQueue(N2, LinkLimits(**limits))
     queue.open()
     return queue
 
 
 def blob(size: int) -> Envelope:
-    return envelope("n1", "n2", message=Propose((b"x" * size,)))
+    return make_envelope("n1", "n2", message=Propose((b"x" * size,)))
 
 
-def taken(queue: SendQueue) -> list[list[Envelope]]:
+def drain_frames(queue: SendQueue) -> list[list[Envelope]]:
     frames = []
     while (frame := queue.pop_frame()) is not None:
         frames.append(decode_envelopes(frame))
@@ -49,44 +49,44 @@ def taken(queue: SendQueue) -> list[list[Envelope]]:
 
 def test_closed_queue_drops_new_and_pending_messages() -> None:
     queue = SendQueue(N2, LinkLimits())
-    queue.push(envelope("n1", "n2"))
+    queue.push(make_envelope("n1", "n2"))
     assert queue.pop_frame() is None
     assert queue.dropped_messages == 1
     queue.open()
-    queue.push(envelope("n1", "n2"))
+    queue.push(make_envelope("n1", "n2"))
     queue.close()
     queue.open()
     assert queue.pop_frame() is None
 
 
 def test_message_limit_drops_newest_messages_and_logs_once() -> None:
-    queue = opened(max_queue_messages=3)
-    sent = [envelope("n1", "n2", number) for number in range(5)]
+    queue = open_queue(max_queue_messages=3)
+    sent = [make_envelope("n1", "n2", number) for number in range(5)]
     with capture_logs() as lines:
         for message in sent:
             queue.push(message)
     assert queue.dropped_messages == 2
     assert [line["event"] for line in lines] == ["Send queue is full, dropping messages"]
-    assert taken(queue) == [sent[:3]]
+    assert drain_frames(queue) == [sent[:3]]
     queue.push(sent[4])  # the queue has capacity again
-    assert taken(queue) == [[sent[4]]]
+    assert drain_frames(queue) == [[sent[4]]]
 
 
 def test_byte_limit_drops_newest_messages() -> None:
     limits = {"target_frame_bytes": 2000, "max_frame_bytes": 2000, "max_queue_bytes": 5000}
-    queue = opened(**limits)
+    queue = open_queue(**limits)
     sent = [blob(1000 + number) for number in range(6)]
     for message in sent:
         queue.push(message)
     held = 5000 // len(encode_envelope(sent[0]))
     assert queue.dropped_messages == 6 - held
-    assert [message for frame in taken(queue) for message in frame] == sent[:held]
+    assert [message for frame in drain_frames(queue) for message in frame] == sent[:held]
     queue.push(sent[5])  # popped messages no longer count
-    assert taken(queue) == [[sent[5]]]
+    assert drain_frames(queue) == [[sent[5]]]
 
 
 def test_oversized_message_is_logged_and_dropped_without_blocking_queue() -> None:
-    queue = opened(target_frame_bytes=1000, max_frame_bytes=1000)
+    queue = open_queue(target_frame_bytes=1000, max_frame_bytes=1000)
     with capture_logs() as lines:
         queue.push(blob(1001))
     queue.push(blob(1))
@@ -94,24 +94,24 @@ def test_oversized_message_is_logged_and_dropped_without_blocking_queue() -> Non
         ("Message exceeds the frame limit", "error")
     ]
     assert queue.dropped_messages == 1
-    assert len(taken(queue)) == 1
+    assert len(drain_frames(queue)) == 1
 
 
 def test_unencodable_message_is_logged_and_dropped_without_blocking_queue() -> None:
-    queue = opened()
+    queue = open_queue()
     with capture_logs() as lines:
-        queue.push(envelope("n1", "n2", message=HeartbeatReply(2**64)))
+        queue.push(make_envelope("n1", "n2", message=HeartbeatReply(2**64)))
     assert queue.pop_frame() is None
     assert [line["log_level"] for line in lines] == ["error"]
-    queue.push(envelope("n1", "n2"))
-    assert len(taken(queue)) == 1
+    queue.push(make_envelope("n1", "n2"))
+    assert len(drain_frames(queue)) == 1
 
 
 @given(st.lists(st.integers(0, 3000), max_size=40), st.integers(300, 4000))
 def test_frames_preserve_message_order_and_respect_size_limits(
     sizes: list[int], target_frame_bytes: int
 ) -> None:
-    queue = opened(target_frame_bytes=target_frame_bytes, max_frame_bytes=4000)
+    queue = open_queue(target_frame_bytes=target_frame_bytes, max_frame_bytes=4000)
     sent = [blob(size) for size in sizes]
     for message in sent:
         queue.push(message)
@@ -126,16 +126,16 @@ def test_frames_preserve_message_order_and_respect_size_limits(
 
 
 def test_frame_holds_at_most_4096_messages() -> None:
-    queue = opened(target_frame_bytes=4 << 20)
+    queue = open_queue(target_frame_bytes=4 << 20)
     for number in range(10_000):
-        queue.push(envelope("n1", "n2", number))
-    assert [len(frame) for frame in taken(queue)] == [4096, 4096, 1808]
+        queue.push(make_envelope("n1", "n2", number))
+    assert [len(frame) for frame in drain_frames(queue)] == [4096, 4096, 1808]
 
 
 def test_only_latest_status_is_sent_after_queued_messages() -> None:
-    queue = opened()
+    queue = open_queue()
     queue.push_status(encode_status({"n": 1}))
-    queue.push(envelope("n1", "n2"))
+    queue.push(make_envelope("n1", "n2"))
     queue.push_status(encode_status({"n": 2}))
     first = queue.pop_frame()
     second = queue.pop_frame()
@@ -159,7 +159,7 @@ async def test_queue_stays_within_byte_limit_when_peer_never_reads() -> None:
         socket = aiohttp.web.WebSocketResponse()
         await socket.prepare(request)
         await socket.receive()
-        await socket.send_bytes(encode_hello(hello()))
+        await socket.send_bytes(encode_hello(make_hello()))
         assert request.transport is not None
         request.transport.pause_reading()
         await release.wait()
@@ -169,9 +169,9 @@ async def test_queue_stays_within_byte_limit_when_peer_never_reads() -> None:
     server = aiohttp.web.ServerRunner(aiohttp.web.Server(never_read))
     await server.setup()
     await aiohttp.web.TCPSite(server, "127.0.0.1", 0).start()
-    one = Node("n1", {"n2": f"127.0.0.1:{server.addresses[0][1]}"}, limits=limits)
-    async with running(one):
-        await until(lambda: ("n2", "out", True) in one.changes)
+    one = RecordingPeer("n1", {"n2": f"127.0.0.1:{server.addresses[0][1]}"}, limits=limits)
+    async with running_peers(one):
+        await until(lambda: ("n2", "out", True) in one.link_changes)
         queue = one.network._outgoing_links[N2].main_sender.queue
         written = 0
         while not one.network.count_dropped_messages()[N2]:
@@ -186,9 +186,9 @@ async def test_queue_stays_within_byte_limit_when_peer_never_reads() -> None:
             await asyncio.sleep(0)
         assert queue._pending_bytes <= limits.max_queue_bytes
         assert one.network.count_dropped_messages()[N2] >= 100
-        assert one.lost == []
+        assert one.lost_peers == []
         release.set()
-        await until(lambda: one.lost == [N2])
+        await until(lambda: one.lost_peers == [N2])
     await server.cleanup()
 
 
@@ -200,7 +200,7 @@ async def test_unresponsive_peer_is_reported_lost_while_send_is_blocked() -> Non
         socket = aiohttp.web.WebSocketResponse(autoping=False)
         await socket.prepare(request)
         await socket.receive()
-        await socket.send_bytes(encode_hello(hello()))
+        await socket.send_bytes(encode_hello(make_hello()))
         assert request.transport is not None
         request.transport.pause_reading()
         await release.wait()
@@ -211,19 +211,19 @@ async def test_unresponsive_peer_is_reported_lost_while_send_is_blocked() -> Non
     server = aiohttp.web.ServerRunner(aiohttp.web.Server(never_read))
     await server.setup()
     await aiohttp.web.TCPSite(server, "127.0.0.1", 0).start()
-    one = Node("n1", {"n2": f"127.0.0.1:{server.addresses[0][1]}"}, limits=limits)
-    async with running(one):
-        await until(lambda: ("n2", "out", True) in one.changes)
+    one = RecordingPeer("n1", {"n2": f"127.0.0.1:{server.addresses[0][1]}"}, limits=limits)
+    async with running_peers(one):
+        await until(lambda: ("n2", "out", True) in one.link_changes)
         one.network.send([blob(5 << 20)] * 3)
-        await until(lambda: one.lost == [N2])
+        await until(lambda: one.lost_peers == [N2])
         release.set()
     await server.cleanup()
 
 
 @pytest.mark.parametrize("count", [1, 3])
 def test_draining_queue_resets_pending_bytes_to_zero(count: int) -> None:
-    queue = opened()
+    queue = open_queue()
     for number in range(count):
-        queue.push(envelope("n1", "n2", number))
-    assert len(taken(queue)) == 1
+        queue.push(make_envelope("n1", "n2", number))
+    assert len(drain_frames(queue)) == 1
     assert queue._pending_bytes == 0

@@ -12,22 +12,22 @@ from raftkv.transport.hello import LINK_PATH, CloseCode
 from raftkv.transport.limits import LinkLimits
 from raftkv.transport.wire.codec import encode_envelopes
 from tests.support.transport.nodes import (
-    NOWHERE,
-    Node,
-    close_of,
-    envelope,
-    frame,
-    greeted,
+    UNREACHABLE_ADDRESS,
+    RecordingPeer,
+    encode_websocket_frame,
+    make_envelope,
+    perform_handshake,
     raw_link,
-    running,
-    write,
+    receive_close,
+    running_peers,
+    write_raw,
 )
 from tests.support.virtual_time import advance
 from tests.support.waiting import until
 
 
 def heartbeat_reply(number: int, sender: str = "n2") -> bytes:
-    return encode_envelopes([envelope(sender, "n1", number)])
+    return encode_envelopes([make_envelope(sender, "n1", number)])
 
 
 @pytest.mark.parametrize(
@@ -36,52 +36,54 @@ def heartbeat_reply(number: int, sender: str = "n2") -> bytes:
     ids=["malformed", "foreign"],
 )
 async def test_bad_frame_closes_link_and_later_frames_are_not_delivered(bad: bytes, code: CloseCode) -> None:
-    node = Node("n1", {"n2": NOWHERE})
-    async with running(node), raw_link(node) as socket:
-        await greeted(socket)
-        write(socket, frame(heartbeat_reply(0)))
+    node = RecordingPeer("n1", {"n2": UNREACHABLE_ADDRESS})
+    async with running_peers(node), raw_link(node) as socket:
+        await perform_handshake(socket)
+        write_raw(socket, encode_websocket_frame(heartbeat_reply(0)))
         await until(lambda: node.rounds)
-        write(socket, b"".join(map(frame, [heartbeat_reply(1), bad, heartbeat_reply(3)])))
-        assert (await close_of(socket))[0] == code
+        write_raw(
+            socket, b"".join(map(encode_websocket_frame, [heartbeat_reply(1), bad, heartbeat_reply(3)]))
+        )
+        assert (await receive_close(socket))[0] == code
         assert node.rounds == [0, 1]
 
 
 async def test_slowly_arriving_frame_keeps_link_alive_without_pongs() -> None:
     """The peer's pong would be queued behind the frame."""
-    node = Node("n1", {"n2": NOWHERE}, limits=LinkLimits(ping_interval_ms=100))
+    node = RecordingPeer("n1", {"n2": UNREACHABLE_ADDRESS}, limits=LinkLimits(ping_interval_ms=100))
     async with (
-        running(node),
+        running_peers(node),
         aiohttp.ClientSession() as session,
         session.ws_connect(f"http://{node.address}{LINK_PATH}", autoping=False) as socket,
     ):
-        await greeted(socket)
-        write(socket, frame(bytes(1 << 20))[:14])
+        await perform_handshake(socket)
+        write_raw(socket, encode_websocket_frame(bytes(1 << 20))[:14])
         for _ in range(20):
-            write(socket, b"x")
+            write_raw(socket, b"x")
             await advance(50)
-        assert node.changes == [("n2", "in", True)]
+        assert node.link_changes == [("n2", "in", True)]
 
 
 async def test_partial_frame_is_freed_on_disconnect_without_garbage_collection() -> None:
     """A node rarely runs a full collection."""
-    node = Node("n1", {"n2": NOWHERE})
+    node = RecordingPeer("n1", {"n2": UNREACHABLE_ADDRESS})
     size_bytes = 4 << 20
-    partial = frame(bytes(2 * size_bytes))[:size_bytes]
+    partial = encode_websocket_frame(bytes(2 * size_bytes))[:size_bytes]
 
     def held_bytes() -> int:
         return tracemalloc.get_traced_memory()[0]
 
-    async with running(node):
+    async with running_peers(node):
         gc.disable()
         tracemalloc.start()
         try:
             async with raw_link(node) as socket:
-                await greeted(socket)
-                write(socket, partial)
+                await perform_handshake(socket)
+                write_raw(socket, partial)
                 await until(lambda: not socket._writer.transport.get_write_buffer_size())
                 await until(lambda: held_bytes() > size_bytes * 0.9)
                 socket._writer.transport.abort()
-            await until(lambda: ("n2", "in", False) in node.changes)
+            await until(lambda: ("n2", "in", False) in node.link_changes)
             assert held_bytes() < size_bytes // 2
         finally:
             tracemalloc.stop()

@@ -12,7 +12,7 @@ from raftkv.transport.limits import LinkLimits
 from raftkv.transport.queue import SendQueue
 from raftkv.transport.sender import FrameSender
 from raftkv.transport.wire.codec import decode_envelopes
-from tests.support.transport.nodes import envelope, pair, running
+from tests.support.transport.nodes import make_envelope, make_peer_pair, running_peers
 from tests.support.waiting import until
 
 
@@ -34,7 +34,7 @@ class Connection:
         return serving
 
     def send(self, number: int) -> None:
-        self.sender.queue.push(envelope("n1", "n2", number))
+        self.sender.queue.push(make_envelope("n1", "n2", number))
         self.sender.flush()
 
     async def send_bytes(self, frame: bytes) -> None:
@@ -45,11 +45,11 @@ class Connection:
 
 
 async def test_idle_link_sends_immediately_without_creating_task() -> None:
-    one, two = pair()
-    async with running(one, two):
+    one, two = make_peer_pair()
+    async with running_peers(one, two):
         await until(lambda: one.bulk_up and two.bulk_up)
         tasks = asyncio.all_tasks()
-        one.network.send([envelope("n1", "n2", 1), envelope("n1", "n2", 2)])
+        one.network.send([make_envelope("n1", "n2", 1), make_envelope("n1", "n2", 2)])
         one.network.publish_status({"n": 1})
         assert one.network._outgoing_links[two.name].main_sender.queue.pop_frame() is None
         assert asyncio.all_tasks() == tasks

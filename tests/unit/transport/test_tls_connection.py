@@ -17,10 +17,10 @@ from tests.support.certificates import HOST, certificates
 from tests.support.scale import examples
 
 LARGE = 100_000
-CURRENT = certificates().current
+TLS_CONTEXTS = certificates().current
 
 
-class Below:
+class FakeTransport:
     """The socket's transport."""
 
     def __init__(self) -> None:
@@ -55,7 +55,7 @@ class Below:
     resume_reading = pause_reading
 
 
-class Above(asyncio.Protocol):
+class RecordingProtocol(asyncio.Protocol):
     """A protocol that records received data, and stays open after EOF."""
 
     def __init__(self) -> None:
@@ -77,20 +77,20 @@ class Above(asyncio.Protocol):
         return True
 
 
-class End:
+class Server:
     """A server-side TlsConnection with a fake transport, protocol and handshake callbacks."""
 
     def __init__(self) -> None:
-        self.below = Below()
-        self.above = Above()
+        self.below = FakeTransport()
+        self.above = RecordingProtocol()
         self.errors: list[Exception] = []
-        self.tls = TlsConnection(CURRENT.client_port, self)
+        self.tls = TlsConnection(TLS_CONTEXTS.client_port, self)
         self.tls.connection_made(self.below)  # type: ignore[arg-type]
 
     def on_handshake_data(self, connection: TlsConnection) -> None:
         connection.continue_handshake()
 
-    def on_handshake_complete(self, connection: TlsConnection) -> Above:
+    def on_handshake_complete(self, connection: TlsConnection) -> RecordingProtocol:
         return self.above
 
     def on_handshake_failed(self, connection: TlsConnection, error: Exception) -> None:
@@ -115,7 +115,7 @@ class Client:
     def __init__(self) -> None:
         self._incoming = ssl.MemoryBIO()
         self._outgoing = ssl.MemoryBIO()
-        self._tls = CURRENT.outgoing.wrap_bio(self._incoming, self._outgoing, server_hostname=HOST)
+        self._tls = TLS_CONTEXTS.outgoing.wrap_bio(self._incoming, self._outgoing, server_hostname=HOST)
         self.received = bytearray()
         self.has_ended = False
         self.shake_hands(b"")
@@ -145,7 +145,7 @@ class Client:
         return self._outgoing.read()
 
 
-def deliver(data: bytes, to: End, sizes: Iterable[int]) -> None:
+def deliver(data: bytes, to: Server, sizes: Iterable[int]) -> None:
     """Deliver ``data`` in chunks of ``sizes``, followed by the remainder."""
     for size in sizes:
         if data[:size]:
@@ -155,10 +155,10 @@ def deliver(data: bytes, to: End, sizes: Iterable[int]) -> None:
         to.tls.data_received(data)
 
 
-def connected() -> tuple[Client, End]:
+def connected() -> tuple[Client, Server]:
     """Return a client and a server that have completed the handshake."""
     client = Client()
-    server = End()
+    server = Server()
     while any(data := (client.taken(), server.taken())):
         deliver(data[0], server, ())
         client.shake_hands(data[1])
@@ -166,11 +166,11 @@ def connected() -> tuple[Client, End]:
     return client, server
 
 
-PIECES = st.lists(st.integers(1, 20_000), max_size=20)
+CHUNK_SIZES = st.lists(st.integers(1, 20_000), max_size=20)
 
 
 @examples(20)
-@given(st.lists(st.integers(0, LARGE), min_size=1, max_size=3), PIECES)
+@given(st.lists(st.integers(0, LARGE), min_size=1, max_size=3), CHUNK_SIZES)
 def test_data_and_eof_arrive_intact_regardless_of_fragmentation(lengths: list[int], sizes: list[int]) -> None:
     client, server = connected()
     data = [bytes([number]) * length for number, length in enumerate(lengths)]
@@ -188,11 +188,11 @@ def test_data_and_eof_arrive_intact_regardless_of_fragmentation(lengths: list[in
 
 
 @examples(100)
-@given(st.binary(min_size=1), PIECES, st.booleans())
+@given(st.binary(min_size=1), CHUNK_SIZES, st.booleans())
 def test_garbage_is_not_delivered_and_plaintext_client_gets_tls_hint(
     garbage: bytes, sizes: list[int], looks_like_tls: bool
 ) -> None:
-    server = End()
+    server = Server()
     deliver(b"\x16\x03\x01" + garbage if looks_like_tls else b"G" + garbage, server, sizes)
     if not looks_like_tls:
         assert (server.taken(), server.below.finished) == (b"use TLS", True)
@@ -206,7 +206,7 @@ def test_failed_handshake_on_reset_socket_aborts_without_raising(monkeypatch: py
     def write_eof() -> None:
         raise OSError("not connected")  # as asyncio's own loop does
 
-    server = End()
+    server = Server()
     monkeypatch.setattr(server.below, "write_eof", write_eof)
     server.tls.data_received(b"\x16\x03\x01\x00\x04\xff\x00\x00\x00")
     assert (len(server.errors), server.below.aborted) == (1, True)
@@ -217,7 +217,7 @@ def test_failed_handshake_on_reset_socket_aborts_without_raising(monkeypatch: py
 def test_corrupt_tls_data_is_not_delivered_to_protocol(
     place: int, change: int, within_handshake: bool
 ) -> None:
-    client, server = (Client(), End()) if within_handshake else connected()
+    client, server = (Client(), Server()) if within_handshake else connected()
     if not within_handshake:
         client.write(b"x" * 1000)
     data = bytearray(client.taken())

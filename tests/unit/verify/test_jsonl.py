@@ -22,9 +22,9 @@ from raftkv.verify.history import (
     WriteResult,
 )
 from raftkv.verify.jsonl import BadHistory, read_history, write_history
-from tests.support.verify.histories import history
+from tests.support.verify.histories import generate_history
 
-GOOD = {
+VALID_LINE = {
     "client": "c1",
     "op": "put",
     "key": "a",
@@ -38,7 +38,7 @@ GOOD = {
 
 @given(st.integers(0, 2**32), st.integers(0, 30))
 def test_history_is_unchanged_by_writing_and_reading(seed: int, size: int) -> None:
-    operations = history(Random(seed), size, keys=3, lost=0.2, overlap=3)
+    operations = generate_history(Random(seed), size, keys=3, lost=0.2, overlap=3)
     assert read_history(write_history(operations)) == operations
 
 
@@ -55,11 +55,11 @@ def test_binary_data_conditions_cas_and_stale_reads_survive_round_trip() -> None
 
 
 def test_handwritten_line_is_parsed_and_blank_lines_are_skipped() -> None:
-    (operation,) = read_history(["\n", json.dumps(GOOD), ""])
+    (operation,) = read_history(["\n", json.dumps(VALID_LINE), ""])
     assert operation == Operation("c1", Put(b"a", b"1"), 0.5, 1.0, RecordedOutcome.OK, WriteResult(1, 1))
 
 
-WRONG: list[tuple[dict[str, object], str]] = [
+INVALID_FIELDS: list[tuple[dict[str, object], str]] = [
     ({"client": None}, "has no 'client'"),
     ({"op": "increment"}, "'op' can't be 'increment'"),
     ({"key": 3}, "'key' can't be 3"),
@@ -84,9 +84,9 @@ WRONG: list[tuple[dict[str, object], str]] = [
 ]
 
 
-@pytest.mark.parametrize(("change", "words"), WRONG)
+@pytest.mark.parametrize(("change", "words"), INVALID_FIELDS)
 def test_invalid_field_error_includes_line_number_and_reason(change: dict[str, object], words: str) -> None:
-    lines = [json.dumps(GOOD), json.dumps(GOOD | change)]
+    lines = [json.dumps(VALID_LINE), json.dumps(VALID_LINE | change)]
     with pytest.raises(BadHistory) as error:
         read_history(lines)
     assert str(error.value).startswith("line 2: ")

@@ -34,7 +34,7 @@ def write_section(script: str, parts: Sequence[str], page: Path | None = None) -
     page.write_text(before + begin + "\n" + "\n".join(parts) + "\n" + end + after, encoding="utf-8")
 
 
-def rounded(value: float) -> str:
+def format_measurement(value: float) -> str:
     """Format a value with three significant digits. NaN stands for a failed measurement."""
     return "failed" if math.isnan(value) else f"{float(f'{value:.3g}'):,g}"
 
@@ -45,7 +45,7 @@ def require_matplotlib() -> None:
         raise RunError("--write needs matplotlib: uv pip install -c requirements.lock matplotlib")
 
 
-def pyplot() -> Any:
+def import_pyplot() -> Any:
     """Import matplotlib's pyplot with a headless backend."""
     import matplotlib as mpl  # noqa: PLC0415
 
@@ -55,17 +55,17 @@ def pyplot() -> Any:
     return pyplot
 
 
-def environment(details: str) -> str:
+def describe_environment(details: str) -> str:
     """Return a wrapped paragraph with the date, machine, ``details`` and load average."""
     text = (
-        f"{time.strftime('%Y-%m-%d')}; {_processor()}, {os.cpu_count()} cores shared by stores and load, "
-        f"{platform.system()} {platform.release()}, {interpreter()}; "
+        f"{time.strftime('%Y-%m-%d')}; {_read_cpu_model()}, {os.cpu_count()} cores shared by stores and load, "
+        f"{platform.system()} {platform.release()}, {describe_interpreter()}; "
         f"{details}; load average at the end {load_average():.1f}."
     )
     return textwrap.fill(text, 100) + "\n"
 
 
-def interpreter() -> str:
+def describe_interpreter() -> str:
     """Return the Python version, with a note if it was built without optimizations.
 
     That is pyenv's default, and makes pure Python code take twice as long.
@@ -78,7 +78,7 @@ def interpreter() -> str:
     return version
 
 
-def _processor() -> str:
+def _read_cpu_model() -> str:
     try:
         lines = Path("/proc/cpuinfo").read_text().splitlines()
     except OSError:

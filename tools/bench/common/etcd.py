@@ -15,16 +15,16 @@ from typing import Any
 
 import aiohttp
 
-from tests.support.cluster.harness import Node
+from tests.support.cluster.harness import HarnessNode
 from tools.bench.common.harness import (
     Cluster,
     Host,
     RunError,
     StandaloneNode,
-    make_directory,
+    assign_hosts,
     make_session,
-    place,
-    started,
+    make_temp_directory,
+    running_nodes,
 )
 
 
@@ -44,17 +44,17 @@ def find_etcd() -> Path:
 
 @dataclass(slots=True)
 class EtcdCluster(Cluster):
-    """An etcd cluster, which translates etcd's status to the raftkv fields that ``Cluster`` uses."""
+    """An etcd cluster, which translates etcd's status to the raftkv fields that ``ProcessCluster`` uses."""
 
     _names: dict[str, str] = field(default_factory=dict)  # member id -> name
 
-    async def status(self, node: Node) -> dict[str, Any] | None:
+    async def status(self, node: HarnessNode) -> dict[str, Any] | None:
         try:
-            return await self.running_status(node)
+            return await self.require_status(node)
         except (aiohttp.ClientError, TimeoutError, ValueError, RunError):
             return None
 
-    async def running_status(self, node: Node) -> dict[str, Any]:
+    async def require_status(self, node: HarnessNode) -> dict[str, Any]:
         response = await etcd_call(self.session, node.url, "/v3/maintenance/status", {}, timeout_s=2)
         member_id = response["header"]["member_id"]
         leader = response.get("leader", "0")
@@ -75,12 +75,12 @@ async def running_etcd_cluster(
 ) -> AsyncIterator[EtcdCluster]:
     """Start a cluster like ``running_cluster``, using the executable from ``find_etcd``."""
     program = (str(find_etcd()), *options)
-    root = make_directory(directory)
-    nodes: list[Node] = [*EtcdProcess.plan_cluster(root, len(hosts))]
+    root = make_temp_directory(directory)
+    nodes: list[HarnessNode] = [*EtcdProcess.plan_cluster(root, len(hosts))]
     for node in nodes:
         node.program = program
-    place(nodes, hosts, "http://")
-    async with started(EtcdCluster(nodes, make_session(), root)) as cluster:
+    assign_hosts(nodes, hosts, "http://")
+    async with running_nodes(EtcdCluster(nodes, make_session(), root)) as cluster:
         yield cluster
 
 
@@ -120,11 +120,13 @@ async def etcd_call(
 async def etcd_put(session: aiohttp.ClientSession, url: str, key: str, value: bytes) -> tuple[str, str]:
     """Write a key to etcd, with the same interface as ``raftkv_put``."""
     try:
-        await etcd_call(session, url, "/v3/kv/put", {"key": text64(key.encode()), "value": text64(value)})
+        await etcd_call(
+            session, url, "/v3/kv/put", {"key": encode_base64(key.encode()), "value": encode_base64(value)}
+        )
     except RunError as error:
         return "unknown", str(error)
     return "acknowledged", ""
 
 
-def text64(raw: bytes) -> str:
+def encode_base64(raw: bytes) -> str:
     return base64.b64encode(raw).decode()

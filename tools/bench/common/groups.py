@@ -24,18 +24,18 @@ async def running_groups(directory: Path | None, count: int) -> AsyncIterator[li
         groups = [await stack.enter_async_context(running_cluster(directory)) for _ in range(count)]
         for number, group in enumerate(groups[1:], 2):
             body = {"name": f"g{number}", "urls": [node.url for node in group.nodes]}
-            await change(groups[0], "POST", "/v1/groups", body)
+            await change_sharding(groups[0], "POST", "/v1/groups", body)
         yield groups
 
 
-async def change(home: Cluster, method: str, path: str, body: object = None) -> None:
+async def change_sharding(home: Cluster, method: str, path: str, body: object = None) -> None:
     """Send a request that changes groups or shards. Raises RunError if it fails."""
     reply = await home.request(method, home.nodes[0], path, json=body)
     if reply.status != 200:
         raise RunError(f"{method} {path}: {reply.status} {reply.raw.decode()}")
 
 
-async def until_settled(home: Cluster) -> list[str]:
+async def wait_for_shard_moves(home: Cluster) -> list[str]:
     """Wait until no shard is moving, and return each shard's owner. Raises RunError on timeout."""
     deadline = time.monotonic() + MOVE_DEADLINE_S
     while time.monotonic() < deadline:

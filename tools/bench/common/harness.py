@@ -16,7 +16,7 @@ import aiohttp
 
 from raftkv.launcher import stop_all
 from tests.support.cluster import harness
-from tests.support.cluster.harness import Node
+from tests.support.cluster.harness import HarnessNode
 
 POLL_S = 0.02
 # fsync is free on these filesystems, so measurements would be misleading.
@@ -35,14 +35,14 @@ class Host:
     command_prefix: tuple[str, ...] = ()
 
 
-class StandaloneNode(Node):
+class StandaloneNode(HarnessNode):
     """A node that is started from the command line, as a user would, instead of being forked."""
 
     is_forked = False
 
 
 @dataclass(slots=True)
-class Cluster(harness.Cluster):
+class Cluster(harness.ProcessCluster):
     keep_data: bool = False  # don't remove the data directory at the end
 
 
@@ -53,7 +53,7 @@ AnyCluster = TypeVar("AnyCluster", bound=Cluster)
 async def running_cluster(
     directory: Path | None = None,
     size: int = 3,
-    prepare: Callable[[Sequence[Node]], None] = lambda nodes: None,
+    prepare: Callable[[Sequence[HarnessNode]], None] = lambda nodes: None,
     options: Sequence[str] = (),
     hosts: Sequence[Host] = (),
 ) -> AsyncIterator[Cluster]:
@@ -66,19 +66,21 @@ async def running_cluster(
         options: Additional options for ``raftkv serve``.
         hosts: One host for each node. Overrides ``size``.
     """
-    root = make_directory(directory)
-    kind = filesystem(root)
+    root = make_temp_directory(directory)
+    kind = detect_filesystem(root)
     if kind in MEMORY_FILESYSTEMS:
-        say(f"WARNING: {root} is on {kind}, where fsync costs nothing. Use --directory for realistic results")
+        echo(
+            f"WARNING: {root} is on {kind}, where fsync costs nothing. Use --directory for realistic results"
+        )
     hosts = hosts or [Host()] * size
-    nodes: list[Node] = [*StandaloneNode.plan_cluster(root, len(hosts), options=options)]
-    place(nodes, hosts)
+    nodes: list[HarnessNode] = [*StandaloneNode.plan_cluster(root, len(hosts), options=options)]
+    assign_hosts(nodes, hosts)
     prepare(nodes)
-    async with started(Cluster(nodes, make_session(), root)) as cluster:
+    async with running_nodes(Cluster(nodes, make_session(), root)) as cluster:
         yield cluster
 
 
-def place(nodes: Sequence[Node], hosts: Sequence[Host], scheme: str = "") -> None:
+def assign_hosts(nodes: Sequence[HarnessNode], hosts: Sequence[Host], scheme: str = "") -> None:
     """Assign hosts to nodes before they start. etcd needs a URL ``scheme`` in its member list."""
     for node, host in zip(nodes, hosts, strict=True):
         node.host = host.ip
@@ -95,7 +97,7 @@ def make_session() -> aiohttp.ClientSession:
 
 
 @asynccontextmanager
-async def started(cluster: AnyCluster) -> AsyncIterator[AnyCluster]:
+async def running_nodes(cluster: AnyCluster) -> AsyncIterator[AnyCluster]:
     """Start the nodes. On exit, stop them, and remove their data unless ``keep_data`` is set."""
     async with cluster.session:
         try:
@@ -105,7 +107,7 @@ async def started(cluster: AnyCluster) -> AsyncIterator[AnyCluster]:
             yield cluster
         except AssertionError:
             cluster.keep_data = True
-            say(f"Data and logs are in {cluster.directory}")
+            echo(f"Data and logs are in {cluster.directory}")
             raise
         finally:
             stop_all(cluster.nodes)
@@ -113,13 +115,13 @@ async def started(cluster: AnyCluster) -> AsyncIterator[AnyCluster]:
                 shutil.rmtree(cluster.directory, ignore_errors=True)
 
 
-def make_directory(parent: Path | None) -> Path:
+def make_temp_directory(parent: Path | None) -> Path:
     """Create a temporary directory, by default in /var/tmp, because /tmp is often in memory."""
     parent = parent or next((p for p in (Path("/var/tmp"),) if p.is_dir()), Path(tempfile.gettempdir()))
     return Path(tempfile.mkdtemp(prefix="raftkv-run-", dir=parent))
 
 
-def filesystem(path: Path) -> str:
+def detect_filesystem(path: Path) -> str:
     """Return the type of the filesystem that holds ``path``, or ``unknown`` without /proc."""
     try:
         mounts = [line.split()[1:3] for line in Path("/proc/mounts").read_text().splitlines()]
@@ -130,7 +132,7 @@ def filesystem(path: Path) -> str:
     return max(matching)[1] if matching else "unknown"
 
 
-def say(text: str, out: TextIO = sys.stdout) -> None:
+def echo(text: str, out: TextIO = sys.stdout) -> None:
     """Print a line and flush, so that progress is visible through a pipe."""
     print(text, file=out, flush=True)
 
@@ -149,13 +151,13 @@ def make_parser(name: str, description: str) -> argparse.ArgumentParser:
     return parser
 
 
-def finish(name: str, violations: Sequence[str], directories: Sequence[Path] = ()) -> int:
+def report_verdict(name: str, violations: Sequence[str], directories: Sequence[Path] = ()) -> int:
     """Print the violations, where to find data, and PASS or FAIL. Return the exit code."""
     for violation in violations:
-        say(f"  VIOLATION: {violation}")
+        echo(f"  VIOLATION: {violation}")
     for directory in directories:
-        say(f"Data and logs are in {directory}")
-    say(f"{'FAIL' if violations else 'PASS'} {name}")
+        echo(f"Data and logs are in {directory}")
+    echo(f"{'FAIL' if violations else 'PASS'} {name}")
     return 1 if violations else 0
 
 
@@ -164,7 +166,7 @@ def run_main(main: Callable[[Sequence[str] | None], int]) -> None:
     try:
         sys.exit(main(None))
     except (RunError, AssertionError, aiohttp.ClientError) as error:
-        say(f"FAIL: {error}", sys.stderr)
+        echo(f"FAIL: {error}", sys.stderr)
         sys.exit(1)
     except KeyboardInterrupt:
         sys.exit(130)

@@ -9,7 +9,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from tools.bench.common.harness import RunError, say
+from tools.bench.common.harness import RunError, echo
 
 REPOSITORY = Path(__file__).resolve().parents[3]
 BUILD_DEADLINE_S = 600.0
@@ -29,7 +29,7 @@ def cached_build(revision: str) -> Path:
     with (builds / "lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         if not command_link.exists():
-            say(f"Building {title}")
+            echo(f"Building {title}")
             shutil.rmtree(directory, ignore_errors=True)
             command_link.symlink_to(_build(commit, directory))
     return command_link.resolve()

@@ -16,7 +16,7 @@ from time import perf_counter
 from typing import cast
 
 from tools.bench.common.harness import POLL_S, RunError
-from tools.bench.common.wrk import Run
+from tools.bench.common.wrk import LoadResult
 
 CONNECTIONS = 256  # each carries one request at a time
 RESPONSE_DEADLINE_S = 10.0  # after the end of the load
@@ -46,7 +46,7 @@ class RequestQueue:
         self._free.append(connection)
         self._send()
 
-    def unanswered(self, connections: int) -> int:
+    def count_pending(self, connections: int) -> int:
         """Count the queued and in-flight requests, given the total number of ``connections``."""
         return len(self._due_s) + connections - len(self._free)
 
@@ -87,7 +87,7 @@ class Connection(asyncio.Protocol):
 
 async def run_open_loop(
     address: str, make_request: Callable[[], bytes], per_second: float, during: Coroutine[None, None, None]
-) -> Run:
+) -> LoadResult:
     """Send requests to HOST:PORT until ``during`` is done. Raises RunError if none gets a response."""
     host, _, port = address.partition(":")
     loop = asyncio.get_running_loop()
@@ -105,17 +105,17 @@ async def run_open_loop(
     await task
     seconds = perf_counter() - started_s
     for _ in range(int(RESPONSE_DEADLINE_S / POLL_S)):
-        if not queue.unanswered(CONNECTIONS):
+        if not queue.count_pending(CONNECTIONS):
             break
         await asyncio.sleep(POLL_S)
     for transport, _ in connections:
         transport.abort()
     latencies_ms = queue.latencies_ms
-    return Run(
+    return LoadResult(
         per_second=len(latencies_ms) / seconds,
         p50_ms=percentile(latencies_ms, 50),
         p99_ms=percentile(latencies_ms, 99),
-        failed=queue.errors + queue.unanswered(CONNECTIONS),
+        failed=queue.errors + queue.count_pending(CONNECTIONS),
         max_ms=percentile(latencies_ms, 100),
         errors=queue.first_error.decode(),
     )

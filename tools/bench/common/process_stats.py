@@ -6,7 +6,7 @@ import os
 from collections.abc import Sequence
 from pathlib import Path
 
-from tests.support.cluster.harness import Node
+from tests.support.cluster.harness import HarnessNode
 
 
 def cpu_seconds(stat: Path) -> float:
@@ -30,7 +30,7 @@ def written_bytes(pid: int) -> int:
 class CpuMeter:
     """Measures the CPU time that nodes use after its creation."""
 
-    def __init__(self, nodes: Sequence[Node]) -> None:
+    def __init__(self, nodes: Sequence[HarnessNode]) -> None:
         self._before = self._read(nodes)
 
     def used_s(self) -> dict[str, float]:
@@ -39,7 +39,7 @@ class CpuMeter:
         return {node.name: now[node] - before for node, before in self._before.items() if node in now}
 
     @staticmethod
-    def _read(nodes: Sequence[Node]) -> dict[Node, float]:
+    def _read(nodes: Sequence[HarnessNode]) -> dict[HarnessNode, float]:
         try:
             return {node: cpu_seconds(Path(f"/proc/{node.pid}/stat")) for node in nodes}
         except OSError:

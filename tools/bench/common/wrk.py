@@ -10,7 +10,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from tests.support.cluster.harness import Node
+from tests.support.cluster.harness import HarnessNode
 from tools.bench.common.harness import RunError
 from tools.bench.common.process_stats import CpuMeter
 
@@ -19,7 +19,7 @@ ERROR_KINDS = ("refused", "connect", "read", "write", "timeout")
 
 
 @dataclass(frozen=True, slots=True)
-class Run:
+class LoadResult:
     """The result of one load run."""
 
     per_second: float  # successful requests
@@ -38,9 +38,9 @@ async def run_wrk(
     seconds: int,
     *,
     threads: int = 0,
-    nodes: Sequence[Node] = (),
+    nodes: Sequence[HarnessNode] = (),
     owners: str = "",
-) -> Run:
+) -> LoadResult:
     """Generate load with wrk. Raises RunError if wrk fails.
 
     Args:
@@ -56,7 +56,7 @@ async def run_wrk(
     command = ["wrk", f"-t{threads}", f"-c{connections}", f"-d{seconds}s", "--timeout", "10s"]
     addresses = ",".join(url.partition("://")[2] for url in urls) if len(urls) > 1 else ""
     meter = CpuMeter(nodes)
-    output = await output_of(
+    output = await capture_output(
         [*command, "-s", str(SCRIPT), urls[0], "--", *request], STORE_ADDRESSES=addresses, STORE_OWNERS=owners
     )
     cpu_s = meter.used_s()
@@ -64,7 +64,7 @@ async def run_wrk(
     if not lines:
         raise RunError(f"wrk printed no result:\n{output}")
     result: dict[str, int] = json.loads(lines[-1])
-    return Run(
+    return LoadResult(
         per_second=(result["requests"] - result["refused"]) / (result["duration_us"] / 1e6),
         p50_ms=result["p50_us"] / 1e3,
         p99_ms=result["p99_us"] / 1e3,
@@ -75,7 +75,7 @@ async def run_wrk(
     )
 
 
-async def output_of(command: Sequence[str], **environment: str) -> str:
+async def capture_output(command: Sequence[str], **environment: str) -> str:
     """Run a command, and return its combined stdout and stderr. Raises RunError if it fails."""
     process = await asyncio.create_subprocess_exec(
         *command,

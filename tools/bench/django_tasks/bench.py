@@ -12,11 +12,18 @@ from statistics import median
 import raftkv
 from raftkv.testing import LocalCluster
 from tests.support.waiting import DEADLINE_S, block_until
-from tools.bench.common.document import environment, rounded, write_section
-from tools.bench.common.harness import RunError, finish, make_directory, make_parser, run_main, say
-from tools.e2e.django_project import Project
+from tools.bench.common.document import describe_environment, format_measurement, write_section
+from tools.bench.common.harness import (
+    RunError,
+    echo,
+    make_parser,
+    make_temp_directory,
+    report_verdict,
+    run_main,
+)
+from tools.e2e.django_project import DjangoProject
 from tools.e2e.postgres import Postgres
-from tools.e2e.programs import Programs
+from tools.e2e.programs import ProgramRunner
 
 WORKERS = 4
 CASES = ("backlog", "stream")
@@ -33,7 +40,7 @@ TASKS["database"] = {"BACKEND": "django_tasks_db.DatabaseBackend", "QUEUES": QUE
 """
 
 
-def times_of_runs(runs: str, tasks: int) -> list[float]:
+def parse_run_times(runs: str, tasks: int) -> list[float]:
     """Parse ``NUMBER SECONDS`` lines into sorted times. Raises RunError unless each task ran once."""
     lines = [line.split() for line in runs.splitlines()]
     counts = Counter(int(number) for number, _ in lines)
@@ -43,7 +50,7 @@ def times_of_runs(runs: str, tasks: int) -> list[float]:
     return sorted(float(time_s) for _, time_s in lines)
 
 
-def measure(project: Project, runs: Path, backend: str, case: str, tasks: int) -> float:
+def measure(project: DjangoProject, runs: Path, backend: str, case: str, tasks: int) -> float:
     """Measure tasks per second, after warming up new workers with half as many tasks."""
 
     def enqueue(numbers: range) -> float:
@@ -64,16 +71,16 @@ def measure(project: Project, runs: Path, backend: str, case: str, tasks: int) -
         worker.process.terminate()
     for worker in workers:
         assert worker.process.wait(DEADLINE_S) == 0, worker.output()
-    times_s = times_of_runs(runs.read_text(), total)
+    times_s = parse_run_times(runs.read_text(), total)
     return tasks / (times_s[-1] - (started_s or times_s[warm_up - 1]))
 
 
-def compare(programs: Programs, cluster: LocalCluster, options: argparse.Namespace) -> list[str]:
+def compare(programs: ProgramRunner, cluster: LocalCluster, options: argparse.Namespace) -> list[str]:
     """Measure both backends, and return the lines of the report."""
     database = Postgres(programs)
     runs = programs.directory / "runs"
     module = Path(__file__).with_name("tasks.py")
-    project = Project(programs, options.python, cluster.leader().url, database.port, module)
+    project = DjangoProject(programs, options.python, cluster.leader().url, database.port, module)
     project.install("django-tasks-db==0.13.0", "psycopg[binary]")
     project.configure(f"{SETTINGS}RUNS = {str(runs)!r}\n")
     project.manage("migrate")
@@ -82,11 +89,13 @@ def compare(programs: Programs, cluster: LocalCluster, options: argparse.Namespa
         for case in CASES:
             for backend in list(ROWS)[:: -1 if repetition % 2 else 1]:
                 rates[backend, case].append(rate := measure(project, runs, backend, case, options.tasks))
-                say(f"turn {repetition + 1}, {case}, {ROWS[backend]}: {rounded(rate)} tasks/s")
+                echo(f"turn {repetition + 1}, {case}, {ROWS[backend]}: {format_measurement(rate)} tasks/s")
     lines = ["| backend | server | backlog, tasks/s | stream, tasks/s |", "|---|---|---:|---:|"]
     for backend, name in ROWS.items():
-        lines.append(f"| {name} | {' | '.join(rounded(median(rates[backend, case])) for case in CASES)} |")
-    details = environment(
+        lines.append(
+            f"| {name} | {' | '.join(format_measurement(median(rates[backend, case])) for case in CASES)} |"
+        )
+    details = describe_environment(
         f"raftkv {raftkv.__version__}, {project.evaluate('versions()')}, "
         f"PostgreSQL {database.query('SHOW server_version').split()[0]}; {WORKERS} workers; "
         f"turns: {options.repetitions}, each with {options.tasks:,} tasks"
@@ -103,17 +112,17 @@ def main(arguments: Sequence[str] | None) -> int:
     options = parser.parse_args(arguments)
     if options.tasks < 100 or options.repetitions < 1:
         parser.error("a run needs at least 100 tasks and one repetition")
-    directory = make_directory(options.directory)
+    directory = make_temp_directory(options.directory)
     try:
-        with LocalCluster(directory=directory) as cluster, Programs(directory) as programs:
+        with LocalCluster(directory=directory) as cluster, ProgramRunner(directory) as programs:
             report = compare(programs, cluster, options)
     except (AssertionError, RunError) as error:
-        return finish("django", [str(error)], [directory])
+        return report_verdict("django", [str(error)], [directory])
     shutil.rmtree(directory)
-    say("\n".join(["", *report]))
+    echo("\n".join(["", *report]))
     if options.write:
         write_section("scripts/bench django", report)
-    return finish("django", [])
+    return report_verdict("django", [])
 
 
 if __name__ == "__main__":

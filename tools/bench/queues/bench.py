@@ -19,20 +19,20 @@ from prometheus_client.parser import text_string_to_metric_families
 
 import raftkv
 from raftkv.testing import LocalCluster
-from tools.bench.common.document import environment, rounded, write_section
-from tools.bench.common.harness import finish, make_directory, make_parser, run_main, say
+from tools.bench.common.document import describe_environment, format_measurement, write_section
+from tools.bench.common.harness import echo, make_parser, make_temp_directory, report_verdict, run_main
 from tools.bench.common.open_loop import percentile
 from tools.bench.queues.libraries import (
     SYNC_EACH_WRITE,
-    Celery,
-    Library,
-    Raftkv,
-    Rq,
+    CeleryAdapter,
+    QueueAdapter,
+    RaftkvAdapter,
+    RqAdapter,
     redis_version,
     running_redis,
 )
-from tools.bench.queues.tally import PROCESSES
-from tools.bench.queues.team import Team, running_team
+from tools.bench.queues.tally import PROCESS_CONTEXT
+from tools.bench.queues.team import QueueWorkload, running_workload
 
 # A job needs one write to enqueue it and one to acknowledge it. An idle worker needs a third, because it
 # can't claim the job as part of its previous acknowledgement.
@@ -68,59 +68,61 @@ def measure_writes(cluster: LocalCluster, jobs: int, workers: int) -> list[str]:
     The count of log commands also includes the workers' leases, and commands that were postponed.
     """
     missed = []
-    with running_team(Raftkv(cluster.endpoints, f"writes-{workers}"), workers, jobs) as workload:
+    with running_workload(RaftkvAdapter(cluster.endpoints, f"writes-{workers}"), workers, jobs) as workload:
         # Even with a backlog, each worker needs a write to claim its first job.
         cases = {
-            "backlog": (workload.backlog, BACKLOG_WRITES + workers / jobs),
-            "stream": (workload.stream, WAITING_WRITES),
+            "backlog": (workload.measure_backlog, BACKLOG_WRITES + workers / jobs),
+            "stream": (workload.measure_stream, WAITING_WRITES),
         }
         for case, (run, max_writes) in cases.items():
             before = count_writes(cluster)
             run(jobs)
             after = count_writes(cluster)
             writes, commands = ((now - then) / jobs for now, then in zip(after, before, strict=True))
-            say(f"{case}, workers: {workers}; per job: {writes:.2f} writes, {commands:.2f} in the log")
+            echo(f"{case}, workers: {workers}; per job: {writes:.2f} writes, {commands:.2f} in the log")
             if round(writes - max_writes, 1) > 0:
                 missed.append(f"{case}: {writes:.2f} writes per job with {workers} workers")
     return missed
 
 
 @contextmanager
-def running_teams(cluster: LocalCluster, directory: Path, jobs: int) -> Iterator[dict[str, Team]]:
+def running_workloads(
+    cluster: LocalCluster, directory: Path, jobs: int
+) -> Iterator[dict[str, QueueWorkload]]:
     """Start the workers of every compared setup. Yield the workloads, keyed by their first two cells."""
     with ExitStack() as stack:
         plain = stack.enter_context(running_redis(directory))
         synced = stack.enter_context(running_redis(directory, *SYNC_EACH_WRITE))
-        libraries: dict[str, Library] = {
-            "raftkv | three nodes": Raftkv(cluster.endpoints, "compared"),
-            "rq | Redis, synced": Rq(synced),
-            "Celery | Redis, synced": Celery(synced, acks_late=True),
-            "rq | Redis, default": Rq(plain),
-            "Celery | Redis, default": Celery(plain, acks_late=False),
+        libraries: dict[str, QueueAdapter] = {
+            "raftkv | three nodes": RaftkvAdapter(cluster.endpoints, "compared"),
+            "rq | Redis, synced": RqAdapter(synced),
+            "Celery | Redis, synced": CeleryAdapter(synced, acks_late=True),
+            "rq | Redis, default": RqAdapter(plain),
+            "Celery | Redis, default": CeleryAdapter(plain, acks_late=False),
         }
         yield {
-            name: stack.enter_context(running_team(library, COMPARED_WORKERS, jobs))
+            name: stack.enter_context(running_workload(library, COMPARED_WORKERS, jobs))
             for name, library in libraries.items()
         }
 
 
-def take_turn(workload: Team, options: argparse.Namespace) -> list[float]:
+def measure_columns(workload: QueueWorkload, options: argparse.Namespace) -> list[float]:
     """Measure one value for each of ``COLUMNS``."""
-    puts_per_s, backlog_per_s = workload.backlog(options.jobs)
-    stream_per_s = workload.stream(options.jobs)
-    latencies_ms = workload.latencies_ms(options.single_jobs)
+    puts_per_s, backlog_per_s = workload.measure_backlog(options.jobs)
+    stream_per_s = workload.measure_stream(options.jobs)
+    latencies_ms = workload.measure_latencies_ms(options.single_jobs)
     return [puts_per_s, backlog_per_s, stream_per_s, median(latencies_ms), percentile(latencies_ms, 95)]
 
 
-def line(name: str, values: Sequence[float]) -> str:
-    return f"| {name} | {' | '.join(map(rounded, values))} |"
+def format_row(name: str, values: Sequence[float]) -> str:
+    return f"| {name} | {' | '.join(map(format_measurement, values))} |"
 
 
-def table(results: Mapping[str, Sequence[Sequence[float]]]) -> str:
+def format_table(results: Mapping[str, Sequence[Sequence[float]]]) -> str:
     """Format the medians as a table. ``results`` maps each row to the values of each repetition."""
     lines = [f"| queue | server | {' | '.join(COLUMNS)} |", "|---|---|" + "---:|" * len(COLUMNS)]
     for name, repetitions in results.items():
-        lines.append(line(name, [median(column) for column in zip(*repetitions, strict=True)]))
+        lines.append(format_row(name, [median(column) for column in zip(*repetitions, strict=True)]))
     return "\n".join(lines) + "\n"
 
 
@@ -129,19 +131,19 @@ def compare(cluster: LocalCluster, directory: Path, options: argparse.Namespace)
         f"raftkv {raftkv.__version__}, rq {version('rq')}, Celery {version('celery')}, "
         f"Redis {redis_version()}"
     )
-    with running_teams(cluster, directory, max(options.jobs, options.single_jobs)) as workloads:
+    with running_workloads(cluster, directory, max(options.jobs, options.single_jobs)) as workloads:
         results: dict[str, list[list[float]]] = {name: [] for name in workloads}
         for repetition in range(options.repetitions):
             for name in list(workloads)[:: -1 if repetition % 2 else 1]:
-                results[name].append(take_turn(workloads[name], options))
-                say(f"turn {repetition + 1} {line(name, results[name][-1])}")
-    details = environment(
+                results[name].append(measure_columns(workloads[name], options))
+                echo(f"turn {repetition + 1} {format_row(name, results[name][-1])}")
+    details = describe_environment(
         f"{versions}; {COMPARED_WORKERS} workers; turns: {options.repetitions}, each with "
         f"{options.jobs:,} jobs for a rate and {options.single_jobs:,} for the latency"
     )
-    say(f"\n{table(results)}\n{details}")
+    echo(f"\n{format_table(results)}\n{details}")
     if options.write:
-        write_section("scripts/bench queues", [table(results), details])
+        write_section("scripts/bench queues", [format_table(results), details])
 
 
 def main(arguments: Sequence[str] | None) -> int:
@@ -158,8 +160,8 @@ def main(arguments: Sequence[str] | None) -> int:
         parser.error("the numbers of jobs and workers must be at least 1")
     if options.write and not options.repetitions:
         parser.error("--write publishes the comparison: leave out --repetitions 0")
-    PROCESSES.set_forkserver_preload(PRELOADED)
-    directory = make_directory(options.directory)
+    PROCESS_CONTEXT.set_forkserver_preload(PRELOADED)
+    directory = make_temp_directory(options.directory)
     missed = []
     try:
         with LocalCluster(directory=directory) as cluster:
@@ -169,7 +171,7 @@ def main(arguments: Sequence[str] | None) -> int:
                 missed += measure_writes(cluster, options.jobs, workers)
     finally:
         shutil.rmtree(directory)
-    return finish("queues", missed)
+    return report_verdict("queues", missed)
 
 
 if __name__ == "__main__":

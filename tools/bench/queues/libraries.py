@@ -22,26 +22,26 @@ from raftkv.launcher import reserve_ports
 from tools.bench.common.wrk import require_tools
 from tools.bench.queues.tally import run_job
 
-Put = Callable[[str], object]
+EnqueueFunction = Callable[[str], object]
 SYNC_EACH_WRITE = ("--appendonly", "yes", "--appendfsync", "always")
 
 
-class Library(Protocol):
+class QueueAdapter(Protocol):
     """One queue on a running server. Instances are pickled and sent to the worker processes."""
 
-    def producer(self) -> AbstractContextManager[Put]: ...
+    def producer(self) -> AbstractContextManager[EnqueueFunction]: ...
 
     def programs(self, workers: int) -> list[Callable[[], None]]:
         """Return the functions to run, each in its own process, to get this number of workers."""
 
 
 @dataclass(frozen=True, slots=True)
-class Raftkv:
+class RaftkvAdapter:
     endpoints: str
     name: str
 
     @contextmanager
-    def producer(self) -> Iterator[Put]:
+    def producer(self) -> Iterator[EnqueueFunction]:
         with Client(self.endpoints) as client:
             yield client.queue(self.name).put
 
@@ -54,13 +54,13 @@ class Raftkv:
 
 
 @dataclass(frozen=True, slots=True)
-class Rq:
+class RqAdapter:
     """Adapter for rq. Like the other libraries, it stores no results, and doesn't fork for each job."""
 
     port: int
 
     @contextmanager
-    def producer(self) -> Iterator[Put]:
+    def producer(self) -> Iterator[EnqueueFunction]:
         with redis.Redis("127.0.0.1", self.port) as connection:
             queue = rq.Queue(connection=connection)
             yield lambda value: queue.enqueue(run_job, value, result_ttl=0)
@@ -74,14 +74,14 @@ class Rq:
 
 
 @dataclass(frozen=True, slots=True)
-class Celery:
+class CeleryAdapter:
     """Adapter for Celery with its default pool: one process fetches jobs and passes them to its children."""
 
     port: int
     acks_late: bool
 
     @contextmanager
-    def producer(self) -> Iterator[Put]:
+    def producer(self) -> Iterator[EnqueueFunction]:
         with self._app() as app:
             yield app.tasks["job"].delay
 

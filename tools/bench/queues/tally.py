@@ -8,12 +8,12 @@ from typing import ClassVar
 
 from tools.bench.common.harness import RunError
 
-PROCESSES = get_context("forkserver")
+PROCESS_CONTEXT = get_context("forkserver")
 DEADLINE_S = 60
 VALUE_BYTES = 64
 
 
-class Tally:
+class JobTally:
     """Job counters shared by a producer and its workers. Jobs have numbers below ``size``.
 
     Attributes:
@@ -23,24 +23,24 @@ class Tally:
 
     # The instance that a worker's jobs report to. It is global because rq and Celery can only pass plain
     # values to a job.
-    current: ClassVar[Tally]
+    current: ClassVar[JobTally]
 
     def __init__(self, size: int) -> None:
-        self.began_s = PROCESSES.RawArray("d", size)
-        self.gate = PROCESSES.Event()
-        self._runs = PROCESSES.RawArray("i", size)
-        self._ended = PROCESSES.Semaphore(0)
+        self.started_s = PROCESS_CONTEXT.RawArray("d", size)
+        self.gate = PROCESS_CONTEXT.Event()
+        self._runs = PROCESS_CONTEXT.RawArray("i", size)
+        self._finished = PROCESS_CONTEXT.Semaphore(0)
 
     def run(self, number: int) -> None:
-        self.began_s[number] = time.monotonic()
+        self.started_s[number] = time.monotonic()
         self._runs[number] += 1
         self.gate.wait()
-        self._ended.release()
+        self._finished.release()
 
     def wait(self, jobs: int) -> None:
         """Wait until ``jobs`` more jobs have finished. Raises RunError if the workers stall."""
         for finished in range(jobs):
-            if not self._ended.acquire(timeout=DEADLINE_S):
+            if not self._finished.acquire(timeout=DEADLINE_S):
                 raise RunError(f"Only {finished} of {jobs} jobs have run, and none for {DEADLINE_S} s")
 
     def check_and_clear(self, jobs: int) -> None:
@@ -52,9 +52,9 @@ class Tally:
             self._runs[number] = 0
 
 
-def value_of(number: int) -> str:
+def make_payload(number: int) -> str:
     return str(number).zfill(VALUE_BYTES)
 
 
 def run_job(value: str) -> None:
-    Tally.current.run(int(value))
+    JobTally.current.run(int(value))

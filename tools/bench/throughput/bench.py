@@ -14,19 +14,19 @@ from collections.abc import Mapping, Sequence
 
 import aiohttp
 
-from tests.support.cluster.harness import Node
-from tools.bench.common.harness import RunError, make_parser, run_main, running_cluster, say
+from tests.support.cluster.harness import HarnessNode
+from tools.bench.common.harness import RunError, echo, make_parser, run_main, running_cluster
+from tools.bench.common.preload import write_keys
 from tools.bench.common.process_stats import CpuMeter
-from tools.bench.common.stores import write_keys
-from tools.bench.common.wrk import Run, require_tools, run_wrk
+from tools.bench.common.wrk import LoadResult, require_tools, run_wrk
 from tools.bench.throughput import scaling, secure
 
 SETTLE_S = 2.0  # before measuring idle nodes
 
 
 async def run_load(
-    url: str, operation: str, options: argparse.Namespace, nodes: Sequence[Node], query: str = ""
-) -> Run:
+    url: str, operation: str, options: argparse.Namespace, nodes: Sequence[HarnessNode], query: str = ""
+) -> LoadResult:
     """Run wrk once. ``operation`` is put or get, and ``query`` is the query string of GET requests."""
     request = ("raftkv", operation, str(options.keys), str(options.value_bytes), query)
     return await run_wrk(
@@ -34,7 +34,7 @@ async def run_load(
     )
 
 
-async def leader_of(urls: Sequence[str]) -> str:
+async def find_leader(urls: Sequence[str]) -> str:
     async with aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(5)) as session:
         for url in urls:
             async with session.get(f"{url}/v1/status") as response:
@@ -47,18 +47,18 @@ def format_cpu(cpu_s: Mapping[str, float]) -> str:
     return "  ".join(f"{name} {used:5.2f}" for name, used in cpu_s.items()) or "unknown"
 
 
-def print_median(method: str, runs: Sequence[Run]) -> None:
+def print_median(method: str, runs: Sequence[LoadResult]) -> None:
     per_second, p50_ms, p99_ms = (
         statistics.median(getattr(run, name) for run in runs) for name in ("per_second", "p50_ms", "p99_ms")
     )
     cpu_s = {name: statistics.median(run.cpu_s[name] for run in runs) for name in runs[0].cpu_s}
-    say(
+    echo(
         f"{method}  median of {len(runs)}: {per_second:,.0f}/s  p50 {p50_ms:.2f} ms  p99 {p99_ms:.2f} ms"
         f"  errors: {sum(run.failed for run in runs)}  CPU s: {format_cpu(cpu_s)}\n"
     )
 
 
-async def measure(url: str, options: argparse.Namespace, nodes: Sequence[Node]) -> int:
+async def measure(url: str, options: argparse.Namespace, nodes: Sequence[HarnessNode]) -> int:
     """Write all keys, then run the load. Return the number of failed requests."""
     await write_keys("raftkv", url, options.keys, options.value_bytes)
     failed = 0
@@ -68,7 +68,7 @@ async def measure(url: str, options: argparse.Namespace, nodes: Sequence[Node]) 
             run = await run_load(url, method.lower(), options, nodes)
             runs.append(run)
             failed += run.failed
-            say(
+            echo(
                 f"{method}  run {number}: {run.per_second:9,.0f}/s  p50 {run.p50_ms:6.2f} ms"
                 f"  p99 {run.p99_ms:6.2f} ms  max {run.max_ms:7.2f} ms"
                 f"  errors: {run.errors or 'none'}  CPU s: {format_cpu(run.cpu_s)}"
@@ -77,36 +77,36 @@ async def measure(url: str, options: argparse.Namespace, nodes: Sequence[Node]) 
     return failed
 
 
-async def measure_idle(seconds: float, nodes: Sequence[Node]) -> None:
+async def measure_idle(seconds: float, nodes: Sequence[HarnessNode]) -> None:
     await asyncio.sleep(SETTLE_S)
     meter = CpuMeter(nodes)
     await asyncio.sleep(seconds)
     shares = "  ".join(f"{name} {100 * cpu_s / seconds:.1f} %" for name, cpu_s in meter.used_s().items())
-    say(f"CPU of idle nodes, over {seconds:g} s: {shares or 'unknown'}\n")
+    echo(f"CPU of idle nodes, over {seconds:g} s: {shares or 'unknown'}\n")
 
 
 async def run(options: argparse.Namespace) -> int:
     require_tools(wrk="wrk")
-    say(
+    echo(
         f"{options.connections} connections, {options.seconds} s per run, {options.value_bytes}-byte values,"
         f" {options.keys:,} keys, {os.cpu_count()} cores shared by nodes and wrk\n"
     )
     if options.endpoints:
         urls = [url.rstrip("/") for url in options.endpoints.split(",")]
-        failed = await measure(await leader_of(urls), options, [])
+        failed = await measure(await find_leader(urls), options, [])
     else:
         async with running_cluster(options.directory) as cluster:
             if options.idle_seconds:
                 await measure_idle(options.idle_seconds, cluster.nodes)
             leader = await cluster.leader()
-            say(f"Leader: {leader.name}")
+            echo(f"Leader: {leader.name}")
             failed = await measure(leader.url, options, cluster.nodes)
     if failed:
         raise RunError(f"{failed} requests failed, so the results are invalid")
     return 0
 
 
-def numbers(text: str) -> list[int]:
+def parse_int_list(text: str) -> list[int]:
     return [int(number) for number in text.split(",")]
 
 
@@ -128,7 +128,7 @@ def main(arguments: Sequence[str] | None) -> int:
         "--endpoints", default="", metavar="URLS", help="use this running cluster (comma-separated URLs)"
     )
     parser.add_argument(
-        "--groups", type=numbers, metavar="N,...", help="compare stores with these numbers of groups"
+        "--groups", type=parse_int_list, metavar="N,...", help="compare stores with these numbers of groups"
     )
     parser.add_argument("--secure", action="store_true", help="compare PUTs with and without TLS and a token")
     options = parser.parse_args(arguments)

@@ -13,34 +13,36 @@ from contextlib import AsyncExitStack
 from typing import NamedTuple
 
 from raftkv.state_machine.store.ring import shard_of_key
-from tools.bench.common.groups import change, running_groups, until_settled
-from tools.bench.common.harness import Cluster, finish, say
+from tools.bench.common.groups import change_sharding, running_groups, wait_for_shard_moves
+from tools.bench.common.harness import Cluster, echo, report_verdict
+from tools.bench.common.preload import format_key, write_keys
 from tools.bench.common.process_stats import CpuMeter, load_average
-from tools.bench.common.stores import key_of, write_keys
 from tools.bench.common.wrk import run_wrk
 
 GOAL = 1.2  # maximum CPU time per request, relative to the first store
 
 
-class Store(NamedTuple):
+class ShardedDeployment(NamedTuple):
     groups: Sequence[Cluster]
     urls: Sequence[str]  # the URL of each group's leader
     owners: str  # see ``run_wrk``
 
 
-async def store_of(groups: Sequence[Cluster], options: argparse.Namespace) -> Store:
+async def prepare_store(groups: Sequence[Cluster], options: argparse.Namespace) -> ShardedDeployment:
     """Distribute the shards, and write all keys."""
     owner_of = ["g1"] * 256
     if len(groups) > 1:
-        await change(groups[0], "POST", "/v1/moves")
-        owner_of = await until_settled(groups[0])
+        await change_sharding(groups[0], "POST", "/v1/moves")
+        owner_of = await wait_for_shard_moves(groups[0])
     urls = [(await group.leader()).url for group in groups]
     await write_keys("raftkv", urls[0], options.keys, options.value_bytes)
-    owners = [owner_of[shard_of_key(key_of(number).encode())] for number in range(options.keys)]
-    return Store(groups, urls, "".join(owner.removeprefix("g") for owner in owners))
+    owners = [owner_of[shard_of_key(format_key(number).encode())] for number in range(options.keys)]
+    return ShardedDeployment(groups, urls, "".join(owner.removeprefix("g") for owner in owners))
 
 
-async def measure(store: Store, operation: str, options: argparse.Namespace) -> tuple[float, float, int]:
+async def measure(
+    store: ShardedDeployment, operation: str, options: argparse.Namespace
+) -> tuple[float, float, int]:
     """Return the CPU time of all nodes per request in µs, the requests per second, and the failure count."""
     meters = [CpuMeter(group.nodes) for group in store.groups]
     request = ("raftkv", operation, str(options.keys), str(options.value_bytes))
@@ -58,8 +60,8 @@ async def run(options: argparse.Namespace) -> int:
         stores = {}
         for count in options.groups:
             groups = await stack.enter_async_context(running_groups(options.directory, count))
-            stores[count] = await store_of(groups, options)
-        say(f"Load average: {load_average():.1f}. {options.connections} connections to each group")
+            stores[count] = await prepare_store(groups, options)
+        echo(f"Load average: {load_average():.1f}. {options.connections} connections to each group")
         for method in options.methods:
             results: dict[int, list[tuple[float, float, int]]] = {count: [] for count in stores}
             for _ in range(options.repetitions):
@@ -70,10 +72,10 @@ async def run(options: argparse.Namespace) -> int:
             for count, runs in results.items():
                 rate = statistics.median(per_second for _, per_second, _ in runs)
                 failed = sum(failed for *_, failed in runs)
-                say(
+                echo(
                     f"{method}  {count} groups: {medians[count]:6.1f} µs of CPU time per request"
                     f" ({medians[count] / baseline:.2f} times)  {rate:8,.0f}/s  errors: {failed}"
                 )
                 if medians[count] > GOAL * baseline or failed:
                     missed.append(f"{method} with {count} groups: more than {GOAL} times, or errors")
-    return finish("bench --groups", missed)
+    return report_verdict("bench --groups", missed)

@@ -20,21 +20,28 @@ from contextlib import asynccontextmanager
 import aiohttp
 
 from raftkv.cli.admin.certificates import CertificateAuthority
-from tools.bench.common.harness import Cluster, StandaloneNode, finish, make_directory, say, started
+from tools.bench.common.harness import (
+    Cluster,
+    StandaloneNode,
+    echo,
+    make_temp_directory,
+    report_verdict,
+    running_nodes,
+)
 from tools.bench.common.wrk import SCRIPT, require_tools
 
 GOAL = 0.75
-TURN_S = 0.5
+BURST_S = 0.5
 WARM_UP_S = 0.05
 CONNECT_S = 2.0
 
 
 @asynccontextmanager
-async def loaded(
+async def cluster_under_load(
     options: argparse.Namespace, *, is_secure: bool
 ) -> AsyncIterator[Callable[[], Awaitable[float]]]:
     """Start a cluster and a paused wrk. Yield a function that runs a burst and returns PUTs per second."""
-    root = make_directory(options.directory)
+    root = make_temp_directory(options.directory)
     token = ""
     context = ssl.create_default_context()
     nodes = StandaloneNode.plan_cluster(root, 3)
@@ -47,12 +54,12 @@ async def loaded(
             node.options += (f"--root-token-file={root / 'token'}",)
     headers = {"Authorization": f"Bearer {token}"} if token else {}
     session = aiohttp.ClientSession(connector=aiohttp.TCPConnector(ssl=context), headers=headers)
-    async with started(Cluster([*nodes], session, root)) as cluster:
+    async with running_nodes(Cluster([*nodes], session, root)) as cluster:
         leader = await cluster.leader()
         wrk = await asyncio.create_subprocess_exec(
             *("wrk", "-t1", f"-c{options.connections}", "-d1h", "-s", SCRIPT, leader.url, "--"),
             *("raftkv", "put", str(options.keys), str(options.value_bytes)),
-            env={**os.environ, "STORE_TOKEN": await user_token(cluster) if is_secure else ""},
+            env={**os.environ, "STORE_TOKEN": await create_user_token(cluster) if is_secure else ""},
             stdout=asyncio.subprocess.DEVNULL,
         )
 
@@ -63,7 +70,7 @@ async def loaded(
         async def run_burst() -> float:
             wrk.send_signal(signal.SIGCONT)
             first, started_s = await revision_after(WARM_UP_S)
-            last, ended_s = await revision_after(TURN_S)
+            last, ended_s = await revision_after(BURST_S)
             wrk.send_signal(signal.SIGSTOP)
             return (last - first) / (ended_s - started_s)
 
@@ -76,7 +83,7 @@ async def loaded(
             await wrk.wait()
 
 
-async def user_token(cluster: Cluster) -> str:
+async def create_user_token(cluster: Cluster) -> str:
     """Create a user who may only write wrk's keys, and return a token for that user."""
     node = cluster.nodes[0]
     role = {"permissions": [{"actions": ["write"], "prefix": "key"}]}
@@ -87,11 +94,14 @@ async def user_token(cluster: Cluster) -> str:
 
 async def run(options: argparse.Namespace) -> int:
     require_tools(wrk="wrk")
-    async with loaded(options, is_secure=False) as plain, loaded(options, is_secure=True) as secure:
-        bursts = round(options.seconds * options.repetitions / TURN_S)
+    async with (
+        cluster_under_load(options, is_secure=False) as plain,
+        cluster_under_load(options, is_secure=True) as secure,
+    ):
+        bursts = round(options.seconds * options.repetitions / BURST_S)
         pairs = [(await plain(), await secure()) for _ in range(bursts)]
     without, secured = map(statistics.median, zip(*pairs, strict=True))
     low, ratio, high = statistics.quantiles([second / max(first, 1) for first, second in pairs])
-    say(f"PUT: {without:,.0f}/s without, {secured:,.0f}/s with TLS and a token")
-    say(f"Median ratio of {bursts} pairs: {ratio:.2f}. Half of them are from {low:.2f} to {high:.2f}")
-    return finish("bench --secure", [] if ratio >= GOAL else [f"less than {GOAL} times the speed"])
+    echo(f"PUT: {without:,.0f}/s without, {secured:,.0f}/s with TLS and a token")
+    echo(f"Median ratio of {bursts} pairs: {ratio:.2f}. Half of them are from {low:.2f} to {high:.2f}")
+    return report_verdict("bench --secure", [] if ratio >= GOAL else [f"less than {GOAL} times the speed"])

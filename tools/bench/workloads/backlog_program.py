@@ -18,7 +18,7 @@ JOBS_PER_PUT = 100
 TIMEOUT_S = 60
 
 
-async def jobs_per_second(url: str, workers: int, job_ms: int) -> float:
+async def measure_job_rate(url: str, workers: int, job_ms: int) -> float:
     values = [b"%064d" % number for number in range(JOBS)]
     finished: list[tuple[float, bytes]] = []
     durations = random.Random(0)
@@ -39,4 +39,4 @@ async def jobs_per_second(url: str, workers: int, job_ms: int) -> float:
 
 
 if __name__ == "__main__":
-    sys.stdout.write(f"{asyncio.run(jobs_per_second(sys.argv[1], int(sys.argv[2]), int(sys.argv[3])))}\n")
+    sys.stdout.write(f"{asyncio.run(measure_job_rate(sys.argv[1], int(sys.argv[2]), int(sys.argv[3])))}\n")

@@ -15,20 +15,20 @@ from contextlib import AsyncExitStack
 from pathlib import Path
 
 import raftkv
-from tools.bench.common.document import environment, write_section
+from tools.bench.common.document import describe_environment, write_section
 from tools.bench.common.etcd import find_etcd
-from tools.bench.common.harness import RunError, finish, make_parser, run_main, say
+from tools.bench.common.harness import RunError, echo, make_parser, report_verdict, run_main
 from tools.bench.common.old_build import cached_build, run_step
 from tools.bench.workloads import client, etcd_api, rest
 from tools.bench.workloads.store import ETCD, NEW, OLD, running_store
-from tools.bench.workloads.table import head
+from tools.bench.workloads.table import format_header
 
 # For each group, the number of nodes and the function that creates its table rows.
 GROUPS = {
-    "client": (3, client.rows),
-    "rest": (3, rest.rows),
-    "etcd": (3, etcd_api.rows),
-    "growth": (1, etcd_api.growth_rows),
+    "client": (3, client.make_rows),
+    "rest": (3, rest.make_rows),
+    "etcd": (3, etcd_api.make_rows),
+    "growth": (1, etcd_api.make_growth_rows),
 }
 
 
@@ -38,24 +38,26 @@ async def run_group(group: str, programs: Mapping[str, Path], options: argparse.
     rows = [row for row in make_rows(options) if re.search(options.rows, row.name)]
     if not rows:
         return []
-    lines = [head(programs)]
+    lines = [format_header(programs)]
     failed = []
-    say(f"\n{group}\n\n{lines[0]}")
+    echo(f"\n{group}\n\n{lines[0]}")
     async with AsyncExitStack() as stack:
         stores = [
             await stack.enter_async_context(running_store(name, program, size, options))
             for name, program in programs.items()
         ]
         for row in rows:
-            results = await row.take_turns(stores, options.repetitions)
+            results = await row.measure_stores(stores, options.repetitions)
             failed += [
                 f"{row.name}: failed with {name}" for name, value in results.items() if math.isnan(value)
             ]
-            lines.append(row.line(programs, results))
-            say(lines[-1])
+            lines.append(row.format_line(programs, results))
+            echo(lines[-1])
     version = run_step(str(programs[ETCD]), "--version").split()[2].decode()
-    details = environment(f"raftkv {raftkv.__version__}, etcd {version}; turns: {options.repetitions}")
-    say(f"\n{details}")
+    details = describe_environment(
+        f"raftkv {raftkv.__version__}, etcd {version}; turns: {options.repetitions}"
+    )
+    echo(f"\n{details}")
     if options.write:
         write_section(f"scripts/bench workloads {group}", [*lines, "", details])
     return failed
@@ -85,7 +87,7 @@ def main(arguments: Sequence[str] | None) -> int:
             failed += asyncio.run(run_group(group, programs, options))
         except (RunError, AssertionError) as error:
             failed.append(f"{group}: {error}")
-    return finish("bench workloads", failed)
+    return report_verdict("bench workloads", failed)
 
 
 if __name__ == "__main__":

@@ -22,7 +22,7 @@ TASKS = 50
 VALUE = b"x" * 64
 
 
-def in_threads(action: Callable[[], object], callers: str, seconds: float) -> float:
+def measure_in_threads(action: Callable[[], object], callers: str, seconds: float) -> float:
     """Measure actions per second, in one thread or in ``THREADS`` threads."""
 
     def repeat(_: int) -> int:
@@ -39,7 +39,7 @@ def in_threads(action: Callable[[], object], callers: str, seconds: float) -> fl
         return sum(pool.map(repeat, range(threads))) / (time.perf_counter() - started_s)
 
 
-async def in_tasks(action: Callable[[], Awaitable[object]], tasks: int, seconds: float) -> float:
+async def measure_in_tasks(action: Callable[[], Awaitable[object]], tasks: int, seconds: float) -> float:
     """Measure actions per second in concurrent tasks."""
 
     async def repeat() -> int:
@@ -55,7 +55,7 @@ async def in_tasks(action: Callable[[], Awaitable[object]], tasks: int, seconds:
     return sum(counts) / (time.perf_counter() - started_s)
 
 
-async def with_async_client(url: str, operation: str, seconds: float) -> float:
+async def measure_async_client(url: str, operation: str, seconds: float) -> float:
     async def lock() -> None:
         async with client.lock("wanted", ttl=TTL_S):
             pass
@@ -67,7 +67,9 @@ async def with_async_client(url: str, operation: str, seconds: float) -> float:
             "lock": lock,
         }
         await actions["put"]()
-        return await in_tasks(actions[operation], CONTENDERS if operation == "lock" else TASKS, seconds)
+        return await measure_in_tasks(
+            actions[operation], CONTENDERS if operation == "lock" else TASKS, seconds
+        )
 
 
 def measure(url: str, operation: str, callers: str, seconds: float) -> float:
@@ -76,7 +78,7 @@ def measure(url: str, operation: str, callers: str, seconds: float) -> float:
             pass
 
     if callers == "tasks":
-        return asyncio.run(with_async_client(url, operation, seconds))
+        return asyncio.run(measure_async_client(url, operation, seconds))
     with raftkv.Client(url) as client:
         actions: dict[str, Callable[[], object]] = {
             "get": lambda: client.get("key"),
@@ -84,7 +86,7 @@ def measure(url: str, operation: str, callers: str, seconds: float) -> float:
             "lock": lock,
         }
         actions["put"]()
-        return in_threads(actions[operation], callers, seconds)
+        return measure_in_threads(actions[operation], callers, seconds)
 
 
 if __name__ == "__main__":

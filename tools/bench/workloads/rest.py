@@ -9,11 +9,11 @@ from contextlib import ExitStack, closing
 from functools import partial
 from http.client import HTTPConnection
 
+from tools.bench.common.preload import write_keys
 from tools.bench.common.process_stats import CpuMeter
-from tools.bench.common.stores import write_keys
 from tools.bench.common.wrk import require_tools, run_wrk
-from tools.bench.workloads.store import DEADLINE_S, ETCD, Store
-from tools.bench.workloads.table import Row
+from tools.bench.workloads.store import DEADLINE_S, ETCD, StoreUnderTest
+from tools.bench.workloads.table import WorkloadRow
 
 KEYS = 1_000
 VALUE_BYTES = 64
@@ -25,8 +25,8 @@ IDLE_S = 0.3
 IDLE_CPU_S = 0.025
 
 
-async def per_second(
-    operation: str, store: Store, *, at_follower: bool = False, connections: int = CONNECTIONS
+async def measure_throughput(
+    operation: str, store: StoreUnderTest, *, at_follower: bool = False, connections: int = CONNECTIONS
 ) -> float:
     """Measure requests per second for an ``operation`` of requests.lua."""
     require_tools(wrk="wrk")
@@ -41,7 +41,7 @@ async def per_second(
     return run.per_second
 
 
-async def until_idle(store: Store) -> None:
+async def wait_until_idle(store: StoreUnderTest) -> None:
     while True:
         meter = CpuMeter([store.leader])
         await asyncio.sleep(IDLE_S)
@@ -49,7 +49,7 @@ async def until_idle(store: Store) -> None:
             return
 
 
-async def watched_put_ms(store: Store) -> float:
+async def measure_watched_put_ms(store: StoreUnderTest) -> float:
     """Measure the leader's CPU time for a large PUT with many watchers, until it is idle again."""
     leader = store.leader
     key = f"watched-{secrets.token_hex(4)}"
@@ -63,30 +63,30 @@ async def watched_put_ms(store: Store) -> float:
 
         for _ in range(WATCHERS):
             request("GET", f"/v1/watch?key={key}")
-        await until_idle(store)
+        await wait_until_idle(store)
         meter = CpuMeter([leader])
         request("PUT", f"/v1/kv/{key}", b"x" * WATCHED_BYTES)
-        await until_idle(store)
+        await wait_until_idle(store)
         return meter.used_s()[leader.name] * 1000
 
 
-def rows(_: argparse.Namespace) -> list[Row]:
-    raftkv_only = partial(Row, with_etcd=False)
+def make_rows(_: argparse.Namespace) -> list[WorkloadRow]:
+    raftkv_only = partial(WorkloadRow, with_etcd=False)
     return [
-        Row("bare PUTs/s", partial(per_second, "put")),
-        Row("bare GETs/s", partial(per_second, "get")),
-        Row("bare GETs/s at a follower", partial(per_second, "get", at_follower=True)),
-        Row(
+        WorkloadRow("bare PUTs/s", partial(measure_throughput, "put")),
+        WorkloadRow("bare GETs/s", partial(measure_throughput, "get")),
+        WorkloadRow("bare GETs/s at a follower", partial(measure_throughput, "get", at_follower=True)),
+        WorkloadRow(
             "bare GETs/s at a follower, one at a time",
-            partial(per_second, "get", at_follower=True, connections=1),
+            partial(measure_throughput, "get", at_follower=True, connections=1),
         ),
-        raftkv_only("PUTs/s with a condition", partial(per_second, "conditional")),
-        raftkv_only("PUTs/s with a TTL", partial(per_second, "ttl")),
-        raftkv_only("PUTs/s with an idempotency key", partial(per_second, "idempotent")),
-        raftkv_only("GETs/s as JSON", partial(per_second, "json")),
-        raftkv_only("lists/s of 100 keys", partial(per_second, "list")),
+        raftkv_only("PUTs/s with a condition", partial(measure_throughput, "conditional")),
+        raftkv_only("PUTs/s with a TTL", partial(measure_throughput, "ttl")),
+        raftkv_only("PUTs/s with an idempotency key", partial(measure_throughput, "idempotent")),
+        raftkv_only("GETs/s as JSON", partial(measure_throughput, "json")),
+        raftkv_only("lists/s of 100 keys", partial(measure_throughput, "list")),
         raftkv_only(
             f"a PUT of 1 MiB with {WATCHERS} watchers that don't read, ms of CPU time",
-            watched_put_ms,
+            measure_watched_put_ms,
         ),
     ]

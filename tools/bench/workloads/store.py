@@ -8,7 +8,7 @@ from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
-from tests.support.cluster.harness import Node
+from tests.support.cluster.harness import HarnessNode
 from tools.bench.common.etcd import running_etcd_cluster
 from tools.bench.common.harness import Cluster, Host, RunError, running_cluster
 
@@ -20,13 +20,13 @@ DEADLINE_S = 120.0
 
 
 @dataclass(slots=True)
-class Store:
+class StoreUnderTest:
     """A running cluster, with its raftkv or etcd executable and the benchmark's options."""
 
     name: str
     program: Path
     cluster: Cluster
-    leader: Node
+    leader: HarnessNode
     options: argparse.Namespace
     loaded_keys: int = 0
     loading_s: float = 0.0
@@ -50,8 +50,8 @@ class Store:
 @asynccontextmanager
 async def running_store(
     name: str, program: Path, size: int, options: argparse.Namespace
-) -> AsyncIterator[Store]:
-    def prepare(nodes: Sequence[Node]) -> None:
+) -> AsyncIterator[StoreUnderTest]:
+    def prepare(nodes: Sequence[HarnessNode]) -> None:
         for node in nodes:
             node.program = (str(program),)
 
@@ -62,4 +62,4 @@ async def running_store(
     else:
         running = running_cluster(options.directory, size, prepare, ("--quota-bytes", str(QUOTA_BYTES)))
     async with running as cluster:
-        yield Store(name, program, cluster, await cluster.leader(), options)
+        yield StoreUnderTest(name, program, cluster, await cluster.leader(), options)

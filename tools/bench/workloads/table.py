@@ -9,26 +9,26 @@ from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
 from statistics import median
 
-from tools.bench.common.document import rounded
-from tools.bench.common.harness import say
-from tools.bench.workloads.store import DEADLINE_S, ETCD, Store
+from tools.bench.common.document import format_measurement
+from tools.bench.common.harness import echo
+from tools.bench.workloads.store import DEADLINE_S, ETCD, StoreUnderTest
 
-Figures = Mapping[str, float]
+ResultsByStore = Mapping[str, float]
 """Results by store name. NaN means that the measurement failed."""
 
 
-def head(stores: Collection[str]) -> str:
+def format_header(stores: Collection[str]) -> str:
     return f"| work | {' | '.join(stores)} |\n|---|{'---:|' * len(stores)}"
 
 
 @dataclass(frozen=True, slots=True)
-class Row:
+class WorkloadRow:
     name: str
-    measure: Callable[[Store], Awaitable[float]]
+    measure: Callable[[StoreUnderTest], Awaitable[float]]
     once: bool = False
     with_etcd: bool = True
 
-    async def take_turns(self, stores: Sequence[Store], repetitions: int) -> Figures:
+    async def measure_stores(self, stores: Sequence[StoreUnderTest], repetitions: int) -> ResultsByStore:
         """Measure the stores alternately, and return the medians. A store is skipped after it fails."""
         stores = [store for store in stores if self.with_etcd or store.name != ETCD]
         values: dict[str, list[float]] = {store.name: [] for store in stores}
@@ -40,11 +40,11 @@ class Row:
                         values[store.name].append(await self.measure(store))
                     await store.settle()
                 except Exception as error:
-                    say(f"FAILED with {store.name}: {self.name}: {error!r}", sys.stderr)
+                    echo(f"FAILED with {store.name}: {self.name}: {error!r}", sys.stderr)
                     values[store.name] = [math.nan]
                     stores.remove(store)
         return {name: median(samples) for name, samples in values.items()}
 
-    def line(self, stores: Collection[str], results: Figures) -> str:
-        cells = [rounded(results[name]) if name in results else "" for name in stores]
+    def format_line(self, stores: Collection[str], results: ResultsByStore) -> str:
+        cells = [format_measurement(results[name]) if name in results else "" for name in stores]
         return f"| {' | '.join([self.name, *cells])} |"

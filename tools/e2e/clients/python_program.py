@@ -20,7 +20,7 @@ DEADLINE_S = 60.0
 CALLERS = 20
 
 
-def expect(actual: object, expected: object) -> None:
+def assert_equal(actual: object, expected: object) -> None:
     if actual != expected:
         raise AssertionError(f"expected {expected!r}, but got {actual!r}")
 
@@ -36,21 +36,21 @@ async def concurrent_calls(client: AsyncClient, name: str) -> None:
     puts = await asyncio.gather(
         *(client.put(key, value, content_type="a/b") for key, value in zip(keys, values, strict=True))
     )
-    expect({(put.created, put.version) for put in puts}, {(True, 1)})
+    assert_equal({(put.created, put.version) for put in puts}, {(True, 1)})
 
     items = await asyncio.gather(*map(client.get, keys))
     for key, value, put, item in zip(keys, values, puts, items, strict=True):
         assert item is not None, key
-        expect((item.key, item.value, item.content_type, item.version), (key, value, "a/b", 1))
-        expect((item.create_revision, item.mod_revision), (put.revision, put.revision))
-    expect([item async for item in client.scan(f"{name}/")], items)
+        assert_equal((item.key, item.value, item.content_type, item.version), (key, value, "a/b", 1))
+        assert_equal((item.create_revision, item.mod_revision), (put.revision, put.revision))
+    assert_equal([item async for item in client.scan(f"{name}/")], items)
 
     counts = await asyncio.gather(*(client.increment(f"{name}-count") for _ in keys))
-    expect(sorted(count.value for count in counts), list(range(1, CALLERS + 1)))
+    assert_equal(sorted(count.value for count in counts), list(range(1, CALLERS + 1)))
 
     creations = [client.put(f"{name}-once", key, if_absent=True) for key in keys]
     outcomes = await asyncio.gather(*creations, return_exceptions=True)
-    expect(sum(isinstance(outcome, ConditionFailed) for outcome in outcomes), CALLERS - 1)
+    assert_equal(sum(isinstance(outcome, ConditionFailed) for outcome in outcomes), CALLERS - 1)
 
     winner = f"{name}-winner"
     txns = await asyncio.gather(
@@ -58,11 +58,11 @@ async def concurrent_calls(client: AsyncClient, name: str) -> None:
     )
     winners = [key.encode() for key, txn in zip(keys, txns, strict=True) if txn.succeeded]
     stored = await client.get(winner)
-    expect(winners, [stored and stored.value])
+    assert_equal(winners, [stored and stored.value])
 
     deletions = await asyncio.gather(*map(client.delete, keys))
-    expect({deletion.deleted for deletion in deletions}, {1})
-    expect(await asyncio.gather(*map(client.get, keys)), [None] * CALLERS)
+    assert_equal({deletion.deleted for deletion in deletions}, {1})
+    assert_equal(await asyncio.gather(*map(client.get, keys)), [None] * CALLERS)
 
 
 async def concurrent_threads(client: AsyncClient, name: str) -> None:
@@ -73,7 +73,7 @@ async def concurrent_threads(client: AsyncClient, name: str) -> None:
         put = blocking.put(key, key)
         item = blocking.get(key)
         assert item is not None, key
-        expect((item.text, item.mod_revision), (key, put.revision))
+        assert_equal((item.text, item.mod_revision), (key, put.revision))
 
     with blocking, ThreadPoolExecutor(CALLERS) as pool:
         calls = [pool.submit(call, f"{name}/{number}") for number in range(CALLERS)]
@@ -83,10 +83,10 @@ async def concurrent_threads(client: AsyncClient, name: str) -> None:
 async def lease(client: AsyncClient, name: str) -> None:
     granted = await client.grant("1h")
     await client.put(name, "leased", lease=granted.lease)
-    expect((await client.keep_alive(granted.lease)).ttl_s, 3600)
-    expect((await client.lease(granted.lease)).keys, (name,))
+    assert_equal((await client.keep_alive(granted.lease)).ttl_s, 3600)
+    assert_equal((await client.lease(granted.lease)).keys, (name,))
     item = await client.get(name)
-    expect(item and item.lease, granted.lease)
+    assert_equal(item and item.lease, granted.lease)
 
 
 async def lock(client: AsyncClient, name: str) -> None:
@@ -102,26 +102,26 @@ async def lock(client: AsyncClient, name: str) -> None:
         await until(has_waiter)
         holder = (await client.lock_info(name)).holder
         assert holder is not None
-        expect((holder.lease, holder.fencing_token, holder.value), (first.lease, token, b"first"))
-        expect((await client.txn().when(held).then(Put(name, "held")).commit()).succeeded, True)
-        expect(waiting.done(), False)
-    expect(await waiting > token, True)
-    expect((await client.txn().when(held).then(Put(name, "late")).commit()).succeeded, False)
+        assert_equal((holder.lease, holder.fencing_token, holder.value), (first.lease, token, b"first"))
+        assert_equal((await client.txn().when(held).then(Put(name, "held")).commit()).succeeded, True)
+        assert_equal(waiting.done(), False)
+    assert_equal(await waiting > token, True)
+    assert_equal((await client.txn().when(held).then(Put(name, "late")).commit()).succeeded, False)
     await second.release()
-    expect((await client.lock_info(name)).holder, None)
+    assert_equal((await client.lock_info(name)).holder, None)
 
 
 async def view(client: AsyncClient, name: str) -> None:
     await client.put(f"{name}/changed", "old")
     await client.put(f"{name}/deleted", "old")
     async with client.view(f"{name}/") as live_view:
-        expect([item.text for item in live_view.values()], ["old", "old"])
+        assert_equal([item.text for item in live_view.values()], ["old", "old"])
         await client.put(f"{name}/changed", "new")
         await client.delete(f"{name}/deleted")
         added = await client.put(f"{name}/added", b"\xff", content_type="a/b")
         await live_view.wait_for(added.revision)
-        expect({item.value for item in live_view.values()}, {b"new", b"\xff"})
-        expect(set(live_view.values()), {item async for item in client.scan(f"{name}/")})
+        assert_equal({item.value for item in live_view.values()}, {b"new", b"\xff"})
+        assert_equal(set(live_view.values()), {item async for item in client.scan(f"{name}/")})
 
 
 async def schedule(client: AsyncClient, name: str) -> None:
@@ -134,9 +134,9 @@ async def schedule(client: AsyncClient, name: str) -> None:
                 scheduler.stop()
 
         await scheduler.schedule(name, "* * * * * *", record, ttl=DEADLINE_S)
-    expect(runs[0].due < runs[1].due, True)
+    assert_equal(runs[0].due < runs[1].due, True)
     recorded = sorted((run.due, run.status) for run in await client.schedule_runs(name))
-    expect(recorded, [(run.due, "succeeded") for run in runs])
+    assert_equal(recorded, [(run.due, "succeeded") for run in runs])
 
 
 async def queue(client: AsyncClient, name: str) -> None:
@@ -161,15 +161,17 @@ async def queue(client: AsyncClient, name: str) -> None:
         await jobs.put_many({"second": "2", "bad": "3"})
         await until(is_done)
         worker.stop()
-    expect(sorted(deliveries), [("bad", "3", 1), ("bad", "3", 2), ("first", "1", 1), ("second", "2", 1)])
+    assert_equal(
+        sorted(deliveries), [("bad", "3", 1), ("bad", "3", 2), ("first", "1", 1), ("second", "2", 1)]
+    )
     count = await client.get(name)
-    expect(count and count.text, "2")
+    assert_equal(count and count.text, "2")
     letters = [
         (letter.id, letter.text, letter.error, letter.attempts) for letter in await jobs.dead_letters()
     ]
-    expect(letters, [("bad", "3", "it is bad", 2)])
+    assert_equal(letters, [("bad", "3", "it is bad", 2)])
     await jobs.put("4")
-    expect((await jobs.stats()).waiting, 1)
+    assert_equal((await jobs.stats()).waiting, 1)
 
 
 async def main(url: str) -> None:

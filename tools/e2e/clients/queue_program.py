@@ -26,17 +26,17 @@ DEADLINE_S = 60.0
 
 # Job duration: long enough that one worker rarely gets a whole batch.
 _WORK_S = 0.05
-_PAUSE_S = 0.3
+_PRODUCE_INTERVAL_S = 0.3
 
 # Without this limit, slow workers might starve the lowest-priority jobs.
-_MOST_WAITING = 10
+_MAX_WAITING_JOBS = 10
 
 
 def report(**fields: object) -> None:
     print(json.dumps(fields), flush=True)
 
 
-def send(job: Job) -> None:
+def send_mail(job: Job) -> None:
     report(id=job.id, began_s=time.time(), revision=job.fencing_token)
     time.sleep(_WORK_S)
     if job.json()["fails"] and job.attempt == 1:
@@ -55,9 +55,9 @@ def produce(client: Client) -> None:
     signals = list[int]()
     signal.signal(signal.SIGTERM, lambda number, _: signals.append(number))
     for priority, delay_s in cycle(product(PRIORITIES, (0, DELAY_S))):
-        time.sleep(_PAUSE_S)
-        while not signals and queue.stats().waiting >= _MOST_WAITING:
-            time.sleep(_PAUSE_S)
+        time.sleep(_PRODUCE_INTERVAL_S)
+        while not signals and queue.stats().waiting >= _MAX_WAITING_JOBS:
+            time.sleep(_PRODUCE_INTERVAL_S)
         if signals:
             return
         jobs = {secrets.token_hex(8): json.dumps({"fails": fails}) for fails in (False, True)}
@@ -71,7 +71,7 @@ def main(urls: str, role: str) -> None:
     logging.basicConfig()
     with Client(urls, timeout=DEADLINE_S) as client:
         if role == "work":
-            client.queue(QUEUE, ttl=DEADLINE_S).work(send)
+            client.queue(QUEUE, ttl=DEADLINE_S).work(send_mail)
         else:
             produce(client)
 

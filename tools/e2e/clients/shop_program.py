@@ -44,14 +44,14 @@ DEADLINE_S = 60.0
 # After a restore, the leases in the backup must expire before work can continue.
 SHORT_TTL_S = 10.0
 
-_ORDER_PAUSE_S = 0.7
-_HEALTH_PAUSE_S = 1.0
+_ORDER_INTERVAL_S = 0.7
+_HEALTH_INTERVAL_S = 1.0
 
 # Out of this many jobs, one is delayed, one fails once, and one is slow.
-_UNUSUAL = 10
+_SPECIAL_JOB_PERIOD = 10
 
 # A worker connected to the producers' node may get every job. Slow jobs give the other worker a chance.
-_SLOW_JOB_S = 2 * _ORDER_PAUSE_S
+_SLOW_JOB_S = 2 * _ORDER_INTERVAL_S
 
 
 def report(kind: str, **fields: object) -> None:
@@ -65,16 +65,16 @@ def report_health(client: Client | AsyncClient) -> None:
     report("health", setbacks=list(errors))
 
 
-def keep_reporting_health(client: Client) -> None:
+def start_health_reporter(client: Client) -> None:
     def repeat() -> None:
         while True:
             report_health(client)
-            time.sleep(_HEALTH_PAUSE_S)
+            time.sleep(_HEALTH_INTERVAL_S)
 
     threading.Thread(target=repeat, daemon=True).start()
 
 
-def price_setting(client: Client) -> Callable[[], int]:
+def make_price_getter(client: Client) -> Callable[[], int]:
     """Return a getter for the current price."""
     from pydantic import BaseModel  # noqa: PLC0415 - most roles don't need it
 
@@ -87,11 +87,11 @@ def price_setting(client: Client) -> Callable[[], int]:
     return lambda: settings.current.price
 
 
-def web(client: Client) -> None:
+def run_web(client: Client) -> None:
     """Take orders. Only the lock keeps order numbers unique, and the catalog stable during comparison."""
     signals: list[int] = []
     signal.signal(signal.SIGTERM, lambda number, _: signals.append(number))
-    price = price_setting(client)
+    price = make_price_getter(client)
     queue = client.queue(NAME)
     with client.view(CATALOG) as catalog:
         while not signals:
@@ -106,17 +106,19 @@ def web(client: Client) -> None:
                 catalog.wait_for(written.revision)
                 assert set(catalog.values()) == set(client.scan(CATALOG)), "the view differs from the store"
             amount = secrets.randbits(32)
-            queue.put(json.dumps({"number": number, "amount": amount}), delay=int(number % _UNUSUAL == 0))
+            queue.put(
+                json.dumps({"number": number, "amount": amount}), delay=int(number % _SPECIAL_JOB_PERIOD == 0)
+            )
             fields = {"revision": written.revision, "time_s": time.time(), "price": price()}
             report("order", number=number, amount=amount, article=article, **fields)
-            time.sleep(_ORDER_PAUSE_S)
+            time.sleep(_ORDER_INTERVAL_S)
 
 
-def cashier(client: Client) -> None:
+def run_cashier(client: Client) -> None:
     """Take orders while holding the lock, and reacquire the lock if it is lost."""
     signals: list[int] = []
     signal.signal(signal.SIGTERM, lambda number, _: signals.append(number))
-    current_price = price_setting(client)
+    current_price = make_price_getter(client)
     queue = client.queue(NAME)
     number = 0
     while not signals:
@@ -129,7 +131,7 @@ def cashier(client: Client) -> None:
                 totals = Increment(SALES), Increment(BILLED, price)
                 queue.put({"number": number, "amount": price}, when=[lock.held()], writes=totals)
                 report("order", number=number, price=price, fencing_token=lock.fencing_token)
-                time.sleep(_ORDER_PAUSE_S)
+                time.sleep(_ORDER_INTERVAL_S)
 
 
 def invoice(run: Run) -> None:
@@ -139,9 +141,9 @@ def invoice(run: Run) -> None:
 
 def pay(job: Job) -> None:
     order = job.json()
-    if order["number"] % _UNUSUAL == 2:
+    if order["number"] % _SPECIAL_JOB_PERIOD == 2:
         time.sleep(_SLOW_JOB_S)
-    if order["number"] % _UNUSUAL == 1 and job.attempt == 1:
+    if order["number"] % _SPECIAL_JOB_PERIOD == 1 and job.attempt == 1:
         job.retry(0.1)
     else:
         job.ack(Increment(PAYMENTS), Increment(REVENUE, order["amount"]))
@@ -153,7 +155,7 @@ def pay_unless_lost(job: Job) -> None:
         pay(job)
 
 
-async def scheduler() -> None:
+async def run_scheduler() -> None:
     async def count(run: Run) -> None:
         written = await client.txn().when(run.held()).then(Increment(RUNS)).commit()
         assert written.succeeded, f"the schedule was lost before {run.due}"
@@ -163,12 +165,12 @@ async def scheduler() -> None:
         cron = f"*/{RUN_EVERY_S} * * * * *"
         schedule = asyncio.create_task(client.schedule(NAME, cron, count, missed="all", ttl=DEADLINE_S))
         while not schedule.done():
-            await asyncio.wait([schedule], timeout=_HEALTH_PAUSE_S)
+            await asyncio.wait([schedule], timeout=_HEALTH_INTERVAL_S)
             report_health(client)
         await schedule
 
 
-def backup(*arguments: str) -> None:
+def run_backup(*arguments: str) -> None:
     """Run ``raftkv backup`` with stdout redirected to the log (stderr)."""
     os.dup2(sys.stderr.fileno(), sys.stdout.fileno())
     sys.argv[1:] = ["backup", *arguments]
@@ -177,18 +179,18 @@ def backup(*arguments: str) -> None:
 
 def main(role: str, *arguments: str) -> None:
     if role == "backup":
-        backup(*arguments)
+        run_backup(*arguments)
         return
     logging.basicConfig(format="%(levelname)s %(asctime)s %(name)s: %(message)s")
     if role == "scheduler":
-        asyncio.run(scheduler())
+        asyncio.run(run_scheduler())
         return
     with Client(timeout=DEADLINE_S, learn=False) as client:
-        keep_reporting_health(client)
+        start_health_reporter(client)
         if role == "web":
-            web(client)
+            run_web(client)
         elif role == "cashier":
-            cashier(client)
+            run_cashier(client)
         elif role == "invoicer":
             client.schedule(NAME, f"*/{RUN_EVERY_S} * * * * *", invoice, ttl=SHORT_TTL_S)
         elif role == "payer":

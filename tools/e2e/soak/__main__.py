@@ -9,12 +9,12 @@ from contextlib import AsyncExitStack
 from pathlib import Path
 
 from tools.bench.common.document import require_matplotlib
-from tools.bench.common.harness import finish, make_directory, make_parser, run_main, say
+from tools.bench.common.harness import echo, make_parser, make_temp_directory, report_verdict, run_main
 from tools.e2e.soak import report
-from tools.e2e.soak.run import Periods, Soak
+from tools.e2e.soak.run import SoakDurations, SoakRun
 from tools.e2e.soak.samples import Recording
-from tools.e2e.soak.verdict import violations_of
-from tools.e2e.web_servers import find
+from tools.e2e.soak.verdict import find_violations
+from tools.e2e.web_servers import find_executable
 
 # In a shorter run, the events would take longer than the interval between them.
 MIN_MINUTES = 4
@@ -24,7 +24,7 @@ async def run(samples: Path, minutes: float) -> None:
     # Handle SIGTERM like Ctrl-C, so that no processes or mounts are leaked.
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, signal.raise_signal, signal.SIGINT)
     async with AsyncExitStack() as stack:
-        await Soak(samples.parent, samples, Periods(minutes), stack).run()
+        await SoakRun(samples.parent, samples, SoakDurations(minutes), stack).run()
 
 
 def main(arguments: Sequence[str] | None) -> int:
@@ -42,22 +42,22 @@ def main(arguments: Sequence[str] | None) -> int:
     require_matplotlib()
     samples = options.samples
     if samples is None:
-        find("nginx")
-        samples = make_directory(options.directory).resolve() / "samples.jsonl"
-        say(f"The samples are saved in {samples}, beside the data and the logs")
+        find_executable("nginx")
+        samples = make_temp_directory(options.directory).resolve() / "samples.jsonl"
+        echo(f"The samples are saved in {samples}, beside the data and the logs")
         asyncio.run(run(samples, options.minutes))
 
     recording = Recording.read(samples)
     image = samples.with_suffix(".png")
-    violations = list(violations_of(recording))
-    report.draw(recording, image)
+    violations = list(find_violations(recording))
+    report.plot_resources(recording, image)
     if recording.ending:
-        say("\n" + "\n".join(report.summary(recording)))
-    say(f"The plot is {image}")
+        echo("\n" + "\n".join(report.format_summary(recording)))
+    echo(f"The plot is {image}")
     if options.write and not violations:
         report.write_page(recording, image)
-        say(f"Wrote {report.PAGE} and {report.IMAGE}")
-    return finish("soak", violations, [samples.parent])
+        echo(f"Wrote {report.PAGE} and {report.IMAGE}")
+    return report_verdict("soak", violations, [samples.parent])
 
 
 if __name__ == "__main__":

@@ -10,22 +10,28 @@ from math import nan
 from pathlib import Path
 
 from scripts.release import REPOSITORY
-from tools.bench.common.document import pyplot, write_section
+from tools.bench.common.document import import_pyplot, write_section
 from tools.e2e.soak.samples import Recording
-from tools.e2e.soak.verdict import JUDGED_CYCLES, RESOURCES, floors_of, floors_text, wraps_of
+from tools.e2e.soak.verdict import (
+    EVALUATED_CYCLES,
+    RESOURCES,
+    compute_floors,
+    count_wraps_by_name,
+    format_floors,
+)
 
 PAGE = REPOSITORY / "docs/internals/soak.md"
 IMAGE = REPOSITORY / "docs/images/soak.png"
 
 
-def summary(recording: Recording) -> list[str]:
+def format_summary(recording: Recording) -> list[str]:
     """Return the results of a completed run as Markdown paragraphs."""
     ending = recording.ending
     assert ending is not None
     figures = ", ".join(f"{count:,} {name}" for name, count in ending.figures.items())
     counts = Counter(event.name for event in recording.events)
     events = ", ".join(f"{name} ({count})" for name, count in counts.items())
-    wraps = ", ".join(f"{name} ({count})" for name, count in wraps_of(recording).items())
+    wraps = ", ".join(f"{name} ({count})" for name, count in count_wraps_by_name(recording).items())
     items = [
         f"**Duration:** {recording.cycles[-1].end_s / 60:.0f} minutes.",
         f"**Work:** {figures}.",
@@ -37,20 +43,23 @@ def summary(recording: Recording) -> list[str]:
         rows.append(
             [
                 process,
-                *(floors_text(floors_of(recording, process, resource), resource) for resource in RESOURCES),
+                *(
+                    format_floors(compute_floors(recording, process, resource), resource)
+                    for resource in RESOURCES
+                ),
             ]
         )
     return [
         ending.environment,
         "".join(textwrap.fill(f"- {item}", 100, subsequent_indent="  ") + "\n" for item in items),
-        f"These are the floors of the last {JUDGED_CYCLES} cycles:\n",
+        f"These are the floors of the last {EVALUATED_CYCLES} cycles:\n",
         "".join(f"| {' | '.join(row)} |\n" for row in rows),
     ]
 
 
-def draw(recording: Recording, path: Path) -> None:
+def plot_resources(recording: Recording, path: Path) -> None:
     """Plot each resource. Processes that were restarted after the upgrade get thin lines."""
-    plot = pyplot()
+    plot = import_pyplot()
     figure, axes = plot.subplots(len(RESOURCES), sharex=True, figsize=(10, 9), layout="constrained")
     minutes = [sample.time_s / 60 for sample in recording.samples]
     processes = sorted({name for sample in recording.samples for name in sample.usage})
@@ -65,14 +74,16 @@ def draw(recording: Recording, path: Path) -> None:
                 axis.plot(minutes, values, color="0.65", linewidth=0.5)
         for event in recording.events:
             axis.axvline(event.time_s / 60, color="0.88", linewidth=0.6, zorder=0)
-        for cycle in recording.cycles[-JUDGED_CYCLES:]:
+        for cycle in recording.cycles[-EVALUATED_CYCLES:]:
             axis.axvspan(cycle.begin_s / 60, cycle.end_s / 60, color="tab:green", alpha=0.06, linewidth=0)
         axis.set_ylabel(resource.title)
         axis.set_ylim(bottom=0)
         axis.yaxis.get_major_locator().set_params(integer=True)
     top = axes[0].secondary_xaxis("top")
     names = [event.name for event in recording.events]
-    top.set_xticks(_apart([event.time_s / 60 for event in recording.events]), names, rotation=90, fontsize=7)
+    top.set_xticks(
+        _spread_labels([event.time_s / 60 for event in recording.events]), names, rotation=90, fontsize=7
+    )
     top.tick_params(length=0)
     axes[-1].set_xlabel("minutes")
     axes[-1].set_xlim(left=0)
@@ -82,7 +93,7 @@ def draw(recording: Recording, path: Path) -> None:
     plot.close(figure)
 
 
-def _apart(positions: list[float]) -> list[float]:
+def _spread_labels(positions: list[float]) -> list[float]:
     """Shift each label left if it would overlap the next one."""
     gap = max(positions, default=0) / 70
     return list(accumulate(reversed(positions), lambda later, position: min(position, later - gap)))[::-1]
@@ -92,4 +103,4 @@ def write_page(recording: Recording, image: Path) -> None:
     shutil.copyfile(image, IMAGE)
     picture = f"![Memory, open files, sockets and threads of all processes](../images/{IMAGE.name})\n"
     legend = "Vertical lines are events, and the shaded cycles are judged.\n"
-    write_section("soak", ["## The last run\n", picture, legend, *summary(recording)], PAGE)
+    write_section("soak", ["## The last run\n", picture, legend, *format_summary(recording)], PAGE)

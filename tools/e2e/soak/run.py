@@ -17,18 +17,26 @@ from raftkv import AsyncClient, Put, __version__, backup
 from raftkv.launcher import HOST, PROGRAM, reserve_ports
 from raftkv.state_machine.commands.features import FEATURE_LEVEL
 from tests.support.cluster import access
-from tests.support.cluster.harness import Cluster, Node
-from tests.support.metrics import metric_in
+from tests.support.cluster.harness import HarnessNode, ProcessCluster
+from tests.support.metrics import sum_metric
 from tests.support.waiting import DEADLINE_S
-from tools.bench.common.document import environment
-from tools.bench.common.harness import say
+from tools.bench.common.document import describe_environment
+from tools.bench.common.harness import echo
 from tools.e2e.builds import Build, check_logs
 from tools.e2e.clients.shop_program import ARTICLES, NAME, ORDERS, PRICE
-from tools.e2e.programs import Programs
-from tools.e2e.soak.samples import Cycle, Ending, Event, Sample, append, connected_ports, usage_of
-from tools.e2e.soak.shop import BACKUP, DEPLOYED, LASTING, QUEUE, Shop
-from tools.e2e.soak.site import Site
-from tools.e2e.web_servers import CALLS, metric
+from tools.e2e.programs import ProgramRunner
+from tools.e2e.soak.samples import (
+    Cycle,
+    Event,
+    RunSummary,
+    Sample,
+    append_record,
+    connected_ports,
+    read_resource_usage,
+)
+from tools.e2e.soak.shop import BACKUP, LONG_LIVED_PROCESSES, QUEUE, REDEPLOYED_PROCESSES, Shop
+from tools.e2e.soak.site import SoakDeployment
+from tools.e2e.web_servers import WEBSOCKET_CALLS_METRIC, sum_cluster_metric
 
 CYCLES = 5
 
@@ -42,14 +50,14 @@ _CACHED_EVENTS = 4_096
 _MAX_LAG_S = 15
 
 
-class Periods:
+class SoakDurations:
     """Durations derived from the run's total length. The comments give the values for a one-hour run."""
 
     def __init__(self, minutes: float) -> None:
         self.total_s = 60 * minutes
 
         # 3 minutes on the old build, and 15 seconds with a full disk.
-        self.old_s = self.total_s / 20
+        self.old_build_s = self.total_s / 20
         self.full_disk_s = self.total_s / 240
 
         # Retention: 4 minutes for history, and 7.5 minutes for the backup.
@@ -73,16 +81,16 @@ class Periods:
         return "--retain", f"{self.backup_s}s", "--every", f"{self.backup_s // 3}s"
 
 
-class Soak:
+class SoakRun:
     """The steps of a run. Each raises ``AssertionError`` if a check fails."""
 
-    def __init__(self, directory: Path, samples: Path, periods: Periods, stack: AsyncExitStack) -> None:
+    def __init__(self, directory: Path, samples: Path, periods: SoakDurations, stack: AsyncExitStack) -> None:
         """Set up a run that appends records to ``samples``. All processes stop when ``stack`` closes."""
-        self._old = Build.of_last_release()
-        self._new = Build.of_checkout()
+        self._old = Build.from_last_release()
+        self._new = Build.from_checkout()
         self._samples = samples
         self._periods = periods
-        self._site = site = Site(directory, periods.node_options, stack)
+        self._site = site = SoakDeployment(directory, periods.node_options, stack)
         self._cluster = site.cluster
         self._shop = Shop(directory, {"RAFTKV_ENDPOINTS": site.url, "RAFTKV_CA": str(site.ca)}, stack)
         token = os.environ[access.TOKEN_VARIABLE]
@@ -91,43 +99,43 @@ class Soak:
         self._backups = directory / "backups"
         self._backup_metrics = ""
         self._price = 0
-        self._began_s = time.monotonic()
+        self._started_s = time.monotonic()
 
     async def run(self) -> None:
         await self._start()
         try:
             async with asyncio.TaskGroup() as tasks:
-                sampling = tasks.create_task(self._keep_sampling())
-                await asyncio.sleep(self._periods.old_s)
+                sampling = tasks.create_task(self._sample_loop())
+                await asyncio.sleep(self._periods.old_build_s)
                 await self._upgrade()
                 await self._fill_event_cache()
                 await self._run_cycles()
                 sampling.cancel()
         except ExceptionGroup as errors:
             raise errors.exceptions[0] from None
-        await self._end()
+        await self._stop_and_verify()
 
     @property
     def _now_s(self) -> float:
-        return time.monotonic() - self._began_s
+        return time.monotonic() - self._started_s
 
-    def _say(self, text: str) -> None:
+    def _log_step(self, text: str) -> None:
         minutes, seconds = divmod(int(self._now_s), 60)
-        say(f"{minutes:3}:{seconds:02}  {text}")
+        echo(f"{minutes:3}:{seconds:02}  {text}")
 
-    def _announce(self, event: str) -> None:
-        append(self._samples, Event(self._now_s, event))
-        self._say(event)
+    def _record_event(self, event: str) -> None:
+        append_record(self._samples, Event(self._now_s, event))
+        self._log_step(event)
 
     async def _start(self) -> None:
-        self._say(f"start on {self._old.name}")
+        self._log_step(f"start on {self._old.name}")
         await self._site.start(self._old)
-        await self._site.check_credentials()
+        await self._site.check_auth_required()
         await self._shop.create_users(self._admin)
         await self._admin.put(PRICE, str(self._price))
         self._backups.mkdir()
         await self._start_backup(self._old)
-        for name in (*LASTING, *DEPLOYED):
+        for name in (*LONG_LIVED_PROCESSES, *REDEPLOYED_PROCESSES):
             await self._shop.start(name, self._old)
         await self._until_working()
 
@@ -144,9 +152,9 @@ class Soak:
 
     async def _upgrade(self) -> None:
         async def has_new_level() -> bool:
-            return {status["level"] for status in await self._statuses()} == {FEATURE_LEVEL}
+            return {status["level"] for status in await self._fetch_statuses()} == {FEATURE_LEVEL}
 
-        self._announce("upgrade of the nodes")
+        self._record_event("upgrade of the nodes")
         for node in self._cluster.nodes:
             await self._site.restart(node, self._new)
             await self._until_working()
@@ -156,8 +164,8 @@ class Soak:
         # A job that failed on a new node and finished on a 0.2.0 node leaves its failure record behind.
         await self._admin.delete_prefix(f"{QUEUE}failures/")
 
-        self._announce("upgrade of the clients")
-        for names in (LASTING, DEPLOYED):
+        self._record_event("upgrade of the clients")
+        for names in (LONG_LIVED_PROCESSES, REDEPLOYED_PROCESSES):
             await self._deploy(*names)
 
         # Two backup processes may share a directory. Overlapping them avoids a gap in coverage.
@@ -168,8 +176,8 @@ class Soak:
     async def _fill_event_cache(self) -> None:
         """Fill the watch event cache. The shop would take most of an hour, which would look like a leak."""
         writes = [Put(f"filler/{number}", "x" * 200) for number in range(ARTICLES)]
-        url = f"{self._site.lasting.url}/v1/watch?prefix=filler/"
-        async with self._cluster.session.get(url, headers=access.credentials()) as watch:
+        url = f"{self._site.long_lived_node.url}/v1/watch?prefix=filler/"
+        async with self._cluster.session.get(url, headers=access.get_auth_headers()) as watch:
             assert watch.status == 200, f"a watch gets {watch.status}"
             for _ in range(_CACHED_EVENTS // ARTICLES):
                 await self._admin.txn().then(*writes).commit()
@@ -185,23 +193,23 @@ class Soak:
             "full disk": self._fill_disk,
             "restart": self._restart_nodes,
             "new certificate": self._site.renew_certificate,
-            "deployment": lambda: self._deploy(*DEPLOYED),
+            "deployment": lambda: self._deploy(*REDEPLOYED_PROCESSES),
         }
         total_s = self._periods.total_s
         interval_s = max(total_s - self._now_s, 0.8 * total_s) / (CYCLES * len(events))
-        await self._site.lead(self._site.lasting)
+        await self._site.transfer_leadership(self._site.long_lived_node)
         for number in range(1, CYCLES + 1):
             begin_s = self._now_s
             for name, event in events.items():
                 next_s = self._now_s + interval_s
-                self._announce(name)
+                self._record_event(name)
                 await event()
                 await self._until_working()
                 await asyncio.sleep(next_s - self._now_s)
             await self._check_health()
             await self._check_history()
-            append(self._samples, Cycle(begin_s, self._now_s))
-            self._say(
+            append_record(self._samples, Cycle(begin_s, self._now_s))
+            self._log_step(
                 f"cycle {number} of {CYCLES} has passed, after {len(self._shop.reports('order'))} orders"
             )
 
@@ -214,10 +222,10 @@ class Soak:
 
         As the leader, the long-lived node has the most work.
         """
-        for node in self._cluster.others(self._site.lasting):
-            await self._site.lead(node)
+        for node in self._cluster.others(self._site.long_lived_node):
+            await self._site.transfer_leadership(node)
             await self._site.restart(node, self._new)
-        await self._site.lead(self._site.lasting)
+        await self._site.transfer_leadership(self._site.long_lived_node)
 
     async def _deploy(self, *names: str) -> None:
         for name in names:
@@ -232,43 +240,51 @@ class Soak:
         self._price += 1
         await self._admin.put(PRICE, str(self._price))
         last_payments = {
-            name: shop.latest(name, "payment") for name in shop.running if name.startswith("worker")
+            name: shop.latest_report(name, "payment") for name in shop.running if name.startswith("worker")
         }
 
         async def find_stalled() -> list[str]:
-            prices = {name: shop.latest(name, "order").get("price") for name in ("web-1", "web-2")}
+            prices = {name: shop.latest_report(name, "order").get("price") for name in ("web-1", "web-2")}
             stalled = [name for name, price in prices.items() if price != self._price]
-            stalled += [name for name, last in last_payments.items() if shop.latest(name, "payment") == last]
-            stalled += [name for name in (*LASTING, *DEPLOYED) if not shop.latest(name, "health")]
-            due_times = [shop.latest(name, "run").get("due_s", 0) for name in ("scheduler-1", "scheduler-2")]
+            stalled += [
+                name for name, last in last_payments.items() if shop.latest_report(name, "payment") == last
+            ]
+            stalled += [
+                name
+                for name in (*LONG_LIVED_PROCESSES, *REDEPLOYED_PROCESSES)
+                if not shop.latest_report(name, "health")
+            ]
+            due_times = [
+                shop.latest_report(name, "run").get("due_s", 0) for name in ("scheduler-1", "scheduler-2")
+            ]
             return stalled if max(due_times) >= started_s else [*stalled, "the schedule"]
 
-        await self._shop.until_none(find_stalled, "these don't work")
+        await self._shop.until_no_problems(find_stalled, "these don't work")
 
     async def _check_health(self) -> None:
         """Check that no warning remains, no process has logged an error, and clients use the proxy."""
 
         async def warnings() -> list[str]:
-            problems = list((await self._site.warnings()).values())
-            for name in (*LASTING, *DEPLOYED):
+            problems = list((await self._site.fetch_warnings()).values())
+            for name in (*LONG_LIVED_PROCESSES, *REDEPLOYED_PROCESSES):
                 problems += [
                     f"{name} retries {operation}"
-                    for operation in self._shop.latest(name, "health")["setbacks"]
+                    for operation in self._shop.latest_report(name, "health")["setbacks"]
                 ]
             if not await self._backup_metric("raftkv_backup_lag_seconds") < _MAX_LAG_S:
                 problems.append("the backup lags")
             return problems
 
-        await self._shop.until_none(warnings, "warnings remain")
+        await self._shop.until_no_problems(warnings, "warnings remain")
         self._check_logs()
-        await self._site.check_credentials()
-        assert await metric(self._cluster, CALLS), "no call has used a WebSocket"
+        await self._site.check_auth_required()
+        assert await sum_cluster_metric(self._cluster, WEBSOCKET_CALLS_METRIC), "no call has used a WebSocket"
         assert not await self._backup_metric("raftkv_backup_losses_total"), "the backup has lost objects"
         periods = await self._backup_periods()
         assert len(periods) == 1, f"the backup has gaps: {periods}"
 
         # Skip the backup, because it prefers the URLs that the nodes advertise.
-        for name in (*LASTING, *DEPLOYED):
+        for name in (*LONG_LIVED_PROCESSES, *REDEPLOYED_PROCESSES):
             ports = connected_ports(self._shop.running[name].process.pid)
             assert ports.isdisjoint(node.port for node in self._cluster.nodes), f"{name} avoids the proxy"
 
@@ -288,32 +304,32 @@ class Soak:
             recent = find_order_by_age(0.5)
             reply = await self._cluster.get(node, ORDERS, f"?revision={recent['revision']}")
             assert reply.raw == b"%d" % recent["number"], f"{node.name} lacks recent history: {reply.raw!r}"
-            oldest = (await self._cluster.running_status(node))["archive"]["after_revision"]
+            oldest = (await self._cluster.require_status(node))["archive"]["after_revision"]
             assert oldest > find_order_by_age(2)["revision"], f"{node.name} archives twice its retention"
 
-    async def _end(self) -> None:
+    async def _stop_and_verify(self) -> None:
         async def find_unfinished_jobs() -> list[str]:
             stats = await self._admin.queue(NAME).stats()
             return [str(stats)] if stats.waiting + stats.delayed + stats.running + stats.dead else []
 
-        self._say("stop the application, and check its data")
-        names = sorted((*LASTING, *DEPLOYED))
+        self._log_step("stop the application, and check its data")
+        names = sorted((*LONG_LIVED_PROCESSES, *REDEPLOYED_PROCESSES))
         for name in (process for process in names if not process.startswith("worker")):
             await self._shop.stop(name)
-        await self._shop.until_none(find_unfinished_jobs, "jobs remain")
+        await self._shop.until_no_problems(find_unfinished_jobs, "jobs remain")
         for name in (process for process in names if process.startswith("worker")):
             await self._shop.stop(name)
         await self._shop.stop(BACKUP)
-        stored = await _items_of(self._cluster)
+        stored = await _fetch_all_items(self._cluster)
         self._shop.check_data({key: item["value"] for key, item in stored.items()})
 
         async def warnings() -> list[str]:
-            return list((await self._site.warnings()).values())
+            return list((await self._site.fetch_warnings()).values())
 
-        await self._shop.until_none(warnings, "warnings remain")
+        await self._shop.until_no_problems(warnings, "warnings remain")
         self._check_logs()
-        revision = (await self._cluster.running_status(self._site.lasting))["revision"]
-        self._say("restore the backup")
+        revision = (await self._cluster.require_status(self._site.long_lived_node))["revision"]
+        self._log_step("restore the backup")
         await self._check_restore(stored)
         figures = {
             "orders and jobs": len(self._shop.reports("order")),
@@ -321,8 +337,11 @@ class Soak:
             "revisions": revision,
             "restored keys": len(stored),
         }
-        details = environment(f"from raftkv {self._old.name} to {__version__}")
-        append(self._samples, Ending(details, [self._site.lasting.name, *LASTING, BACKUP], figures))
+        details = describe_environment(f"from raftkv {self._old.name} to {__version__}")
+        append_record(
+            self._samples,
+            RunSummary(details, [self._site.long_lived_node.name, *LONG_LIVED_PROCESSES, BACKUP], figures),
+        )
 
     async def _check_restore(self, stored: dict[str, dict[str, Any]]) -> None:
         """Check that the oldest restore point is intact, and that restoring the latest gives ``stored``."""
@@ -335,16 +354,16 @@ class Soak:
         for node in restored.nodes:
             options = ("--id", node.name, "--data-dir", str(node.data_dir), "--cluster", node.cluster)
             await asyncio.to_thread(
-                Programs(directory).run, *PROGRAM, "restore", str(self._backups), *options
+                ProgramRunner(directory).run, *PROGRAM, "restore", str(self._backups), *options
             )
             node.start()
         await restored.leader()
-        actual = await _items_of(restored)
+        actual = await _fetch_all_items(restored)
         wrong = sorted(key for key in actual.keys() | stored.keys() if actual.get(key) != stored.get(key))
         assert not wrong, f"these keys differ in the restored cluster: {wrong}"
         check_logs(restored)
 
-    async def _keep_sampling(self) -> None:
+    async def _sample_loop(self) -> None:
         """Record samples until cancelled. Fail as soon as a client fails or a node exits unexpectedly."""
         while True:
             self._shop.check_running()
@@ -352,18 +371,18 @@ class Soak:
             for node in self._cluster.nodes:
                 assert not node.exit_status, f"{node.name} has failed:\n{node.log_tail(10)}"
                 pids[node.name] = node.pid
-            usages = {name: usage for name, pid in pids.items() if (usage := usage_of(pid))}
-            append(self._samples, Sample(self._now_s, usages, await self._kept()))
+            usages = {name: usage for name, pid in pids.items() if (usage := read_resource_usage(pid))}
+            append_record(self._samples, Sample(self._now_s, usages, await self._fetch_retained_ranges()))
             await asyncio.sleep(self._periods.sample_s)
 
-    async def _kept(self) -> dict[str, tuple[float, float]]:
+    async def _fetch_retained_ranges(self) -> dict[str, tuple[float, float]]:
         """Return the retained ranges of history revisions, log segment numbers and backup timestamps."""
         retained: dict[str, tuple[float, float]] = {}
         for node in self._cluster.nodes:
             status = await self._cluster.status(node)
             if status and status.get("archive"):
                 retained[f"history of {node.name}"] = status["archive"]["after_revision"], status["revision"]
-            if numbers := _log_numbers(node):
+            if numbers := _list_segment_numbers(node):
                 retained[f"log of {node.name}"] = min(numbers), max(numbers)
         if periods := await self._backup_periods():
             retained["backup"] = periods[0][0], periods[-1][1]
@@ -372,26 +391,26 @@ class Soak:
     async def _backup_periods(self) -> list[tuple[float, float]]:
         """Return the start and end of each restorable period, in Unix time."""
         periods = (await asyncio.to_thread(backup.moments, self._backups))["periods"]
-        return [(_unix_time(period["first"]), _unix_time(period["last"])) for period in periods]
+        return [(_parse_unix_time(period["first"]), _parse_unix_time(period["last"])) for period in periods]
 
     async def _backup_metric(self, name: str) -> float:
         """Return a metric of the backup process, or NaN if it isn't serving metrics yet."""
         with suppress(aiohttp.ClientConnectorError):
             async with self._cluster.session.get(self._backup_metrics) as response:
-                return metric_in(await response.text(), name)
+                return sum_metric(await response.text(), name)
         return float("nan")
 
-    async def _statuses(self) -> list[dict[str, Any]]:
-        return [await self._cluster.running_status(node) for node in self._cluster.nodes]
+    async def _fetch_statuses(self) -> list[dict[str, Any]]:
+        return [await self._cluster.require_status(node) for node in self._cluster.nodes]
 
     async def _until(self, condition: Callable[[], Awaitable[bool]], description: str) -> None:
         async def missing() -> list[str]:
             return [] if await condition() else [description]
 
-        await self._shop.until_none(missing, "this is missing")
+        await self._shop.until_no_problems(missing, "this is missing")
 
 
-async def _items_of(cluster: Cluster) -> dict[str, dict[str, Any]]:
+async def _fetch_all_items(cluster: ProcessCluster) -> dict[str, dict[str, Any]]:
     """Return all items, which must be the same on all nodes.
 
     Worker registrations are excluded, because their leases may expire at any time.
@@ -405,9 +424,9 @@ async def _items_of(cluster: Cluster) -> dict[str, dict[str, Any]]:
     return first
 
 
-def _log_numbers(node: Node) -> list[int]:
+def _list_segment_numbers(node: HarnessNode) -> list[int]:
     return [int(path.name.split("-")[1]) for path in node.data_dir.glob("wal-*.log")]
 
 
-def _unix_time(timestamp: str) -> float:
+def _parse_unix_time(timestamp: str) -> float:
     return datetime.fromisoformat(timestamp).timestamp()

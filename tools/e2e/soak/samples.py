@@ -13,7 +13,7 @@ from pathlib import Path
 import msgspec
 
 
-class Usage(msgspec.Struct):
+class ResourceUsage(msgspec.Struct):
     """A process's resource usage. Memory excludes mapped files, which the kernel may evict at any time."""
 
     pid: int
@@ -27,7 +27,7 @@ class Sample(msgspec.Struct, tag="sample"):
     """One measurement. ``kept`` has the oldest and newest position of each history, log and backup."""
 
     time_s: float
-    usage: dict[str, Usage]
+    usage: dict[str, ResourceUsage]
     kept: dict[str, tuple[float, float]]
 
 
@@ -43,7 +43,7 @@ class Cycle(msgspec.Struct, tag="cycle"):
     end_s: float
 
 
-class Ending(msgspec.Struct, tag="ending"):
+class RunSummary(msgspec.Struct, tag="ending"):
     """The final record, written only if all data checks have passed.
 
     ``lasting`` names the processes that must have run from the upgrade to the end.
@@ -54,7 +54,7 @@ class Ending(msgspec.Struct, tag="ending"):
     figures: dict[str, int]
 
 
-Record = Sample | Event | Cycle | Ending
+Record = Sample | Event | Cycle | RunSummary
 
 
 @dataclass
@@ -64,7 +64,7 @@ class Recording:
     samples: list[Sample] = field(default_factory=list)
     events: list[Event] = field(default_factory=list)
     cycles: list[Cycle] = field(default_factory=list)
-    ending: Ending | None = None
+    ending: RunSummary | None = None
 
     @classmethod
     def read(cls, path: Path) -> Recording:
@@ -77,20 +77,20 @@ class Recording:
                     recording.events.append(record)
                 case Cycle():
                     recording.cycles.append(record)
-                case Ending():
+                case RunSummary():
                     recording.ending = record
         return recording
 
-    def during(self, begin_s: float, end_s: float) -> list[Sample]:
+    def samples_between(self, begin_s: float, end_s: float) -> list[Sample]:
         return [sample for sample in self.samples if begin_s <= sample.time_s < end_s]
 
 
-def append(path: Path, record: Record) -> None:
+def append_record(path: Path, record: Record) -> None:
     with path.open("ab") as file:
         file.write(msgspec.json.encode(record) + b"\n")
 
 
-def open_files(pid: int) -> list[str]:
+def list_open_files(pid: int) -> list[str]:
     """Return the target of each file descriptor, such as ``socket:[INODE]``. Raises ``OSError``."""
     targets = []
     for link in Path(f"/proc/{pid}/fd").iterdir():
@@ -99,10 +99,10 @@ def open_files(pid: int) -> list[str]:
     return targets
 
 
-def usage_of(pid: int) -> Usage | None:
+def read_resource_usage(pid: int) -> ResourceUsage | None:
     """Read a process's resource usage from /proc. Return None if the process has exited."""
     try:
-        files = open_files(pid)
+        files = list_open_files(pid)
         lines = Path(f"/proc/{pid}/status").read_text().splitlines()
     except OSError:
         return None
@@ -111,11 +111,11 @@ def usage_of(pid: int) -> Usage | None:
         return None
     memory_kib = int(status["RssAnon"][0]) + int(status["VmSwap"][0])
     sockets = sum(target.startswith("socket:") for target in files)
-    return Usage(pid, memory_kib * 1024, len(files) - sockets, sockets, int(status["Threads"][0]))
+    return ResourceUsage(pid, memory_kib * 1024, len(files) - sockets, sockets, int(status["Threads"][0]))
 
 
 def connected_ports(pid: int) -> set[int]:
     """Return the remote ports of a process's TCP connections."""
-    files = set(open_files(pid))
+    files = set(list_open_files(pid))
     rows = [line.split() for line in Path(f"/proc/{pid}/net/tcp").read_text().splitlines()[1:]]
     return {int(row[2].partition(":")[2], 16) for row in rows if f"socket:[{row[9]}]" in files}

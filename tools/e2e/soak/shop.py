@@ -26,13 +26,13 @@ from tools.e2e.clients.shop_program import (
     RUN_EVERY_S,
     RUNS,
 )
-from tools.e2e.queue_upgrade import Program
+from tools.e2e.queue_upgrade import QueueProcess
 
 ROLES = ("web", "worker", "scheduler")
 
 # The first process of each role runs from the upgrade to the end. Deployments replace the second.
-LASTING = tuple(f"{role}-1" for role in ROLES)
-DEPLOYED = tuple(f"{role}-2" for role in ROLES)
+LONG_LIVED_PROCESSES = tuple(f"{role}-1" for role in ROLES)
+REDEPLOYED_PROCESSES = tuple(f"{role}-2" for role in ROLES)
 BACKUP = "backup"
 
 QUEUE = f"queues/{{{NAME}}}/"
@@ -55,8 +55,8 @@ class Shop:
         self._variables = variables
         self._stack = stack
         self._tokens: dict[str, str] = {}
-        self._started: list[Program] = []
-        self.running: dict[str, Program] = {}
+        self._started: list[QueueProcess] = []
+        self.running: dict[str, QueueProcess] = {}
 
     async def create_users(self, admin: AsyncClient) -> None:
         """Create a user for the shop and one for the backup. Only the latter is an administrator."""
@@ -70,7 +70,7 @@ class Shop:
             assert token is not None
             self._tokens[user] = token
 
-    async def start(self, name: str, build: Build, arguments: Sequence[str] = ()) -> Program:
+    async def start(self, name: str, build: Build, arguments: Sequence[str] = ()) -> QueueProcess:
         """Start a process, which replaces any entry with the same name in ``running``."""
         role = name.partition("-")[0]
         log = self._directory / f"{name}.{len(self._started)}.log"
@@ -80,7 +80,7 @@ class Shop:
             # Like the nodes, each process has its own session, so that Ctrl-C only reaches the test.
             options = {"stderr": errors, "env": environment, "start_new_session": True}
             process = await build.start_program(Path(shop_program.__file__), role, *arguments, **options)
-        program = self.running[name] = Program(f"{name} of {build.name}", process, log)
+        program = self.running[name] = QueueProcess(f"{name} of {build.name}", process, log)
         self._started.append(program)
         self._stack.push_async_callback(program.kill)
         return program
@@ -92,7 +92,7 @@ class Shop:
         for program in self.running.values():
             program.check()
 
-    async def until_none(self, problems: Callable[[], Awaitable[list[str]]], description: str) -> None:
+    async def until_no_problems(self, problems: Callable[[], Awaitable[list[str]]], description: str) -> None:
         """Wait until ``problems`` returns none. Unlike ``until``, poll slowly and list them on timeout."""
         deadline_s = time.monotonic() + DEADLINE_S
         while remaining := await problems():
@@ -109,7 +109,7 @@ class Shop:
             has_error = any(line.startswith(("ERROR", "CRITICAL", "Traceback")) for line in text.splitlines())
             assert not has_error, f"{program.name} has logged an error in {program.log}:\n{text[-2000:]}"
 
-    def latest(self, name: str, kind: str) -> Report:
+    def latest_report(self, name: str, kind: str) -> Report:
         """Return the last report of this kind from a running process, or ``{}``."""
         return next((report for report in reversed(self.running[name].reports) if report["kind"] == kind), {})
 
@@ -120,10 +120,12 @@ class Shop:
         """Check that all work was done exactly once and matches ``stored``. All work must have stopped."""
         orders = sorted(self.reports("order"), key=lambda order: order["number"])
         numbers = range(1, len(orders) + 1)
-        _check_once("orders", [order["number"] for order in orders], numbers)
-        _check_once("payments", [payment["number"] for payment in self.reports("payment")], numbers)
+        _check_exactly_once("orders", [order["number"] for order in orders], numbers)
+        _check_exactly_once("payments", [payment["number"] for payment in self.reports("payment")], numbers)
         due_times = [run["due_s"] for run in self.reports("run")]
-        _check_once("scheduled runs", due_times, range(min(due_times), max(due_times) + 1, RUN_EVERY_S))
+        _check_exactly_once(
+            "scheduled runs", due_times, range(min(due_times), max(due_times) + 1, RUN_EVERY_S)
+        )
 
         expected = {f"{CATALOG}{order['number'] % ARTICLES}": order["article"] for order in orders}
         revenue = sum(order["amount"] for order in orders)
@@ -134,7 +136,7 @@ class Shop:
         assert not wrong, f"these keys have the first value instead of the second: {wrong}"
 
 
-def _check_once(label: str, actual: Sequence[int], expected: range) -> None:
+def _check_exactly_once(label: str, actual: Sequence[int], expected: range) -> None:
     missing = Counter(expected) - Counter(actual)
     extra = Counter(actual) - Counter(expected)
     assert not missing, f"these {label} are missing: {list(missing)[:10]}"

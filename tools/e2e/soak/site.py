@@ -14,19 +14,25 @@ import aiohttp
 from raftkv.launcher import HOST, reserve_ports, stop_all
 from tests.support.cluster import access
 from tests.support.cluster.disk_faults import mount_tmpfs, unmount
-from tests.support.cluster.harness import Node
+from tests.support.cluster.harness import HarnessNode
 from tests.support.waiting import DEADLINE_S
 from tools.bench.common.harness import Cluster, RunError, StandaloneNode
-from tools.e2e.builds import PATIENT_OPTIONS, Build
-from tools.e2e.programs import Programs
-from tools.e2e.web_servers import EXAMPLE, example_server, start_nginx, until_served, upstream_of
-from tools.nemesis.certificates import Certificates
+from tools.e2e.builds import LONG_TIMEOUT_OPTIONS, Build
+from tools.e2e.programs import ProgramRunner
+from tools.e2e.web_servers import (
+    EXAMPLE_PROXY,
+    make_cluster_upstream,
+    render_example_config,
+    start_nginx,
+    until_served,
+)
+from tools.nemesis.certificates import RoundCredentials
 from tools.nemesis.disks import fill_disk
 
 _SMALL_DISK = "96m"
 
 
-class Site:
+class SoakDeployment:
     """Three secured nodes behind nginx.
 
     The long-lived node is restarted only for the upgrade, and has a small disk that can be filled.
@@ -45,23 +51,23 @@ class Site:
             raise RunError(mount_error)
         stack.callback(unmount, self._disk)
         stack.callback(shutil.copytree, self._disk, directory / "small-disk-copy")
-        self._certificates = stack.enter_context(Certificates(directory, ()))
+        self._certificates = stack.enter_context(RoundCredentials(directory, ()))
         self.ca = self._certificates.files[2]
         self.cluster = self.plan_cluster(directory, options)
-        self.lasting = self.cluster.nodes[0]
-        self.lasting.data_dir = self._disk / self.lasting.name
+        self.long_lived_node = self.cluster.nodes[0]
+        self.long_lived_node.data_dir = self._disk / self.long_lived_node.name
         (self.port,) = reserve_ports(1)
-        self.url = f"https://{HOST}:{self.port}{EXAMPLE.prefix}"
-        self._proxy = stack.enter_context(Programs(directory))
+        self.url = f"https://{HOST}:{self.port}{EXAMPLE_PROXY.prefix}"
+        self._proxy = stack.enter_context(ProgramRunner(directory))
 
     def plan_cluster(self, directory: Path, options: Sequence[str] = ()) -> Cluster:
         """Return three secured nodes, which aren't started yet."""
-        options = (*PATIENT_OPTIONS, "--root-token-file", str(self._certificates.token_file), *options)
-        nodes: list[Node] = [*StandaloneNode.plan_cluster(directory, 3, options=options)]
+        options = (*LONG_TIMEOUT_OPTIONS, "--root-token-file", str(self._certificates.token_file), *options)
+        nodes: list[HarnessNode] = [*StandaloneNode.plan_cluster(directory, 3, options=options)]
         for node in nodes:
             node.tls = self._certificates.files
         self._stack.callback(stop_all, nodes)
-        connector = aiohttp.TCPConnector(ssl=access.tls() or True)
+        connector = aiohttp.TCPConnector(ssl=access.get_tls_context() or True)
         session = aiohttp.ClientSession(connector=connector, timeout=aiohttp.ClientTimeout(DEADLINE_S))
         self._stack.push_async_callback(session.close)
         return Cluster(nodes, session, directory)
@@ -78,7 +84,7 @@ class Site:
     async def _start_proxy(self) -> None:
         """Start nginx with the example configuration, and TLS to both clients and nodes."""
         certificate, key, ca = self._certificates.files
-        server = example_server(upstream_of(self.cluster, self.port))
+        server = render_example_config(make_cluster_upstream(self.cluster, self.port))
         server = server.replace(f":{self.port};", f":{self.port} ssl;")
         start_nginx(
             self._proxy,
@@ -88,21 +94,21 @@ class Site:
         )
         await until_served(self.cluster.session, f"{self.url}/readyz")
 
-    async def check_credentials(self) -> None:
+    async def check_auth_required(self) -> None:
         for url in (self.url, *(node.url for node in self.cluster.nodes)):
             async with self.cluster.session.get(f"{url}/v1/kv") as response:
                 assert response.status == 401, f"{url} answers a stranger with {response.status}"
 
-    async def restart(self, node: Node, build: Build) -> None:
+    async def restart(self, node: HarnessNode, build: Build) -> None:
         await node.terminate()
         build.install(node)
         node.start()
         await self.cluster.until_serving(node)
         assert node.alive, f"{node.name} doesn't start:\n{node.log_tail(10)}"
         build.check_node(node)
-        await self.cluster.caught_up(node)
+        await self.cluster.until_caught_up(node)
 
-    async def lead(self, node: Node) -> None:
+    async def transfer_leadership(self, node: HarnessNode) -> None:
         async def try_transfer() -> bool:
             reply = await self.cluster.request("POST", node, "/v1/cluster/leader", json={"id": node.name})
             return reply.status == 200
@@ -129,7 +135,7 @@ class Site:
         """Keep the long-lived node's disk full during the block, which starts once the node warns."""
 
         async def has_warning() -> bool:
-            return f"{self.lasting.name}/disk_full" in await self.warnings()
+            return f"{self.long_lived_node.name}/disk_full" in await self.fetch_warnings()
 
         filler = self._disk / "other-data"
         try:
@@ -139,7 +145,7 @@ class Site:
         finally:
             filler.unlink()
 
-    async def warnings(self) -> dict[str, str]:
+    async def fetch_warnings(self) -> dict[str, str]:
         """Return the warnings of all nodes, keyed by warning name."""
-        statuses = [await self.cluster.running_status(node) for node in self.cluster.nodes]
+        statuses = [await self.cluster.require_status(node) for node in self.cluster.nodes]
         return {name: text for status in statuses for name, text in status["warnings"].items()}

@@ -14,14 +14,14 @@ from typing import NamedTuple
 from tools.e2e.soak.samples import Recording
 
 # Earlier cycles are warm-up.
-JUDGED_CYCLES = 3
+EVALUATED_CYCLES = 3
 
 MIN_WRAPS = 3
 MIN_SAMPLES = 10
 
 
 class Resource(NamedTuple):
-    """A field of ``Usage`` with its growth tolerances, displayed in multiples of ``unit``.
+    """A field of ``ResourceUsage`` with its growth tolerances, displayed in multiples of ``unit``.
 
     The floor may rise by ``noise`` in every cycle, and by ``step`` in the last cycle alone. If
     ``is_relative``, both are fractions of the first floor.
@@ -44,7 +44,7 @@ RESOURCES = MEMORY, FILES, SOCKETS, THREADS = (
 )
 
 
-def floor(values: Iterable[float]) -> float:
+def lower_quartile(values: Iterable[float]) -> float:
     """Return the lower quartile. Unlike the minimum, it ignores brief dips, such as in connections."""
     ordered = sorted(values)
     return ordered[len(ordered) // 4]
@@ -57,11 +57,14 @@ def is_growing(floors: Sequence[float], resource: Resource) -> bool:
     return min(rises) > resource.noise or rises[-1] > resource.step
 
 
-def floors_of(recording: Recording, process: str, resource: Resource) -> list[float]:
+def compute_floors(recording: Recording, process: str, resource: Resource) -> list[float]:
     """Return the floor of each evaluated cycle, in the resource's unit."""
-    cycles = [recording.during(cycle.begin_s, cycle.end_s) for cycle in recording.cycles[-JUDGED_CYCLES:]]
+    cycles = [
+        recording.samples_between(cycle.begin_s, cycle.end_s)
+        for cycle in recording.cycles[-EVALUATED_CYCLES:]
+    ]
     return [
-        floor(getattr(sample.usage[process], resource.field) for sample in samples) / resource.unit
+        lower_quartile(getattr(sample.usage[process], resource.field) for sample in samples) / resource.unit
         for samples in cycles
     ]
 
@@ -79,24 +82,24 @@ def count_wraps(retained_ranges: Iterable[tuple[float, float]]) -> int:
     return wraps
 
 
-def wraps_of(recording: Recording) -> dict[str, int]:
+def count_wraps_by_name(recording: Recording) -> dict[str, int]:
     """Count the wraparounds of each history, log and backup since the upgrade."""
-    samples = recording.during(recording.cycles[0].begin_s, recording.cycles[-1].end_s)
+    samples = recording.samples_between(recording.cycles[0].begin_s, recording.cycles[-1].end_s)
     names = sorted({name for sample in recording.samples for name in sample.kept})
     return {
         name: count_wraps(sample.kept[name] for sample in samples if name in sample.kept) for name in names
     }
 
 
-def violations_of(recording: Recording) -> Iterator[str]:
+def find_violations(recording: Recording) -> Iterator[str]:
     if recording.ending is None:
         yield "the run has not reached its end"
         return
-    cycles = [recording.during(cycle.begin_s, cycle.end_s) for cycle in recording.cycles]
-    if len(cycles) < JUDGED_CYCLES or min(map(len, cycles)) < MIN_SAMPLES:
+    cycles = [recording.samples_between(cycle.begin_s, cycle.end_s) for cycle in recording.cycles]
+    if len(cycles) < EVALUATED_CYCLES or min(map(len, cycles)) < MIN_SAMPLES:
         yield "the run has too few samples"
         return
-    for name, wraps in wraps_of(recording).items():
+    for name, wraps in count_wraps_by_name(recording).items():
         if wraps < MIN_WRAPS:
             yield f"the {name} has wrapped around {wraps} times, but {MIN_WRAPS} are needed"
     for process in recording.ending.lasting:
@@ -105,10 +108,10 @@ def violations_of(recording: Recording) -> Iterator[str]:
             yield f"{process} has not run from the upgrade to the end"
             continue
         for resource in RESOURCES:
-            floors = floors_of(recording, process, resource)
+            floors = compute_floors(recording, process, resource)
             if is_growing(floors, resource):
-                yield f"{process} still grows in {resource.title}: {floors_text(floors, resource)}"
+                yield f"{process} still grows in {resource.title}: {format_floors(floors, resource)}"
 
 
-def floors_text(floors: Sequence[float], resource: Resource) -> str:
+def format_floors(floors: Sequence[float], resource: Resource) -> str:
     return ", ".join(f"{value:.1f}" if resource.is_relative else f"{value:g}" for value in floors)

@@ -33,8 +33,10 @@ blobs = st.binary(max_size=300)
 
 
 addresses = st.sampled_from(["n1:7101", "[::1]:80", "!" * 262, "~"])
-drawn = st.sampled_from(["0123456789abcdef", "fedcba9876543210"])
-runs = st.builds(Incarnation, drawn, st.integers(0, MAX_NUMBER), drawn, st.integers(0, MAX_NUMBER))
+hex_ids = st.sampled_from(["0123456789abcdef", "fedcba9876543210"])
+incarnations = st.builds(
+    Incarnation, hex_ids, st.integers(0, MAX_NUMBER), hex_ids, st.integers(0, MAX_NUMBER)
+)
 few_names = st.sampled_from(["n1", "n2", "n3", "n4", "n5", "A.b_c-9" * 9])
 
 
@@ -50,7 +52,7 @@ def memberships(draw: st.DrawFn, ids: st.SearchStrategy[str] = few_names) -> Mem
         replaces = draw(st.none() | nodes)
         learners.append(Learner(node, draw(st.booleans()), None if replaces == node else replaces))
     node_addresses = draw(st.dictionaries(nodes, addresses, max_size=4))
-    node_incarnations = draw(st.dictionaries(nodes, runs, max_size=4))
+    node_incarnations = draw(st.dictionaries(nodes, incarnations, max_size=4))
     return Membership(
         tuple(sorted(voters)),
         tuple(sorted(outgoing)),
@@ -71,14 +73,14 @@ def memberships(draw: st.DrawFn, ids: st.SearchStrategy[str] = few_names) -> Mem
     )
 
 
-configs = st.sampled_from([
+encoded_memberships = st.sampled_from([
     encode_membership(Membership.from_voters("n1")),
     encode_membership(Membership((NodeId("n1"), NodeId("n4")), (NodeId("n1"), NodeId("n2")))),
 ])  # fmt: skip
 
 
 @st.composite
-def changes(draw: st.DrawFn) -> MembershipChange:
+def membership_changes(draw: st.DrawFn) -> MembershipChange:
     node = NodeId(draw(few_names))
     address = draw(addresses)
     replaces = draw(st.none() | few_names.map(NodeId))
@@ -87,7 +89,7 @@ def changes(draw: st.DrawFn) -> MembershipChange:
         PromoteLearner(node),
         RemoveMember(node),
         UpdateAddress(node, address),
-        RegisterIncarnation(node, address, draw(runs)),
+        RegisterIncarnation(node, address, draw(incarnations)),
     ]
     return draw(st.sampled_from(choices))
 
@@ -106,7 +108,7 @@ def append_entries(draw: st.DrawFn) -> m.AppendEntries:
     entries = []
     for offset, term in enumerate(terms):
         kind = draw(st.sampled_from(EntryKind))
-        data = draw(configs if kind is EntryKind.CONFIG else blobs)
+        data = draw(encoded_memberships if kind is EntryKind.CONFIG else blobs)
         entries.append(Entry(Index(prev + 1 + offset), Term(term), kind, draw(numbers), data))
     return m.AppendEntries(Index(prev), Term(prev_term), tuple(entries), Index(draw(numbers)))
 
@@ -134,7 +136,7 @@ messages: st.SearchStrategy[Any] = st.one_of(
     st.builds(m.AppliedIndexReply, numbers),
     st.builds(m.TransferRejected, numbers, st.text(max_size=40)),
     st.builds(m.TimeoutNow),
-    st.builds(m.ChangeMembers, numbers, changes(), st.booleans()),
+    st.builds(m.ChangeMembers, numbers, membership_changes(), st.booleans()),
     st.builds(
         m.ChangeMembersReply,
         numbers,
@@ -168,7 +170,7 @@ json_values: st.SearchStrategy[Any] = st.recursive(
 )
 
 # Arbitrary msgpack values. Most resemble a frame, so that they also reach the deeper validation checks.
-packable: st.SearchStrategy[Any] = st.recursive(
+msgpack_values: st.SearchStrategy[Any] = st.recursive(
     st.none()
     | st.booleans()
     | st.integers(-(2**63), 2**64 - 1)

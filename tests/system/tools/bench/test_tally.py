@@ -1,4 +1,4 @@
-"""Tests for ``Tally``, with which ``scripts/bench queues`` detects lost and duplicated jobs."""
+"""Tests for ``JobTally``, with which ``scripts/bench queues`` detects lost and duplicated jobs."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ import pytest
 # It runs in its own process, because shared memory leaves a helper process behind.
 PROGRAM = """
 import sys
-from tools.bench.queues.tally import Tally
-tally = Tally(3)
+from tools.bench.queues.tally import JobTally
+tally = JobTally(3)
 tally.gate.set()
 for number in sys.argv[1]:
     tally.run(int(number))

@@ -5,11 +5,11 @@ from contextlib import closing
 
 import pytest
 
-from tests.support.api.groups import Groups
+from tests.support.api.groups import GroupPair
 from tests.support.virtual_time import MemoryLoop
 
 
 @pytest.fixture
-def groups(loop: MemoryLoop) -> Iterator[Groups]:
-    with closing(Groups(loop)) as groups:
+def groups(loop: MemoryLoop) -> Iterator[GroupPair]:
+    with closing(GroupPair(loop)) as groups:
         yield groups

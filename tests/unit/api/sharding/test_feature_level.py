@@ -7,7 +7,7 @@ from contextlib import closing
 import pytest
 
 from raftkv.state_machine.commands.operations import Increment
-from tests.support.api.groups import KEY, Groups
+from tests.support.api.groups import KEY, GroupPair
 from tests.support.state_machine.next_release import NEXT_LEVEL, next_release
 from tests.support.virtual_time import MemoryLoop
 
@@ -17,9 +17,9 @@ def test_forwarded_operation_is_rejected_if_owner_feature_level_is_too_low(
     loop: MemoryLoop, path: str, field: str
 ) -> None:
     body = {field: [{"increment": {"key": KEY}}]}
-    with next_release(Increment), closing(Groups(loop)) as groups:
-        assert groups.ask(groups.home, "POST", path, body).status == 200
+    with next_release(Increment), closing(GroupPair(loop)) as groups:
+        assert groups.request(groups.home, "POST", path, body).status == 200
         groups.move("g2")
         groups.other.service.machine.feature_level = NEXT_LEVEL - 1
-        assert b"upgrade_unfinished" in groups.ask(groups.home, "POST", path, body).body
-        assert groups.ask(groups.home, "GET", f"/v1/kv/{KEY}").body == b"1"
+        assert b"upgrade_unfinished" in groups.request(groups.home, "POST", path, body).body
+        assert groups.request(groups.home, "GET", f"/v1/kv/{KEY}").body == b"1"

@@ -13,8 +13,8 @@ from raftkv.database.batches import MAX_PART_OPERATIONS
 from raftkv.errors import ShardMoved
 from raftkv.state_machine.commands.commands import BatchCommand
 from raftkv.state_machine.commands.operations import Increment
-from tests.support.api.groups import KEY, Groups
-from tests.support.api.lagging import Behind
+from tests.support.api.groups import KEY, GroupPair
+from tests.support.api.lagging import LaggingService
 from tests.support.api.node import RestNode
 from tests.support.virtual_time import MemoryLoop
 
@@ -23,51 +23,51 @@ INCREMENTS = [{"increment": {"key": key}} for key in KEYS]
 
 
 @pytest.fixture
-def groups(loop: MemoryLoop) -> Iterator[Groups]:
-    with closing(Groups(loop, is_joined=False)) as groups:
+def groups(loop: MemoryLoop) -> Iterator[GroupPair]:
+    with closing(GroupPair(loop, is_joined=False)) as groups:
         yield groups
 
 
-def shard(groups: Groups, *, move: bool = True) -> None:
-    added = groups.ask(groups.home, "POST", "/v1/groups", {"name": "g2", "urls": [groups.other.url]})
+def shard(groups: GroupPair, *, move: bool = True) -> None:
+    added = groups.request(groups.home, "POST", "/v1/groups", {"name": "g2", "urls": [groups.other.url]})
     assert added.status == 200
     groups.settle()
     if move:
         groups.move("g2")
 
 
-def lag(node: RestNode) -> None:
+def restart_lagging(node: RestNode) -> None:
     """Restart ``node`` with none of its log applied."""
     old = node.service
-    service = Behind(
+    service = LaggingService(
         cluster_id=old.cluster_id, other_groups=old.other_groups, staleness=50.0, missed=old.commands
     )
     node.restart(service)
 
 
-def post(groups: Groups, node: RestNode, path: str, body: Any, key: str | None = "once") -> Any:
+def post(groups: GroupPair, node: RestNode, path: str, body: Any, key: str | None = "once") -> Any:
     groups.headers = [("Idempotency-Key", key)] if key else []
-    response = groups.ask(node, "POST", path, body)
+    response = groups.request(node, "POST", path, body)
     groups.headers = []
     return response.json
 
 
-def counters(groups: Groups) -> list[int]:
-    return [int(groups.ask(groups.home, "GET", f"/v1/kv/{key}").body) for key in KEYS]
+def counters(groups: GroupPair) -> list[int]:
+    return [int(groups.request(groups.home, "GET", f"/v1/kv/{key}").body) for key in KEYS]
 
 
 @pytest.mark.parametrize(("path", "field"), [("/v1/kv?start=a&end=l", "items"), ("/v1/queues", "queues")])
-def test_lagging_node_lists_keys_and_queues_of_all_groups(groups: Groups, path: str, field: str) -> None:
+def test_lagging_node_lists_keys_and_queues_of_all_groups(groups: GroupPair, path: str, field: str) -> None:
     for key in KEYS:
-        groups.ask(groups.home, "PUT", f"/v1/kv/{key}", b"")
-        groups.ask(groups.home, "POST", f"/v1/queues/{key}/jobs", {"value": ""})
+        groups.request(groups.home, "PUT", f"/v1/kv/{key}", b"")
+        groups.request(groups.home, "POST", f"/v1/queues/{key}/jobs", {"value": ""})
     shard(groups)
     for node in (groups.home, groups.other):
-        lag(node)
-        assert len(groups.ask(node, "GET", path).json[field]) == 2
+        restart_lagging(node)
+        assert len(groups.request(node, "GET", path).json[field]) == 2
 
 
-def test_range_view_opened_before_sharding_raises_shard_moved(groups: Groups) -> None:
+def test_range_view_opened_before_sharding_raises_shard_moved(groups: GroupPair) -> None:
     post(groups, groups.home, "/v1/batch", {"ops": INCREMENTS})
     view = groups.home.service.database.open_range(b"a", None)
     shard(groups)
@@ -78,28 +78,28 @@ def test_range_view_opened_before_sharding_raises_shard_moved(groups: Groups) ->
 @pytest.mark.parametrize("key", [None, "once"])
 @pytest.mark.parametrize("repeats", [1, MAX_PART_OPERATIONS])
 def test_lagging_node_applies_whole_batch_across_groups(
-    groups: Groups, key: str | None, repeats: int
+    groups: GroupPair, key: str | None, repeats: int
 ) -> None:
     shard(groups)
-    lag(groups.home)
+    restart_lagging(groups.home)
     results = post(groups, groups.home, "/v1/batch", {"ops": INCREMENTS * repeats}, key)["results"]
     assert all("increment" in result for result in results)
     assert counters(groups) == [repeats, repeats]
 
 
-def test_lagging_node_reads_whole_batch_across_groups(groups: Groups) -> None:
+def test_lagging_node_reads_whole_batch_across_groups(groups: GroupPair) -> None:
     shard(groups)
-    lag(groups.home)
+    restart_lagging(groups.home)
     response = post(groups, groups.home, "/v1/batch", {"ops": [{"get": {"key": key}} for key in KEYS]})
     assert all("get" in result for result in response["results"])
 
 
 @pytest.mark.parametrize(("method", "suffix"), [("GET", ""), ("POST", "/keepalive"), ("DELETE", "")])
-def test_lagging_node_finds_lease_in_home_cluster(groups: Groups, method: str, suffix: str) -> None:
+def test_lagging_node_finds_lease_in_home_cluster(groups: GroupPair, method: str, suffix: str) -> None:
     lease = post(groups, groups.home, "/v1/leases", {"ttl": "1h"})["lease"]
     shard(groups)
-    lag(groups.other)
-    assert groups.ask(groups.other, method, f"/v1/leases/{lease}{suffix}").status == 200
+    restart_lagging(groups.other)
+    assert groups.request(groups.other, method, f"/v1/leases/{lease}{suffix}").status == 200
 
 
 @pytest.mark.parametrize("move", [False, True])
@@ -115,25 +115,25 @@ def test_lagging_node_finds_lease_in_home_cluster(groups: Groups, method: str, s
     ],
 )
 def test_retry_after_sharding_returns_original_result(
-    groups: Groups, path: str, body: Any, field: str, move: bool
+    groups: GroupPair, path: str, body: Any, field: str, move: bool
 ) -> None:
     first = post(groups, groups.home, path, body)[field]
     shard(groups, move=move)
-    lag(groups.home)
+    restart_lagging(groups.home)
     for node in (groups.home, groups.home, groups.other):
         assert post(groups, node, path, body).get(field) == first
 
 
-def test_lease_grant_retried_on_lagging_node_returns_same_lease(groups: Groups) -> None:
+def test_lease_grant_retried_on_lagging_node_returns_same_lease(groups: GroupPair) -> None:
     shard(groups)
     grant = {"ttl": "1h", "key": "a"}
     lease = post(groups, groups.home, "/v1/leases", grant)["lease"]
-    lag(groups.home)
+    restart_lagging(groups.home)
     assert post(groups, groups.home, "/v1/leases", grant).get("lease") == lease
     assert post(groups, groups.home, "/v1/leases", grant | {"ttl": "2h"})["code"] == "token_reused"
 
 
-def test_batch_partly_applied_before_sharding_is_not_applied_again(groups: Groups) -> None:
+def test_batch_partly_applied_before_sharding_is_not_applied_again(groups: GroupPair) -> None:
     half = MAX_PART_OPERATIONS // 2
     part = BatchCommand([Increment(key.encode(), 1) for key in KEYS] * half)
     groups.home.run(groups.home.service.database.execute(part, deadline=inf, idempotency_key="once"))
@@ -145,7 +145,7 @@ def test_batch_partly_applied_before_sharding_is_not_applied_again(groups: Group
     assert counters(groups) == [half, half]
 
 
-def test_new_cross_shard_transaction_is_rejected_as_not_applied(groups: Groups) -> None:
+def test_new_cross_shard_transaction_is_rejected_as_not_applied(groups: GroupPair) -> None:
     shard(groups, move=False)
     for node in (groups.home, groups.other):
         error = post(groups, node, "/v1/txn", {"then": INCREMENTS})

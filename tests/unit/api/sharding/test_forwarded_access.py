@@ -17,12 +17,12 @@ import pytest
 
 from raftkv.base.certificate_names import NODE_URI
 from raftkv.errors import NoQuorum
-from tests.support.api.accounts import PASSWORD, ROOT_TOKEN, Accounts, basic, bearer, create_accounts
-from tests.support.api.client import Connection, request_bytes
-from tests.support.api.groups import KEY, Groups
-from tests.support.api.hold import Hold
+from tests.support.api.accounts import PASSWORD, ROOT_TOKEN, AccountHeaders, basic, bearer, create_accounts
+from tests.support.api.client import Connection, encode_http_request
+from tests.support.api.groups import KEY, GroupPair
 from tests.support.api.node import RestNode
-from tests.support.api.stream import Stream
+from tests.support.api.paused_call import PausedCall
+from tests.support.api.watch_stream import RawWatchStream
 from tests.support.virtual_time import MemoryLoop
 
 BATCH = {"ops": [{"put": {"key": KEY, "value": ""}}]}
@@ -38,17 +38,17 @@ REQUESTS: list[tuple[str, str, Any]] = [
 
 
 @pytest.fixture
-def groups(loop: MemoryLoop, tmp_path: Path) -> Iterator[Groups]:
-    groups = Groups(loop, ROOT_TOKEN, tmp_path)
+def groups(loop: MemoryLoop, tmp_path: Path) -> Iterator[GroupPair]:
+    groups = GroupPair(loop, ROOT_TOKEN, tmp_path)
     yield groups
     groups.close()
 
 
 @pytest.fixture
-def accounts(groups: Groups) -> Accounts:
+def accounts(groups: GroupPair) -> AccountHeaders:
     """Create accounts in both groups, and move ``KEY`` to ``groups.other``."""
     accounts = create_accounts(groups.home)
-    groups.ask(groups.home, "PUT", f"/v1/kv/{KEY}", b"v")
+    groups.request(groups.home, "PUT", f"/v1/kv/{KEY}", b"v")
     groups.move("g2")
     return accounts
 
@@ -61,13 +61,15 @@ def delete_tokens(node: RestNode, user: str) -> None:
             node.run(accounts.delete_token(token.id, deadline=inf))
 
 
-def open_to_all(node: RestNode) -> None:
+def allow_anonymous_access(node: RestNode) -> None:
     accounts = node.service.database.accounts
     accounts.auth_required = False
     accounts.allows_anonymous = True
 
 
-def show_certificate(monkeypatch: pytest.MonkeyPatch, node: RestNode, certificate: dict[str, Any]) -> None:
+def fake_client_certificate(
+    monkeypatch: pytest.MonkeyPatch, node: RestNode, certificate: dict[str, Any]
+) -> None:
     """Make every client of ``node`` appear to present ``certificate``."""
     with Connection(node) as client:
         client.request("GET", "/livez")
@@ -84,96 +86,104 @@ def show_certificate(monkeypatch: pytest.MonkeyPatch, node: RestNode, certificat
 
 def test_authentication_and_sharding_cannot_be_combined_without_root_token(loop: MemoryLoop) -> None:
     """Otherwise no later account change would reach the other groups, not even disabling authentication."""
-    groups = Groups(loop)
+    groups = GroupPair(loop)
     with closing(groups):
         home = groups.home
-        groups.ask(home, "PUT", "/v1/roles/admin", {"permissions": [{"actions": ["admin"]}]})
-        groups.ask(home, "PUT", "/v1/users/ada", {"roles": ["admin"], "password": PASSWORD})
-        rejected = groups.ask(home, "PUT", "/v1/credentials", {"required": True})
+        groups.request(home, "PUT", "/v1/roles/admin", {"permissions": [{"actions": ["admin"]}]})
+        groups.request(home, "PUT", "/v1/users/ada", {"roles": ["admin"], "password": PASSWORD})
+        rejected = groups.request(home, "PUT", "/v1/credentials", {"required": True})
         assert (rejected.status, home.service.database.accounts.auth_required) == (400, False)
         assert "--root-token-file" in rejected.json["detail"]
-        assert groups.ask(home, "PUT", "/v1/credentials", {"required": False}).status == 200
+        assert groups.request(home, "PUT", "/v1/credentials", {"required": False}).status == 200
 
         home.run(home.service.database.accounts.set_auth_required(inf))  # as before the first group is added
         groups.headers = basic("ada", PASSWORD)
-        rejected = groups.ask(home, "POST", "/v1/groups", {"name": "g3", "urls": [home.url]})
+        rejected = groups.request(home, "POST", "/v1/groups", {"name": "g3", "urls": [home.url]})
         assert (rejected.status, "--root-token-file" in rejected.json["detail"]) == (400, True)
 
 
-def test_owning_group_validates_token_of_forwarded_request(groups: Groups, accounts: Accounts) -> None:
+def test_owning_group_validates_token_of_forwarded_request(
+    groups: GroupPair, accounts: AccountHeaders
+) -> None:
     groups.headers = accounts.headers["everywhere"]
-    assert [groups.ask(groups.home, *request).status for request in REQUESTS] == [200] * len(REQUESTS)
+    assert [groups.request(groups.home, *request).status for request in REQUESTS] == [200] * len(REQUESTS)
     delete_tokens(groups.other, "everywhere")
-    assert [groups.ask(groups.home, *request).status for request in REQUESTS] == [401] * len(REQUESTS)
+    assert [groups.request(groups.home, *request).status for request in REQUESTS] == [401] * len(REQUESTS)
     groups.headers = basic("everywhere", PASSWORD)
-    assert [groups.ask(groups.home, *request).status for request in REQUESTS] == [200] * len(REQUESTS)
+    assert [groups.request(groups.home, *request).status for request in REQUESTS] == [200] * len(REQUESTS)
 
 
-def test_owning_group_enforces_permissions_of_forwarded_request(groups: Groups, accounts: Accounts) -> None:
+def test_owning_group_enforces_permissions_of_forwarded_request(
+    groups: GroupPair, accounts: AccountHeaders
+) -> None:
     groups.headers = accounts.headers["everywhere"]
     groups.other.run(groups.other.service.database.accounts.put_role("everywhere", [], deadline=inf))
-    assert [groups.ask(groups.home, *request).status for request in REQUESTS] == [403] * len(REQUESTS)
+    assert [groups.request(groups.home, *request).status for request in REQUESTS] == [403] * len(REQUESTS)
 
 
-def test_home_cluster_validates_token_of_forwarded_admin_request(groups: Groups, accounts: Accounts) -> None:
+def test_home_cluster_validates_token_of_forwarded_admin_request(
+    groups: GroupPair, accounts: AccountHeaders
+) -> None:
     groups.headers = accounts.headers["admin"]
     delete_tokens(groups.home, "admin")
-    assert groups.ask(groups.other, "GET", "/v1/users").status == 401
-    assert groups.ask(groups.other, "POST", "/v1/moves").status == 401
+    assert groups.request(groups.other, "GET", "/v1/users").status == 401
+    assert groups.request(groups.other, "POST", "/v1/moves").status == 401
 
 
 def test_shard_load_omits_requests_of_group_that_rejects_user_token(
-    groups: Groups, accounts: Accounts
+    groups: GroupPair, accounts: AccountHeaders
 ) -> None:
     groups.headers = accounts.headers["reader"]
-    groups.ask(groups.other, "GET", f"/v1/kv/{KEY}")
+    groups.request(groups.other, "GET", f"/v1/kv/{KEY}")
     delete_tokens(groups.other, "reader")
-    shards = groups.ask(groups.home, "GET", "/v1/shards?load=true").json["shards"]
+    shards = groups.request(groups.home, "GET", "/v1/shards?load=true").json["shards"]
     assert not any(shard["requests"] for shard in shards)
 
 
 @pytest.mark.parametrize(("method", "waits_for"), [("GET", "read_barrier"), ("PUT", "propose")])
 def test_new_owner_validates_token_when_shard_moves_mid_request(
-    groups: Groups, accounts: Accounts, method: str, waits_for: str
+    groups: GroupPair, accounts: AccountHeaders, method: str, waits_for: str
 ) -> None:
     path = f"/v1/kv/{KEY}"
     user = accounts.headers["everywhere"]
     with Connection(groups.other) as client:
         assert client.request("GET", path, user).status == 200
-        with Hold(groups.other, groups.other.service, waits_for) as hold:
-            client.send(request_bytes(method, path, user, b""))
+        with PausedCall(groups.other, groups.other.service, waits_for) as hold:
+            client.send(encode_http_request(method, path, user, b""))
             hold.wait()
             groups.move("g1")
             delete_tokens(groups.home, "everywhere")
-        assert client.reply().status == 401
+        assert client.read_response().status == 401
 
 
-def test_forwarded_watch_ends_when_owning_group_deletes_token(groups: Groups, accounts: Accounts) -> None:
-    stream = Stream(groups.home, f"?key={KEY}", accounts.headers["watcher"])
-    assert stream.event()["event"] == "progress"
+def test_forwarded_watch_ends_when_owning_group_deletes_token(
+    groups: GroupPair, accounts: AccountHeaders
+) -> None:
+    stream = RawWatchStream(groups.home, f"?key={KEY}", accounts.headers["watcher"])
+    assert stream.read_event()["event"] == "progress"
     delete_tokens(groups.other, "watcher")
-    groups.ask(groups.other, "PUT", f"/v1/kv/{KEY}", b"secret")
-    assert "no longer valid" in stream.event()["end"]
+    groups.request(groups.other, "PUT", f"/v1/kv/{KEY}", b"secret")
+    assert "no longer valid" in stream.read_event()["end"]
     stream.close()
 
 
 def test_forwarded_request_runs_as_user_named_in_client_certificate(
-    groups: Groups, accounts: Accounts, monkeypatch: pytest.MonkeyPatch
+    groups: GroupPair, accounts: AccountHeaders, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    show_certificate(monkeypatch, groups.home, {"subject": ((("commonName", "reader"),),)})
+    fake_client_certificate(monkeypatch, groups.home, {"subject": ((("commonName", "reader"),),)})
     groups.headers = []
-    assert [groups.ask(groups.home, *request).status for request in REQUESTS[:3]] == [200, 403, 403]
+    assert [groups.request(groups.home, *request).status for request in REQUESTS[:3]] == [200, 403, 403]
     groups.other.run(groups.other.service.database.accounts.delete_user("reader", deadline=inf))
-    assert groups.ask(groups.home, *REQUESTS[0]).status == 401
+    assert groups.request(groups.home, *REQUESTS[0]).status == 401
 
 
 def test_client_certificate_named_root_gets_401_when_forwarded(
-    groups: Groups, accounts: Accounts, monkeypatch: pytest.MonkeyPatch
+    groups: GroupPair, accounts: AccountHeaders, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    show_certificate(monkeypatch, groups.home, {"subject": ((("commonName", "root"),),)})
-    open_to_all(groups.home)
+    fake_client_certificate(monkeypatch, groups.home, {"subject": ((("commonName", "root"),),)})
+    allow_anonymous_access(groups.home)
     groups.headers = []
-    assert groups.ask(groups.home, *REQUESTS[0]).status == 401
+    assert groups.request(groups.home, *REQUESTS[0]).status == 401
 
 
 @pytest.mark.parametrize(
@@ -181,63 +191,63 @@ def test_client_certificate_named_root_gets_401_when_forwarded(
     [({"subjectAltName": (("URI", NODE_URI),)}, 200), ({"subject": ((("commonName", "admin"),),)}, 503)],
 )
 def test_only_node_certificate_authenticates_without_quorum_at_startup(
-    groups: Groups,
-    accounts: Accounts,
+    groups: GroupPair,
+    accounts: AccountHeaders,
     monkeypatch: pytest.MonkeyPatch,
     certificate: dict[str, Any],
     status: int,
 ) -> None:
     service = groups.home.service
-    show_certificate(monkeypatch, groups.home, certificate)
+    fake_client_certificate(monkeypatch, groups.home, certificate)
     service.staleness = None
     service.barrier_error = NoQuorum("no leader")
     monkeypatch.setattr(service.database.accounts, "_is_initial_catch_up_done", False)
     groups.headers = []
-    assert groups.ask(groups.home, "GET", "/openapi.json").status == status
+    assert groups.request(groups.home, "GET", "/openapi.json").status == status
 
 
 def test_forwarding_node_certificate_does_not_satisfy_client_cert_auth(
-    groups: Groups, accounts: Accounts, monkeypatch: pytest.MonkeyPatch
+    groups: GroupPair, accounts: AccountHeaders, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Only the owner has ``--client-cert-auth``."""
-    show_certificate(monkeypatch, groups.other, {"subjectAltName": (("URI", NODE_URI),)})
+    fake_client_certificate(monkeypatch, groups.other, {"subjectAltName": (("URI", NODE_URI),)})
     context = groups.other._server._dispatcher._api_context  # type: ignore[union-attr]
     context.limits = replace(context.limits, client_cert_auth=True)
     groups.headers = accounts.headers["reader"]
-    assert "client certificate" in groups.ask(groups.home, *REQUESTS[0]).json["detail"]
-    show_certificate(monkeypatch, groups.home, {"subject": ((("commonName", "anyone"),),)})
-    assert groups.ask(groups.home, *REQUESTS[0]).status == 200
+    assert "client certificate" in groups.request(groups.home, *REQUESTS[0]).json["detail"]
+    fake_client_certificate(monkeypatch, groups.home, {"subject": ((("commonName", "anyone"),),)})
+    assert groups.request(groups.home, *REQUESTS[0]).status == 200
 
 
 @pytest.mark.parametrize("proof", [[], [("Raftkv-Node-Token", "a guess")]])
 def test_certified_user_header_is_rejected_without_valid_node_token(
-    groups: Groups, accounts: Accounts, proof: list[tuple[str, str]]
+    groups: GroupPair, accounts: AccountHeaders, proof: list[tuple[str, str]]
 ) -> None:
     groups.headers = [
-        *groups.as_forwarded(),
+        *groups.forwarding_headers(),
         *proof,
         *accounts.headers["admin"],
         ("Raftkv-Certified", "reader"),
     ]
-    assert groups.ask(groups.other, *REQUESTS[0]).status == 401
+    assert groups.request(groups.other, *REQUESTS[0]).status == 401
 
 
 def test_forwarded_anonymous_request_does_not_gain_node_credentials(
-    groups: Groups, accounts: Accounts, monkeypatch: pytest.MonkeyPatch
+    groups: GroupPair, accounts: AccountHeaders, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The home cluster allows anonymous access. Its nodes have the root token and a user's common name."""
     certificate = {"subjectAltName": (("URI", NODE_URI),), "subject": ((("commonName", "admin"),),)}
-    show_certificate(monkeypatch, groups.other, certificate)
-    open_to_all(groups.home)
+    fake_client_certificate(monkeypatch, groups.other, certificate)
+    allow_anonymous_access(groups.home)
     groups.headers = []
-    assert [groups.ask(groups.home, *request).status for request in REQUESTS] == [401] * len(REQUESTS)
+    assert [groups.request(groups.home, *request).status for request in REQUESTS] == [401] * len(REQUESTS)
 
 
 def test_shard_move_rpc_accepts_root_and_rejects_non_admin_callers(
-    groups: Groups, accounts: Accounts
+    groups: GroupPair, accounts: AccountHeaders
 ) -> None:
     call = ("POST", "/v1/shards/calls", b"\x91\xa5state")
-    forwarded = [*groups.as_forwarded(), ("Raftkv-Node-Token", ROOT_TOKEN)]
+    forwarded = [*groups.forwarding_headers(), ("Raftkv-Node-Token", ROOT_TOKEN)]
     for headers, status in (
         (accounts.headers["everywhere"], 403),
         ([*forwarded, *accounts.headers["everywhere"]], 403),
@@ -245,31 +255,37 @@ def test_shard_move_rpc_accepts_root_and_rejects_non_admin_callers(
         (bearer(ROOT_TOKEN), 200),
     ):
         groups.headers = headers
-        assert groups.ask(groups.other, *call).status == status
+        assert groups.request(groups.other, *call).status == status
 
 
 def test_put_or_lock_with_lease_of_another_shard_fails_with_cross_shard(
-    groups: Groups, accounts: Accounts
+    groups: GroupPair, accounts: AccountHeaders
 ) -> None:
     groups.headers = accounts.headers["everywhere"]
-    lease = groups.ask(groups.home, "POST", "/v1/leases", {"ttl": "1h", "key": "elsewhere"}).json["lease"]
+    lease = groups.request(groups.home, "POST", "/v1/leases", {"ttl": "1h", "key": "elsewhere"}).json["lease"]
     for node in (groups.home, groups.other):
-        assert groups.ask(node, "PUT", f"/v1/kv/{KEY}?lease={lease}", b"").json["code"] == "cross_shard"
-        assert groups.ask(node, "POST", f"/v1/locks/{KEY}", {"lease": lease}).json["code"] == "cross_shard"
+        assert groups.request(node, "PUT", f"/v1/kv/{KEY}?lease={lease}", b"").json["code"] == "cross_shard"
+        assert (
+            groups.request(node, "POST", f"/v1/locks/{KEY}", {"lease": lease}).json["code"] == "cross_shard"
+        )
 
 
-def test_cross_group_batch_with_forbidden_key_is_not_applied(groups: Groups, accounts: Accounts) -> None:
+def test_cross_group_batch_with_forbidden_key_is_not_applied(
+    groups: GroupPair, accounts: AccountHeaders
+) -> None:
     groups.headers = accounts.headers["elsewhere"]
     batch = {"ops": [{"put": {"key": "other/1", "value": ""}}, *BATCH["ops"]]}
-    assert groups.ask(groups.home, "POST", "/v1/batch", batch).json["outcome"] == "not_applied"
-    assert groups.ask(groups.home, "GET", "/v1/kv/other/1").status == 404
+    assert groups.request(groups.home, "POST", "/v1/batch", batch).json["outcome"] == "not_applied"
+    assert groups.request(groups.home, "GET", "/v1/kv/other/1").status == 404
 
 
-def test_user_limits_apply_on_node_that_client_connects_to(groups: Groups, accounts: Accounts) -> None:
-    groups.ask(groups.home, "PUT", "/v1/users/watcher", {"limits": {"watches": 1, "connections": 2}})
+def test_user_limits_apply_on_node_that_client_connects_to(
+    groups: GroupPair, accounts: AccountHeaders
+) -> None:
+    groups.request(groups.home, "PUT", "/v1/users/watcher", {"limits": {"watches": 1, "connections": 2}})
     groups.move("g2")
     watcher = accounts.headers["watcher"]
-    streams = [Stream(node, f"?key={KEY}", watcher) for node in (groups.other, groups.home)]
+    streams = [RawWatchStream(node, f"?key={KEY}", watcher) for node in (groups.other, groups.home)]
     assert [stream.status for stream in streams] == [200, 200]
     with Connection(groups.home) as client, Connection(groups.other) as direct:
         assert [
@@ -278,14 +294,14 @@ def test_user_limits_apply_on_node_that_client_connects_to(groups: Groups, accou
         for path in (f"/v1/kv/{KEY}?wait=1s", f"/v1/watch?key={KEY}"):
             assert client.request("GET", path, watcher).json["code"] == "user_limit"
         # A client can't impersonate a node.
-        spoofed_headers = [*watcher, *groups.as_forwarded()]
+        spoofed_headers = [*watcher, *groups.forwarding_headers()]
         assert direct.request("GET", f"/v1/kv/{KEY}?wait=1s", spoofed_headers).json["code"] == "user_limit"
     for stream in streams:
         stream.close()
 
 
 def test_forwarded_watches_and_polls_leave_capacity_for_other_users_and_writes(
-    groups: Groups, accounts: Accounts
+    groups: GroupPair, accounts: AccountHeaders
 ) -> None:
     others = groups.home.service.other_groups
     assert others is not None
@@ -293,22 +309,22 @@ def test_forwarded_watches_and_polls_leave_capacity_for_other_users_and_writes(
     key = f"/v1/kv/{KEY}"
     greedy = accounts.headers["watcher"]
     root = bearer(ROOT_TOKEN)
-    streams = [Stream(groups.home, f"?key={KEY}", headers) for headers in (greedy, greedy, greedy)]
+    streams = [RawWatchStream(groups.home, f"?key={KEY}", headers) for headers in (greedy, greedy, greedy)]
     assert [stream.status for stream in streams] == [200, 200, 429]
     with Connection(groups.home) as poll, Connection(groups.home) as client:
         assert client.request("GET", f"{key}?wait=1s", greedy).status == 429
-        streams.append(Stream(groups.home, f"?key={KEY}", accounts.headers["everywhere"]))
-        poll.send(request_bytes("GET", f"{key}?wait=59s", root))
+        streams.append(RawWatchStream(groups.home, f"?key={KEY}", accounts.headers["everywhere"]))
+        poll.send(encode_http_request("GET", f"{key}?wait=59s", root))
         groups.other.wait(lambda: len(groups.other.service.hub) == 4)
         assert "ulimit -n" in client.request("GET", f"{key}?wait=1s", root).json["detail"]
         assert client.request("PUT", key, root, b"new").status == 200
-        assert poll.reply().body == b"new"
+        assert poll.read_response().body == b"new"
     for stream in streams:
         stream.close()
 
 
 def test_forwarding_and_owning_groups_both_audit_end_user(
-    groups: Groups, accounts: Accounts, tmp_path: Path
+    groups: GroupPair, accounts: AccountHeaders, tmp_path: Path
 ) -> None:
     def records(node: RestNode) -> list[dict[str, Any]]:
         path = tmp_path / node.service.cluster_id
@@ -316,12 +332,12 @@ def test_forwarding_and_owning_groups_both_audit_end_user(
         return [record for record in map(json.loads, lines) if record["user"] in ("watcher", "writer")]
 
     groups.headers = accounts.headers["watcher"]
-    groups.ask(groups.home, "PUT", f"/v1/kv/{KEY}", b"")
-    stream = Stream(groups.home, f"?key={KEY}", groups.headers)
+    groups.request(groups.home, "PUT", f"/v1/kv/{KEY}", b"")
+    stream = RawWatchStream(groups.home, f"?key={KEY}", groups.headers)
     groups.headers = accounts.headers["writer"]
-    groups.ask(groups.home, "POST", "/v1/batch", BATCH)
-    groups.headers += [*groups.as_forwarded(), ("Raftkv-Node-Token", ROOT_TOKEN)]
-    groups.ask(groups.other, "PUT", f"/v1/kv/{KEY}", b"")
+    groups.request(groups.home, "POST", "/v1/batch", BATCH)
+    groups.headers += [*groups.forwarding_headers(), ("Raftkv-Node-Token", ROOT_TOKEN)]
+    groups.request(groups.other, "PUT", f"/v1/kv/{KEY}", b"")
     groups.home.wait(lambda: (len(records(groups.home)), len(records(groups.other))) == (3, 4))
     stream.close()
     for node in (groups.home, groups.other):

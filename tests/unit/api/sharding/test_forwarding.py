@@ -9,14 +9,14 @@ import pytest
 
 from raftkv.base.packed_headers import unpack_headers
 from raftkv.errors import TimedOut
-from tests.support.api.client import Connection, request_bytes
-from tests.support.api.groups import KEY, Groups
+from tests.support.api.client import Connection, encode_http_request
+from tests.support.api.groups import KEY, GroupPair
 
 VALUE = bytes(range(256)) * 4096
 
 
 @pytest.fixture
-def client(groups: Groups) -> Connection:
+def client(groups: GroupPair) -> Connection:
     """Connect to the group that doesn't own the value."""
     groups.move("g2")
     groups.other.store.put(KEY.encode(), VALUE, None)
@@ -29,7 +29,7 @@ def test_connection_is_reusable_after_large_forwarded_response(client: Connectio
 
 
 def test_forwarded_head_and_get_report_content_length_and_local_cluster_id(
-    groups: Groups, client: Connection
+    groups: GroupPair, client: Connection
 ) -> None:
     with client:
         replies = [client.request(method, f"/v1/kv/{KEY}") for method in ("HEAD", "GET")]
@@ -40,7 +40,7 @@ def test_forwarded_head_and_get_report_content_length_and_local_cluster_id(
 
 
 def test_upstream_error_is_not_appended_to_partly_sent_value(
-    groups: Groups, client: Connection, monkeypatch: pytest.MonkeyPatch
+    groups: GroupPair, client: Connection, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     others: Any = groups.home.service.other_groups
     send = others.send
@@ -54,12 +54,12 @@ def test_upstream_error_is_not_appended_to_partly_sent_value(
 
     monkeypatch.setattr(others, "send", send_with_failing_body)
     with client:
-        client.send(request_bytes("GET", f"/v1/kv/{KEY}"))
-        assert b"".join(client.lines()).endswith(VALUE[:100])
+        client.send(encode_http_request("GET", f"/v1/kv/{KEY}"))
+        assert b"".join(client.read_lines()).endswith(VALUE[:100])
 
 
 def test_packed_headers_combine_local_cluster_id_with_owner_revision(
-    groups: Groups, client: Connection
+    groups: GroupPair, client: Connection
 ) -> None:
     with client:
         reply = client.request("GET", f"/v1/kv/{KEY}", [("Prefer", "raftkv-packed")])

@@ -12,45 +12,45 @@ import pytest
 from raftkv.api.http import streams
 from raftkv.state_machine.commands import steps
 from raftkv.state_machine.commands.operations import Put
-from tests.support.api.client import Connection, request_bytes
-from tests.support.api.groups import KEY, SHARD, Groups
+from tests.support.api.client import Connection, encode_http_request
+from tests.support.api.groups import KEY, SHARD, GroupPair
 from tests.support.api.node import RestNode
-from tests.support.api.stream import Stream
+from tests.support.api.watch_stream import RawWatchStream
 from tests.support.state_machine.encoded import encode_put, encode_step
 from tests.support.virtual_time import MemoryLoop
 
 
-def test_watch_resumes_across_shard_moves_without_gaps_or_duplicates(groups: Groups) -> None:
-    groups.ask(groups.home, "PUT", f"/v1/kv/{KEY}", b"0")
+def test_watch_resumes_across_shard_moves_without_gaps_or_duplicates(groups: GroupPair) -> None:
+    groups.request(groups.home, "PUT", f"/v1/kv/{KEY}", b"0")
     for number in range(30):  # the revisions of the groups differ
-        groups.ask(groups.other, "PUT", f"/v1/kv/other{number}", b"")
-    stream = Stream(groups.home, f"?key={KEY}&from=1")
+        groups.request(groups.other, "PUT", f"/v1/kv/other{number}", b"")
+    stream = RawWatchStream(groups.home, f"?key={KEY}&from=1")
     last_event_id = ""
     seen = []
     for number, owner in enumerate(["g2", "g1", "g2"], start=1):
-        groups.ask(groups.other, "PUT", f"/v1/kv/{KEY}", b"%d" % number)
+        groups.request(groups.other, "PUT", f"/v1/kv/{KEY}", b"%d" % number)
         groups.move(owner)
-        groups.ask(groups.home, "PUT", f"/v1/kv/{KEY}", b"moved %d" % number)
+        groups.request(groups.home, "PUT", f"/v1/kv/{KEY}", b"moved %d" % number)
         while not stream.is_closed():
-            for event in stream.events():
+            for event in stream.read_events():
                 last_event_id = event["id"]
                 seen += [event["value"]] if event["event"] == "put" else []
         stream.close()
-        stream = Stream(
+        stream = RawWatchStream(
             groups.other if number % 2 else groups.home, f"?key={KEY}", [("Last-Event-ID", last_event_id)]
         )
         assert stream.status == 200
     while seen[-1] != "moved 3":
-        seen += [event["value"] for event in stream.events() if event["event"] == "put"]
+        seen += [event["value"] for event in stream.read_events() if event["event"] == "put"]
     stream.close()
     assert seen == ["0", "1", "moved 1", "2", "moved 2", "3", "moved 3"]
 
 
 def test_watch_delivers_all_changes_before_ending_on_shard_freeze(
-    groups: Groups, monkeypatch: pytest.MonkeyPatch
+    groups: GroupPair, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("raftkv.state_machine.store.watch._CHANGES_SCANNED_PER_PULL", 3)
-    stream = Stream(groups.home, f"?key={KEY}")
+    stream = RawWatchStream(groups.home, f"?key={KEY}")
     service = groups.home.service
 
     async def write_and_freeze() -> None:  # before the stream can send anything
@@ -61,7 +61,7 @@ def test_watch_delivers_all_changes_before_ending_on_shard_freeze(
     groups.home.run(write_and_freeze())
     seen = []
     while not stream.is_closed():
-        seen += [event["value"] for event in stream.events() if event["event"] == "put"]
+        seen += [event["value"] for event in stream.read_events() if event["event"] == "put"]
     stream.close()
     assert seen == [str(number) for number in range(20)]
 
@@ -93,11 +93,11 @@ class SlowClients:
         self._node.run(allow())
 
 
-def to_its_end(stream: Stream) -> list[dict[str, Any]]:
+def read_until_closed(stream: RawWatchStream) -> list[dict[str, Any]]:
     events = []
     with closing(stream):
         while not stream.is_closed():
-            events += stream.events()
+            events += stream.read_events()
     return events
 
 
@@ -105,21 +105,21 @@ def values(events: list[dict[str, Any]]) -> list[str]:
     return [event["value"] for event in events if event["event"] == "put"]
 
 
-def put(groups: Groups, value: str, key: str = KEY) -> int:
-    revision: int = groups.ask(groups.home, "PUT", f"/v1/kv/{key}", value.encode()).json["revision"]
+def put(groups: GroupPair, value: str, key: str = KEY) -> int:
+    revision: int = groups.request(groups.home, "PUT", f"/v1/kv/{key}", value.encode()).json["revision"]
     return revision
 
 
 @pytest.mark.parametrize("owners", [["g1", "g2"], ["g2", "g1"]])
 def test_slow_watcher_gets_all_changes_across_shard_move(
-    groups: Groups, monkeypatch: pytest.MonkeyPatch, owners: list[str]
+    groups: GroupPair, monkeypatch: pytest.MonkeyPatch, owners: list[str]
 ) -> None:
     """The former owner keeps writing, and has more revisions than the stream scans in one pull."""
     monkeypatch.setattr("raftkv.state_machine.store.watch._CHANGES_SCANNED_PER_PULL", 3)
     source, target = ({"g1": groups.home, "g2": groups.other}[name] for name in owners)
     groups.move(owners[0])
     clients = SlowClients(source, monkeypatch)
-    stream = Stream(source, f"?key={KEY}")
+    stream = RawWatchStream(source, f"?key={KEY}")
     put(groups, "1")
     clients.fall_behind()
     put(groups, "2")
@@ -128,58 +128,60 @@ def test_slow_watcher_gets_all_changes_across_shard_move(
         source.run(source.service.propose(encode_put(b"\0of the group", b"")))
     first = put(groups, "3")
     clients.catch_up()
-    events = to_its_end(stream)
+    events = read_until_closed(stream)
     assert values(events) == ["1", "2"]
     assert int(events[-1]["id"]) == events[-1]["revision"] < first
-    with closing(Stream(target, f"?key={KEY}", [("Last-Event-ID", events[-1]["id"])])) as resumed:
+    with closing(RawWatchStream(target, f"?key={KEY}", [("Last-Event-ID", events[-1]["id"])])) as resumed:
         assert resumed.status == 200
-        assert values(resumed.events() + resumed.events()) == ["3"]
+        assert values(resumed.read_events() + resumed.read_events()) == ["3"]
 
 
 @pytest.mark.parametrize("owners", [["g2", "g1"], ["g2", "g1", "g2"]], ids=["back", "back and away"])
 def test_slow_watcher_gets_compacted_event_after_shard_moves_away_and_back(
-    groups: Groups, monkeypatch: pytest.MonkeyPatch, owners: list[str]
+    groups: GroupPair, monkeypatch: pytest.MonkeyPatch, owners: list[str]
 ) -> None:
     clients = SlowClients(groups.home, monkeypatch)
-    stream = Stream(groups.home, f"?key={KEY}")
+    stream = RawWatchStream(groups.home, f"?key={KEY}")
     put(groups, "first")
     clients.fall_behind()
     for owner in owners:
         groups.move(owner)
         put(groups, f"in {owner}")
     clients.catch_up()
-    events = to_its_end(stream)
+    events = read_until_closed(stream)
     assert (values(events), events[-1]["event"]) == (["first"], "compacted")
 
 
-def test_aborted_shard_move_keeps_key_history(groups: Groups) -> None:
+def test_aborted_shard_move_keeps_key_history(groups: GroupPair) -> None:
     first = put(groups, "1")
     _ = put(groups, "2")
     service = groups.home.service
     for step in (steps.FreezeShard, steps.UnfreezeShard):
         groups.home.run(service.propose(encode_step(service.cluster_id, step, SHARD, 9)))
-    assert groups.ask(groups.home, "GET", f"/v1/kv/{KEY}?revision={first}").body == b"1"
-    with closing(Stream(groups.home, f"?key={KEY}&from={first}")) as stream:
+    assert groups.request(groups.home, "GET", f"/v1/kv/{KEY}?revision={first}").body == b"1"
+    with closing(RawWatchStream(groups.home, f"?key={KEY}&from={first}")) as stream:
         assert stream.status == 200
-        assert values(stream.events() + stream.events()) == ["1", "2"]
+        assert values(stream.read_events() + stream.read_events()) == ["1", "2"]
 
 
-def test_long_poll_after_shard_move_returns_304_only_if_key_is_unchanged(groups: Groups) -> None:
+def test_long_poll_after_shard_move_returns_304_only_if_key_is_unchanged(groups: GroupPair) -> None:
     first = put(groups, "1")
     second = put(groups, "2")
     put(groups, "", "later")
     groups.move("g2")
-    replies = [groups.ask(groups.other, "GET", f"/v1/kv/{KEY}?wait=1ms&since={at}") for at in (first, second)]
+    replies = [
+        groups.request(groups.other, "GET", f"/v1/kv/{KEY}?wait=1ms&since={at}") for at in (first, second)
+    ]
     assert [reply.status for reply in replies] == [200, 304]
 
 
-def test_election_watch_ends_when_shard_moves(groups: Groups) -> None:
-    groups.ask(groups.home, "POST", f"/v1/elections/{KEY}", {"ttl": "1h", "value": "me"})
+def test_election_watch_ends_when_shard_moves(groups: GroupPair) -> None:
+    groups.request(groups.home, "POST", f"/v1/elections/{KEY}", {"ttl": "1h", "value": "me"})
     with Connection(groups.home) as client:
-        client.send(request_bytes("GET", f"/v1/elections/{KEY}/observe", [("Connection", "close")]))
+        client.send(encode_http_request("GET", f"/v1/elections/{KEY}/observe", [("Connection", "close")]))
         groups.home.wait(lambda: len(groups.home.service.hub))
         groups.move("g2")
-        first, _, rest = b"".join(client.lines()).decode().partition("\n\n")
+        first, _, rest = b"".join(client.read_lines()).decode().partition("\n\n")
     assert "event: leader\n" in first
     assert "these keys have moved" in rest
 
@@ -192,10 +194,10 @@ def test_watch_of_all_keys_ends_when_store_becomes_sharded(loop: MemoryLoop) -> 
         node.service.hub.wake_all_with_heartbeat()
 
     try:
-        stream = Stream(node, "?prefix=")
-        assert stream.event()["event"] == "progress"
+        stream = RawWatchStream(node, "?prefix=")
+        assert stream.read_event()["event"] == "progress"
         node.run(begin_sharding())
-        assert "different shards" in stream.event()["end"]
+        assert "different shards" in stream.read_event()["end"]
         stream.close()
     finally:
         node.close()

@@ -4,14 +4,16 @@ from __future__ import annotations
 
 from raftkv import AsyncClient
 from tests.support.api.client import Connection
-from tests.support.api.groups import KEY, Groups
-from tests.support.api.hold import Hold
-from tests.support.api.queues import Curl
-from tests.support.api.statuses import scraped
+from tests.support.api.groups import KEY, GroupPair
+from tests.support.api.paused_call import PausedCall
+from tests.support.api.queues import RestQueueClient
+from tests.support.api.statuses import scrape_leader_metrics
 from tests.support.virtual_time import MemoryLoop
 
 
-def test_only_owning_group_reports_queue_metrics_across_shard_move(groups: Groups, loop: MemoryLoop) -> None:
+def test_only_owning_group_reports_queue_metrics_across_shard_move(
+    groups: GroupPair, loop: MemoryLoop
+) -> None:
     async def use(job_id: str) -> tuple[int, int]:
         async with AsyncClient(groups.home.url, learn=False) as client:
             queue = client.queue(KEY, max_attempts=1)
@@ -26,7 +28,7 @@ def test_only_owning_group_reports_queue_metrics_across_shard_move(groups: Group
         totals = []
         for node in (groups.home, groups.other):
             with Connection(node) as connection:
-                metrics = scraped(node, connection)
+                metrics = scrape_leader_metrics(node, connection)
             counts = [value for key, value in metrics.items() if key[:2] == ("raftkv_queue_jobs", KEY)]
             totals.append(sum(counts) if counts else None)
         return totals
@@ -36,29 +38,29 @@ def test_only_owning_group_reports_queue_metrics_across_shard_move(groups: Group
     assert (loop.run(use("2")), reported()) == ((2, 0), [None, 2])
 
 
-def test_dead_letter_retry_cursor_stays_valid_after_shard_move(groups: Groups) -> None:
-    curl = Curl(groups.home)
+def test_dead_letter_retry_cursor_stays_valid_after_shard_move(groups: GroupPair) -> None:
+    curl = RestQueueClient(groups.home)
     curl.put(*map(str, range(31)))
     for error in ["Declined", *["Outage"] * 30]:
-        curl.do("POST /fail", receipt=curl.take()["receipt"], error=error, max_attempts=1)
-    cursor = curl.do("POST /dead/retry", error_type="Outage")["cursor"]
+        curl.request_ok("POST /fail", receipt=curl.take()["receipt"], error=error, max_attempts=1)
+    cursor = curl.request_ok("POST /dead/retry", error_type="Outage")["cursor"]
     groups.move("g2")
     while cursor:
-        cursor = curl.do("POST /dead/retry", error_type="Outage", cursor=cursor)["cursor"]
+        cursor = curl.request_ok("POST /dead/retry", error_type="Outage", cursor=cursor)["cursor"]
     assert curl.counts() == {"waiting": 30, "dead": 1}
-    assert [group["error_type"] for group in curl.do("GET /dead/groups")["groups"]] == ["Declined"]
+    assert [group["error_type"] for group in curl.request_ok("GET /dead/groups")["groups"]] == ["Declined"]
 
 
-def test_queue_list_paginates_over_all_groups_in_order(groups: Groups) -> None:
+def test_queue_list_paginates_over_all_groups_in_order(groups: GroupPair) -> None:
     groups.move("g2")
     names = sorted([*"abcxyz", KEY], key=lambda name: name + "}")
     for name in names:
-        assert groups.ask(groups.home, "PUT", f"/v1/queues/{name}/paused").status == 200
+        assert groups.request(groups.home, "PUT", f"/v1/queues/{name}/paused").status == 200
     for limit in (1, 2, 3, 100):
         listed = []
         query = ""
         while True:
-            page = groups.ask(groups.other, "GET", f"/v1/queues?limit={limit}{query}").json
+            page = groups.request(groups.other, "GET", f"/v1/queues?limit={limit}{query}").json
             assert len(page["queues"]) <= limit
             listed += [(queue["name"], queue["paused"]) for queue in page["queues"]]
             if page["cursor"] is None:
@@ -67,35 +69,43 @@ def test_queue_list_paginates_over_all_groups_in_order(groups: Groups) -> None:
         assert listed == [(name, True) for name in names]
 
 
-def test_waiting_takes_and_running_jobs_survive_shard_move(groups: Groups) -> None:
-    curl = Curl(groups.home)
+def test_waiting_takes_and_running_jobs_survive_shard_move(groups: GroupPair) -> None:
+    curl = RestQueueClient(groups.home)
     curl.put("running")
     running = curl.take()
-    waiting = [curl.waiter(), curl.waiter(), Curl(groups.other).waiter()]
+    waiting = [
+        curl.start_long_poll(),
+        curl.start_long_poll(),
+        RestQueueClient(groups.other).start_long_poll(),
+    ]
     groups.move("g2")
     curl.put(*"abc")
-    assert sorted(waiter.reply().json["job"]["id"] for waiter in waiting) == [*"abc"]
-    curl.do("POST /ack", receipt=running["receipt"], then=[{"put": {"key": "{k}/result", "value": ""}}])
+    assert sorted(waiter.read_response().json["job"]["id"] for waiter in waiting) == [*"abc"]
+    curl.request_ok(
+        "POST /ack", receipt=running["receipt"], then=[{"put": {"key": "{k}/result", "value": ""}}]
+    )
     assert curl.counts() == {"running": 3}
 
 
-def test_take_claims_single_job_if_shard_moves_before_response(groups: Groups) -> None:
-    curl = Curl(groups.home)
+def test_take_claims_single_job_if_shard_moves_before_response(groups: GroupPair) -> None:
+    curl = RestQueueClient(groups.home)
     curl.put("a", "b")
-    lease = curl.do("POST /v1/leases", ttl="1h", key=KEY)["lease"]
-    with Hold(groups.home, groups.home.service, "propose", when_done=True) as hold:
-        sent = curl.once("key").send("POST /take", lease=lease)
+    lease = curl.request_ok("POST /v1/leases", ttl="1h", key=KEY)["lease"]
+    with PausedCall(groups.home, groups.home.service, "propose", when_done=True) as hold:
+        sent = curl.with_idempotency_key("key").send("POST /take", lease=lease)
         hold.wait()
         groups.move("g2")
-    assert (sent.reply().json["job"]["id"], curl.counts()) == ("a", {"waiting": 1, "running": 1})
+    assert (sent.read_response().json["job"]["id"], curl.counts()) == ("a", {"waiting": 1, "running": 1})
 
 
-def test_writes_and_leases_outside_queue_shard_are_rejected(groups: Groups) -> None:
-    curl = Curl(groups.other)
+def test_writes_and_leases_outside_queue_shard_are_rejected(groups: GroupPair) -> None:
+    curl = RestQueueClient(groups.other)
     elsewhere = [{"put": {"key": "elsewhere", "value": ""}}]
     curl.put("a", "b")
-    lease = curl.do("POST /v1/leases", ttl="1h", key="elsewhere")["lease"]
-    assert curl.refusal("POST /jobs", value="", then=elsewhere) == "cross_shard"
-    assert curl.refusal("POST /ack", receipt=curl.take()["receipt"], then=elsewhere) == "cross_shard"
-    assert curl.refusal("POST /take", lease=lease) == "cross_shard"
+    lease = curl.request_ok("POST /v1/leases", ttl="1h", key="elsewhere")["lease"]
+    assert curl.request_error_code("POST /jobs", value="", then=elsewhere) == "cross_shard"
+    assert (
+        curl.request_error_code("POST /ack", receipt=curl.take()["receipt"], then=elsewhere) == "cross_shard"
+    )
+    assert curl.request_error_code("POST /take", lease=lease) == "cross_shard"
     assert curl.counts() == {"waiting": 1, "running": 1}

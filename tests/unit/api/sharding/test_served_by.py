@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from raftkv.api.app import ROUTES
-from tests.support.api.groups import Groups
+from tests.support.api.groups import GroupPair
 
 
 @pytest.fixture(autouse=True, params=["nodes", "accounts", "another heading"])
@@ -14,20 +14,20 @@ def _one_heading_for_all_routes(request: pytest.FixtureRequest, monkeypatch: pyt
         monkeypatch.setattr(route.table, "openapi_tag", request.param)
 
 
-def test_user_role_and_move_requests_are_forwarded_to_home_cluster(groups: Groups) -> None:
+def test_user_role_and_move_requests_are_forwarded_to_home_cluster(groups: GroupPair) -> None:
     for method, path in (("GET", "/v1/users"), ("GET", "/v1/roles"), ("POST", "/v1/moves?dry_run=true")):
-        reply = groups.ask(groups.other, method, path)
+        reply = groups.request(groups.other, method, path)
         assert (reply.status, reply.headers.get("raftkv-forwarded")) == (200, "g1"), path
 
 
-def test_liveness_request_is_not_forwarded(groups: Groups) -> None:
-    reply = groups.ask(groups.other, "GET", "/livez")
+def test_liveness_request_is_not_forwarded(groups: GroupPair) -> None:
+    reply = groups.request(groups.other, "GET", "/livez")
     assert (reply.status, reply.headers.get("raftkv-forwarded")) == (200, None)
 
 
-def test_removed_group_serves_liveness_but_rejects_key_and_user_requests(groups: Groups) -> None:
-    assert groups.ask(groups.home, "DELETE", "/v1/groups/g2").status == 200
+def test_removed_group_serves_liveness_but_rejects_key_and_user_requests(groups: GroupPair) -> None:
+    assert groups.request(groups.home, "DELETE", "/v1/groups/g2").status == 200
     groups.settle()
-    assert groups.ask(groups.other, "GET", "/livez").status == 200
+    assert groups.request(groups.other, "GET", "/livez").status == 200
     for path in ("/v1/kv/k", "/v1/users"):
-        assert groups.ask(groups.other, "GET", path).json["code"] == "not_in_store", path
+        assert groups.request(groups.other, "GET", path).json["code"] == "not_in_store", path

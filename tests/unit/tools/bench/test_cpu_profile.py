@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tools.bench.cpu_profile import Profile, part_of, shares_of, table
+from tools.bench.cpu_profile import CpuProfile, classify_stack, compute_shares, format_table
 
 LOOP = ["run (uvloop/__init__.py:48)", "RequestHandler.data_received (aiohttp/web_protocol.py:446)"]
 FAST_PATH = [*LOOP, "_Sieve.feed_data (raftkv/api/http/connection.py:129)"]
@@ -45,17 +45,17 @@ TURN = ["run (uvloop/__init__.py:48)", "Driver._run_turn (raftkv/server/driver.p
     ],
 )
 def test_sample_is_attributed_to_innermost_known_frame(stack: list[str], part: str) -> None:
-    assert part_of(stack) == part
+    assert classify_stack(stack) == part
 
 
 def test_cpu_shares_count_only_event_loop_thread_samples() -> None:
     disk = ["Thread.run (threading.py:982)", "Disk._run (raftkv/storage/disk.py:99)"]
     lines = [f"{';'.join(PLAIN)} 3", f"{';'.join(LOOP)};f (x y.py:1) 1", f"{';'.join(disk)} 100"]
-    assert shares_of("\n".join(lines)) == {"REST API": 0.75, "aiohttp: other": 0.25}
+    assert compute_shares("\n".join(lines)) == {"REST API": 0.75, "aiohttp: other": 0.25}
 
 
 def test_profile_table_shows_component_times_and_leader_total() -> None:
-    profile = Profile(1000.0, {"kernel: epoll": 10.0, "event loop": 2.5}, disk_us=7.5, followers_us=40.0)
-    rows = dict(line.strip("| ").split(" | ") for line in table({"PUT": profile}).splitlines()[2:])
+    profile = CpuProfile(1000.0, {"kernel: epoll": 10.0, "event loop": 2.5}, disk_us=7.5, followers_us=40.0)
+    rows = dict(line.strip("| ").split(" | ") for line in format_table({"PUT": profile}).splitlines()[2:])
     assert (rows["kernel: epoll"], rows["aiohttp: other"]) == ("10.0", "0.0")
     assert (rows["**leader**"], rows["**followers, together**"]) == ("20.0", "40.0")

@@ -51,4 +51,4 @@ def test_interpreter_description_flags_unoptimized_python_build(
 ) -> None:
     values = {"PGO_PROF_USE_FLAG": flag, "CONFIG_ARGS": arguments}
     monkeypatch.setattr(document.sysconfig, "get_config_var", values.get)
-    assert ("--enable-optimizations" in document.interpreter()) == is_slow
+    assert ("--enable-optimizations" in document.describe_interpreter()) == is_slow

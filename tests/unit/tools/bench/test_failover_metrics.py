@@ -6,28 +6,28 @@ from collections.abc import Sequence
 
 import pytest
 
-from tests.support.cluster.load import Ack
+from tests.support.cluster.load import AcknowledgedWrite
 from tools.bench.failover_metrics import (
     AFTER_S,
     BEFORE_S,
     BIN_S,
     BINS,
-    Round,
-    bins,
+    RoundMetrics,
+    compute_round_metrics,
+    count_by_bin,
     longest_gap_s,
-    make_round,
 )
 
 STARTED_AT = 100.0
 
 
-def ack(sent_s: float, acked_s: float) -> Ack:
-    """Return an ``Ack``, given times in seconds relative to the fault."""
-    return Ack(STARTED_AT + sent_s, STARTED_AT + acked_s)
+def ack(sent_s: float, acked_s: float) -> AcknowledgedWrite:
+    """Return an ``AcknowledgedWrite``, given times in seconds relative to the fault."""
+    return AcknowledgedWrite(STARTED_AT + sent_s, STARTED_AT + acked_s)
 
 
-def round_of(acks: Sequence[Ack], injected_s: float = 0.0) -> Round:
-    return make_round(acks, {}, (), started_at=STARTED_AT, injected_at=STARTED_AT + injected_s)
+def round_of(acks: Sequence[AcknowledgedWrite], injected_s: float = 0.0) -> RoundMetrics:
+    return compute_round_metrics(acks, {}, (), started_at=STARTED_AT, injected_at=STARTED_AT + injected_s)
 
 
 def test_recovery_time_counts_only_writes_sent_after_fault_injection() -> None:
@@ -55,7 +55,7 @@ def test_baseline_latency_and_gap_come_from_window_before_fault() -> None:
 def test_bins_count_only_times_inside_window_around_fault() -> None:
     middle = round(BEFORE_S / BIN_S)
     times_s = [-BEFORE_S - 0.001, -BEFORE_S + 0.001, -0.001, 0.001, 0.009, AFTER_S - 0.001, AFTER_S + 0.001]
-    counts = bins(times_s)
+    counts = count_by_bin(times_s)
     assert len(counts) == BINS
     assert {number: count for number, count in enumerate(counts) if count} == {
         0: 1,

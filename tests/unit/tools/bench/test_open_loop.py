@@ -56,11 +56,11 @@ def test_latency_includes_waiting_for_a_connection() -> None:
     for due_s in (1.0, 2.0, 3.0):
         queue.add(due_s)
     assert transport.written == [REQUEST]
-    assert queue.unanswered(1) == 3
+    assert queue.count_pending(1) == 3
     connection.data_received(CREATED)
     connection.data_received(CREATED)
     assert connection.due_s == [1.0, 2.0, 3.0]
-    assert queue.unanswered(1) == 1
+    assert queue.count_pending(1) == 1
     assert queue.latencies_ms == sorted(
         queue.latencies_ms, reverse=True
     )  # each is due later than the one before
@@ -82,7 +82,7 @@ def test_latency_is_recorded_only_when_response_is_complete() -> None:
         assert not queue.latencies_ms
         connection.data_received(CREATED[at : at + 1])
     assert len(queue.latencies_ms) == 1
-    assert queue.unanswered(1) == queue.errors == 0
+    assert queue.count_pending(1) == queue.errors == 0
 
 
 def test_error_responses_are_counted() -> None:

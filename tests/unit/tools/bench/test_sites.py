@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tools.bench.sites import PAGE, PROBES, SETTINGS, table
+from tools.bench.sites import PAGE, PROBES, SETTINGS, format_table
 
 
 def test_sites_page_recommends_benchmarked_settings() -> None:
@@ -17,7 +17,7 @@ def test_sites_page_has_row_for_each_benchmarked_request_type() -> None:
 
 def test_latency_table_has_column_for_each_site_layout() -> None:
     columns = {"three": {("write", "here"): 1234.4}, "two": {("write", "here"): 2.6}}
-    assert table(columns).splitlines() == [
+    assert format_table(columns).splitlines() == [
         "| milliseconds | client at | three | two |",
         "|---|---|--:|--:|",
         "| write | here | 1,234 | 3 |",

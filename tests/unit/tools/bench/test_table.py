@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from tools.bench.workloads.store import ETCD, NEW, OLD
-from tools.bench.workloads.table import Row
+from tools.bench.workloads.table import WorkloadRow
 
 
-class Recorded:
+class FakeStore:
     """A store that returns canned measurements, and fails when they run out."""
 
     def __init__(self, name: str, *figures: float) -> None:
@@ -21,6 +21,8 @@ class Recorded:
 
 
 async def test_row_marks_failed_store_and_keeps_medians_of_other_stores() -> None:
-    row = Row("work", Recorded.measure)
-    figures = await row.take_turns([Recorded(NEW, 1, 9, 2), Recorded(OLD, 1), Recorded(ETCD, 5, 4, 6)], 3)
-    assert row.line([NEW, OLD, ETCD], figures) == "| work | 2 | failed | 5 |"
+    row = WorkloadRow("work", FakeStore.measure)
+    figures = await row.measure_stores(
+        [FakeStore(NEW, 1, 9, 2), FakeStore(OLD, 1), FakeStore(ETCD, 5, 4, 6)], 3
+    )
+    assert row.format_line([NEW, OLD, ETCD], figures) == "| work | 2 | failed | 5 |"

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from tools.e2e.soak.samples import Cycle, Ending, Recording, Sample, Usage, append
-from tools.e2e.soak.verdict import count_wraps, violations_of
+from tools.e2e.soak.samples import Cycle, Recording, ResourceUsage, RunSummary, Sample, append_record
+from tools.e2e.soak.verdict import count_wraps, find_violations
 
 CYCLE_S = 600
 CYCLES = 5
@@ -19,17 +19,17 @@ MIB = 1 << 20
 Shape = Callable[[float], float]
 
 
-def recording_of(field: str, shape: Shape, kept_s: float = 300) -> Recording:
+def make_recording(field: str, shape: Shape, kept_s: float = 300) -> Recording:
     """Return a run of one process. All its resources have bursts, and rare dips."""
     rng = random.Random(1)
     cycles = [Cycle(number * CYCLE_S, (number + 1) * CYCLE_S) for number in range(CYCLES)]
-    recording = Recording(cycles=cycles, ending=Ending("", ["n1"], {}))
+    recording = Recording(cycles=cycles, ending=RunSummary("", ["n1"], {}))
     for time_s in range(0, CYCLES * CYCLE_S, 5):
         (noise,) = rng.choices((-3, 0, 1, 20), weights=(1, 12, 4, 3))
         values = {"memory_bytes": (60 + noise) * MIB, "files": 9 + noise, "sockets": 9 + noise, "threads": 4}
         values[field] += int(shape(time_s / CYCLE_S))
         recording.samples.append(
-            Sample(time_s, {"n1": Usage(7, **values)}, {"log": (time_s - kept_s, time_s)})
+            Sample(time_s, {"n1": ResourceUsage(7, **values)}, {"log": (time_s - kept_s, time_s)})
         )
     return recording
 
@@ -55,26 +55,26 @@ PLATEAUS: dict[str, tuple[str, Shape]] = {
 @pytest.mark.parametrize("name", LEAKS)
 def test_growing_resource_usage_is_reported_as_leak(name: str) -> None:
     field, shape = LEAKS[name]
-    (violation,) = violations_of(recording_of(field, shape))
+    (violation,) = find_violations(make_recording(field, shape))
     assert violation.startswith("n1 still grows")
     assert field.removesuffix("_bytes") in violation
 
 
 @pytest.mark.parametrize("name", PLATEAUS)
 def test_resource_usage_that_plateaus_is_not_reported_as_leak(name: str) -> None:
-    assert not list(violations_of(recording_of(*PLATEAUS[name])))
+    assert not list(find_violations(make_recording(*PLATEAUS[name])))
 
 
 def test_process_restart_during_soak_run_is_violation() -> None:
     """A restart could hide a leak."""
-    recording = recording_of(*PLATEAUS["flat"])
+    recording = make_recording(*PLATEAUS["flat"])
     recording.samples[-1].usage["n1"].pid += 1
-    assert list(violations_of(recording)) == ["n1 has not run from the upgrade to the end"]
+    assert list(find_violations(recording)) == ["n1 has not run from the upgrade to the end"]
 
 
 def test_soak_run_with_too_few_log_wraparounds_is_violation() -> None:
-    recording = recording_of(*PLATEAUS["flat"], kept_s=2 * CYCLE_S)
-    assert list(violations_of(recording)) == ["the log has wrapped around 2 times, but 3 are needed"]
+    recording = make_recording(*PLATEAUS["flat"], kept_s=2 * CYCLE_S)
+    assert list(find_violations(recording)) == ["the log has wrapped around 2 times, but 3 are needed"]
 
 
 def test_wraparound_counts_only_when_whole_retained_range_is_replaced() -> None:
@@ -83,9 +83,9 @@ def test_wraparound_counts_only_when_whole_retained_range_is_replaced() -> None:
 
 
 def test_interrupted_soak_recording_is_readable_and_reported_as_unfinished(tmp_path: Path) -> None:
-    recording = recording_of(*PLATEAUS["flat"])
+    recording = make_recording(*PLATEAUS["flat"])
     path = tmp_path / "samples.jsonl"
     for sample in recording.samples:
-        append(path, sample)
+        append_record(path, sample)
     assert Recording.read(path) == Recording(recording.samples)
-    assert list(violations_of(Recording.read(path))) == ["the run has not reached its end"]
+    assert list(find_violations(Recording.read(path))) == ["the run has not reached its end"]

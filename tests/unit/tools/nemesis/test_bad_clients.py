@@ -9,17 +9,19 @@ from typing import Any
 import pytest
 
 from raftkv.playground.relays import TcpRelay
-from tests.support.cluster.harness import Node
-from tests.support.tools.fake_node import respond, server
-from tools.nemesis.bad_clients import send_costly_commands
+from tests.support.cluster.harness import HarnessNode
+from tests.support.tools.fake_node import respond_with, serve_fake_node
+from tools.nemesis.bad_clients import send_over_budget_commands
 from tools.nemesis.hosts import Host
 
 TOO_COSTLY = {"code": "too_costly", "outcome": "not_applied"}
 
 
 async def send(status: int, body: dict[str, Any], directory: Path) -> None:
-    async with server(respond(status, body)) as connection:
-        await send_costly_commands(Node("n1", connection.port, 0, directory, host=connection.host), 0)
+    async with serve_fake_node(respond_with(status, body)) as connection:
+        await send_over_budget_commands(
+            HarnessNode("n1", connection.port, 0, directory, host=connection.host), 0
+        )
 
 
 async def test_expensive_command_client_accepts_not_applied_rejections(tmp_path: Path) -> None:

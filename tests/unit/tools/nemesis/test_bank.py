@@ -7,11 +7,16 @@ from typing import Any
 import pytest
 
 from raftkv.verify.history import RecordedOutcome
-from tests.support.tools.nemesis_histories import all_violations, change_log, request, unknown
+from tests.support.tools.nemesis_histories import (
+    find_all_violations,
+    make_change_log,
+    make_request,
+    make_unknown_request,
+)
 from tools.nemesis import bank
 from tools.nemesis.bank import ACCOUNTS, INITIAL_BALANCE
 from tools.nemesis.change_log import ChangeLog
-from tools.nemesis.request_log import Request
+from tools.nemesis.request_log import LoggedRequest
 
 SOURCE = ACCOUNTS[0]
 TARGET = ACCOUNTS[1]
@@ -21,7 +26,7 @@ TRANSFER: dict[str, Any] = {"id": "c.1-1", "amounts": {SOURCE: -5, TARGET: 5}, "
 COUNT: dict[str, Any] = {"id": "c.1-2", "amounts": {COUNTER: 1}}
 REJECTED: dict[str, Any] = {"id": "c.1-3", "amounts": {SOURCE: -5, TARGET: 5}, "if_unchanged": [SOURCE, 1]}
 
-LOG = change_log(
+LOG = make_change_log(
     *((1, key, "100") for key in ACCOUNTS),
     (1, "w/{bank}/done/set-up", "set-up-0"),
     (2, SOURCE, "95"),
@@ -39,7 +44,7 @@ def succeeded(revision: int, *values: tuple[int, int]) -> dict[str, Any]:
 
 
 def items(revision: int) -> list[dict[str, Any]]:
-    changes = [LOG.at(key, revision) for key in ACCOUNTS]
+    changes = [LOG.get_at_revision(key, revision) for key in ACCOUNTS]
     return [
         {"key": change.key, "value": change.value, "mod_revision": change.revision, "version": change.version}
         for change in changes
@@ -51,18 +56,18 @@ def not_succeeded(revision: int) -> dict[str, Any]:
     return {"revision": revision, "succeeded": False, "results": [{"get": {"items": items(revision)}}]}
 
 
-def total(revision: int, shown: int, call: float = 4.0, **params: Any) -> Request:
+def total(revision: int, shown: int, call: float = 4.0, **params: Any) -> LoggedRequest:
     """``shown``: the revision whose data it returns."""
     response = {"revision": revision, "items": items(shown)}
-    return request("total", call, call + 1, params=params, response=response)
+    return make_request("total", call, call + 1, params=params, response=response)
 
 
-def txn(call: float, params: dict[str, Any], response: dict[str, Any]) -> Request:
-    return request("txn", call, call + 1, params=params, response=response)
+def txn(call: float, params: dict[str, Any], response: dict[str, Any]) -> LoggedRequest:
+    return make_request("txn", call, call + 1, params=params, response=response)
 
 
 def log_with(*changes: tuple[int, str, str]) -> ChangeLog:
-    return change_log(*((change.revision, change.key, change.value) for change in LOG.changes), *changes)
+    return make_change_log(*((change.revision, change.key, change.value) for change in LOG.changes), *changes)
 
 
 SETUP = txn(0, SET_UP, succeeded(1, *[(100, 1)] * len(ACCOUNTS)))
@@ -72,23 +77,23 @@ COUNTED = txn(2, COUNT, succeeded(3, (1, 1)))
 BOTH = [TRANSFERRED, COUNTED]
 
 
-def violations(*requests: Request, log: ChangeLog = LOG) -> list[str]:
-    return all_violations(bank, [SETUP, *requests], log)
+def violations(*requests: LoggedRequest, log: ChangeLog = LOG) -> list[str]:
+    return find_all_violations(bank, [SETUP, *requests], log)
 
 
 @pytest.mark.parametrize(
     "requests",
     [
         [*BOTH, txn(3, REJECTED, not_succeeded(3)), total(3, 3)],
-        [unknown("txn", 1, params=TRANSFER), unknown("txn", 1, params=COUNT)],
-        [TRANSFERRED, unknown("txn", 1, params=COUNT), txn(3, COUNT, succeeded(3, (1, 1)))],
-        [*BOTH, unknown("txn", 1, params={**REJECTED, "id": "c.1-9"})],
+        [make_unknown_request("txn", 1, params=TRANSFER), make_unknown_request("txn", 1, params=COUNT)],
+        [TRANSFERRED, make_unknown_request("txn", 1, params=COUNT), txn(3, COUNT, succeeded(3, (1, 1)))],
+        [*BOTH, make_unknown_request("txn", 1, params={**REJECTED, "id": "c.1-9"})],
         [*BOTH, total(1, 1, stale=True), total(3, 2, at=2), total(0, 0, stale=True)],
         [*BOTH, total(1, 1, call=0.5)],
     ],
     ids=["responses", "unknown", "retried", "not applied", "old revisions", "early"],
 )
-def test_bank_checker_accepts_requests_consistent_with_change_log(requests: list[Request]) -> None:
+def test_bank_checker_accepts_requests_consistent_with_change_log(requests: list[LoggedRequest]) -> None:
     assert violations(*requests) == []
 
 
@@ -97,7 +102,7 @@ def test_bank_checker_accepts_requests_consistent_with_change_log(requests: list
     [
         (BOTH, [(4, COUNTER, "2"), (4, "w/{bank}/done/c.1", "c.1-2")], "c.1-2 was applied at [3, 4]"),
         (
-            [*BOTH, unknown("txn", 3, params=REJECTED)],
+            [*BOTH, make_unknown_request("txn", 3, params=REJECTED)],
             [(4, SOURCE, "90"), (4, "w/{bank}/done/c.1", "c.1-3")],
             "at revision 4, not",
         ),
@@ -109,7 +114,7 @@ def test_bank_checker_accepts_requests_consistent_with_change_log(requests: list
         ([*BOTH, txn(3, REJECTED, succeeded(4))], [], "but applied at []"),
         ([TRANSFERRED, txn(2, COUNT, not_succeeded(3))], [], "answered as not succeeded"),
         (
-            [TRANSFERRED, Request("c.1", "txn", 2, 3, RecordedOutcome.FAIL, params=COUNT)],
+            [TRANSFERRED, LoggedRequest("c.1", "txn", 2, 3, RecordedOutcome.FAIL, params=COUNT)],
             [],
             "answered as not applied",
         ),
@@ -130,14 +135,16 @@ def test_bank_checker_accepts_requests_consistent_with_change_log(requests: list
     ],
 )
 def test_bank_checker_reports_requests_inconsistent_with_change_log(
-    requests: list[Request], changes: list[tuple[int, str, str]], message: str
+    requests: list[LoggedRequest], changes: list[tuple[int, str, str]], message: str
 ) -> None:
     reported = violations(*requests, log=log_with(*changes))
     assert any(message in violation for violation in reported), reported
 
 
 def test_bank_checker_reports_wrong_total_even_if_read_matches_change_log() -> None:
-    lost = change_log(*((1, key, "100") for key in ACCOUNTS[1:]), (1, "w/{bank}/done/set-up", "set-up-0"))
+    lost = make_change_log(
+        *((1, key, "100") for key in ACCOUNTS[1:]), (1, "w/{bank}/done/set-up", "set-up-0")
+    )
     rest = [{"key": key, "value": "100", "mod_revision": 1, "version": 1} for key in ACCOUNTS[1:]]
-    read = request("total", 2, 3, response={"revision": 1, "items": rest})
+    read = make_request("total", 2, 3, response={"revision": 1, "items": rest})
     assert any("is 500" in violation for violation in violations(read, log=lost))

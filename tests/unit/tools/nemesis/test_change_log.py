@@ -7,11 +7,11 @@ import math
 import pytest
 
 from raftkv.verify.history import Delete, DeleteResult, History, Operation, Put, RecordedOutcome, WriteResult
-from tests.support.tools.nemesis_histories import change_log, request, revision_times
+from tests.support.tools.nemesis_histories import make_change_log, make_request, make_revision_times
 from tools.nemesis.change_log import Change, ChangeLog, check_history
 from tools.nemesis.request_log import RevisionTimes
 
-LOG = change_log((1, "w/x", "0"), (2, "a", "1"), (4, "a", "2"), (5, "a", None), (5, "w/x", "1"))
+LOG = make_change_log((1, "w/x", "0"), (2, "a", "1"), (4, "a", "2"), (5, "a", None), (5, "w/x", "1"))
 
 
 def put(revision: int, value: str, version: int, call: float = 0.0) -> Operation:
@@ -22,14 +22,14 @@ def put(revision: int, value: str, version: int, call: float = 0.0) -> Operation
 
 UNKNOWN_DELETE = Operation("c", Delete(b"a"), 0.0, math.inf, RecordedOutcome.UNKNOWN)
 DELETED = Operation("c", Delete(b"a"), 0.0, 1.0, RecordedOutcome.OK, DeleteResult(1, 5))
-NEVER = RevisionTimes([])
+NO_REVISION_TIMES = RevisionTimes([])
 
 
 def test_change_log_returns_key_state_at_given_revision() -> None:
-    assert LOG.at("a", 1) is None
-    assert LOG.at("a", 3) == Change(2, "a", "1", 2, 1)
-    assert LOG.at("a", 4) == Change(4, "a", "2", 2, 2)
-    assert LOG.at("a", 5) is LOG.at("a", 99) is None
+    assert LOG.get_at_revision("a", 1) is None
+    assert LOG.get_at_revision("a", 3) == Change(2, "a", "1", 2, 1)
+    assert LOG.get_at_revision("a", 4) == Change(4, "a", "2", 2, 2)
+    assert LOG.get_at_revision("a", 5) is LOG.get_at_revision("a", 99) is None
     assert LOG.workload_revisions() == {1, 3}
     assert LOG.check() == []
 
@@ -56,7 +56,7 @@ def test_change_log_check_reports_impossible_change_sequences(changes: list[Chan
     ],
 )
 def test_history_matching_change_log_has_no_violations(history: History) -> None:
-    assert check_history(LOG, history, NEVER) == []
+    assert check_history(LOG, history, NO_REVISION_TIMES) == []
 
 
 @pytest.mark.parametrize(
@@ -74,24 +74,24 @@ def test_history_matching_change_log_has_no_violations(history: History) -> None
     ids=["not requested", "version", "value", "lost", "two changes"],
 )
 def test_history_contradicting_change_log_is_reported(history: History, message: str) -> None:
-    violations = check_history(LOG, history, NEVER)
+    violations = check_history(LOG, history, NO_REVISION_TIMES)
     assert violations
     assert all(message in violation for violation in violations)
 
 
 def test_revision_seen_before_its_write_was_requested_is_violation() -> None:
     history = [put(2, "1", 1), put(4, "2", 2, call=5.0), UNKNOWN_DELETE]
-    early = request("progress", 4.9, 4.9, response={"revision": 4})
-    (violation,) = check_history(LOG, history, revision_times(early))
+    early = make_request("progress", 4.9, 4.9, response={"revision": 4})
+    (violation,) = check_history(LOG, history, make_revision_times(early))
     assert "revision 4 was seen before" in violation
 
 
 def test_revision_times_give_highest_revision_so_far_and_first_seen_time() -> None:
-    times = revision_times(
-        request("a", 0, 1.0, response={"revision": 3}),
-        request("b", 0, 2.0, response={"revision": 2}),
-        request("c", 0, 3.0, response={"revision": 5}),
-        request("d", 0, 3.5),
+    times = make_revision_times(
+        make_request("a", 0, 1.0, response={"revision": 3}),
+        make_request("b", 0, 2.0, response={"revision": 2}),
+        make_request("c", 0, 3.0, response={"revision": 5}),
+        make_request("d", 0, 3.5),
     )
     assert [times.highest_before(time) for time in (1.0, 1.1, 3.0, 9.0)] == [0, 3, 3, 5]
     assert [times.first_seen(revision) for revision in (1, 3, 4, 5, 6)] == [1.0, 1.0, 3.0, 3.0, math.inf]

@@ -18,14 +18,14 @@ from raftkv.verify.history import (
     RecordedOutcome,
     WriteResult,
 )
-from tools.nemesis.final_state import Data, NodeState, compare_states, find_lost_writes
-from tools.nemesis.recovery import Recovery, recovery_of
-from tools.nemesis.report import Report, kind_of, outcome_of
+from tools.nemesis.final_state import ItemsByKey, NodeState, compare_states, find_lost_writes
+from tools.nemesis.recovery import RecoveryTimes, compute_recovery_times
+from tools.nemesis.report import NemesisReport, classify_action, classify_outcome
 
 DATA = {b"a": Item(b"1", 1, 1, 1), b"b": Item(b"2", 2, 5, 3)}
 
 
-def state(data: Data = DATA, revision: int = 5) -> NodeState:
+def state(data: ItemsByKey = DATA, revision: int = 5) -> NodeState:
     return NodeState((revision, data), (revision, data))
 
 
@@ -71,22 +71,22 @@ def delete(revision: int) -> Operation:
     return Operation("c", Delete(b"a"), 0.0, 1.0, RecordedOutcome.OK, DeleteResult(1, revision))
 
 
-TWO = ("n1", "n2")
-A2 = {b"a": Item(b"y", 1, 2, 2)}
+TWO_NODES = ("n1", "n2")
+DATA_AT_REVISION_2 = {b"a": Item(b"y", 1, 2, 2)}
 
 
 @pytest.mark.parametrize(
     ("history", "data"),
     [
-        ([put(b"y", 2, 2), put(b"x", 1)], A2),
+        ([put(b"y", 2, 2), put(b"x", 1)], DATA_AT_REVISION_2),
         ([put(b"x", 1), delete(2)], {}),
-        ([put(b"x", 1), put(b"y", None)], A2),  # the unknown write came later
+        ([put(b"x", 1), put(b"y", None)], DATA_AT_REVISION_2),  # the unknown write came later
         ([put(b"x", 1), put(b"y", None)], {}),  # this is left to the linearizability checker
         ([Operation("c", Get(b"z"), 0.0, 1.0, RecordedOutcome.OK, ReadResult(None, 9))], {}),
     ],
     ids=["put", "delete", "unknown put", "unknown", "read"],
 )
-def test_final_data_consistent_with_history_has_no_lost_writes(history: History, data: Data) -> None:
+def test_final_data_consistent_with_history_has_no_lost_writes(history: History, data: ItemsByKey) -> None:
     assert find_lost_writes(history, data) == []
 
 
@@ -95,15 +95,15 @@ def test_final_data_consistent_with_history_has_no_lost_writes(history: History,
     [
         ([put(b"x", 1)], {}),
         ([put(b"x", 1), put(b"y", 2, 2)], {b"a": Item(b"x", 1, 1, 1)}),
-        ([put(b"z", 2, 2)], A2),
-        ([put(b"y", 2, 3)], A2),
-        ([put(b"y", 1), delete(3)], A2),
-        ([put(b"x", 3), put(b"y", None)], A2),
+        ([put(b"z", 2, 2)], DATA_AT_REVISION_2),
+        ([put(b"y", 2, 3)], DATA_AT_REVISION_2),
+        ([put(b"y", 1), delete(3)], DATA_AT_REVISION_2),
+        ([put(b"x", 3), put(b"y", None)], DATA_AT_REVISION_2),
     ],
     ids=["gone", "older", "value", "version", "deleted", "older than acknowledged"],
 )
 def test_acknowledged_write_not_reflected_in_final_data_is_reported_lost(
-    history: History, data: Data
+    history: History, data: ItemsByKey
 ) -> None:
     (violation,) = find_lost_writes(history, data)
     assert "b'a'" in violation
@@ -112,10 +112,10 @@ def test_acknowledged_write_not_reflected_in_final_data_is_reported_lost(
 def test_recovery_time_is_measured_from_when_node_and_majority_are_up() -> None:
     """n1 was always up. n5 completed the majority, and n2 started last."""
     names = ("n1", "n2", "n5")
-    recovery = recovery_of([{"n1": (0.0, 3.5), "n2": (4.0, 4.5), "n5": (3.0, 3.25)}])
-    assert recovery == Recovery(3.25, (0.0, 4.0, 3.0), (0.5, 0.5, 0.25), names)
+    recovery = compute_recovery_times([{"n1": (0.0, 3.5), "n2": (4.0, 4.5), "n5": (3.0, 3.25)}])
+    assert recovery == RecoveryTimes(3.25, (0.0, 4.0, 3.0), (0.5, 0.5, 0.25), names)
     assert "n5 0.25 s (start 3.00 s)" in str(recovery)
-    assert recovery_of([{"n1": (0.0, 5.5), "n2": (0.0, 0.5), "n5": (6.0, 7.0)}]).responses_s == (
+    assert compute_recovery_times([{"n1": (0.0, 5.5), "n2": (0.0, 0.5), "n5": (6.0, 7.0)}]).responses_s == (
         5.5,
         0.5,
         1.0,
@@ -123,33 +123,41 @@ def test_recovery_time_is_measured_from_when_node_and_majority_are_up() -> None:
 
 
 def test_recovery_time_is_measured_from_when_every_group_has_majority() -> None:
-    assert recovery_of([{"a": (0.0, 4.5), "b": (0.0, 4.0)}, {"c": (4.0, 5.0)}]).responses_s == (0.5, 0.0, 1.0)
+    assert compute_recovery_times([{"a": (0.0, 4.5), "b": (0.0, 4.0)}, {"c": (4.0, 5.0)}]).responses_s == (
+        0.5,
+        0.0,
+        1.0,
+    )
 
 
 @pytest.mark.parametrize(
     ("recovery", "ok"),
     [
-        (Recovery(5.0, (0.0, 6.0), (5.0, 1.0), TWO), True),
-        (Recovery(0.1, (0.0, 0.0), (0.0, 5.1), TWO), False),
-        (Recovery(0.1, (30.0, 0.0), (0.0, 0.0), TWO), False),
-        (Recovery(5.1, (5.0, 5.0), (0.1, 0.1), TWO), False),
+        (RecoveryTimes(5.0, (0.0, 6.0), (5.0, 1.0), TWO_NODES), True),
+        (RecoveryTimes(0.1, (0.0, 0.0), (0.0, 5.1), TWO_NODES), False),
+        (RecoveryTimes(0.1, (30.0, 0.0), (0.0, 0.0), TWO_NODES), False),
+        (RecoveryTimes(5.1, (5.0, 5.0), (0.1, 0.1), TWO_NODES), False),
     ],
 )
-def test_recovery_is_ok_only_within_startup_and_response_time_limits(recovery: Recovery, ok: bool) -> None:
+def test_recovery_is_ok_only_within_startup_and_response_time_limits(
+    recovery: RecoveryTimes, ok: bool
+) -> None:
     assert recovery.ok == ok
 
 
 def test_merged_report_combines_operations_faults_and_violations() -> None:
-    report = Report(recoveries=[Recovery(1.0, (0.0,), (1.0,), ("n1",))], seconds=10.0)
-    other = Report(violations=["bad"])
-    other.recoveries.append(Recovery(0.5, (0.0, 0.0), (0.5, 2.5), TWO))
-    report.operations.update((kind_of(o.action), outcome_of(o)) for o in (put(b"x", 1), put(b"y", None)))
+    report = NemesisReport(recoveries=[RecoveryTimes(1.0, (0.0,), (1.0,), ("n1",))], seconds=10.0)
+    other = NemesisReport(violations=["bad"])
+    other.recoveries.append(RecoveryTimes(0.5, (0.0, 0.0), (0.5, 2.5), TWO_NODES))
+    report.operations.update(
+        (classify_action(o.action), classify_outcome(o)) for o in (put(b"x", 1), put(b"y", None))
+    )
     other.operations["put", "ok"] += 1
     other.faults["kill"] += 1
     report.add(other)
     document = report.to_json()
     assert document["operations"] == {"put": {"ok": 2, "unknown": 1}}
     assert (document["rounds"], document["total_faults"], document["slowest_recovery_s"]) == (2, 1, 2.5)
-    table = report.table(["slow-disk: strace is not installed"])
+    table = report.format_table(["slow-disk: strace is not installed"])
     assert "bad" in table
     assert "NOT TESTED: slow-disk" in table

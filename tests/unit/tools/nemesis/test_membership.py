@@ -9,21 +9,21 @@ from typing import Any, cast
 import aiohttp
 import pytest
 
-from tests.support.cluster.harness import Cluster, Node, Reply
+from tests.support.cluster.harness import HarnessNode, NodeResponse, ProcessCluster
 from tools.nemesis import membership as module
 from tools.nemesis.final_state import check_members
 from tools.nemesis.hosts import Host
-from tools.nemesis.membership import Membership, voters
+from tools.nemesis.membership import ClusterMembers, fetch_voters
 from tools.nemesis.nemesis import select_nodes
 
-Result = Reply | Exception
+Result = NodeResponse | Exception
 
 
-def reply(status: int, **body: Any) -> Reply:
-    return Reply(status, {}, b"", body)
+def reply(status: int, **body: Any) -> NodeResponse:
+    return NodeResponse(status, {}, b"", body)
 
 
-def listing(*names: str, role: str = "voter", joint: bool = False, committed: bool = True) -> Reply:
+def listing(*names: str, role: str = "voter", joint: bool = False, committed: bool = True) -> NodeResponse:
     """The response for these members. The last one has ``role``."""
     members = [{"id": name, "role": "voter"} for name in names[:-1]] + [{"id": names[-1], "role": role}]
     return reply(200, members=members, joint=joint, committed=committed)
@@ -32,13 +32,13 @@ def listing(*names: str, role: str = "voter", joint: bool = False, committed: bo
 class FakeCluster:
     """Returns or raises ``results`` one after the other, and records the requests."""
 
-    def __init__(self, results: Sequence[Result], nodes: Sequence[Node] = ()) -> None:
+    def __init__(self, results: Sequence[Result], nodes: Sequence[HarnessNode] = ()) -> None:
         self.nodes = list(nodes)
         self.requests: list[tuple[str, str, str]] = []  # method, node, path
         self.bodies: list[Any] = []
         self._results = list(results)
 
-    async def request(self, method: str, node: Node, path: str, **arguments: Any) -> Reply:
+    async def request(self, method: str, node: HarnessNode, path: str, **arguments: Any) -> NodeResponse:
         self.requests.append((method, node.name, path.partition("?")[0]))
         self.bodies.append(arguments.get("json"))
         result = self._results.pop(0)
@@ -47,37 +47,37 @@ class FakeCluster:
         return result
 
     @property
-    def cluster(self) -> Cluster:
-        return cast(Cluster, self)
+    def cluster(self) -> ProcessCluster:
+        return cast(ProcessCluster, self)
 
 
 @pytest.fixture
-def membership(tmp_path: Path) -> Membership:
+def membership(tmp_path: Path) -> ClusterMembers:
     """n1, n2 and n3, on four hosts."""
     hosts = [Host(f"h{number}", 8000 + number, 9000 + number, tmp_path) for number in (1, 2, 3, 4)]
     for host in hosts:
         host.peer_address = f"relay:{host.name}"
-    membership = Membership(tmp_path, hosts, ("--segment-bytes", "4096"))
+    membership = ClusterMembers(tmp_path, hosts, ("--segment-bytes", "4096"))
     membership.create_cluster(3, ("raftkv",))
     return membership
 
 
-def names(nodes: Sequence[Node]) -> list[str]:
+def names(nodes: Sequence[HarnessNode]) -> list[str]:
     return [node.name for node in nodes]
 
 
-def test_initial_nodes_get_cluster_list_and_new_node_gets_join_urls(membership: Membership) -> None:
+def test_initial_nodes_get_cluster_list_and_new_node_gets_join_urls(membership: ClusterMembers) -> None:
     n1, _, _ = membership.members
     assert n1.cluster == "n1=relay:h1,n2=relay:h2,n3=relay:h3"
     assert n1.options == ("--advertise-peer", "relay:h1", "--segment-bytes", "4096")
     n4 = membership.new_node()
     assert (n4.cluster, n4.join) == ("", ",".join(node.url for node in membership.members[:3]))
-    assert membership.host_of(n4).peer_address == "relay:h4"
+    assert membership.get_host(n4).peer_address == "relay:h4"
     with pytest.raises(StopIteration):
         membership.new_node()
 
 
-def test_new_node_reuses_discarded_host_but_gets_fresh_id(membership: Membership) -> None:
+def test_new_node_reuses_discarded_host_but_gets_fresh_id(membership: ClusterMembers) -> None:
     changes: list[list[str]] = []
     membership.on_change = lambda: changes.append(names(membership.members))
     _, n2, _ = membership.members
@@ -86,13 +86,15 @@ def test_new_node_reuses_discarded_host_but_gets_fresh_id(membership: Membership
     membership.discard(n2)
     assert not n2.data_dir.exists()
     n5 = membership.new_node()
-    assert membership.host_of(n5) is membership.host_of(n2)
+    assert membership.get_host(n5) is membership.get_host(n2)
     assert n5.data_dir != n2.data_dir
     assert changes == [["n1", "n2", "n3", "n4"], ["n1", "n3", "n4"], ["n1", "n3", "n4", "n5"]]
     assert names(membership.all_nodes) == ["n1", "n2", "n3", "n4", "n5"]
 
 
-async def test_failed_membership_requests_are_retried_and_counted_by_outcome(membership: Membership) -> None:
+async def test_failed_membership_requests_are_retried_and_counted_by_outcome(
+    membership: ClusterMembers,
+) -> None:
     _, n2, _ = membership.members
     results: list[Result] = [
         reply(503, outcome="not_applied"),
@@ -111,7 +113,7 @@ async def test_failed_membership_requests_are_retried_and_counted_by_outcome(mem
 
 
 @pytest.mark.parametrize("status", [400, 404, 500])
-async def test_membership_change_fails_on_unexpected_status(membership: Membership, status: int) -> None:
+async def test_membership_change_fails_on_unexpected_status(membership: ClusterMembers, status: int) -> None:
     with pytest.raises(AssertionError, match=str(status)):
         await membership.remove(
             FakeCluster([reply(status, outcome="not_applied")]).cluster, membership.members[0]
@@ -119,7 +121,7 @@ async def test_membership_change_fails_on_unexpected_status(membership: Membersh
 
 
 async def test_membership_change_stops_retrying_at_deadline(
-    membership: Membership, monkeypatch: pytest.MonkeyPatch
+    membership: ClusterMembers, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(module, "CHANGE_DEADLINE_S", 0.0)
     rejections: list[Result] = [reply(503, outcome="not_applied")] * 1_000
@@ -127,7 +129,7 @@ async def test_membership_change_stops_retrying_at_deadline(
         await membership.remove(FakeCluster(rejections).cluster, membership.members[0])
 
 
-async def test_member_replacement_waits_until_new_node_is_committed_voter(membership: Membership) -> None:
+async def test_member_replacement_waits_until_new_node_is_committed_voter(membership: ClusterMembers) -> None:
     dead = membership.members[0]
     n4 = membership.new_node()
     listings: list[Result] = [
@@ -155,12 +157,12 @@ async def test_member_replacement_waits_until_new_node_is_committed_voter(member
     ids=["voters", "learner", "joint", "not committed", "rejected", "no response"],
 )
 async def test_voters_returns_none_unless_membership_is_committed_and_stable(
-    membership: Membership, result: Result, expected: list[str] | None
+    membership: ClusterMembers, result: Result, expected: list[str] | None
 ) -> None:
-    assert await voters(FakeCluster([result]).cluster, membership.members[0]) == expected
+    assert await fetch_voters(FakeCluster([result]).cluster, membership.members[0]) == expected
 
 
-async def test_check_members_reports_node_with_different_member_list(membership: Membership) -> None:
+async def test_check_members_reports_node_with_different_member_list(membership: ClusterMembers) -> None:
     right = listing("n1", "n2", "n3")
     wrong = listing("n1", "n2", "n4")
     assert await check_members(FakeCluster([right] * 3, membership.members).cluster) == []
@@ -179,6 +181,6 @@ async def test_check_members_reports_node_with_different_member_list(membership:
     ],
 )
 def test_select_nodes_maps_ranks_to_distinct_nodes(
-    membership: Membership, ranks: tuple[int, ...], count: int | None, expected: list[str]
+    membership: ClusterMembers, ranks: tuple[int, ...], count: int | None, expected: list[str]
 ) -> None:
     assert names(select_nodes(membership.members, ranks, count)) == expected

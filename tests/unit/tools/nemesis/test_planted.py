@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from raftkv.server.driver import Driver
-from tools.nemesis.planted import NAMES, planted
+from tools.nemesis.planted import NAMES, plant_bug
 
 # Bugs that replace Driver.read_barrier.
 BARRIER_BUGS = ("reads-without-readindex", "reads-without-vote", "lease-reads-without-lease")
@@ -14,6 +14,6 @@ BARRIER_BUGS = ("reads-without-readindex", "reads-without-vote", "lease-reads-wi
 @pytest.mark.parametrize("name", NAMES)
 def test_read_barrier_is_patched_only_by_read_bugs_and_restored_afterwards(name: str) -> None:
     before = Driver.__dict__["read_barrier"]
-    with planted(name):
+    with plant_bug(name):
         assert (Driver.__dict__["read_barrier"] is not before) == (name in BARRIER_BUGS)
     assert Driver.__dict__["read_barrier"] is before

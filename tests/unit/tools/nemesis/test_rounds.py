@@ -8,12 +8,12 @@ from pathlib import Path
 import pytest
 
 from tools.nemesis import __main__ as nemesis
-from tools.nemesis.report import Report
-from tools.nemesis.workloads import REQUIRED, REQUIRED_OF_ONE_GROUP
+from tools.nemesis.report import NemesisReport
+from tools.nemesis.workloads import REQUIRED_COVERAGE, SINGLE_GROUP_COVERAGE
 
-COMPLETE = Report(workloads=Counter(REQUIRED + REQUIRED_OF_ONE_GROUP), seconds=30)
-INCOMPLETE = Report(workloads=COMPLETE.workloads - Counter(["fenced writes rejected"]), seconds=30)
-FAILED = Report(workloads=INCOMPLETE.workloads, seconds=30, violations=["a write is lost"])
+COMPLETE = NemesisReport(workloads=Counter(REQUIRED_COVERAGE + SINGLE_GROUP_COVERAGE), seconds=30)
+INCOMPLETE = NemesisReport(workloads=COMPLETE.workloads - Counter(["fenced writes rejected"]), seconds=30)
+FAILED = NemesisReport(workloads=INCOMPLETE.workloads, seconds=30, violations=["a write is lost"])
 
 
 @pytest.mark.parametrize(
@@ -27,10 +27,10 @@ FAILED = Report(workloads=INCOMPLETE.workloads, seconds=30, violations=["a write
     ],
 )
 def test_extra_rounds_run_only_while_coverage_is_missing_and_nothing_failed(
-    rounds: list[Report], exit_code: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    rounds: list[NemesisReport], exit_code: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     remaining = iter(rounds)
-    monkeypatch.setattr(nemesis, "run_one", lambda *_: next(remaining))
-    machine = nemesis.Machine(frozenset(), namespaces=False, not_tested=[])
-    assert nemesis.run_all(nemesis.parse_arguments(["--minutes", "1"]), tmp_path, machine) == exit_code
+    monkeypatch.setattr(nemesis, "run_and_report_round", lambda *_: next(remaining))
+    machine = nemesis.MachineCapabilities(frozenset(), namespaces=False, not_tested=[])
+    assert nemesis.run_all_rounds(nemesis.parse_arguments(["--minutes", "1"]), tmp_path, machine) == exit_code
     assert list(remaining) == []

@@ -11,11 +11,11 @@ from typing import Any
 import pytest
 
 from raftkv.verify.history import RecordedOutcome
-from tests.support.tools.nemesis_histories import change_log, request, revision_times
+from tests.support.tools.nemesis_histories import make_change_log, make_request, make_revision_times
 from tools.nemesis import read_levels, watchers, workloads
-from tools.nemesis.request_log import Request
+from tools.nemesis.request_log import LoggedRequest
 
-LOG = change_log(
+LOG = make_change_log(
     (1, "a", "1"),
     (2, "w/a", "1"),
     (2, "w/b", "1"),
@@ -26,24 +26,24 @@ LOG = change_log(
     (7, "w/last", ""),
     (8, "w/the-end", ""),
 )
-EMPTY = revision_times()
+EMPTY = make_revision_times()
 
 
-def events_of(streams: Sequence[Sequence[Any]]) -> list[Request]:
+def watch_requests(streams: Sequence[Sequence[Any]]) -> list[LoggedRequest]:
     """Return the requests of a watcher of ``w/``.
 
     An event is (id, index in the change log) or ("progress", id, revision).
     """
     requests = []
     for number, events in enumerate(streams, 1):
-        requests.append(request("open", 0, 0, client="watcher.workloads", params={"stream": number}))
+        requests.append(make_request("open", 0, 0, client="watcher.workloads", params={"stream": number}))
         for event in events:
             if event[0] == "progress":
                 response = {"event": "progress", "id": event[1], "revision": event[2]}
             else:
                 response = change_event(*event)
             requests.append(
-                request(
+                make_request(
                     "event", 0, 0, client="watcher.workloads", params={"stream": number}, response=response
                 )
             )
@@ -52,7 +52,7 @@ def events_of(streams: Sequence[Sequence[Any]]) -> list[Request]:
 
 def change_event(event_id: str, index: int) -> dict[str, Any]:
     change = LOG.changes[index]
-    old = LOG.at(change.key, change.revision - 1)
+    old = LOG.get_at_revision(change.key, change.revision - 1)
     fields = asdict(change)
     if change.value is None:
         fields = {"revision": change.revision, "key": change.key}
@@ -61,48 +61,51 @@ def change_event(event_id: str, index: int) -> dict[str, Any]:
 
 
 BEGIN = ("progress", "0", 0)
-TWO = [("2.1", 1), ("2.2", 2), ("2", 3)]
+REVISION_2 = [("2.1", 1), ("2.2", 2), ("2", 3)]
 REST = [("4", 4), ("5", 5), ("6", 6)]
 
 
 @pytest.mark.parametrize(
     "streams",
     [
-        [[BEGIN, *TWO, *REST]],
-        [[BEGIN, *TWO, ("progress", "3", 3), *REST]],
-        [[BEGIN, *TWO[:2]], [("progress", "2.2", 1), *TWO[2:], *REST]],
-        [[BEGIN, *TWO], [("progress", "2", 2)], [], [("progress", "2", 2), *REST]],
-        [[], [BEGIN], [BEGIN, *TWO, ("progress", "3", 3)], [("progress", "3", 3), *REST]],
+        [[BEGIN, *REVISION_2, *REST]],
+        [[BEGIN, *REVISION_2, ("progress", "3", 3), *REST]],
+        [[BEGIN, *REVISION_2[:2]], [("progress", "2.2", 1), *REVISION_2[2:], *REST]],
+        [[BEGIN, *REVISION_2], [("progress", "2", 2)], [], [("progress", "2", 2), *REST]],
+        [[], [BEGIN], [BEGIN, *REVISION_2, ("progress", "3", 3)], [("progress", "3", 3), *REST]],
     ],
     ids=["one stream", "progress", "resumed within a revision", "resumed twice", "empty stream"],
 )
 def test_watch_checker_accepts_complete_ordered_events_across_resumes(
     streams: Sequence[Sequence[Any]],
 ) -> None:
-    assert watchers.check(events_of(streams), LOG, EMPTY) == []
+    assert watchers.check(watch_requests(streams), LOG, EMPTY) == []
 
 
 @pytest.mark.parametrize(
     ("streams", "message"),
     [
-        ([[BEGIN, *TWO[:1], *TWO[2:], *REST]], "expected"),  # lost
-        ([[BEGIN, *TWO, *TWO[2:], *REST]], "expected"),  # duplicated
-        ([[BEGIN, TWO[1], TWO[0], TWO[2], *REST]], "expected"),  # out of order
-        ([[BEGIN, *TWO], [("progress", "2", 2), TWO[2], *REST]], "expected"),  # duplicated after resuming
-        ([[BEGIN, *TWO], [("progress", "4", 4), *REST[1:]]], "resumed after 2"),
-        ([[BEGIN, *TWO], REST], "resumed after 2"),
-        ([[BEGIN, *TWO, *REST[:2]]], "the last event was 5"),
+        ([[BEGIN, *REVISION_2[:1], *REVISION_2[2:], *REST]], "expected"),  # lost
+        ([[BEGIN, *REVISION_2, *REVISION_2[2:], *REST]], "expected"),  # duplicated
+        ([[BEGIN, REVISION_2[1], REVISION_2[0], REVISION_2[2], *REST]], "expected"),  # out of order
+        (
+            [[BEGIN, *REVISION_2], [("progress", "2", 2), REVISION_2[2], *REST]],
+            "expected",
+        ),  # duplicated after resuming
+        ([[BEGIN, *REVISION_2], [("progress", "4", 4), *REST[1:]]], "resumed after 2"),
+        ([[BEGIN, *REVISION_2], REST], "resumed after 2"),
+        ([[BEGIN, *REVISION_2, *REST[:2]]], "the last event was 5"),
         ([[]], "the last event was 0"),
-        ([[BEGIN, *TWO, ("progress", "4", 4), *REST]], "wasn't sent"),
-        ([[BEGIN, *TWO, *REST[:2], ("progress", "3", 3), *REST[2:]]], "progress 3 follows 5"),
+        ([[BEGIN, *REVISION_2, ("progress", "4", 4), *REST]], "wasn't sent"),
+        ([[BEGIN, *REVISION_2, *REST[:2], ("progress", "3", 3), *REST[2:]]], "progress 3 follows 5"),
         ([[BEGIN, ("2.1", 1), ("2.2", 2), ("2.3", 3), *REST]], "has the id 2.3"),
-        ([[BEGIN, ("2", 1), *TWO[1:], *REST]], "has the id 2, not 2.1"),
+        ([[BEGIN, ("2", 1), *REVISION_2[1:], *REST]], "has the id 2, not 2.1"),
     ],
 )
 def test_watch_checker_reports_lost_duplicated_or_misordered_events(
     streams: Sequence[Sequence[Any]], message: str
 ) -> None:
-    (violation,) = watchers.check(events_of(streams), LOG, EMPTY)
+    (violation,) = watchers.check(watch_requests(streams), LOG, EMPTY)
     assert message in violation
 
 
@@ -119,7 +122,7 @@ def test_watch_checker_reports_lost_duplicated_or_misordered_events(
 def test_watch_checker_reports_event_that_differs_from_change_log(
     change: dict[str, Any], message: str
 ) -> None:
-    requests = events_of([[BEGIN, *TWO, *REST]])
+    requests = watch_requests([[BEGIN, *REVISION_2, *REST]])
     requests[-2].response.update(change)
     (violation,) = watchers.check(requests, LOG, EMPTY)
     assert message in violation
@@ -128,7 +131,8 @@ def test_watch_checker_reports_event_that_differs_from_change_log(
 def test_cross_node_resume_count_ignores_new_and_same_node_watches() -> None:
     nodes = [("n1", None), ("n2", None), ("n2", "5"), ("n3", "5"), ("n3", "6")]
     requests = [
-        request("open", 0, 0, params={"stream": 1, "node": node, "after": after}) for node, after in nodes
+        make_request("open", 0, 0, params={"stream": 1, "node": node, "after": after})
+        for node, after in nodes
     ]
     assert watchers.count(requests)["watches resumed on another node"] == 1
 
@@ -136,14 +140,14 @@ def test_cross_node_resume_count_ignores_new_and_same_node_watches() -> None:
 # -- levels ------------------------------------------------------------------------------------------------
 
 
-def read(kind: str, call: float, revision: int, connection: str = "x", **params: Any) -> Request:
+def read(kind: str, call: float, revision: int, connection: str = "x", **params: Any) -> LoggedRequest:
     params = {"linearizable": kind == "lease", "connection": connection, **params}
-    return request(kind, call, call + 0.1, params=params, response={"revision": revision})
+    return make_request(kind, call, call + 0.1, params=params, response={"revision": revision})
 
 
 SEEN = [
-    request("total", 0.0, 0.5, response={"revision": 5}),
-    request("total", 0.6, 1.0, response={"revision": 9}),
+    make_request("total", 0.0, 0.5, response={"revision": 5}),
+    make_request("total", 0.6, 1.0, response={"revision": 9}),
 ]
 
 
@@ -156,7 +160,7 @@ SEEN = [
         [read("session", 1.1, 7, min_revision=7), read("session", 1.2, 9, linearizable=True, min_revision=7)],
         [read("write", 1.1, 10), read("stale", 1.3, 10)],
         [
-            Request(
+            LoggedRequest(
                 "c",
                 "lease",
                 1.1,
@@ -169,8 +173,8 @@ SEEN = [
     ],
     ids=["lease", "bounded", "stale", "session", "own write", "failed"],
 )
-def test_read_checker_accepts_reads_that_meet_their_consistency_level(requests: list[Request]) -> None:
-    assert read_levels.check(requests, change_log(), revision_times(*SEEN)) == []
+def test_read_checker_accepts_reads_that_meet_their_consistency_level(requests: list[LoggedRequest]) -> None:
+    assert read_levels.check(requests, make_change_log(), make_revision_times(*SEEN)) == []
 
 
 @pytest.mark.parametrize(
@@ -185,9 +189,9 @@ def test_read_checker_accepts_reads_that_meet_their_consistency_level(requests: 
     ],
 )
 def test_read_checker_reports_reads_too_stale_for_their_consistency_level(
-    requests: list[Request], message: str
+    requests: list[LoggedRequest], message: str
 ) -> None:
-    (violation,) = read_levels.check(requests, change_log(), revision_times(*SEEN))
+    (violation,) = read_levels.check(requests, make_change_log(), make_revision_times(*SEEN))
     assert message in violation
 
 
@@ -205,10 +209,10 @@ def test_random_read_levels_include_lease_bounded_and_session_reads() -> None:
 
 
 def test_missing_coverage_reports_required_cases_that_never_occurred() -> None:
-    counts = Counter(dict.fromkeys(workloads.REQUIRED, 1))
+    counts = Counter(dict.fromkeys(workloads.REQUIRED_COVERAGE, 1))
     assert workloads.missing_coverage(counts, is_sharded=True) == []
-    assert len(workloads.missing_coverage(counts, is_sharded=False)) == len(workloads.REQUIRED_OF_ONE_GROUP)
+    assert len(workloads.missing_coverage(counts, is_sharded=False)) == len(workloads.SINGLE_GROUP_COVERAGE)
     counts["locks acquired"] = 0
     (violation,) = workloads.missing_coverage(counts, is_sharded=True)
     assert "locks acquired" in violation
-    assert workloads.count([]).keys() >= {*workloads.REQUIRED, *workloads.REQUIRED_OF_ONE_GROUP}
+    assert workloads.count([]).keys() >= {*workloads.REQUIRED_COVERAGE, *workloads.SINGLE_GROUP_COVERAGE}

@@ -30,10 +30,10 @@ from raftkv.consensus.types import (
 )
 from raftkv.transport.wire.codec import decode_envelopes, encode_envelopes
 from raftkv.transport.wire.frames import WireError
-from tests.support.transport.wire.strategies import envelopes, packable
+from tests.support.transport.wire.strategies import envelopes, msgpack_values
 
 HEAD = "92 01 91 94 a26e31 a26e32 07"  # a frame with one envelope, up to its message
-RUN = {"directory": "d", "number": 1, "id": "a"}
+INCARNATION = {"directory": "d", "number": 1, "id": "a"}
 
 
 def entry(index: int, data: bytes = b"data") -> Entry:
@@ -104,7 +104,7 @@ def envelope(message: Any) -> m.Envelope:
     return m.Envelope(NodeId("n1"), NodeId("n2"), Term(7), message)
 
 
-def frame_of(message: Any) -> bytes:
+def pack_frame(message: Any) -> bytes:
     packed: bytes = msgpack.packb([1, [["n1", "n2", 7, message]]])
     return packed
 
@@ -136,11 +136,11 @@ def test_envelopes_are_unchanged_by_encoding_and_decoding(sent: list[m.Envelope]
         (PromoteLearner(NodeId("n4")), [1, "n4"]),
         (RemoveMember(NodeId("n4")), [2, "n4"]),
         (UpdateAddress(NodeId("n4"), "h:1"), [3, "n4", "h:1"]),
-        (RegisterIncarnation(NodeId("n4"), "h:1", Incarnation("d", 1, "a")), [4, "n4", "h:1", RUN]),
+        (RegisterIncarnation(NodeId("n4"), "h:1", Incarnation("d", 1, "a")), [4, "n4", "h:1", INCARNATION]),
     ],
 )
 def test_membership_change_encodes_to_golden_frame(change: MembershipChange, sent: list[Any]) -> None:
-    assert encode_envelopes([envelope(m.ChangeMembers(5, change, False))]) == frame_of([15, 5, sent, False])
+    assert encode_envelopes([envelope(m.ChangeMembers(5, change, False))]) == pack_frame([15, 5, sent, False])
 
 
 @given(st.binary(max_size=200))
@@ -173,7 +173,7 @@ def test_mutated_frame_raises_wire_error_or_decodes_to_valid_envelopes(
     assert decode_envelopes(encode_envelopes(received)) == received
 
 
-@given(packable)
+@given(msgpack_values)
 def test_random_structure_raises_wire_error_or_decodes_to_valid_envelopes(value: Any) -> None:
     for shape in (
         value,
@@ -240,7 +240,7 @@ def test_malformed_envelope_error_includes_field_path(item: Any, where: str) -> 
         ([15, 1, [2, ""], False], "[2][1]"),
         ([15, 1, [0, "n4", "a:1", False, ""], False], "[2][4]"),
         ([15, 1, [2, "n4", "a:1"], False], "[2]"),
-        ([15, 1, [4, "n4", "a:1", {**RUN, "number": -1}], False], "[2][3].number"),
+        ([15, 1, [4, "n4", "a:1", {**INCARNATION, "number": -1}], False], "[2][3].number"),
         ([16, 1, 4, 0, ""], "[2]"),
         ([16, 1, 0, 0, b""], "[4]"),
         ([11, b"batch"], "[1]"),
@@ -249,7 +249,7 @@ def test_malformed_envelope_error_includes_field_path(item: Any, where: str) -> 
 )
 def test_malformed_message_error_includes_field_path(message: list[Any], where: str) -> None:
     with pytest.raises(WireError) as caught:
-        decode_envelopes(frame_of(message))
+        decode_envelopes(pack_frame(message))
     assert str(caught.value).endswith(f"at `$[1][0][3]{where}`")
 
 
@@ -263,13 +263,13 @@ def test_malformed_message_error_includes_field_path(message: list[Any], where: 
         ([4, 5, 1, [[6, 3, 1, 0, b""], [7, 2, 1, 0, b""]], 5], "entry 7 of term 2 follows one of term 3"),
         ([4, 5, 1, [[6, 8, 1, 0, b""]], 5], "entry of term 8 in a message of term 7"),
         ([22, True, 0, 0, 5, 1, [[7, 1, 1, 0, b""]]], "entry 7 instead of 6"),
-        ([15, 1, [4, "n4", "a:1", {**RUN, "directory": "a b"}], False], "invalid id 'a b'"),
-        ([15, 1, [4, "n4", "a:1", {**RUN, "id": ""}], False], "invalid id ''"),
+        ([15, 1, [4, "n4", "a:1", {**INCARNATION, "directory": "a b"}], False], "invalid id 'a b'"),
+        ([15, 1, [4, "n4", "a:1", {**INCARNATION, "id": ""}], False], "invalid id ''"),
     ],
 )
 def test_message_with_invalid_entries_or_ids_is_rejected(message: list[Any], says: str) -> None:
     with pytest.raises(WireError, match=says):
-        decode_envelopes(frame_of(message))
+        decode_envelopes(pack_frame(message))
 
 
 def test_encoding_install_snapshot_raises_wire_error() -> None:

@@ -14,11 +14,11 @@ from raftkv.transport.wire import codec
 from raftkv.transport.wire.codec import decode_frame, encode_envelopes, join_envelopes
 from raftkv.transport.wire.control_frames import decode_hello, encode_status
 from raftkv.transport.wire.frames import WireError
-from tests.support.transport.nodes import envelope
+from tests.support.transport.nodes import make_envelope
 
 ENVELOPE = b"\x94\xa2n1\xa2n2\x07"  # up to its message
-MOST = b"\xdd\x00\x01\x00\x00"  # begins an array of MAX_ARRAY_ITEMS
-ENDLESS = b"\xdd\xff\xff\xff\xff"
+MAX_ARRAY_HEADER = b"\xdd\x00\x01\x00\x00"  # begins an array of MAX_ARRAY_ITEMS
+HUGE_ARRAY_HEADER = b"\xdd\xff\xff\xff\xff"
 
 
 def peak_bytes(frame: bytes) -> int:
@@ -59,12 +59,12 @@ def test_status_with_non_json_msgpack_value_is_rejected(value: Any) -> None:
 
 
 def test_oversized_frame_fails_to_encode_and_decode(monkeypatch: pytest.MonkeyPatch) -> None:
-    frame = encode_envelopes([envelope("n1", "n2", message=Propose((b"x" * 100,)))])
+    frame = encode_envelopes([make_envelope("n1", "n2", message=Propose((b"x" * 100,)))])
     monkeypatch.setattr(codec, "MAX_FRAME_BYTES", 100)
     with pytest.raises(WireError, match="exceeds the limit of 100"):
         decode_frame(frame)
     with pytest.raises(WireError, match="exceeds the limit of 100"):
-        encode_envelopes([envelope("n1", "n2")] * 10)
+        encode_envelopes([make_envelope("n1", "n2")] * 10)
 
 
 def test_joining_too_many_envelopes_raises_wire_error() -> None:
@@ -84,38 +84,50 @@ def test_deeply_nested_status_or_hello_is_rejected() -> None:
         decode_hello(b"\x92\x00\x81\xa1a" + b"\x91" * 60_000)
 
 
-CLAIMS = {
-    "envelopes": b"\x92\x01" + ENDLESS,
-    "batches": b"\x92\x01" + MOST + ENVELOPE + b"\x92\x0b" + ENDLESS,
-    "a batch": b"\x92\x01" + MOST + ENVELOPE + b"\x92\x0b" + MOST + b"\xc6\x7f\xff\xff\xff",
-    "arrays in a status": b"\x92\x02\x81\xa1a" + ENDLESS * 500,
+FORGED_LENGTH_FRAMES = {
+    "envelopes": b"\x92\x01" + HUGE_ARRAY_HEADER,
+    "batches": b"\x92\x01" + MAX_ARRAY_HEADER + ENVELOPE + b"\x92\x0b" + HUGE_ARRAY_HEADER,
+    "a batch": b"\x92\x01"
+    + MAX_ARRAY_HEADER
+    + ENVELOPE
+    + b"\x92\x0b"
+    + MAX_ARRAY_HEADER
+    + b"\xc6\x7f\xff\xff\xff",
+    "arrays in a status": b"\x92\x02\x81\xa1a" + HUGE_ARRAY_HEADER * 500,
     "maps in a status": b"\x92\x02" + b"\xdf\xff\xff\xff\xff\xa1a" * 500,
-    "runs of a hello": b"\x92\x00\x81\xa4runs" + ENDLESS,
-    "an unknown key": b"\x92\x00\x81\xa1a" + ENDLESS * 500,
+    "runs of a hello": b"\x92\x00\x81\xa4runs" + HUGE_ARRAY_HEADER,
+    "an unknown key": b"\x92\x00\x81\xa1a" + HUGE_ARRAY_HEADER * 500,
 }
 
 
-@pytest.mark.parametrize("name", CLAIMS)
+@pytest.mark.parametrize("name", FORGED_LENGTH_FRAMES)
 def test_forged_length_headers_do_not_cause_large_allocations(name: str) -> None:
-    assert peak_bytes(CLAIMS[name]) < 2 << 20
+    assert peak_bytes(FORGED_LENGTH_FRAMES[name]) < 2 << 20
 
 
 # Values that are small on the wire but large in memory: (frame prefix, repeated part).
-SMALL_THINGS = {
-    "short batches": (b"\x92\x01\x94", ENVELOPE + b"\x92\x0b" + MOST + b"\xc4\x02ab" * MAX_ARRAY_ITEMS),
+AMPLIFYING_FRAMES = {
+    "short batches": (
+        b"\x92\x01\x94",
+        ENVELOPE + b"\x92\x0b" + MAX_ARRAY_HEADER + b"\xc4\x02ab" * MAX_ARRAY_ITEMS,
+    ),
     "empty entries": (
         b"\x92\x01\x94",
-        ENVELOPE + b"\x95\x04\x00\x00" + MOST + b"\x95\x01\x01\x00\x00\xc4\x00" * MAX_ARRAY_ITEMS + b"\x00",
+        ENVELOPE
+        + b"\x95\x04\x00\x00"
+        + MAX_ARRAY_HEADER
+        + b"\x95\x01\x01\x00\x00\xc4\x00" * MAX_ARRAY_ITEMS
+        + b"\x00",
     ),
-    "empty arrays": (b"\x92\x02\x81\xa1a\x94", MOST + b"\x90" * MAX_ARRAY_ITEMS),
-    "empty maps": (b"\x92\x02\x81\xa1a\x94", MOST + b"\x80" * MAX_ARRAY_ITEMS),
+    "empty arrays": (b"\x92\x02\x81\xa1a\x94", MAX_ARRAY_HEADER + b"\x90" * MAX_ARRAY_ITEMS),
+    "empty maps": (b"\x92\x02\x81\xa1a\x94", MAX_ARRAY_HEADER + b"\x80" * MAX_ARRAY_ITEMS),
 }
 
 
 @pytest.mark.deep
-@pytest.mark.parametrize("name", SMALL_THINGS)
+@pytest.mark.parametrize("name", AMPLIFYING_FRAMES)
 def test_decoding_memory_stays_below_24_times_frame_size(name: str) -> None:
     """Decoded without a type, empty arrays would take 64 times the frame."""
-    start, part = SMALL_THINGS[name]
+    start, part = AMPLIFYING_FRAMES[name]
     frame = start + part * 4
     assert peak_bytes(frame) < 24 * len(frame)

@@ -1,0 +1,24 @@
+"""Helpers for proposing expensive commands to a cluster of replicas."""
+
+from __future__ import annotations
+
+from raftkv.state_machine.commands.features import FEATURE_LEVEL
+from tests.support.replica.harness import ReplicaCluster, ReplicaServer
+from tests.support.state_machine.encoded import encode_batch_command, encode_increment, encode_level
+
+INCREMENTS = 200  # 5,600 steps, so two such commands exceed the work budget of one entry
+
+
+def make_upgraded_cluster(size: int = 3) -> ReplicaCluster:
+    cluster = ReplicaCluster(size)
+    propose(cluster.elect(), "level", encode_level(FEATURE_LEVEL))
+    cluster.settle()
+    return cluster
+
+
+def propose(server: ReplicaServer, ticket: object, command: bytes, timeout_ms: float = 5_000) -> None:
+    server.replica.writes.propose(command, ticket, server.cluster.now_ms + timeout_ms)
+
+
+def encode_expensive_command() -> bytes:
+    return encode_batch_command([encode_increment(b"n", 1)] * INCREMENTS)

@@ -1,0 +1,63 @@
+"""Tests for automatic restore at startup, which runs ``raftkv restore`` as a child process."""
+
+from __future__ import annotations
+
+import re
+import shutil
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from raftkv import Node
+from raftkv.errors import FatalNodeError
+from tests.support.backup.files import encode_backup, make_sample_machine
+from tests.support.cluster.disks import FILLER_FILE, fill_filesystem, small_filesystem
+from tests.support.logs import capture_logs
+from tests.support.server.embedded import make_configs
+from tests.support.waiting import until
+
+
+async def test_startup_fails_while_backup_is_missing_and_restores_once_present(tmp_path: Path) -> None:
+    file = tmp_path / "monday.snap"
+    (config,) = make_configs(tmp_path, 1, restore_from=str(file), restore_bump_revision=100)
+    with pytest.raises(FatalNodeError, match=r"can't be restored.*monday\.snap") as failed:
+        async with Node(config) as node:
+            await node.wait()
+    assert failed.value.exit_code == 66
+    file.write_bytes(encode_backup(make_sample_machine(3)))
+    async with Node(config) as node:
+        await until(lambda: node.leader)
+        assert node.status()["revision"] == 103
+
+
+async def test_restore_on_full_disk_exits_73_and_succeeds_after_space_is_freed(tmp_path: Path) -> None:
+    file = tmp_path / "monday.snap"
+    file.write_bytes(encode_backup(make_sample_machine(3)))
+    (config,) = make_configs(tmp_path, 1, restore_from=str(file))
+    with small_filesystem(config.data_dir, "8m"):
+        fill_filesystem(config.data_dir)
+        with pytest.raises(FatalNodeError, match="free some space") as failed:
+            async with Node(config) as node:
+                await node.wait()
+        assert failed.value.exit_code == 73
+        (config.data_dir / FILLER_FILE).unlink()
+        async with Node(config) as node:
+            await until(lambda: node.leader)
+
+
+async def test_repeated_restore_after_data_loss_requires_new_restore_name(
+    tmp_path: Path,
+) -> None:
+    (file := tmp_path / "monday.snap").write_bytes(encode_backup(make_sample_machine(3)))
+    (config,) = make_configs(tmp_path, 1, restore_from=str(file))
+    with capture_logs() as lines:
+        async with Node(config) as node:
+            await until(lambda: node.leader)
+    assert re.search(r"32 bits.*--restore-bump-revision", str(lines))
+    shutil.rmtree(config.data_dir)
+    with pytest.raises(FatalNodeError, match=r"restored it before.*newer backup.*RAFTKV_RESTORE_NAME"):
+        async with Node(config) as node:
+            await node.wait()
+    async with Node(replace(config, restore_name="again")) as node:
+        await until(lambda: node.leader)

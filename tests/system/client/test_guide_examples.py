@@ -1,0 +1,76 @@
+"""Tests that run the examples in docs/guide/clients.md, queues.md and coordination.md."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import re
+import shlex
+import sys
+from asyncio.subprocess import PIPE
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from raftkv import Client
+from raftkv.testing import LocalCluster
+from tests.support import pages
+from tests.support.waiting import DEADLINE_S
+
+DOCUMENT = Path(__file__).parents[3] / "docs" / "guide" / "clients.md"
+ENDPOINTS = "http://127.0.0.1:8001,http://127.0.0.1:8002"
+
+
+def test_clients_guide_examples_run_without_error(
+    raftkv_cluster: LocalCluster, raftkv_client: Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    namespace: dict[str, Any] = {}
+    text = DOCUMENT.read_text().replace(ENDPOINTS, raftkv_cluster.endpoints)
+    blocks = re.findall(r"```python\n(.*?)```", text, re.DOTALL)
+    assert len(blocks) == 14
+    for number, block in enumerate(blocks, 1):
+        exec(compile(block, f"docs/guide/clients.md, example {number}", "exec"), namespace)
+    namespace["test_my_program_survives_the_leader"](raftkv_cluster, raftkv_client)
+
+
+def run_examples(page: str, client: Client) -> None:
+    for example in pages.find_code_blocks(pages.read_doc_page(page), "python"):
+        exec(example, {"client": client})
+
+
+def test_queues_guide_examples_run_without_error(raftkv_client: Client) -> None:
+    run_examples("docs/guide/queues.md", raftkv_client)
+    assert raftkv_client.get("sent").text == "1"
+
+
+def test_coordination_guide_examples_run_without_error(
+    raftkv_client: Client, capsys: pytest.CaptureFixture[str]
+) -> None:
+    run_examples("docs/guide/coordination.md", raftkv_client)
+    assert "passed round 3" in capsys.readouterr().out
+
+
+async def test_first_worker_example_prints_documented_output(raftkv_endpoints: str) -> None:
+    queues = pages.extract_section(pages.read_doc_page("docs/guide/queues.md"), "A first worker")
+    program, commands, printed = (
+        pages.find_code_blocks(queues, language)[0] for language in ("py", "sh", "text")
+    )
+    environment = {**os.environ, "RAFTKV_ENDPOINTS": raftkv_endpoints}
+    start = partial(asyncio.create_subprocess_exec, sys.executable, env=environment, stdout=PIPE)
+    worker = await start("-u", "-c", program)
+    assert worker.stdout is not None
+    try:
+        async with asyncio.timeout(DEADLINE_S):
+            for command in commands.splitlines():
+                assert await (await start("-m", *shlex.split(command))).wait() == 0
+            for line in printed.splitlines(keepends=True):
+                assert (await worker.stdout.readline()).decode() == line
+            worker.terminate()
+            assert await worker.wait() == 0
+    finally:
+        if worker.returncode is None:
+            worker.kill()
+            await worker.wait()

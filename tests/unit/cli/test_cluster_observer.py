@@ -1,0 +1,204 @@
+"""Tests for the events and views that ``raftkv status --watch`` derives from successive status reports."""
+
+from __future__ import annotations
+
+import io
+from typing import Any
+
+import pytest
+from rich.console import Console
+
+from raftkv.cli.admin.cluster_observer import ClusterObserver, ObservedNode, compute_apply_lag, find_leader
+from raftkv.cli.admin.status_table import format_plain_table, render_live_view, render_quorum_summary
+from tests.support.cli.reports import NODES, make_status_report
+
+
+class ObserverHarness:
+    """A ``ClusterObserver`` with a manual clock; ``events`` lists the text of its events."""
+
+    def __init__(self) -> None:
+        self.now_s = 100.0
+        self.observer = ClusterObserver(NODES, self.now_s)
+
+    def see(self, node: str, role: str, term: int, leader: str | None = None, **more: Any) -> None:
+        self.observer.record_status(node, make_status_report(node, role, term, leader, **more), self.now_s)
+
+    def lose(self, node: str) -> None:
+        self.observer.record_unreachable(node, "connection refused", self.now_s)
+
+    @property
+    def events(self) -> list[str]:
+        return [event.text for event in self.observer.events]
+
+
+@pytest.fixture
+def steady() -> ObserverHarness:
+    scene = ObserverHarness()
+    scene.see("n1", "leader", 3, "n1")
+    scene.see("n2", "follower", 3, "n1")
+    scene.see("n3", "follower", 3, "n1")
+    return scene
+
+
+def test_first_poll_emits_single_event_naming_leader(steady: ObserverHarness) -> None:
+    assert steady.events == ["n1 is the leader, term 3"]
+
+
+def test_commit_progress_alone_emits_no_event(steady: ObserverHarness) -> None:
+    for role, node in (("leader", "n1"), ("follower", "n2"), ("follower", "n3")):
+        steady.see(node, role, 3, "n1", commit=500)
+    assert len(steady.events) == 1
+
+
+def test_unreachable_event_omits_leader_label_after_step_down(steady: ObserverHarness) -> None:
+    steady.see("n1", "follower", 3)
+    steady.lose("n1")
+    assert steady.events[-1] == "n1 doesn't respond: connection refused"
+
+
+def test_failover_emits_outage_election_new_leader_and_recovery_events(steady: ObserverHarness) -> None:
+    steady.now_s += 0.25
+    steady.lose("n1")
+    steady.see("n2", "candidate", 4)
+    steady.now_s += 0.25
+    steady.lose("n1")
+    steady.see("n2", "leader", 4, "n2")
+    steady.now_s += 9.5
+    steady.see("n1", "follower", 4, "n2")
+    assert steady.events[1:] == [
+        "n1, the leader, doesn't respond: connection refused",
+        "no leader responds",
+        "n2 started an election, term 4",
+        "n2 is the leader, term 4 (n1 was last seen as leader 0.5 s ago)",
+        "n1 is back after 9.8 s",
+    ]
+
+
+def test_leader_with_stale_term_is_shown_as_old_leader(steady: ObserverHarness) -> None:
+    steady.see("n2", "leader", 4, "n2")
+    steady.see("n1", "leader", 3, "n1")
+    leader = find_leader(steady.observer.nodes)
+    assert leader is not None
+    assert leader.node_id == "n2"
+    assert "old leader" in format_plain_table(steady.observer.nodes, steady.now_s)
+    assert steady.events[1:] == ["n2 is the leader, term 4 (n1 was last seen as leader 0.0 s ago)"]
+
+
+def test_no_leader_is_found_once_candidate_has_higher_term(steady: ObserverHarness) -> None:
+    steady.see("n2", "candidate", 4)
+    assert find_leader(steady.observer.nodes) is None
+    assert steady.events[1:] == ["n2 started an election, term 4", "no leader responds"]
+
+
+def test_node_unreachable_on_first_poll_is_reported() -> None:
+    scene = ObserverHarness()
+    scene.lose("n1")
+    scene.see("n2", "follower", 3, "n3")
+    scene.see("n3", "leader", 3, "n3")
+    assert scene.events == ["n1 doesn't respond: connection refused", "n3 is the leader, term 3"]
+
+
+def test_no_leader_event_is_emitted_once_across_polls() -> None:
+    scene = ObserverHarness()
+    for _ in range(2):
+        for node in NODES:
+            scene.see(node, "follower", 3)
+    assert scene.events == ["no leader responds"]
+
+
+def test_same_leader_is_announced_again_after_outage(steady: ObserverHarness) -> None:
+    steady.lose("n1")
+    steady.now_s += 2
+    steady.see("n1", "leader", 3, "n1")
+    assert steady.events[-2:] == [
+        "n1 is back after 2.0 s",
+        "n1 is the leader, term 3 (n1 was last seen as leader 2.0 s ago)",
+    ]
+
+
+def test_event_list_is_capped_at_200(steady: ObserverHarness) -> None:
+    for _ in range(500):
+        steady.lose("n2")
+        steady.see("n2", "follower", 3, "n1")
+    assert len(steady.events) == 200
+
+
+@pytest.mark.parametrize(("applied", "expected"), [(10, 0), (4, 6), (12, 0)])
+def test_apply_lag_is_distance_behind_leader_and_never_negative(
+    steady: ObserverHarness, applied: int, expected: int
+) -> None:
+    steady.see("n2", "follower", 3, "n1", last_applied=applied)
+    views = steady.observer.nodes
+    assert compute_apply_lag(views[1], find_leader(views)) == expected
+
+
+def test_plain_table_has_rows_for_reachable_and_unreachable_nodes(steady: ObserverHarness) -> None:
+    steady.lose("n3")
+    links = {"n2": {"connected": True}, "n3": {"connected": False}}
+    steady.see("n1", "leader", 3, "n1", links=links, consensus="paxos", archive={"reach_ms": 650_000_000})
+    steady.see("n2", "follower", 3, "n1", consensus="raft", version="0.1.0")
+    steady.now_s += 7
+    assert format_plain_table(steady.observer.nodes, steady.now_s).splitlines() == [
+        "NODE  ROLE         TERM  LEADER  COMMIT  APPLIED  LAST  LAG  REVISION  CONSENSUS  UNDO  "
+        "VERSION  LINKS",
+        "n1    leader       3     n1      10      10       10    0    9         paxos      7d    "
+        "-        n2 up, n3 DOWN",
+        "n2    follower     3     n1      10      10       10    0    9         raft       -     "
+        "0.1.0    n1 up, n3 up",
+        "n3    unreachable  -     -       -       -        -     -    -         -          -     "
+        "-        connection refused, 7 s ago",
+    ]
+
+
+def test_live_view_fits_80_columns_and_shows_newest_events(steady: ObserverHarness) -> None:
+    for _ in range(20):
+        steady.lose("n2")
+        steady.see("n2", "follower", 3, "n1")
+    steady.lose("n3")
+    console = Console(width=80, record=True, file=io.StringIO())
+    console.print(render_live_view(steady.observer.nodes, steady.observer.events, steady.now_s, 80, 10))
+    lines = console.export_text().splitlines()
+    assert lines[0].split() == ["NODE", "ROLE", "TERM", "LEADER", "COMMIT", "LAG", "UNDO", "VERSION", "LINKS"]
+    assert lines[1].split()[-4:] == ["n2", "up,", "n3", "up"]
+    assert "n3 is unreachable: connection refused, just now" in lines
+    assert sum("respond" in line or "is back" in line for line in lines) == 10
+    assert lines[-1].endswith("n3 doesn't respond: connection refused")
+
+
+@pytest.mark.parametrize(
+    ("down", "expected"),
+    [
+        ((), "Leader n1, term 3. 3 of 3 nodes up. 1 more node may fail."),
+        (("n2",), "Leader n1, term 3. 2 of 3 nodes up. No more nodes may fail. Start or reconnect n2."),
+        (("n2", "n3"), "Leader n1, term 3. 1 of 3 nodes up. No quorum. Start or reconnect n2, n3."),
+    ],
+)
+def test_quorum_summary_states_how_many_more_nodes_may_fail(down: tuple[str, ...], expected: str) -> None:
+    links = {node: {"connected": node not in down} for node in ("n2", "n3")}
+    view = ObservedNode("http://a", "n1", make_status_report("n1", "leader", 3, "n1", links=links), None, 0.0)
+    assert render_quorum_summary([view]).plain == expected
+
+
+@pytest.mark.parametrize(
+    ("voters", "outgoing", "down", "expected"),
+    [
+        ("n1 n2 n3", "", "", "5 of 5 nodes up. 1 more node may fail."),
+        ("n1 n2 n3", "", "n4 n5", "3 of 5 nodes up. 1 more node may fail. Start or reconnect n4, n5."),
+        ("n1 n2 n3", "", "n2 n3", "3 of 5 nodes up. No quorum. Start or reconnect n2, n3."),
+        ("n1 n2 n4", "n1 n2 n3", "n3", "4 of 5 nodes up. No more nodes may fail. Start or reconnect n3."),
+    ],
+)
+def test_only_voters_count_toward_quorum_in_summary(
+    voters: str, outgoing: str, down: str, expected: str
+) -> None:
+    links = {node: {"connected": node not in down} for node in ("n2", "n3", "n4", "n5")}
+    status = make_status_report(
+        "n1", "leader", 3, "n1", links=links, voters=voters.split(), outgoing=outgoing.split()
+    )
+    assert render_quorum_summary([ObservedNode("http://a", "n1", status, None, 0.0)]).plain.endswith(expected)
+
+
+def test_malformed_status_report_is_rendered_without_error() -> None:
+    observer = ClusterObserver(["e"], 0.0)
+    observer.record_status("e", {"term": "x", "links": 7, "role": None, "commit_index": None}, 1.0)
+    assert format_plain_table(observer.nodes, 1.0).splitlines()[1].split()[:3] == ["e", "None", "-"]

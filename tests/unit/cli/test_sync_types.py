@@ -1,0 +1,197 @@
+"""Tests that a settings file loads into the same model values after ``raftkv sync`` and after an export."""
+
+import json
+import tomllib
+from dataclasses import dataclass
+from datetime import UTC, timedelta
+from decimal import Decimal
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Annotated, Any, Literal
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+from pydantic import AliasPath, BaseModel, BeforeValidator, Field, Json, RootModel, SecretStr, create_model
+from pydantic_settings import BaseSettings
+from ruamel.yaml import YAML
+
+from raftkv import Item
+from raftkv.base.setting_types import StoredSetting
+from raftkv.cli.data.sync import _plan_writes
+from raftkv.cli.data.sync_sources import read_sync_source, settings_to_yaml
+from raftkv.cli.output import CliError
+from raftkv.settings import RaftkvSettingsSource
+
+Keys = dict[bytes, Item]
+
+
+class Anything(BaseModel, extra="allow"):
+    pass
+
+
+class Remote(BaseModel):
+    hosts: list[str]
+    version: str = ""
+
+
+@dataclass
+class Local:
+    path: str
+
+
+def apply_sync(file: Any, old: Keys, *, prunes: bool = False, suffix: str = "yaml") -> Keys:
+    """Return the keys after a sync of ``file``, which is text or a document."""
+    with TemporaryDirectory() as directory:
+        path = Path(directory, f"s.{suffix}")
+        if isinstance(file, str):
+            path.write_text(file, encoding="utf-8")
+        else:
+            yaml = YAML(typ="safe", pure=True)
+            yaml.default_flow_style = False
+            yaml.dump(file, path)
+        wanted = {b"c/" + name: setting for name, setting in read_sync_source(path).items()}
+    keys = dict(old)
+    for write in _plan_writes(b"c/", wanted, old, prune=prunes):
+        if write.new_value is None:
+            del keys[write.key]
+        else:
+            keys[write.key] = Item(
+                write.key.decode(), write.new_value, 1, 1, 1, content_type=write.content_type
+            )
+    return keys
+
+
+def export_yaml(keys: Keys) -> str:
+    return settings_to_yaml(
+        {key[2:]: StoredSetting(item.value, item.content_type) for key, item in keys.items()}
+    )
+
+
+def load(model: Any, keys: Keys) -> Any:
+    return model(**RaftkvSettingsSource(model, {item.key: item for item in keys.values()}, "c/")())
+
+
+def dump_with_types(model: BaseModel) -> str:
+    """Serialize the model so that 1, 1.0 and True compare as different."""
+    return json.dumps(model.model_dump(), sort_keys=True, default=lambda value: f"{type(value)} {value}")
+
+
+def merge_documents(old: Any, new: Any) -> Any:
+    """Return the expected document after a sync without pruning; raise ``TypeError`` on a conflict."""
+    has_children = [isinstance(value, dict) and bool(value) for value in (old, new)]
+    if all(has_children):
+        return old | {name: merge_documents(old.get(name, value), value) for name, value in new.items()}
+    if any(has_children):
+        raise TypeError
+    return new
+
+
+def draw_annotation(data: st.DataObject, value: Any) -> Any:
+    """Draw a type that accepts the value."""
+    exact: Any = type(value)
+    if isinstance(value, dict):
+        exact = draw_model(data, value)
+    return data.draw(
+        st.sampled_from([Any, exact, exact | str | None, Remote | exact, bytes | list[Any] | exact])
+    )
+
+
+def draw_model(data: st.DataObject, document: dict[str, Any]) -> Any:
+    fields: Any = {name: (draw_annotation(data, value), ...) for name, value in document.items()}
+    return create_model("Drawn", **fields)
+
+
+NAMES = st.sampled_from("abc")
+TEXTS = st.sampled_from(["false", "null", "1", "[1]", "{}", '"a"', "2026-01-02"]) | st.text(
+    "aé 1.:", max_size=4
+)
+SCALARS = st.none() | st.booleans() | st.integers() | st.floats(-1e30, 1e30) | TEXTS
+LISTS = st.lists(SCALARS | st.dictionaries(NAMES, SCALARS), max_size=2)
+TIMES = st.dates() | st.datetimes(timezones=st.sampled_from([None, UTC]))
+LEAVES = SCALARS | LISTS | TIMES | st.floats() | st.binary(max_size=2)
+FILES = st.dictionaries(
+    NAMES, st.recursive(LEAVES, lambda inner: st.dictionaries(NAMES, inner), max_leaves=5), min_size=1
+)
+
+
+@given(FILES, FILES, st.booleans(), st.data())
+def test_sync_over_existing_keys_preserves_values_and_types_or_is_rejected(
+    old: Any, new: Any, prunes: bool, data: st.DataObject
+) -> None:
+    before = apply_sync(old, {})
+    try:
+        expected = new if prunes else merge_documents(old, new)
+    except TypeError:
+        with pytest.raises(CliError, match="unreadable"):
+            apply_sync(new, before)
+        return
+    keys = apply_sync(new, before, prunes=prunes)
+    for model in (Anything, draw_model(data, expected)):
+        assert dump_with_types(load(model, keys)) == dump_with_types(model(**expected))
+    assert apply_sync(export_yaml(keys), {}) == keys
+    assert "!literal" not in export_yaml(keys)
+
+
+@pytest.mark.parametrize(
+    ("kind", "written", "expected"),
+    [
+        (timedelta, "30", timedelta(seconds=30)),
+        (Decimal | None, "1.000000000000000001", Decimal("1.000000000000000001")),
+        (dict[str, Decimal], "{a: 1.000000000000000001}", {"a": Decimal("1.000000000000000001")}),
+        (Decimal | float, "0.1", 0.1),
+        (Literal[1, 2], "2", 2),
+        (Literal["1", "2"], "2", "2"),
+        (str | None, "3.10", "3.10"),
+        (str | None, "", None),
+        (str | None, "'null'", "null"),
+        (list[int] | str, "'[1]'", "[1]"),
+        (SecretStr, "0123", SecretStr("0123")),
+        (Path, "2026-01-02", Path("2026-01-02")),
+        (Json[list[int]], "[1]", [1]),
+        (dict[str, str], "{a: false}", {"a": "false"}),
+        (dict[str, int], """'{"a/b": 1}'""", {"a/b": 1}),
+        (dict[str, int], "{.skipped: 1}", {}),
+        (Remote | Local, "{hosts: [a], version: 1.10}", Remote(hosts=["a"], version="1.10")),
+        (Remote | Local, "{path: 1}", Local("1")),
+        (Local | dict[str, int], "{path: 1}", {"path": 1}),
+        (RootModel[dict[str, str]], "{a: 1}", RootModel[dict[str, str]]({"a": "1"})),
+        (Annotated[str, BeforeValidator(repr)], "false", "False"),
+        (Annotated[list[str], BeforeValidator(lambda text: text.split())], "'1'", ["1"]),
+        (Annotated[str, Field(validation_alias=AliasPath("a", "b", "c"))], "{b: {c: 1.10}}", "1.10"),
+        (Any, "!literal edited", "edited"),
+    ],
+)
+def test_synced_value_is_converted_to_declared_field_type(kind: Any, written: str, expected: Any) -> None:
+    assert load(create_model("One", a=(kind, ...)), apply_sync(f"a: {written}", {})).a == expected
+
+
+@pytest.mark.parametrize(
+    ("suffix", "text"),
+    [
+        ("toml", "a = 12:30:00\nA = 2026-01-02T03:04:05Z\nb = -inf\nc = 1_0.5"),
+        ("yaml", "a: 2026-1-2 3:04:05.1 -5\nA: 0x10\nb: 012\nc: +1e3\nd: [{z: 1, y: 2}]"),
+    ],
+)
+def test_unusual_number_and_time_literals_survive_sync_and_export(suffix: str, text: str) -> None:
+    parsed = tomllib.loads(text) if suffix == "toml" else YAML(typ="safe", pure=True).load(text)
+    model = create_model("Cased", __base__=Anything, a=(Any, ...), A=(Any, ...))
+    keys = apply_sync(text, {}, suffix=suffix)
+    assert load(model, keys).model_dump() == parsed
+    assert apply_sync(export_yaml(keys), {}) == keys
+
+
+def test_octal_number_that_would_load_as_decimal_is_rejected() -> None:
+    header = "%YAML 1.1\n---\n"
+    with pytest.raises(CliError, match="'log/mode' is an octal number"):
+        apply_sync(header + "log: {mode: 0755}", {})
+    keys = apply_sync(header + "{a: 07, b: [0755], c: '0755', d: 0x10}", {})
+    assert load(Anything, keys).model_dump() == {"a": 7, "b": [0o755], "c": "0755", "d": 16}
+
+
+def test_synced_key_cannot_set_pydantic_env_file_option(tmp_path: Path) -> None:
+    class Open(BaseSettings, extra="allow"):
+        pass
+
+    (tmp_path / "env").write_text("secret=1")
+    assert load(Open, apply_sync({"_env_file": str(tmp_path / "env"), "a": 1}, {})).model_dump() == {"a": 1}

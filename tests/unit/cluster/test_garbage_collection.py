@@ -1,0 +1,38 @@
+"""Tests for periodic full garbage collection in ``raftkv serve``."""
+
+from __future__ import annotations
+
+import sys
+from pathlib import Path
+from unittest.mock import Mock
+
+import pytest
+
+from raftkv.server import process
+from tests.support.cluster.harness import launch_cluster
+from tests.support.virtual_time import advance
+
+MINUTE_MS = 60_000
+
+
+async def test_gc_runs_every_minute_while_non_key_objects_are_below_limit(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The process is 100 objects above the limit, until stored keys and rows account for the excess."""
+    collector = Mock(callbacks=[], is_tracked=lambda bucket: False)
+    monkeypatch.setattr(process, "gc", collector)
+    monkeypatch.setattr(sys, "getallocatedblocks", lambda: 600_100)
+    async with launch_cluster(tmp_path, size=1) as cluster:
+        (node,) = cluster.nodes
+        collector.collect.reset_mock()
+        await advance(MINUTE_MS)
+        assert collector.collect.call_count == 0
+        for number in range(60):
+            assert (await cluster.put(node, f"key/{number}", "value")).status == 201
+        await advance(2 * MINUTE_MS)
+        assert collector.collect.call_count == 2
+
+        # A task that outlived its node would keep the node's store in memory.
+        await node.terminate()
+        await advance(MINUTE_MS)
+        assert collector.collect.call_count == 2

@@ -1,0 +1,44 @@
+"""Tests that the golden scripts detect each membership mutant in ``tools/mutants/members.py``."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from functools import cache
+from pathlib import Path
+
+import pytest
+
+from tests.support.consensus.script_runner import render_script
+from tools.mutants.members import ALL
+from tools.mutants.mutant import Mutant
+
+SCRIPTS = sorted((Path(__file__).parents[1] / "scripts" / "members").glob("*.txt"))
+
+
+@contextmanager
+def without(rule: str) -> Iterator[None]:
+    with Mutant(rule, (ALL[rule],)).applied():
+        yield
+
+
+def differs(path: Path) -> bool:
+    script = path.read_text(encoding="utf-8")
+    try:
+        return render_script(script) != script
+    except Exception:
+        return True  # the script doesn't even run
+
+
+@cache
+def passing_scripts() -> list[Path]:
+    """Return the scripts that pass without a mutant."""
+    return [path for path in SCRIPTS if not differs(path)]
+
+
+@pytest.mark.parametrize("rule", ALL)
+def test_golden_script_fails_when_membership_rule_is_removed(rule: str) -> None:
+    scripts = passing_scripts()
+    assert scripts == SCRIPTS
+    with without(rule):
+        assert any(differs(path) for path in scripts)

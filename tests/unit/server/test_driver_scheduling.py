@@ -1,0 +1,159 @@
+"""Tests that the driver resumes unblocked work immediately, without waiting for a heartbeat or timer."""
+
+from __future__ import annotations
+
+from unittest import mock
+
+import pytest
+
+from raftkv.consensus.messages import (
+    AppendEntries,
+    AppendEntriesReply,
+    ChangeMembers,
+    Envelope,
+    HeartbeatReply,
+    LeaseRead,
+    Propose,
+    ReadIndex,
+    ReadIndexReply,
+)
+from raftkv.consensus.types import Index, NodeId, RaftLimits, RemoveMember, Term
+from raftkv.replica.reads import PendingReads
+from raftkv.replica.writes import PendingWrites
+from raftkv.state_machine.commands.results import PutResult
+from tests.support.server.driver_harness import N1, DriverHarness, Heartbeat, get_outcome, make_append_entries
+from tests.support.virtual_time import advance, deadline_after, settle
+
+
+async def start_follower() -> DriverHarness:
+    rig = DriverHarness("n1", "n2", "n3")
+    await rig.receive("n2", make_append_entries(1, 1, commit=1))
+    await rig.complete_writes()
+    return rig
+
+
+@pytest.mark.parametrize("by_lease", [False, True])
+async def test_queued_read_is_sent_as_soon_as_previous_read_is_confirmed(by_lease: bool) -> None:
+    rig = await start_follower()
+    first = rig.driver.read_barrier(deadline_after(5000), by_lease=by_lease)
+    await settle()
+    rig.driver.read_barrier(deadline_after(5000), by_lease=by_lease)
+    await settle()
+    (request,) = rig.get_sent_messages(ReadIndex, LeaseRead)
+    assert isinstance(request, (ReadIndex, LeaseRead))
+    await rig.receive("n2", ReadIndexReply(request.context, Index(1)))
+    assert first.done()
+    assert len(rig.get_sent_messages(ReadIndex, LeaseRead)) == 2
+
+
+async def test_queued_write_is_appended_as_soon_as_earlier_batch_is_applied() -> None:
+    rig = DriverHarness("n1", "n2", "n3")
+    await rig.become_leader()
+    for key in (b"a", b"b", b"c"):
+        rig.put(key)
+        await settle()
+    assert rig.replica.node.log.last_index == 3, "two batches are in flight"
+    await rig.complete_writes()
+    await rig.receive("n2", AppendEntriesReply(Index(2)))
+    assert rig.replica.node.log.last_index == 4
+
+
+async def test_small_batch_waits_one_heartbeat_for_larger_inflight_batch() -> None:
+    rig = await start_follower()
+    rig.put(b"a")
+    rig.put(b"b")
+    await settle()
+    rig.put(b"c")
+    await advance(49)
+    assert len(rig.get_sent_messages(Propose)) == 1
+    await advance(3)
+    assert len(rig.get_sent_messages(Propose)) == 2
+
+
+async def test_blocked_write_is_replicated_as_soon_as_leader_disk_catches_up() -> None:
+    rig = DriverHarness("n1", "n2", "n3", limits=RaftLimits(max_pending_bytes=1))
+    await rig.become_leader()
+    first = rig.put(b"a")
+    await settle()
+    for follower in ("n2", "n3"):
+        await rig.receive(follower, AppendEntriesReply(Index(2)))
+    assert get_outcome(first) == PutResult(1, 1)
+    rig.events.clear()
+    rig.put(b"b")
+    await settle()
+    assert rig.get_sent_messages(AppendEntries) == []
+    await rig.complete_writes()
+    assert len(rig.get_sent_messages(AppendEntries)) == 2
+
+
+async def test_write_is_forwarded_as_soon_as_replication_resumes() -> None:
+    rig = await start_follower()
+    rig.driver.set_replication_paused(True)
+    rig.put()
+    await settle()
+    assert rig.get_sent_messages(Propose) == []
+    rig.driver.set_replication_paused(False)
+    await settle()
+    assert len(rig.get_sent_messages(Propose)) == 1
+
+
+async def test_read_completes_as_soon_as_awaited_member_is_removed() -> None:
+    rig = DriverHarness("n1", "n2")
+    await rig.become_leader()
+    rig.driver.change_members(RemoveMember(NodeId("n2")), force=False, deadline=deadline_after(5000))
+    await settle()
+    await rig.complete_writes()
+    read = rig.driver.read_barrier(deadline_after(5000))
+    await settle()
+    assert rig.get_sent_messages(Heartbeat)
+    assert not read.done()
+
+    # This commits the joint membership, and is the last message of the removed member.
+    await rig.receive("n2", AppendEntriesReply(Index(2)))
+    assert read.done()
+
+
+async def test_membership_change_is_sent_as_soon_as_leader_is_known() -> None:
+    rig = DriverHarness("n1", "n2", "n3")
+    rig.driver.change_members(RemoveMember(NodeId("n3")), force=False, deadline=deadline_after(5000))
+    await settle()
+    await rig.receive("n2", make_append_entries(1, 1))
+    assert len(rig.get_sent_messages(ChangeMembers)) == 1
+
+
+@pytest.mark.parametrize("disk_is_last", [False, True])
+async def test_write_completes_in_same_loop_iteration_as_its_commit(disk_is_last: bool) -> None:
+    rig = DriverHarness("n1", "n2", "n3")
+    await rig.become_leader()
+    ticket = rig.put()
+    await settle()
+    reply = Envelope(NodeId("n2"), N1, Term(1), AppendEntriesReply(Index(2)))
+    events = [rig.pending_writes.popleft()[1], lambda: rig.driver.on_envelopes([reply])]
+    for event in reversed(events) if disk_is_last else events:
+        event()
+    assert get_outcome(ticket) == PutResult(1, 1)
+
+
+async def test_message_arriving_between_two_writes_does_not_split_their_batch() -> None:
+    rig = DriverHarness("n1", "n2", "n3")
+    await rig.become_leader()
+    rig.put(b"a")
+    rig.driver.on_envelopes([Envelope(NodeId("n2"), N1, Term(1), HeartbeatReply(1))])
+    rig.put(b"b")
+    await settle()
+    assert rig.replica.node.log.last_index == 2, "both writes are in one entry"
+
+
+async def test_turn_skips_trackers_without_pending_requests() -> None:
+    rig = await start_follower()
+    read = rig.driver.read_barrier(deadline_after(5000))
+    with mock.patch.object(PendingWrites, "before_ready") as writes_visited:
+        await settle()
+        (request,) = rig.get_sent_messages(ReadIndex)
+        assert isinstance(request, ReadIndex)
+        await rig.receive("n2", ReadIndexReply(request.context, Index(1)))
+        assert read.done()
+        with mock.patch.object(PendingReads, "before_ready") as reads_visited:
+            await rig.receive("n2", Heartbeat(Index(1), Index(1), 1))
+    writes_visited.assert_not_called()
+    reads_visited.assert_not_called()

@@ -1,0 +1,200 @@
+"""Tests for ``SnapshotSender``: concurrent transfers, cancellation, backoff and the rate limit."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager
+from dataclasses import replace
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any, cast
+
+import pytest
+
+from raftkv.consensus.ready import Ready
+from raftkv.consensus.types import Index, NodeId, StorageWriteId, Term
+from raftkv.server.snapshots.sending import SnapshotSender
+from raftkv.transport.snapshot_transfer import SnapshotTransferError
+from raftkv.transport.wire.snapshot_stream import SnapshotOffer
+from tests.support.server.in_memory import FakeIoThread
+from tests.support.server.standalone_node import StandaloneNode, standalone_node
+from tests.support.waiting import until
+
+N2 = NodeId("n2")
+N3 = NodeId("n3")
+UNLIMITED_BYTES_PER_S = 1 << 30
+
+
+def ready_with_transfers(*peers: NodeId) -> Ready:
+    """Return a ``Ready`` that requests a snapshot transfer to each of ``peers``."""
+    return Ready((), None, (), StorageWriteId(Term(1), Index(0), 0), (), (), None, peers)
+
+
+class FakeSnapshotTransport:
+    """A fake transport that records snapshots, fails ``failures`` times, and blocks until ``open`` is set."""
+
+    def __init__(self) -> None:
+        self.arrived: list[tuple[NodeId, SnapshotOffer, list[bytes]]] = []
+        self.failures = 0
+        self.attempts = 0
+        self.open = asyncio.Event()
+        self.open.set()
+        self.under_way = 0
+
+    async def send_snapshot(
+        self, peer: NodeId, offer: SnapshotOffer, chunks: AsyncIterator[Sequence[bytes]]
+    ) -> str:
+        self.attempts += 1
+        self.under_way += 1
+        try:
+            received: list[bytes] = []
+            async for batch in chunks:
+                received += batch
+                await self.open.wait()
+            if self.failures:
+                self.failures -= 1
+                raise SnapshotTransferError("broken")
+            self.arrived.append((peer, offer, received))
+            return "taken"
+        finally:
+            self.under_way -= 1
+
+
+@asynccontextmanager
+async def leader(
+    directory: Path, bytes_per_s: float = UNLIMITED_BYTES_PER_S
+) -> AsyncIterator[tuple[StandaloneNode, SnapshotSender, FakeSnapshotTransport, list[NodeId]]]:
+    """Yield a leader with a snapshot, its sender and transport, and the peers whose transfers finished."""
+    async with standalone_node(directory) as node:
+        await node.put_keys(1, 200, value_bytes=1000)
+        await node.snapshots.take_snapshot()
+        ended: list[NodeId] = []
+        driver = cast(Any, SimpleNamespace(on_snapshot_send_done=ended.append))
+        wire = FakeSnapshotTransport()
+        reader = FakeIoThread()
+        config = replace(node.core.config, snapshot_send_bytes_per_s=bytes_per_s)
+        core = replace(node.core, config=config, driver=driver, network=cast(Any, wire))
+        sender = SnapshotSender(core, node.snapshots, reader)
+        yield node, sender, wire, ended
+        sender.stop()
+        await until(lambda: not sender.status())
+        reader.close()
+
+
+async def test_sender_sends_newest_snapshot_and_reports_completion(tmp_path: Path) -> None:
+    async with leader(tmp_path) as (node, sender, wire, ended):
+        sender.start_requested_transfers(ready_with_transfers(N2))
+        await until(lambda: ended)
+        ((peer, offer, chunks),) = wire.arrived
+        assert (peer, offer.meta) == (N2, node.snapshots.newest_snapshot.meta)
+        assert offer.term == node.replica.node.current_term
+        assert chunks == [chunk for chunk in node.export_chunks() if chunk]
+        assert ended == [N2]
+
+
+async def test_snapshot_file_opened_after_sender_stops_is_closed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    steps: list[str] = []
+
+    def open_file(_: object) -> SimpleNamespace:
+        steps.append("open")
+        return SimpleNamespace(close=lambda: steps.append("close"))
+
+    async with leader(tmp_path) as (node, sender, _, _):
+        monkeypatch.setattr(node.snapshots.snapshot_store, "open", open_file)
+        reader = cast(FakeIoThread, sender._io_thread)
+        reader.pause()
+        sender.start_requested_transfers(ready_with_transfers(N2))
+        await until(lambda: reader.waiting)
+        sender.stop()
+        await until(lambda: not sender.status())
+        reader.resume()
+        await until(lambda: steps == ["open", "close"])
+
+
+async def test_snapshots_are_sent_to_two_peers_concurrently(tmp_path: Path) -> None:
+    async with leader(tmp_path) as (_, sender, wire, ended):
+        wire.open.clear()
+        sender.start_requested_transfers(ready_with_transfers(N2, N3))
+        await until(lambda: wire.under_way == 2)
+        assert list(sender.status()) == [N2, N3]
+        wire.open.set()
+        await until(lambda: sorted(ended) == [N2, N3])
+
+
+async def test_failed_transfers_are_reported_with_exponential_backoff(tmp_path: Path) -> None:
+    loop = asyncio.get_running_loop()
+    async with leader(tmp_path) as (_, sender, wire, ended):
+        wire.failures = 3
+        took_s = []
+        for number in range(1, 5):
+            start_s = loop.time()
+            sender.start_requested_transfers(ready_with_transfers(N2))
+            await until(lambda: len(ended) == number)  # noqa: B023
+            took_s.append(loop.time() - start_s)
+        assert wire.attempts == 4
+        assert len(wire.arrived) == 1
+        assert all(took >= least for took, least in zip(took_s, (0.1, 0.2, 0.4), strict=False))
+
+
+async def test_corrupt_snapshot_is_quarantined_and_retry_sends_new_snapshot(tmp_path: Path) -> None:
+    async with leader(tmp_path) as (node, sender, wire, ended):
+        (path,) = node.directory.glob("*.snap")
+        data = bytearray(path.read_bytes())
+        data[-100] ^= 1
+        path.write_bytes(data)
+        sender.start_requested_transfers(ready_with_transfers(N2))
+        await until(lambda: ended)
+        assert wire.arrived == []
+        assert node.list_files() == [path.name + ".damaged"]
+        sender.start_requested_transfers(ready_with_transfers(N2))
+        await until(lambda: len(ended) == 2)
+        assert wire.arrived[0][2] == [chunk for chunk in node.export_chunks() if chunk]
+
+
+async def test_snapshot_transfer_is_aborted_when_term_changes(tmp_path: Path) -> None:
+    async with leader(tmp_path, bytes_per_s=2_000_000) as (node, sender, wire, ended):
+        wire.open.clear()
+        sender.start_requested_transfers(ready_with_transfers(N2))
+        await until(lambda: wire.under_way)
+        node.replica.node._state.current_term = Term(99)
+        wire.open.set()
+        await until(lambda: ended)
+        assert wire.arrived == []
+
+
+async def test_second_request_for_same_peer_restarts_snapshot_transfer(tmp_path: Path) -> None:
+    async with leader(tmp_path) as (_, sender, wire, ended):
+        wire.open.clear()
+        sender.start_requested_transfers(ready_with_transfers(N2))
+        await until(lambda: wire.under_way)
+        sender.start_requested_transfers(ready_with_transfers(N2))
+        await until(lambda: wire.attempts == 2 and wire.under_way == 1)
+        assert ended == [], "the first one's end says nothing of the second"
+        wire.open.set()
+        await until(lambda: ended == [N2])
+        assert len(wire.arrived) == 1
+
+
+async def test_concurrent_snapshot_transfers_share_rate_limit(tmp_path: Path) -> None:
+    loop = asyncio.get_running_loop()
+    async with leader(tmp_path, bytes_per_s=1_000_000) as (node, sender, _, ended):
+        start_s = loop.time()
+        sender.start_requested_transfers(ready_with_transfers(N2, N3))
+        await until(lambda: len(ended) == 2)
+        assert loop.time() - start_s > 0.7 * 2 * node.snapshots.newest_snapshot.size_bytes / 1_000_000
+
+
+async def test_log_is_not_compacted_past_snapshot_being_sent(tmp_path: Path) -> None:
+    async with leader(tmp_path) as (node, sender, wire, ended):
+        sent = node.snapshots.newest_snapshot.meta
+        wire.open.clear()
+        sender.start_requested_transfers(ready_with_transfers(N2))
+        await until(lambda: wire.under_way)
+        await node.put_keys(1, 5)
+        await node.snapshots.take_snapshot()
+        assert node.replica.node.log.boundary == sent
+        wire.open.set()
+        await until(lambda: ended)

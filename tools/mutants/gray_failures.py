@@ -1,0 +1,75 @@
+"""Mutants that disable safeguards against gray failures. See ``table.py``."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from raftkv.consensus.core import RaftState
+from raftkv.consensus.health import LocalHealthTracker
+from raftkv.consensus.messages import Message
+from raftkv.consensus.progress import Progress
+from raftkv.consensus.step_down import StepDownPolicy
+from raftkv.consensus.types import Entry, Index, NodeId
+from raftkv.server.monitors import disk_space
+from raftkv.server.monitors.disk_space import LocalDiskSpace
+from raftkv.storage.datadir import DiskSpaceReserve
+
+Patch = tuple[Any, str, Any]
+
+
+def _return_false(*_: Any, **__: Any) -> bool:
+    return False
+
+
+def _return_true(*_: Any) -> bool:
+    return True
+
+
+def _disable_bulk_connection() -> Patch:
+    """Send large messages on the same connection as all other messages."""
+    original = RaftState.send
+
+    def send(self: RaftState, receiver: NodeId, message: Message, *, bulk: bool = False) -> None:
+        original(self, receiver, message)
+
+    return RaftState, "send", send
+
+
+def _let_small_entries_overtake() -> Patch:
+    """Choose the connection by size alone, so that small entries can overtake earlier bulk entries."""
+    original = Progress.route_and_record_append
+
+    def route_append(self: Progress, entries: tuple[Entry, ...], max_urgent_bytes: int) -> bool:
+        self.last_bulk_index = Index(0)
+        return original(self, entries, max_urgent_bytes)
+
+    return Progress, "route_and_record_append", route_append
+
+
+def _never_defer(self: Progress, entries: object, max_urgent_bytes: int) -> bool:
+    """Send bulk entries without waiting for entries in flight on the urgent connection."""
+    self.last_urgent_index = Index(0)
+    return False
+
+
+def _clear_forwarded_indexes(self: Progress, boundary: Index) -> None:
+    """Discard forwarded indexes, so that duplicates are appended while the original is still in flight."""
+    self.forwarded_indexes.clear()
+
+
+def _local_free_bytes(voters: object, me: object, own: LocalDiskSpace, views: object) -> float:
+    """Use only local free space, so that a node with a full disk rejects writes regardless of its peers."""
+    return own.bytes_until_low
+
+
+ALL: dict[str, Patch] = {
+    "a hung disk isn't noticed": (LocalHealthTracker, "is_disk_stalled", _return_false),
+    "a leader resigns though no other can lead": (StepDownPolicy, "_has_healthy_quorum", _return_true),
+    "heartbeats wait behind large entries": _disable_bulk_connection(),
+    "small entries overtake large ones": _let_small_entries_overtake(),
+    "large entries overtake small ones": (Progress, "defer_to_preserve_order", _never_defer),
+    "a leader appends copies of what it has": (Progress, "prune_forwarded_indexes", _clear_forwarded_indexes),
+    "a leader stays though its disk is nearly full": (LocalDiskSpace, "is_low", property(_return_false)),
+    "a full disk is a full cluster": (disk_space, "majority_free_bytes", _local_free_bytes),
+    "no room is kept for a full disk": (DiskSpaceReserve, "release_one_file", _return_false),
+}
