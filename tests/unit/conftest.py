@@ -43,7 +43,8 @@ _guarded = threading.local()
 def _guard(event: str, arguments: object) -> None:
     if event in _FORBIDDEN_AUDIT_EVENTS and hasattr(_guarded, "violations"):
         _guarded.violations.append(
-            f"A unit test must not {_FORBIDDEN_AUDIT_EVENTS[event]}. Use the fixture loop, or move it to tests/system."
+            f"A unit test must not {_FORBIDDEN_AUDIT_EVENTS[event]}. Use the fixture loop, or move it to "
+            "tests/system."
         )
         pytest.fail(_guarded.violations[-1])
 

@@ -1,8 +1,8 @@
 """CPU profile of the leader, per request, for PUT, linearizable GET and stale GET (Linux only).
 
 wrk sends requests, and py-spy samples the leader's stack, with native frames. A sample is attributed to the
-innermost frame that matches one of ``COMPONENTS``. CPU time per thread comes from /proc, and excludes the load
-generator.
+innermost frame that matches one of ``COMPONENTS``. CPU time per thread comes from /proc, and excludes the
+load generator.
 """
 
 from __future__ import annotations

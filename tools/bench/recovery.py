@@ -171,8 +171,9 @@ def evaluate_recovery(mode: str, loads: Sequence[ClientLoad]) -> tuple[str, list
     recovery_s = max(0, max(slow + failed, default=0) + 1 - BEFORE_S - PAUSE_S)
     lost = sum(not load.has_kept_lock for load in loads)
     row = (
-        f"| {mode} | {format_measurement(len(calls) / RUN_S)} | {len(failed):,} of {len(calls):,} | {recovery_s} "
-        f"| {format_measurement(before_s * 1000)} | {format_measurement(after_s * 1000)} | {lost} of {len(loads)} |"
+        f"| {mode} | {format_measurement(len(calls) / RUN_S)} | {len(failed):,} of {len(calls):,} | "
+        f"{recovery_s} | {format_measurement(before_s * 1000)} | {format_measurement(after_s * 1000)} | "
+        f"{lost} of {len(loads)} |"
     )
     violations = []
     if recovery_s > RECOVERY_S:

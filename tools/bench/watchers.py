@@ -127,15 +127,16 @@ async def compare_puts(leader: HarnessNode, options: argparse.Namespace) -> None
         async with open_watches(leader, options.watchers):
             with_watchers.append(await measure_puts(leader, options))
         echo(
-            f"PUT run {number}: {format_medians(without[-1:])} without, {format_medians(with_watchers[-1:])} with watchers"
+            f"PUT run {number}: {format_medians(without[-1:])} without, "
+            f"{format_medians(with_watchers[-1:])} with watchers"
         )
     ratio = statistics.median(
         watched.per_second / baseline.per_second
         for baseline, watched in zip(without, with_watchers, strict=True)
     )
     echo(
-        f"PUT medians: {format_medians(without)} without, {format_medians(with_watchers)} with watchers, ratio {ratio:.2f};"
-        f" load average {load_average():.1f}"
+        f"PUT medians: {format_medians(without)} without, {format_medians(with_watchers)} with watchers, "
+        f"ratio {ratio:.2f}; load average {load_average():.1f}"
     )
 
 

@@ -53,8 +53,9 @@ def tally_votes_by_old_membership() -> tuple[Patch, ...]:
     def tally(self: RaftElection, received_votes: dict[NodeId, bool]) -> VoteResult:
         if isinstance(self._state.role, Candidate):
             return joint_vote_result(
-                tally_votes(voters, received_votes) for voters in self.stood_in.voter_sets
-            )  # type: ignore[attr-defined]
+                tally_votes(voters, received_votes)
+                for voters in self.stood_in.voter_sets  # type: ignore[attr-defined]
+            )
         return original_tally(self, received_votes)
 
     return ((RaftElection, "_become_candidate", become_candidate), (RaftElection, "_tally_votes", tally))

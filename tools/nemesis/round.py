@@ -1,7 +1,7 @@
 """One round: start a store and its clients, inject the planned faults, and check the results.
 
-Each problem is added to ``NemesisReport.violations``, and the round continues, so that its history is complete. All
-processes, mounts and network namespaces are removed at the end.
+Each problem is added to ``NemesisReport.violations``, and the round continues, so that its history is
+complete. All processes, mounts and network namespaces are removed at the end.
 """
 
 from __future__ import annotations

@@ -4,9 +4,9 @@ These are access, bank, leases, locks, partitions, shared clients, watches and c
 two compare revisions, so they need a single-group store.
 
 ``python -m tools.nemesis.workloads --nodes HOST:PORT,... --requests FILE --history FILE ...``. Standard input
-works as in ``single_key``. When the input ends, ``watchers.SENTINEL_KEY`` is written, and the watchers continue until
-they receive it. ``check_responses`` and ``check`` check the requests afterwards, and ``missing_coverage``
-verifies that everything in ``REQUIRED_COVERAGE`` has happened.
+works as in ``single_key``. When the input ends, ``watchers.SENTINEL_KEY`` is written, and the watchers
+continue until they receive it. ``check_responses`` and ``check`` check the requests afterwards, and
+``missing_coverage`` verifies that everything in ``REQUIRED_COVERAGE`` has happened.
 """
 
 from __future__ import annotations

@@ -133,8 +133,8 @@ class ClientWorkload:
             self._check_lock(store, tag)
             for node in store.nodes:  # the next check must find these writes, too
                 wait_until_resolved(
-                    lambda: not self._write(store, node, tag) and f"{node.url} can't write {tag}"
-                )  # noqa: B023
+                    lambda: not self._write(store, node, tag) and f"{node.url} can't write {tag}"  # noqa: B023
+                )
 
     def _check_keys(self, store: StoreModel, node: HarnessNode) -> None:
         """Check that no acknowledged write is lost, and no key reappears or leaks from another store."""

@@ -57,7 +57,8 @@ def fill_filesystem(directory: Path) -> None:
 
 
 def build_strace_prefix(directory: Path, fault: str) -> list[str]:
-    """Return a command prefix for ``HarnessNode.start`` that injects ``fault`` into the node's fdatasync calls.
+    """Return a command prefix for ``HarnessNode.start`` that injects ``fault`` into the node's fdatasync
+    calls.
 
     strace counts calls per thread. Startup makes three: for the log, the manifest and the identity file. Only
     the disk thread reaches higher counts.

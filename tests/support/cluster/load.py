@@ -57,7 +57,7 @@ class WriteOutcomes:
         return self.not_applied | self.unknown | self.duplicated
 
     def find_violations(self, data: Mapping[str, Mapping[str, Any]]) -> list[str]:
-        """Describe the mismatches between the outcomes and a cluster's data (see ``ProcessCluster.items``)."""
+        """Describe mismatches between the outcomes and a cluster's data (see ``ProcessCluster.items``)."""
         known = self.acknowledged.keys() | self.failures.keys()
         violations = {
             "lost": [key for key in self.acknowledged if key not in data],

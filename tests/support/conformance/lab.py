@@ -147,7 +147,7 @@ class LabCluster(ConsensusCluster):
         return self.commit_all([data], servers)[0]
 
     def commit_all(self, batches: Iterable[bytes], servers: int) -> list[int]:
-        """Replicate several batches concurrently, like ``LabCluster.commit_one``, and return their indexes."""
+        """Replicate batches concurrently, like ``LabCluster.commit_one``, and return their indexes."""
         wanted = list(batches)
         deadline_ms = self.now_ms + AGREEMENT_TIMEOUT_MS
         while self.now_ms < deadline_ms:

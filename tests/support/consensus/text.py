@@ -66,7 +66,10 @@ def format_message(message: Message) -> str:
             return f"{name} next={message.next_term} {_format_vote(message.granted)}"
         case RequestVote():
             transfer = " transfer" if message.transfer else ""
-            return f"{name} last={message.last_log_index}@{message.last_log_term}{_format_commit(message)}{transfer}"
+            return (
+                f"{name} "
+                f"last={message.last_log_index}@{message.last_log_term}{_format_commit(message)}{transfer}"
+            )
         case RequestVoteReply():
             if isinstance(message, Promise) and message.entries:
                 prev = f"prev={message.prev_log_index}@{message.prev_log_term}"

@@ -30,7 +30,8 @@ PATH = os.pathsep.join([str(Path(sys.executable).parent), os.environ["PATH"], "/
 ERROR_PATTERN = re.compile(
     r"ERROR|CRITICAL|Traceback|Fatal Python error|Exception ignored|was sent SIG|Monkey"
 )
-# Timeouts that even a busy machine won't exceed. Tests expire_leases leases with ``ExampleSite.expire_leases``.
+# Timeouts that even a busy machine won't exceed. Tests expire_leases leases with
+# ``ExampleSite.expire_leases``.
 TIMEOUT_REPLACEMENTS = {
     "Client()": f"Client(timeout={DEADLINE_S})",
     "ttl=5": 'ttl="1h"',

@@ -51,7 +51,8 @@ def reporting(start_node: StartNode, monkeypatch: pytest.MonkeyPatch) -> Reporti
 def test_table_has_row_per_node_including_unreachable_nodes(
     reporting: Reporting, start_node: StartNode
 ) -> None:
-    endpoints = f"{reporting(FOLLOWER, LEADER)},{start_node(CLOSE_BEFORE_EXECUTING).url},{start_node(HANG).url},{DEAD_URL}"
+    failing_urls = f"{start_node(CLOSE_BEFORE_EXECUTING).url},{start_node(HANG).url},{DEAD_URL}"
+    endpoints = f"{reporting(FOLLOWER, LEADER)},{failing_urls}"
     result = run_at(endpoints, "status")
     assert result.exit_code == 0
     rows = [line.split()[:2] for line in result.stdout.splitlines()]

@@ -1,4 +1,4 @@
-"""Tests for when a node reports itself as idle. ``tools/mutants/idle_followers.py`` shows the consequences."""
+"""Tests for when a node reports itself as idle. ``tools/mutants/idle_followers.py`` shows the effects."""
 
 from __future__ import annotations
 
