@@ -69,7 +69,7 @@ services:
     ports: ["127.0.0.1:8013:8000"]
     volumes: ["g2-n3:/data"]
 
-  # Adds the second group, and ends. It is tried again until the nodes run.
+  # Adds the second group, and exits. Retried until the nodes are running.
   join:
     <<: *node
     restart: on-failure

@@ -11,7 +11,7 @@ x-node: &node
   image: raftkv:local
   # The image is built here, so no registry has it.
   pull_policy: never
-  # After a crash or a reboot it starts again, but not after docker compose stop or kill.
+  # After a crash or a reboot the node restarts, but not after docker compose stop or kill.
   restart: unless-stopped
   # A node stops within a few seconds after SIGTERM.
   stop_grace_period: 15s
@@ -22,7 +22,7 @@ x-node: &node
 
 x-environment: &environment
   RAFTKV_CLUSTER: n1=n1:9000,n2=n2:9000,n3=n3:9000
-  # A node whose volume was removed joins again by itself, if the others have a quorum.
+  # A node whose volume was removed rejoins automatically, if the others have a quorum.
   RAFTKV_JOIN: http://n1:8000,http://n2:8000,http://n3:8000
   RAFTKV_ADD_SELF: "true"
   # For a log collector, set this to json.

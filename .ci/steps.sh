@@ -4,7 +4,7 @@
 #   report                       lists all steps, and fails if one has failed
 #
 # The caller sets $if_missing to SKIPPED or FAILED. That is the result of a step that can't get what it needs.
-# The run goes on after a failure, so that it shows all failures.
+# The run continues after a failure, so that it shows all failures.
 . "$(dirname "${BASH_SOURCE[0]}")/../scripts/venv.sh"
 
 readonly conda=${XDG_CACHE_HOME:-$HOME/.cache}/raftkv-ci
@@ -16,7 +16,7 @@ has_failed=
 is_root() { [ "$(id -u)" -eq 0 ]; }
 have() { command -v "$1" >/dev/null 2>&1; }
 
-# from_debian PROGRAM PACKAGE: install the package, unless the program is here.
+# from_debian PROGRAM PACKAGE: install the package, unless the program is installed.
 from_debian() {
   have "$1" && return
   is_root && have apt-get || return

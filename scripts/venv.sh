@@ -59,7 +59,7 @@ venv_stamp() { printf '%s\n%s\n' "$PWD" "$1"; cksum pyproject.toml requirements.
 
 ensure_venv() {
   make_venv "$@"
-  # With PYTHONDONTWRITEBYTECODE, every node would compile raftkv at its start, which takes a third of that time.
+  # With PYTHONDONTWRITEBYTECODE, every node would compile raftkv at startup, which takes a third of that time.
   "$venv_bin/python" -m compileall -q raftkv >&2 || say "Can't precompile raftkv. Nodes will start more slowly."
 }
 

@@ -17,9 +17,9 @@ jobs:
     steps:
       - uses: actions/checkout@v4
         with:
-          # The checks of compatibility build the commit of the last release, and are skipped without it.
+          # The compatibility checks build the commit of the last release, and are skipped without it.
           fetch-depth: 0
           persist-credentials: false
       - uses: mamba-org/setup-micromamba@v2
-      # As root, the script can install the programs that tests need, and cut networks.
+      # As root, the script can install the programs that tests need, and partition networks.
       - run: sudo env "PATH=$PATH" bash .ci/run

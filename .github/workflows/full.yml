@@ -21,9 +21,9 @@ jobs:
     steps:
       - uses: actions/checkout@v4
         with:
-          # The checks of compatibility build the commit of the last release, and fail without it.
+          # The compatibility checks build the commit of the last release, and fail without it.
           fetch-depth: 0
           persist-credentials: false
       - uses: mamba-org/setup-micromamba@v2
-      # As root, the script can install the programs that tests need, cut networks, and mount disks.
+      # As root, the script can install the programs that tests need, partition networks, and mount disks.
       - run: sudo env "PATH=$PATH" bash .ci/full ${{ matrix.part }}

@@ -1,4 +1,4 @@
-# For a tag of scripts/release.py: run the gate and the full run. Then build and try the packages, and attach them
+# For a tag of scripts/release.py: run the gate and the full run. Then build and test the packages, and attach them
 # to this run. Nothing is published.
 name: Release
 

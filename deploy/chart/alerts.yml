@@ -1,5 +1,5 @@
 # Alert rules for Prometheus. docs/operations/troubleshooting.md says what to do about each.
-# A node that is down has no metrics. The rules know it by the scrape job raftkv, or for a day by its last metrics.
+# A node that is down has no metrics. The rules identify it by the scrape job raftkv, or for a day by its last metrics.
 groups:
   - name: raftkv
     rules:
@@ -67,7 +67,7 @@ groups:
         expr: raftkv_damage_found_total > 0
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} has found damage in its files. Its disk may be failing."
+          summary: "{{ $labels.instance }} has detected corruption in its files. Its disk may be failing."
       - alert: RaftkvRepairIncomplete
         expr: raftkv_repairing == 1 or raftkv_damaged_files > 0
         for: 10m
@@ -79,7 +79,7 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }} is short of disk space. Writes fail if a majority is."
+          summary: "{{ $labels.instance }} is low on disk space. Writes fail if a majority of the nodes run low."
       - alert: RaftkvStoreNearQuota
         expr: raftkv_store_bytes > 0.9 * raftkv_quota_bytes
         for: 5m
@@ -90,7 +90,7 @@ groups:
         expr: raftkv_history_cut_short == 1
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} lacks space for its history, so undo reaches back less far than configured."
+          summary: "{{ $labels.instance }} lacks space for its history, so the undo window is shorter than configured."
       - alert: RaftkvHistoryLost
         expr: max by (job) (raftkv_history_lost) == 1
         labels: {severity: warning}
@@ -101,7 +101,7 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} can't use its archive, or hasn't got its history back yet."
+          summary: "{{ $labels.instance }} can't use its archive, or hasn't backfilled its history yet."
       - alert: RaftkvEtcdAlarm
         expr: max by (job, alarm) (raftkv_etcd_alarm) == 1
         labels: {severity: critical}
@@ -115,7 +115,7 @@ groups:
       - alert: RaftkvLeaderChanges
         expr: |
           max by (job) (increase(raftkv_leader_changes_total[15m]))
-          # In a rolling restart, each node may hand over its leadership once.
+          # In a rolling restart, each node may transfer leadership once.
           - sum by (job) (resets(raftkv_loop_late_seconds_count[15m]) > bool 0)
           > 4
         labels: {severity: warning}
@@ -132,7 +132,7 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} is overloaded: it does its work {{ $value | humanizeDuration }} late."
+          summary: "{{ $labels.instance }} is overloaded: its event loop lags by {{ $value | humanizeDuration }}."
       - alert: RaftkvTaskFails
         expr: increase(raftkv_task_failures_total[15m]) > 0
         labels: {severity: warning}
@@ -167,7 +167,7 @@ groups:
         expr: increase(raftkv_backup_losses_total[1h]) > 0
         labels: {severity: warning}
         annotations:
-          summary: The continuous backup at {{ $labels.instance }} has found missing or damaged objects.
+          summary: The continuous backup at {{ $labels.instance }} has found missing or corrupt objects.
       - alert: RaftkvBackupFull
         expr: increase(raftkv_backup_refused_writes_total[15m]) > 0
         labels: {severity: warning}

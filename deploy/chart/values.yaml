@@ -12,7 +12,7 @@ resources:
   requests: {cpu: "1", memory: 2Gi}
   limits: {memory: 2Gi}
 
-# The disk of each member. Without a class, it has the default one.
+# The disk of each member. An empty class selects the default storage class.
 storage:
   size: 10Gi
   class: ""
@@ -30,7 +30,7 @@ serviceAccountName: ""
 clusterDomain: cluster.local
 
 tls:
-  # Further names at which clients reach the cluster, such as that of a load balancer.
+  # Additional host names at which clients reach the cluster, such as that of a load balancer.
   hosts: []
   # With the name of an issuer, cert-manager creates and renews the certificate. The issuer must provide ca.crt.
   issuer: {name: "", kind: Issuer}
@@ -53,14 +53,14 @@ backup:
   resources:
     requests: {cpu: 100m, memory: 256Mi}
 
-# A CHANGE OF THESE VALUES REPLACES THE CLUSTER'S DATA, unless `from` is empty afterwards.
+# CHANGING THESE VALUES REPLACES THE CLUSTER'S DATA, unless `from` is empty afterwards.
 restore:
   # The backup: s3://BUCKET/PATH, or the path of a file in the pods.
   from: ""
-  # The moment in a continuous backup, such as 2026-12-27T09:00:00Z. By default, it is the latest.
+  # The point in time in a continuous backup, such as 2026-12-27T09:00:00Z. By default, it is the latest.
   at: ""
   # Any text. Change it to repeat a restore.
   name: ""
 
-# The Job that checks the cluster before an upgrade is ended after this time. Keep it below Helm's --timeout.
+# Timeout of the Job that checks the cluster before an upgrade. Keep it below Helm's --timeout.
 checkTimeoutSeconds: 120

@@ -201,5 +201,5 @@ class ArchiveErrorGuard:
 
 def make_blocked_error(reason: str) -> TimedOut:
     """Build the error for reading a blocked archive. ``reason`` follows "because" in the message."""
-    detail = f"this node can't use its archive at the moment, because {reason}: ask another node, or wait"
+    detail = f"this node can't currently use its archive, because {reason}: try another node, or wait"
     return TimedOut(detail, retry_after_ms=1000)

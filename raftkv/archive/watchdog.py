@@ -23,7 +23,7 @@ T = TypeVar("T")
 _CHECK_INTERVAL_S = 0.25
 # After a stall of this length, the archive is blocked (its reads fail) until the thread makes progress.
 HANG_TIMEOUT_S = 30.0
-# Completes the sentence "this node can't use its archive at the moment, because".
+# Completes the sentence "this node can't currently use its archive, because".
 HUNG_REASON = "its disk doesn't respond"
 
 

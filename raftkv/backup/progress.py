@@ -12,7 +12,7 @@ An operation has one or more steps. The callback runs frequently during each ste
 ``total`` is None while it is unknown. When a step is complete, ``done`` equals ``total``.
 """
 
-CHUNKS_UNIT = "pieces downloaded"
+CHUNKS_UNIT = "chunks downloaded"
 """The unit for a continuous backup's snapshot chunks. Even a few take long enough to need a progress bar."""
 
 

@@ -88,7 +88,7 @@ def open_backup(
     """
     source = os.fspath(source)
     if moment is not None and moment.utcoffset() is None:
-        raise BackupError(f"the moment {moment} has no time zone: give one, such as tzinfo=datetime.UTC")
+        raise BackupError(f"the time {moment} has no time zone: give one, such as tzinfo=datetime.UTC")
     with translate_node_errors():
         location = parse_location(source)
         if may_be_continuous_backup(source) and not location.is_file():
@@ -99,7 +99,7 @@ def open_backup(
                 yield OpenedBackup(source, file, timestamp)
         elif moment is not None:
             raise BackupError(
-                f"{source} is a file, with a single moment: only a continuous backup has others"
+                f"{source} is a file, with one point in time: only a continuous backup has others"
             )
         elif isinstance(location, Path):
             with open_seekable(location) as file:

@@ -228,8 +228,8 @@ def point_in_time_option(
     *names: str, help_text: str, required: bool = False
 ) -> Callable[[CommandT], CommandT]:
     """Return a point-in-time option, whose value is passed to the command in the API's text format."""
-    text = f"{help_text}. MOMENT is a revision, {TIME_FORMATS_HELP}."
-    return click.option(*names, callback=_parse_point_in_time, metavar="MOMENT", required=required, help=text)
+    text = f"{help_text}. WHEN is a revision, {TIME_FORMATS_HELP}."
+    return click.option(*names, callback=_parse_point_in_time, metavar="WHEN", required=required, help=text)
 
 
 limit_option = click.option("--limit", type=click.IntRange(min=1), metavar="N", help="Exit after N changes.")

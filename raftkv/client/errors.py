@@ -33,7 +33,7 @@ class Unreachable(RaftkvError):
     """No node responded in time. ``outcome`` says whether a node may have received the request."""
 
     code = "unreachable"
-    title = "No node answered"
+    title = "No node responded"
 
 
 class StaleConnection(Unreachable):

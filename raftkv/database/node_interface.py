@@ -18,7 +18,7 @@ from raftkv.replica.interfaces import PeerView
 
 def make_members_unknown_error(node: str) -> NoQuorum:
     """Build the error for a membership request to a node that doesn't have the cluster's data yet."""
-    detail = f"{node} doesn't have the cluster's data, so it doesn't know the members. Ask another node"
+    detail = f"{node} doesn't have the cluster's data, so it doesn't know the members. Try another node"
     return NoQuorum(detail, retry_after_ms=250)
 
 

@@ -205,4 +205,6 @@ class _PlaygroundServer:
             if narration := await anext(self._remaining_steps, ""):
                 self._story_progress["texts"].append(" ".join(narration.split()))
         except PlaygroundError as error:
-            self._story_progress["failure"] = f"The story can't go on: {error}. Restart it under All stories."
+            self._story_progress["failure"] = (
+                f"The story can't continue: {error}. Restart it under All stories."
+            )

@@ -95,7 +95,7 @@ class RevisionWaiters:
 
     def stop(self) -> None:
         """Fail all waiting reads."""
-        self._fail_all(lambda: ShuttingDown("this node is stopping; ask another", retry_after_ms=1000))
+        self._fail_all(lambda: ShuttingDown("this node is stopping; try another node", retry_after_ms=1000))
 
     def _fail_all(self, make_error: Callable[[], RaftkvError]) -> None:
         for _, _, waiter in self._waiter_heap:

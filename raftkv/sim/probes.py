@@ -48,8 +48,8 @@ LOGGED_PROBES = frozenset(
         "Replication paused until the snapshot is finished: the log is full",
         "Snapshot canceled",
         "Snapshot failed: the log grows until the next one",
-        "Snapshot is damaged: renamed it, taking a new one",
-        "Snapshot is damaged: renamed it, using an older one",
+        "Snapshot is corrupt: renamed it, taking a new one",
+        "Snapshot is corrupt: renamed it, using an older one",
         "Snapshot taken",
     )
 )

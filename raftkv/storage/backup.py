@@ -29,7 +29,7 @@ class CorruptBackupError(FatalNodeError):
     """The backup file is corrupt or incomplete at byte ``offset``."""
 
     def __init__(self, path: Path, offset: int, problem: str) -> None:
-        super().__init__(f"{path}: damaged at byte {offset}: {problem}. Take another backup", EXIT_CORRUPT)
+        super().__init__(f"{path}: corrupt at byte {offset}: {problem}. Take another backup", EXIT_CORRUPT)
         self.offset = offset
 
 

@@ -221,7 +221,7 @@ class CorruptionError(FatalNodeError):
         super().__init__(f"{self.finding}. Nothing was changed. {self.advice}", EXIT_CORRUPT)
 
     def _describe_problem(self) -> str:
-        return f"{self.path}: damaged at byte {self.offset}: {self.problem}"
+        return f"{self.path}: corrupt at byte {self.offset}: {self.problem}"
 
 
 def make_corruption_error(path: Path, offset: int, problem: str) -> CorruptionError:

@@ -230,7 +230,7 @@ async def send_bootstrap_request(
         ) as response,
     ):
         if response.status != 200:
-            raise ValueError(f"answered HTTP {response.status}")
+            raise ValueError(f"returned HTTP {response.status}")
         return await read_response_body(response, MAX_REQUEST_BYTES)
 
 

@@ -123,7 +123,7 @@ async def run(options: argparse.Namespace) -> int:
             tables.append(table)
             missed += missed_here
     if options.write:
-        turns = f"turns of PUTs: {options.repetitions}, of {options.seconds} s"
+        turns = f"PUT rounds: {options.repetitions}, of {options.seconds} s"
         details = describe_environment(f"raftkv {raftkv.__version__}; {turns}")
         write_section("scripts/bench archive", [*tables, details])
     return report_verdict("archive", missed)

@@ -243,5 +243,5 @@ say "a client in a container has survived the loss of its first node"
 if kill -9 "$(docker inspect -f '{{.State.Pid}}' "$(container "$survivor")")" 2>/dev/null; then
   wait_until "$start_deadline_s" "$survivor is started again after a crash" has_restarted "$survivor"
   wait_until "$start_deadline_s" "$survivor has a leader" agrees_on_leader "$survivor"
-  say "$survivor crashed, was started again by itself, and has a leader"
+  say "$survivor crashed, was restarted automatically, and has a leader"
 fi

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Build the packages with scripts/build, and try each in a clean place. The arguments are the parts, as for that script.
+# Build the packages with scripts/build, and test each in a clean environment. The arguments are the parts, as for that script.
 # The chart is only rendered here, because its installation needs Kubernetes: see `./scripts/e2e chart --help`.
 . "$(dirname "$0")/../../scripts/venv.sh"
 

@@ -1,10 +1,10 @@
 #!/usr/bin/env bash
-# Try raftkv at both ends of what it supports, in new virtual environments: ./scripts/e2e versions [PART...].
+# Test the oldest and newest supported versions, in new virtual environments: ./scripts/e2e versions [PART...].
 # Without a PART, it runs all three.
 #
-#   oldest   the smoke test and the tests of HTTP, with the oldest Python and the lowest versions in pyproject.toml
+#   oldest   the smoke test and the HTTP tests, with the oldest Python and the lowest versions in pyproject.toml
 #   newest   the same with the newest Python and the locked versions, and the tests of lazy annotations
-#   django   the types and the tests of the app for Django, with the newest Python and Django 6, which tasks need
+#   django   the types and the tests of the Django app, with the newest Python and Django 6, which tasks need
 . "$(dirname "$0")/../../scripts/venv.sh"
 
 [ "$#" -gt 0 ] || set -- oldest newest django
@@ -19,8 +19,8 @@ ensure_venv dev
 
 readonly oldest_python=3.11 newest_python=3.15
 readonly http_tests=(
-  tests/unit/api/test_{accept,bad_input,broken_bodies,closing,connection_limits,connections,drain}.py
-  tests/unit/api/test_{history,keys,response,split_requests,waiting_requests,watch}.py
+  tests/unit/api/test_{accept,bad_input,truncated_bodies,connection_close,connection_limits,connections,drain}.py
+  tests/unit/api/test_{history,kv,response,split_requests,waiting_requests,watch}.py
   tests/unit/api/sharding/test_forwarding.py tests/system/api/test_sockets.py
 )
 work=$(mktemp -d)
@@ -34,7 +34,7 @@ create() {
   if command -v micromamba >/dev/null; then
     micromamba create --quiet --yes --prefix "$2-base" --channel conda-forge "python=$1" && base=$2-base/bin/python
   fi
-  uv venv --python "$base" "$2" || die "Python $1 is not here, and could not be installed"
+  uv venv --python "$base" "$2" || die "Python $1 was not found, and could not be installed"
 }
 
 # install VERSION OPTIONS...: install raftkv and pytest with these options of uv. Afterwards, $python has them.
@@ -66,7 +66,7 @@ try_django() {
   # Without this module, the tests of tasks would be skipped.
   "$python" -c 'import django.tasks; print("== Django", django.__version__)' || die "Python $newest_python has no Django 6"
   "$python" -m mypy --config-file= --strict --follow-imports silent --cache-dir "$work/mypy" raftkv/contrib/django "$example" ||
-    die "the app for Django has wrong types"
+    die "the Django app has type errors"
   "$python" -m pytest -q -n 2 -p no:django tests/system/contrib/test_django{,_isolation,_tasks}.py ||
     die "the tests failed with Django 6"
   "$python" -m pytest -q -p no:django tests/system/docs/test_readme_commands.py -k django ||

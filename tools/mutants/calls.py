@@ -116,14 +116,12 @@ def _disable_rest_fallback() -> Patch:
 
 
 _PATCHES: dict[str, tuple[Patch, ...]] = {
-    "a call on a socket has no idempotency key": (_omit_idempotency_key(),),
-    "an answer on a socket goes to another call": (_swap_responses(),),
-    "a call that has left on a socket counts as unsent": (_report_calls_as_unsent(),),
-    "credentials are only checked when a socket opens": (_check_credentials_once(),),
-    "calls on a socket need no permissions": (_skip_permission_checks(),),
-    "the cancellation of a call on a socket is ignored": (
-        (WebSocketCallExchange, "abandon", lambda self: None),
-    ),
-    "a call that waits holds up its socket": ((call_socket, "MAX_CALLS", 1), _disable_rest_fallback()),
+    "WebSocket call has no idempotency key": (_omit_idempotency_key(),),
+    "WebSocket response sent to the wrong call": (_swap_responses(),),
+    "sent WebSocket call treated as unsent": (_report_calls_as_unsent(),),
+    "WebSocket credentials checked only on connect": (_check_credentials_once(),),
+    "WebSocket calls skip authorization": (_skip_permission_checks(),),
+    "WebSocket call cancellation ignored": ((WebSocketCallExchange, "abandon", lambda self: None),),
+    "waiting call blocks its WebSocket": ((call_socket, "MAX_CALLS", 1), _disable_rest_fallback()),
 }
 ALL = tuple(Mutant(name, patches, scenario=play) for name, patches in _PATCHES.items())

@@ -34,14 +34,14 @@ def _get_last_entry_time(self: RaftState) -> ClusterTimestamp:
 
 
 ALL: dict[str, tuple[Patch, ...]] = {
-    "heard times compared without their terms": tuple(
+    "cluster timestamps compared without terms": tuple(
         (module, "ClusterTimestamp", _TermIgnoringTimestamp)
         for module in (core_module, election_module, follower_module, heartbeats_module)
     ),
-    "time without a serving leader counts": (
+    "cluster time advances while unavailable": (
         (LeaderClusterClock, "record_availability", _count_unavailable_time),
     ),
-    "a new leader goes on from the last entry": (
+    "new leader resumes from the last entry's time": (
         (RaftState, "latest_cluster_time", property(_get_last_entry_time)),
     ),
 }

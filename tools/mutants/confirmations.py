@@ -144,17 +144,17 @@ def _confirm_unapplied_entries(self: PendingReplicationConfirmations, applied: I
 
 ALL = (
     Mutant(
-        "a member confirms what it has only stored",
+        "member confirms unapplied entries",
         ((PendingReplicationConfirmations, "before_ready", _confirm_unapplied_entries),),
         scenario=member_misses_the_commit,
     ),
     Mutant(
-        "a member confirms what isn't on its disk",
+        "member confirms unpersisted entries",
         ((ConsensusNode, "durable_index", property(lambda node: node.log.last_index)),),
         scenario=member_has_a_hung_disk,
     ),
     Mutant(
-        "a restarted member trusts an old heartbeat",
+        "restarted member trusts a stale heartbeat",
         ((FollowerHandler, "_has_caught_up_since_startup", lambda _: True),),
         scenario=old_heartbeat_after_a_restart,
     ),

@@ -413,64 +413,64 @@ async def _skip_file_replacement(self: CorruptionMonitor) -> None:
 
 ALL = (
     Mutant(
-        "a node runs on without its log file",
+        "missing WAL file not detected",
         ((DataDirMonitor, "_check_wal_and_renew_lock", lambda self: None),),
         scenario=log_deleted_while_running,
     ),
     Mutant(
-        "a new segment hides the loss of the last one",
+        "segment rotation hides a lost segment",
         (_skip_file_check_on_rotation(),),
         scenario=log_deleted_before_a_new_segment,
     ),
     Mutant(
-        "a shortened segment counts as an incomplete write",
+        "truncated segment mistaken for a torn write",
         ((SegmentScanner, "ends_without_padding", property(lambda self: False)),),
         scenario=truncated_after_crash,
     ),
     Mutant(
-        "an orderly stop counts as a crash",
+        "graceful shutdown treated as a crash",
         ((wal.Wal, "close_cleanly", lambda self: True),),
         scenario=zeroed_after_graceful_shutdown,
     ),
     Mutant(
-        "the manifest doesn't name new segments",
+        "manifest omits new segments",
         (_omit_new_segments_from_manifest(),),
         scenario=newest_segment_is_missing,
     ),
     Mutant(
-        "a shortened log answers only for what is left",
+        "manifest omits the maximum log end",
         (_patch_manifest(lambda written: replace(written, max_log_end=NOTHING_LOST)),),
         scenario=truncated_after_crash,
     ),
     Mutant(
-        "a shortened log continues after the last term that is left",
+        "manifest omits the maximum term",
         (_patch_manifest(lambda written: replace(written, max_term=Term(0))),),
         scenario=votes_are_lost,
     ),
     Mutant("terms may exceed the manifest's limit", (_never_raise_term_limit(),), scenario=votes_are_lost),
-    Mutant("segments grow with their batches", ((wal.Wal, "_resize_to_full_capacity", _skip_preallocation),)),
+    Mutant("segments not preallocated", ((wal.Wal, "_resize_to_full_capacity", _skip_preallocation),)),
     Mutant(
-        "a damaged node votes by what is left of its log",
+        "corrupt node's vote ignores its lost entries",
         ((RaftElection, "_candidate_lacks_lost_entries", lambda self, request: False),),
         scenario=lost_membership_change,
     ),
     Mutant(
-        "a damaged node stands for election",
+        "corrupt node campaigns during repair",
         ((RaftState, "is_repairing_log", property(lambda self: False)),),
         scenario=corrupt_node_is_ahead,
     ),
     Mutant(
-        "a restart forgets what a damaged node has lost",
+        "record of lost entries not persisted",
         (_skip_persisting_lost_log_end(),),
         scenario=only_intact_copy_is_down,
     ),
     Mutant(
-        "a damaged node stays in its term",
+        "log repair doesn't advance the term",
         ((startup, "plan_repair", _plan_repair_in_same_term),),
         scenario=leader_remembers_acknowledgements,
     ),
     Mutant(
-        "scrubbing replaces no files",
+        "scrubbing doesn't replace corrupt files",
         ((CorruptionMonitor, "_replace_corrupt_files", _skip_file_replacement),),
         scenario=corruption_while_running,
     ),

@@ -82,14 +82,14 @@ async def _skip_wait_for_apply(self: Driver) -> None:
 
 
 ALL: dict[str, Patch] = {
-    "slices change the rows that readers see": (CopyOnWriteRows, "find_bucket", OrderedRows.find_bucket),
-    "slices change the leases that readers see": (LeasedKeyIndex, "create_draft", lambda self: self),
-    "a key's lease is visible without it": (MachineState, "is_lease_visible", lambda *_: True),
-    "a snapshot begins between two slices": (Driver, "wait_until_entry_fully_applied", _skip_wait_for_apply),
-    "what costs too much is done in part": _commit_partial_txn(),
-    "each node goes by its own work limit": _use_local_work_limit(),
-    "an entry may cost any amount": (KvMachine, "_execute_or_postpone", _execute_without_postponing),
-    "postponed commands are forgotten": (CommandQueue, "requeue_postponed", _drop_postponed_commands),
-    "late copies of settled writes are applied": _accept_late_duplicates(),
-    "clients' own keys left out of snapshots": (NumberedKeyTable, "export_sessions", _export_no_sessions),
+    "slices modify rows visible to readers": (CopyOnWriteRows, "find_bucket", OrderedRows.find_bucket),
+    "slices modify leases visible to readers": (LeasedKeyIndex, "create_draft", lambda self: self),
+    "lease visible before its key": (MachineState, "is_lease_visible", lambda *_: True),
+    "snapshot starts between two slices": (Driver, "wait_until_entry_fully_applied", _skip_wait_for_apply),
+    "over-budget transaction partially applied": _commit_partial_txn(),
+    "each node applies its local work limit": _use_local_work_limit(),
+    "no work limit per entry": (KvMachine, "_execute_or_postpone", _execute_without_postponing),
+    "postponed commands dropped": (CommandQueue, "requeue_postponed", _drop_postponed_commands),
+    "writes below the low watermark reapplied": _accept_late_duplicates(),
+    "numbered keys omitted from snapshots": (NumberedKeyTable, "export_sessions", _export_no_sessions),
 }

@@ -288,7 +288,7 @@ def _never_clear_unhealthy_reasons() -> Patch:
 
 ALL = (
     Mutant(
-        "the log leaves no room for a snapshot",
+        "no disk space reserved for a snapshot",
         ((DiskSpaceMonitor, "_max_log_growth_bytes", _reserve_no_space),),
         scenario=keys_of_a_full_member_are_deleted,
     ),
@@ -298,17 +298,17 @@ ALL = (
         scenario=keys_of_a_full_member_are_deleted,
     ),
     Mutant(
-        "a member that is needed keeps its disk space",
+        "member needed for quorum withholds disk space",
         ((DiskSpaceMonitor, "_poll_needed_for_quorum", lambda self: False),),
         scenario=full_member_is_needed,
     ),
     Mutant(
-        "the history keeps a full member from recovering",
+        "full disk: history not trimmed",
         ((DiskSpaceMonitor, "_maybe_request_history_trim", lambda self: None),),
         scenario=keys_of_a_full_member_are_deleted,
     ),
     Mutant(
-        "a full member waits for a pause in the writes",
+        "full disk: recovery waits for writes to stop",
         (
             (
                 DiskSpaceMonitor,
@@ -319,52 +319,52 @@ ALL = (
         scenario=writes_continue_beside_a_full_member,
     ),
     Mutant(
-        "a full member never discards its log",
+        "full disk: log never discarded",
         ((SnapshotCoordinator, "discard_wal", lambda self, index: None),),
         scenario=power_fails_after_the_log_was_discarded,
     ),
     Mutant(
-        "a full member discards entries that the majority counts on",
+        "full disk: entries needed for quorum discarded",
         ((DiskSpaceMonitor, "_was_committed_by_others", lambda self, commit_index: True),),
         scenario=majority_counts_on_a_full_member,
     ),
     Mutant(
-        "a full member discards its log in vain",
+        "full disk: log discarded though snapshots won't fit",
         ((disk_space_module, "_COEXISTING_SNAPSHOTS", 1),),
         scenario=too_many_keys_remain,
     ),
     Mutant(
-        "a full member acknowledges entries without its log",
+        "full disk: entries acknowledged after log discard",
         (_allow_writes_after_discard(),),
         scenario=leader_fails_after_the_log_was_discarded,
     ),
     Mutant(
-        "a member hides that the leader's snapshot doesn't fit",
+        "full disk: rejected snapshot not reported",
         ((SnapshotCoordinator, "record_disk_full_rejection", lambda self: None),),
         scenario=repair_needs_a_smaller_snapshot,
     ),
     Mutant(
-        "a full member only discards what it has applied",
+        "full disk: only applied entries discarded",
         (_discard_only_applied_entries(),),
         scenario=full_member_needs_a_snapshot,
     ),
     Mutant(
-        "a start keeps the rest of a discarded log",
+        "startup keeps segments of a discarded log",
         ((LogDiscardMarker, "remove_all_but_last_segment", lambda self: None),),
         scenario=power_fails_while_the_log_is_discarded,
     ),
     Mutant(
-        "a start takes a discarded log for damage",
+        "discarded log mistaken for corruption",
         ((LogDiscardMarker, "create", lambda self: None),),
         scenario=power_fails_while_the_log_is_discarded,
     ),
     Mutant(
-        "a shortage of space never ends",
+        "low disk space state never clears",
         ((disk_space_module, "_RECOVERY_FACTOR", float("inf")),),
         scenario=disk_is_briefly_full,
     ),
     Mutant(
-        "a node never leads again after a shortage",
+        "node stays unhealthy after space is freed",
         (_never_clear_unhealthy_reasons(),),
         scenario=disk_is_briefly_full,
     ),

@@ -63,13 +63,17 @@ def _local_free_bytes(voters: object, me: object, own: LocalDiskSpace, views: ob
 
 
 ALL: dict[str, Patch] = {
-    "a hung disk isn't noticed": (LocalHealthTracker, "is_disk_stalled", _return_false),
-    "a leader resigns though no other can lead": (StepDownPolicy, "_has_healthy_quorum", _return_true),
+    "stalled disk not detected": (LocalHealthTracker, "is_disk_stalled", _return_false),
+    "leader steps down without a healthy quorum": (StepDownPolicy, "_has_healthy_quorum", _return_true),
     "heartbeats wait behind large entries": _disable_bulk_connection(),
     "small entries overtake large ones": _let_small_entries_overtake(),
     "large entries overtake small ones": (Progress, "defer_to_preserve_order", _never_defer),
-    "a leader appends copies of what it has": (Progress, "prune_forwarded_indexes", _clear_forwarded_indexes),
-    "a leader stays though its disk is nearly full": (LocalDiskSpace, "is_low", property(_return_false)),
-    "a full disk is a full cluster": (disk_space, "majority_free_bytes", _local_free_bytes),
-    "no room is kept for a full disk": (DiskSpaceReserve, "release_one_file", _return_false),
+    "leader appends duplicate forwarded batches": (
+        Progress,
+        "prune_forwarded_indexes",
+        _clear_forwarded_indexes,
+    ),
+    "leader doesn't step down on low disk space": (LocalDiskSpace, "is_low", property(_return_false)),
+    "writes rejected on local disk space alone": (disk_space, "majority_free_bytes", _local_free_bytes),
+    "disk space reserve never released": (DiskSpaceReserve, "release_one_file", _return_false),
 }

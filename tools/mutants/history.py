@@ -75,17 +75,17 @@ def _ignore_pins_after_rejoin(
 
 ALL = (
     Mutant(
-        "an age goes by a clock that was set back",
+        "lookup by age ignores a clock rewind",
         ((Timeline, "unrecorded_rewind_ms", lambda *_: 0),),
         scenario=scenarios.clock_corrected,
     ),
     Mutant(
-        "a time before a setback is guessed",
+        "ambiguous time accepted after a clock rewind",
         ((reading, "_require_unambiguous_time", _noop),),
         scenario=scenarios.clock_corrected,
     ),
     Mutant(
-        "a preview pins the revision that its member finds",
+        "preview pins an inexact local revision",
         (
             (history_range, "attach_history_positions", _pin_to_local_revisions),
             (Archive, "is_time_lookup_exact", _always_exact),
@@ -93,32 +93,32 @@ ALL = (
         scenario=scenarios.preview_on_member_with_small_archive,
     ),
     Mutant(
-        "a cluster that joins brings its past",
+        "joining cluster exposes its earlier history",
         ((Timeline, "on_sharded_store_joined", _noop),),
         scenario=scenarios.cluster_with_history_joins,
     ),
     Mutant(
-        "a group that joins again goes by its clock",
+        "rejoined group ignores pinned positions",
         ((reading.HistoryReader, "_resolve_wall_time", _ignore_pins_after_rejoin),),
         scenario=scenarios.group_joins_again,
     ),
     Mutant(
-        "an earlier deletion counts as the last",
+        "superseded deletion reported as the latest",
         ((merging, "_drop_possibly_superseded_deletions", _noop),),
         scenario=scenarios.deleted_again_in_a_removed_group,
     ),
     Mutant(
-        "a restored cluster answers for earlier times",
+        "restored cluster serves pre-restore times",
         ((Timeline, "covers_time", lambda *_: True),),
         scenario=scenarios.query_time_before_restore,
     ),
     Mutant(
-        "an archive that has skipped a purge is kept",
+        "archive not erased after a missed purge",
         ((ArchiveFile, "_erase_history_if_purge_missed", lambda self, notes: notes),),
         scenario=scenarios.purge_while_member_is_down,
     ),
     Mutant(
-        "a member leaves with the only history",
+        "member with the only history copy removed",
         ((handover, "find_removal_blocker", _noop),),
         scenario=scenarios.only_member_replaced,
     ),
@@ -128,27 +128,27 @@ ALL = (
         scenario=scenarios.bit_flipped_in_an_index,
     ),
     Mutant(
-        "jobs push out the history of settings",
+        "low-priority history not evicted first",
         ((Archive, "_evict_low_priority_changes", _evict_nothing),),
         scenario=scenarios.many_jobs,
     ),
     Mutant(
-        "keys give way without a gap",
+        "history eviction records no gap",
         ((range_gaps, "merge_gaps", lambda gaps, more: tuple(gaps)),),
         scenario=scenarios.many_jobs,
     ),
     Mutant(
-        "dropped history isn't fetched again",
+        "dropped history not backfilled",
         ((Archive, "resume_backfill", _async_noop),),
         scenario=scenarios.rolling_disk_shortage,
     ),
     Mutant(
-        "the warning stays when history is back",
+        "history loss warning never clears",
         ((Archive, "update_loss_status", _async_noop),),
         scenario=scenarios.rolling_disk_shortage,
     ),
     Mutant(
-        "gaps in the history aren't filled",
+        "history gaps not backfilled",
         ((Archive, "find_last_gap_revision", _find_no_gap),),
         scenario=scenarios.nearly_full_disk,
     ),
@@ -158,17 +158,17 @@ ALL = (
         scenario=scenarios.only_member_short_of_space,
     ),
     Mutant(
-        "a locked archive is erased",
+        "locked archive erased as corrupt",
         ((sqlite, "is_corruption", lambda _: True),),
         scenario=scenarios.archive_locked,
     ),
     Mutant(
-        "a blocked archive forgets what it hasn't written",
+        "blocked archive drops unflushed changes",
         ((FlushBatch, "merge", _keep_only_later_batch),),
         scenario=scenarios.archive_locked,
     ),
     Mutant(
-        "a blocked archive serves what was purged",
+        "blocked archive serves purged history",
         ((ArchiveErrorGuard, "raise_if_blocked", _noop), (Archive, "raise_if_blocked", _noop)),
         scenario=scenarios.archive_locked,
     ),

@@ -78,26 +78,26 @@ def _keep_removed_member_progress() -> Patch:
 
 
 ALL: dict[str, tuple[Patch, ...]] = {
-    "a cluster created without all its initial members": (
+    "bootstrap without all initial members": (
         (initial_members, "find_blocking_members", lambda own, answers: {}),
     ),
-    "an initial member takes a beginning without its directory": (
+    "bootstrap skips the data directory check": (
         (initial_members, "may_accept_initial_state", lambda beginning, initial_member: True),
     ),
-    "told initial members call themselves empty": (_hide_announced_cluster(),),
-    "every initial member is let in later": (
+    "initial members hide an announced cluster": (_hide_announced_cluster(),),
+    "late initial members admitted unchecked": (
         (runtime_module, "decide_admission", _admit_every_initial_member),
     ),
-    "starts of members are not compared": _ignore_incarnation_conflicts(),
-    "acknowledgements of members are forgotten": (
+    "member incarnations not compared": _ignore_incarnation_conflicts(),
+    "members' acknowledged indexes not tracked": (
         (NodeRejectionMonitor, "acknowledged_index", lambda self, node: 0),
     ),
-    "one peer's rejection ends a node": ((rejection_module, "majority_size", lambda voters: 1),),
+    "one peer's rejection stops a node": ((rejection_module, "majority_size", lambda voters: 1),),
     "a new member inherits a removed one's progress": (_keep_removed_member_progress(),),
-    "replaced members are rejected by those that were away": (
+    "outdated peers reject replaced members": (
         (members_module, "find_replaced_members", lambda node, peers: {}),
     ),
-    "a learner votes before its start is registered": (
+    "learner promoted before its directory is registered": (
         (MembershipChanger, "_is_data_directory_registered", lambda self, node: True),
     ),
 }

@@ -211,42 +211,42 @@ def _postpone_until_heartbeat(self: SendPacer, now_ms: float, timing: RaftTiming
 
 ALL = (
     Mutant(
-        "an idle follower hides a new watch",
+        "idle follower doesn't report a new watch",
         ((IdleMonitor, "on_client_activity", _noop),),
         scenario=watch_on_an_idle_follower,
     ),
     Mutant(
-        "an idle follower forgets its watches",
+        "idle follower ignores its open watches",
         ((IdleMonitor, "__init__", _init_without_waiters),),
         scenario=watch_on_an_idle_follower,
     ),
     Mutant(
-        "an idle follower reads before it catches up",
+        "idle follower serves reads before catching up",
         ((IdleMonitor, "catch_up_for_stale_read", _skip_catch_up),),
         scenario=stale_reads_on_an_idle_follower,
     ),
     Mutant(
-        "an idle follower reads only with a leader",
+        "idle follower blocks reads without a leader",
         ((idle, "_CATCH_UP_WAIT_FACTOR", 1_000),),
         scenario=stale_read_without_the_leader,
     ),
     Mutant(
-        "an idle follower confirms late",
+        "idle follower not woken for confirmations",
         ((ConsensusNode, "wake_followers", _noop),),
         scenario=idle_follower_must_confirm,
     ),
     Mutant(
-        "an idle follower keeps old permissions",
+        "idle follower keeps stale permissions",
         ((Driver, "wake_followers", _noop),),
         scenario=idle_follower_must_check_credentials,
     ),
     Mutant(
-        "an idle follower joins the majority late",
+        "idle follower delays the quorum",
         ((SendPacer, "postpone_next_send", _postpone_until_heartbeat),),
         scenario=active_follower_hangs,
     ),
     Mutant(
-        "an idle follower needn't say so",
+        "every follower treated as an idle follower",
         ((IdleMonitor, "update_idle_peers", _mark_all_followers_idle),),
         scenario=followers_report_nothing,
     ),

@@ -200,34 +200,36 @@ def _omit_deleted_keys() -> Patch:
 
 
 ALL: dict[str, tuple[Patch, ...]] = {
-    "idempotency keys left out of snapshots": ((IdempotencyTable, "export_results", _export_no_results),),
-    "leases left out of snapshots": (_omit_leases_from_snapshot(),),
-    "history left out of snapshots": (_omit_history_from_snapshot(),),
-    "checksum begins anew with a snapshot": ((snapshot_module, "ChangeHistory", _reset_history_checksum),),
-    "leases end by a node's own clock": ((ObservedKvMachine, "apply_in_slices", _apply_with_local_clock),),
-    "cluster time begins anew with a leader": (_reset_time_for_each_leader(),),
-    "cluster time runs ahead of all clocks": ((Leader, "cluster_time_at", _double_cluster_time),),
-    "time before it led counts": ((Leader, "cluster_time_at", _add_uptime_to_cluster_time),),
-    "a renewed lease ends as if it were not": ((LeaseTable, "keep_alive", _pretend_to_renew),),
-    "nobody lets time pass": (_suppress_ticks(),),
-    "a revision for each part of a transaction": ((Store, "commit", _commit_rows_separately),),
-    "what is undone stays": ((TxnExecutor, "roll_back", _commit_partial_txn),),
-    "leases of what is undone stay": ((TxnExecutor, "roll_back", _skip_lease_rollback),),
-    "an idempotency key is applied each time": ((machine_module, "execute_once", _always_execute),),
+    "idempotency keys omitted from snapshots": ((IdempotencyTable, "export_results", _export_no_results),),
+    "leases omitted from snapshots": (_omit_leases_from_snapshot(),),
+    "history omitted from snapshots": (_omit_history_from_snapshot(),),
+    "snapshot restore resets the history checksum": (
+        (snapshot_module, "ChangeHistory", _reset_history_checksum),
+    ),
+    "leases expire by the local clock": ((ObservedKvMachine, "apply_in_slices", _apply_with_local_clock),),
+    "cluster time resets on leader change": (_reset_time_for_each_leader(),),
+    "cluster time runs at double speed": ((Leader, "cluster_time_at", _double_cluster_time),),
+    "cluster time includes pre-election uptime": ((Leader, "cluster_time_at", _add_uptime_to_cluster_time),),
+    "lease renewal doesn't extend the expiry": ((LeaseTable, "keep_alive", _pretend_to_renew),),
+    "leader never proposes Tick commands": (_suppress_ticks(),),
+    "transaction commits one revision per key": ((Store, "commit", _commit_rows_separately),),
+    "aborted transaction keeps its writes": ((TxnExecutor, "roll_back", _commit_partial_txn),),
+    "aborted transaction keeps its leases": ((TxnExecutor, "roll_back", _skip_lease_rollback),),
+    "idempotency keys don't deduplicate writes": ((machine_module, "execute_once", _always_execute),),
     "an idempotency key's fingerprint is not compared": (
         (machine_module, "execute_once", _ignore_fingerprint),
     ),
-    "leases of their own outlive their key": (
+    "implicit leases outlive their keys": (
         (KvMachine, "_remove_empty_implicit_leases", _keep_empty_implicit_leases),
     ),
-    "a resumed watch tells of a revision again": (
+    "resumed watch repeats a revision": (
         (ChangeHistory, "changes_since", _resume_one_revision_early),
         _exempt_range_reads(),
     ),
-    "a resumed watch leaves one revision out": (
+    "resumed watch skips a revision": (
         (ChangeHistory, "changes_since", _resume_one_revision_late),
         _exempt_range_reads(),
     ),
-    "old revisions are read as they are now": ((Store, "get_at_revision", _get_current_item),),
-    "old revisions lack what was deleted": (_omit_deleted_keys(),),
+    "historical reads return current values": ((Store, "get_at_revision", _get_current_item),),
+    "historical reads omit deleted keys": (_omit_deleted_keys(),),
 }

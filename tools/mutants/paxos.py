@@ -72,8 +72,8 @@ def count_writes_of_replaced_log() -> tuple[Patch, ...]:
 
 
 ALL = {
-    "promises without the log": omit_log_from_promises(),
-    "the first log wins, not the best": adopt_only_first_log(),
+    "Paxos promises omit log entries": omit_log_from_promises(),
+    "candidate adopts the first log, not the best": adopt_only_first_log(),
     "votes counted by the old membership": tally_votes_by_old_membership(),
-    "disk counted for a log that was replaced": count_writes_of_replaced_log(),
+    "stale fsync marks a replaced log durable": count_writes_of_replaced_log(),
 }

@@ -141,11 +141,13 @@ def _hang_after_rejection() -> Patch:
 
 ALL = (
     Mutant(
-        "a refusal ends what has started",
+        "rejection aborts a long-running operation",
         (_treat_rejections_as_permanent(),),
         scenario=all_processes_are_rejected,
     ),
     Mutant(
-        "a refusal freezes what has started", (_hang_after_rejection(),), scenario=all_processes_are_rejected
+        "rejection stalls a long-running operation",
+        (_hang_after_rejection(),),
+        scenario=all_processes_are_rejected,
     ),
 )

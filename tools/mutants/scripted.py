@@ -85,22 +85,22 @@ def _compare_incarnations_by_number(
 
 ALL = (
     Mutant(
-        "no log is kept for a slow follower",
+        "log not retained for a slow follower",
         ((LogRetention, "refresh_retention_indexes", lambda self, role, begin: {}),),
         scenario=scenarios.slow_follower,
     ),
     Mutant(
-        "no log is kept while a snapshot is sent",
+        "log not retained during a snapshot transfer",
         ((LogRetention, "retain_while_sending", lambda self, peer, index: nullcontext()),),
         scenario=scenarios.slow_snapshot,
     ),
     Mutant(
-        "a full leader drops forwarded batches",
+        "backlogged leader drops forwarded batches",
         (_drop_forwarded_batches(),),
         scenario=scenarios.large_values_for_a_full_leader,
     ),
     Mutant(
-        "transfer to an unreachable member begins",
+        "transfer to an unreachable member allowed",
         (_accept_unreachable_target(),),
         scenario=scenarios.transfer_to_unreachable_member,
     ),
@@ -120,7 +120,7 @@ ALL = (
         scenario=scenarios.restore_of_different_backups,
     ),
     Mutant(
-        "a second process on a copy is accepted",
+        "process on a cloned data directory accepted",
         tuple(
             (module, "find_incarnation_conflict", _compare_incarnations_by_number)
             for module in (membership_module, hello_module, peers_module)

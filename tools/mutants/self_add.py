@@ -107,12 +107,12 @@ def cluster_is_recreated(cluster: ScriptedCluster) -> None:
 
 ALL = (
     Mutant(
-        "a former member is awaited for ever",
+        "self-add waits forever for a former member",
         ((self_add, "_REMOVE_AFTER_SILENCE_S", float("inf")),),
         scenario=machine_is_lost,
     ),
     Mutant(
-        "a node without data stays with a cluster that is gone",
+        "empty node never leaves a defunct cluster",
         ((NodeRuntime, "_stop_to_rejoin", lambda self: None),),
         scenario=cluster_is_recreated,
     ),

@@ -29,17 +29,17 @@ FLUSH_DELAY_S = 5.0
 
 # Simulator mutants that also affect real nodes: bug name -> name in the mutant table.
 MUTANT_NAMES = {
-    "readindex-without-round": "ReadIndex without the round",
-    "reads-before-applied": "read answered before it is applied",
-    "duplicates-applied": "duplicates applied again",
-    "unknown-as-not-applied": "unknown told as not applied",
+    "readindex-without-round": "ReadIndex skips the heartbeat round",
+    "reads-before-applied": "read served before its index is applied",
+    "duplicates-applied": "duplicate batches reapplied",
+    "unknown-as-not-applied": "unknown outcome reported as not applied",
     "votes-without-comparing-logs": "vote without comparing logs",
-    "idempotency-keys-ignored": "an idempotency key is applied each time",
-    "transactions-not-atomic": "a revision for each part of a transaction",
-    "watches-lose-events": "a resumed watch leaves one revision out",
-    "watches-repeat-events": "a resumed watch tells of a revision again",
-    "leases-expire-early": "cluster time runs ahead of all clocks",
-    "keepalives-ignored": "a renewed lease ends as if it were not",
+    "idempotency-keys-ignored": "idempotency keys don't deduplicate writes",
+    "transactions-not-atomic": "transaction commits one revision per key",
+    "watches-lose-events": "resumed watch skips a revision",
+    "watches-repeat-events": "resumed watch repeats a revision",
+    "leases-expire-early": "cluster time runs at double speed",
+    "keepalives-ignored": "lease renewal doesn't extend the expiry",
 }
 
 

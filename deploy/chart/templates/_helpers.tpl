@@ -1,9 +1,9 @@
-{{/* The labels of a part of the cluster. The argument is a list: the root, and the name of the part. */}}
+{{/* The labels of a component. The argument is a list: the root, and the component's name. */}}
 {{- define "raftkv.labels" -}}
 {app.kubernetes.io/name: raftkv, app.kubernetes.io/instance: {{ (first .).Release.Name | quote }}, app.kubernetes.io/component: {{ last . }}}
 {{- end }}
 
-{{/* The number of members: the one that was asked for, else the current one, else 3. */}}
+{{/* The number of members: the requested one, else the current one, else 3. */}}
 {{- define "raftkv.replicas" -}}
 {{- $current := lookup "apps/v1" "StatefulSet" .Release.Namespace .Release.Name -}}
 {{- .Values.members | default (dig "spec" "replicas" 3 $current) | int -}}
@@ -52,7 +52,7 @@ https://{{ .Release.Name }}.{{ .Release.Namespace }}.svc:8000
 - {name: RAFTKV_TOKEN_FILE, value: /root-token/root.token}
 {{- end }}
 
-{{/* What all pods have in common. */}}
+{{/* Common pod settings. */}}
 {{- define "raftkv.pod" -}}
 enableServiceLinks: false
 imagePullSecrets: {{ toJson .Values.imagePullSecrets }}
@@ -67,7 +67,7 @@ securityContext:
   seccompProfile: {type: RuntimeDefault}
 {{- end }}
 
-{{/* What all containers have in common. Their pods need the volume "data", and those of the secrets. */}}
+{{/* Common container settings. Their pods need the volume "data", and those of the secrets. */}}
 {{- define "raftkv.container" -}}
 image: {{ .Values.image | quote }}
 securityContext:

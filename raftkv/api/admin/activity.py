@@ -90,7 +90,7 @@ async def get_activity(request: Request) -> Response:
         # If two URLs lead to the same node, don't count its requests twice.
         is_duplicate = any(result.nodes.keys() & report.nodes.keys() for report in reports)
         reports.append(
-            _build_unavailable_node_report(node, "another node answers at its URL")
+            _build_unavailable_node_report(node, "another node responds at its URL")
             if is_duplicate
             else result
         )
@@ -150,7 +150,7 @@ async def _fetch_report(request: Request, node: _RemoteNode) -> ActivityReport:
             body, _ = await request.context.forwarder.call_group(request, node.group, urls=[node.url])
         return msgspec.convert(body, ActivityReport)
     except TimeoutError:
-        return _build_unavailable_node_report(node, "it didn't answer in time")
+        return _build_unavailable_node_report(node, "it didn't respond in time")
     except msgspec.ValidationError:
         return _build_unavailable_node_report(node, _VERSION_MISMATCH_REASON)
     except RaftkvError as error:

@@ -28,7 +28,7 @@ _FILE_NAME = string_param(
 _ALL_EVENTS = flag_param(
     "all_events", f"Also return events that are older than {_MAX_RECENT_EVENT_AGE_S:g} seconds"
 )
-_CHECK_GROUPS = flag_param("groups", "Also ask all groups, and return those that don't answer")
+_CHECK_GROUPS = flag_param("groups", "Also query all groups, and return those that don't respond")
 _GROUPS_TIMEOUT_S = 1.0
 _PEER_FIELDS = ("role", "term", "leader", "commit_index", "last_applied", "disk_full", "warnings", "version")
 

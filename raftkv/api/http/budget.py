@@ -92,8 +92,8 @@ class RequestMemoryBudget:
         if self.is_exhausted:
             raise Overloaded(
                 f"requests and responses use {format_size(self.used_bytes)} of this node's memory, and the "
-                f"limit is {format_size(self._limit_bytes)} (--max-buffer-bytes): try again in a moment, or "
-                "ask another node",
+                f"limit is {format_size(self._limit_bytes)} (--max-buffer-bytes): retry shortly, or "
+                "try another node",
                 retry_after_ms=1000,
             )
 

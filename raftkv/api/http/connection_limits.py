@@ -196,8 +196,8 @@ class ConnectionRegistry:
     def make_connection_limit_error(self) -> Overloaded:
         """Return the error for a client that exceeds the connection limit."""
         return Overloaded(
-            f"this node has {len(self)} connections, and none is idle (--max-connections): try again in a "
-            "moment, or ask another node",
+            f"this node has {len(self)} connections, and none is idle (--max-connections): retry "
+            "shortly, or try another node",
             retry_after_ms=1000,
         )
 

@@ -152,8 +152,8 @@ class RequestMemoryTracker:
         except TimeoutError:
             raise Overloaded(
                 f"other large reads use the {format_size(pool.limit_bytes)} that this node has for them "
-                "(--max-buffer-bytes), so the request wasn't executed: try again in a moment, read less at "
-                "once, or ask another node",
+                "(--max-buffer-bytes), so the request wasn't executed: retry shortly, read less at "
+                "once, or try another node",
                 retry_after_ms=1000,
             ) from None
         finally:

@@ -55,7 +55,7 @@ def slow(limit: int, client: Client, output: str) -> None:
       commit      the disks and links of a majority, and earlier writes
       read        the leader's confirmation, and reading the keys
       busy        the node's CPU: see "raftkv top"
-      login       the check of its credentials
+      login       authentication
       upload      the client, which sent the body slowly
       memory      memory for its response
       forwarding  another group

@@ -35,7 +35,7 @@ source_options = combine_options(
         "--to",
         "restore_time",
         callback=_parse_restore_time,
-        metavar="MOMENT",
+        metavar="WHEN",
         help=f"Point in time to read from a continuous backup: {TIME_FORMATS_HELP}. Default: its end.",
     ),
 )
@@ -47,5 +47,5 @@ def check_restore_time_supported(source: str, restore_time: datetime | None) -> 
 
     if restore_time is not None and not may_be_continuous_backup(source):
         raise click.UsageError(
-            f"--to needs a continuous backup, but {source} is a file, with a single moment"
+            f"--to needs a continuous backup, but {source} is a file, with one point in time"
         )

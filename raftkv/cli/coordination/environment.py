@@ -66,7 +66,7 @@ def exec_command(
     """Run COMMAND with keys as environment variables.
 
     With --prefix config or config/, the key config/db/host becomes DB_HOST. COMMAND is restarted when the
-    keys change. It continues while no node answers, or access is denied. Whoever can write the keys
+    keys change. It continues while no node responds, or access is denied. Whoever can write the keys
     controls it, for example through PATH.
 
     If two keys of a prefix give the same name, or a value has a NUL byte or over 128 KiB, COMMAND isn't

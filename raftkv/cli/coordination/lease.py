@@ -45,7 +45,7 @@ def grant(ttl: str, requested_id: int | None, key: bytes | None, client: Client,
 @lease_argument
 @pass_write_client
 def keepalive(lease_id: int, client: Client, output: str) -> None:
-    """Renew LEASE, so that its TTL starts again."""
+    """Renew LEASE, resetting its TTL."""
     result = client.keep_alive(lease_id)
     print_result(result.document, output, f"renewed lease {lease_id} for {_format_ttl(result.ttl_s)}")
 

@@ -41,7 +41,7 @@ def lock(
 ) -> None:
     """Run COMMAND while holding the lock NAME.
 
-    Waits for the lock, also through outages. Releases it when COMMAND and its child processes have ended.
+    Waits for the lock, also through outages. Releases it when COMMAND and its child processes have exited.
     If the lock is lost or this process dies, they are stopped before another process can get the lock.
 
     COMMAND finds a fencing token in RAFTKV_FENCING_TOKEN. It is larger for each later holder: send it with

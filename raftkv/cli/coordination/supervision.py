@@ -58,7 +58,7 @@ def supervision_options(click_command: Callable[..., None]) -> Callable[..., Non
             "time_limit_s",
             callback=parse_positive_duration_or_infinity,
             metavar="DURATION",
-            help="Stop COMMAND when it has run for so long. Default: no limit.",
+            help="Stop COMMAND when it has run for this long. Default: no limit.",
         ),
     )(wrapper)
 

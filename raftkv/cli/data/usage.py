@@ -31,7 +31,7 @@ from raftkv.client.encoding import encode_bytes_field, encode_key
     metavar="TEXT",
     help="The text that separates the levels of a key.",
 )
-@point_in_time_option("--at", "at", help_text="Count the keys as they were at this moment")
+@point_in_time_option("--at", "at", help_text="Count the keys as they were at this point in time")
 @pass_read_client
 def show_usage_by_prefix(
     *, prefix: bytes, depth: int, delimiter: bytes, at: str | None, client: Client, output: str

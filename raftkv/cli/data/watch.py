@@ -36,7 +36,7 @@ STREAM_OPTIONS: dict[str, Any] = {"on_moved": _report_failover}
     "--key", callback=parse_raw_bytes, metavar="KEY", help="Watch a single key, instead of --prefix."
 )
 @point_in_time_option(
-    "--from", "since", help_text="Start with the changes since this moment, instead of only new ones"
+    "--from", "since", help_text="Start with the changes since this point in time, instead of only new ones"
 )
 @click.option("--prev", is_flag=True, help="With --output json: add the previous value.")
 @limit_option

@@ -32,7 +32,7 @@ _endpoints_option = click.option(
 )
 _restore_options = combine_options(
     click.option("--restore-from", required=True, metavar="BACKUP", help="The same as for raftkv serve."),
-    click.option("--restore-at", default="", metavar="MOMENT", help="The same as for raftkv serve."),
+    click.option("--restore-at", default="", metavar="WHEN", help="The same as for raftkv serve."),
     click.option("--restore-name", default="", metavar="TEXT", help="The same as for raftkv serve."),
 )
 

@@ -35,7 +35,7 @@ _MAX_LISTED_SEEDS = 20
     "--consensus",
     type=click.Choice(["raft", "paxos", "mixed"]),
     default="raft",
-    help="Election algorithm. mixed: random at each start of a node.",
+    help="Election algorithm. mixed: random at each node startup.",
 )
 @click.option(
     "--groups",

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 record_option = click.option(
     "--record",
     type=click.Path(dir_okay=False, path_type=Path),
-    help="Write what happens to this file. raftkv trace shows it.",
+    help="Record the simulation to this file. raftkv trace shows it.",
 )
 
 

@@ -31,7 +31,7 @@ def wal() -> None:
 def dump(directory: Path, output: str) -> None:
     """Print the records of the log in DIR.
 
-    It starts after the oldest snapshot, and stops at the first damaged record. If the node is running, the
+    It starts after the oldest snapshot, and stops at the first corrupt record. If the node is running, the
     last records may be missing.
     """
     from raftkv.cli.node.wal_formatting import format_record_detail, record_to_json  # noqa: PLC0415
@@ -60,7 +60,7 @@ def dump(directory: Path, output: str) -> None:
 def verify(directory: Path, output: str) -> None:
     """Check whether a node could start with the data in DIR.
 
-    Exits with 1 if it couldn't, or only after a repair. If a snapshot is damaged, an older one may be enough.
+    Exits with 1 if it couldn't, or only after a repair. If a snapshot is corrupt, an older one may be enough.
     """
     from raftkv.storage import inspect  # noqa: PLC0415
 
@@ -74,7 +74,7 @@ def verify(directory: Path, output: str) -> None:
         _print_report(report)
     # Both fields hold the description of a problem, or None. A repairable problem sets both.
     if report["repairable"] is not None:
-        raise CliError(f"the node would repair this at its next start. {report['repairable']}")
+        raise CliError(f"the node would repair this at its next startup. {report['repairable']}")
     if report["damage"] is not None:
         raise CliError(f"the node would not start. {report['damage']}")
 
@@ -108,9 +108,9 @@ def _print_report(report: Mapping[str, Any]) -> None:
     # A torn tail is an incomplete write at the end of the log, as left by a crash.
     if report["torn_tail"]:
         tail = f"{format_size(report['torn_tail_bytes'])} at the end were never acknowledged"
-        click.echo(f"{tail}; the next start drops them: {report['torn_tail']}")
+        click.echo(f"{tail}; the next startup drops them: {report['torn_tail']}")
     if report["manifest_damage"]:
-        click.secho(f"the next start replaces the manifest: {report['manifest_damage']}", fg="yellow")
+        click.secho(f"the next startup replaces the manifest: {report['manifest_damage']}", fg="yellow")
     if report["repairing"]:
         click.secho("a repair isn't complete: the node needs entries from the other nodes", fg="yellow")
     if report["damage"] is None:

@@ -149,8 +149,8 @@ class EndpointPool:
         tls_errors = "; ".join(tls_messages)
         other_errors = "; ".join(other_messages)
         if tls_errors:
-            return f"{tls_errors}. No answer from {other_errors}" if other_errors else tls_errors
-        return f"no node answered: {other_errors}. Check the endpoints, and whether the cluster is running"
+            return f"{tls_errors}. No response from {other_errors}" if other_errors else tls_errors
+        return f"no node responded: {other_errors}. Check the endpoints, and whether the cluster is running"
 
     def set_discovered_endpoints(self, members: Iterable[str]) -> None:
         """Replace the discovered endpoints with ``members``, the URLs of the current members.

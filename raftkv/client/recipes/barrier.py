@@ -69,7 +69,7 @@ class _BarrierState:
         if len(self.breaks) == _MAX_RECORDED_BREAKS:
             oldest_recorded_round, _ = self.breaks[0]
             if round_number < oldest_recorded_round:
-                return "this party was away for so long that the others have gone on without it"
+                return "this party was absent for so long that the others continued without it"
         return dict(self.breaks).get(round_number)
 
     @staticmethod

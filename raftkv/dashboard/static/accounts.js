@@ -39,7 +39,7 @@ const actionButton = (text, subject, onclick) =>
   button(text, onclick, { "aria-label": `${text} ${subject}` });
 const resourcePath = (kind, name) => `/v1/${kind}/${encodeURIComponent(name)}`;
 const formatTime = (seconds) => new Date(seconds * 1000).toLocaleString();
-const lockoutWarning = (affectsCurrentUser) => affectsCurrentUser && " This may take away your own access.";
+const lockoutWarning = (affectsCurrentUser) => affectsCurrentUser && " This may revoke your own access.";
 
 /** Fetch a user or role, or null if it is missing. Never read stale data, because updates build on it. */
 async function fetchLatest(kind, name) {
@@ -92,7 +92,7 @@ export function accountsView(container) {
   setChildren(
     container,
     !cluster.user.name &&
-      notice("warn", "This cluster doesn't require credentials, so everyone may do everything."),
+      notice("warn", "This cluster doesn't require credentials, so everyone has full access."),
     row(field("Filter by name", filter), button("Refresh", refresh)),
     statusBox,
     panels.map((panel) => panel.card),
@@ -132,7 +132,7 @@ function usersPanel(accounts, sendChange) {
 
   async function save({ name = editedUser.name, password, removes, ...values }) {
     const latest = await fetchLatest("users", name);
-    if (latest && !editedUser) throw new Error(`Not saved: there is a user ${name} already.`);
+    if (latest && !editedUser) throw new Error(`Not saved: the user ${name} already exists.`);
     if (JSON.stringify(latest) !== JSON.stringify(editedUser))
       throw new Error(`Not saved: someone else has changed ${name} meanwhile. Refresh, and edit it again.`);
     const limits = Object.fromEntries(Object.keys(LIMITS).map((limit) => [limit, Number(values[limit])]));
@@ -160,7 +160,7 @@ function usersPanel(accounts, sendChange) {
       user?.has_password && checkbox("Remove the password", "removes"),
       fieldset("Roles", roles),
       fieldset(
-        "Limits for each node (0: none)",
+        "Per-node limits (0: none)",
         row(
           Object.entries(LIMITS).map(([name, label]) =>
             input(label, name, { type: "number", min: 0, value: user?.limits[name] ?? 0 }),
@@ -307,7 +307,7 @@ function tokensPanel(accounts, sendChange) {
     input("For user", "user", { required: "", list: "user-names", autocomplete: "off" }),
     names,
     input("Description", "description"),
-    input("Valid for (empty: always)", "ttl", { placeholder: "24h" }),
+    input("Valid for (empty: no expiry)", "ttl", { placeholder: "24h" }),
   ];
   const create = ({ user, description, ttl }) =>
     sendChange("POST", "/v1/tokens", { user, description, ttl: ttl || undefined }, ({ token }) => [

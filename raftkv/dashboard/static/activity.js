@@ -38,7 +38,7 @@ export function activityView(container, signal) {
     } catch (error) {
       patchChildren(
         errorBox,
-        notice("bad", error.message, content.hasChildNodes() && " What follows is stale."),
+        notice("bad", error.message, content.hasChildNodes() && " The data below is stale."),
       );
     }
   });

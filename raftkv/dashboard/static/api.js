@@ -73,7 +73,7 @@ export const staleNotice = ({ stale }) =>
   stale &&
   notice(
     "warn",
-    `Stale: this is the copy of ${stale.node}, which last heard from a leader ${formatNumber(stale.age / 1000)} s ago.`,
+    `Stale: this data is from ${stale.node}, which last heard from a leader ${formatNumber(stale.age / 1000)} s ago.`,
   );
 
 /** Send a write with an idempotency key, so that a failover can't apply it twice. */

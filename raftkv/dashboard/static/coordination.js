@@ -52,7 +52,7 @@ export function coordinationView(container, signal, { name, lease }) {
   );
 }
 
-const QUEUE_HEADINGS = ["Place", "Value", "Fencing token", "Lease"];
+const QUEUE_HEADINGS = ["Position", "Value", "Fencing token", "Lease"];
 
 /** Return a table row for each holder and waiter of a lock or election. `title` is the label for holders. */
 const queueRows = ({ queue, holders = 1 }, title) =>
@@ -71,7 +71,7 @@ async function lockTable(name) {
   const rows = response.locks.flatMap((lock) =>
     queueRows(lock, "holder").map((cells) => [displayField(lock, "name"), describeLockType(lock), ...cells]),
   );
-  return resultTable(response, "Queues of locks", ["Name", "Kind", ...QUEUE_HEADINGS], rows, response.more);
+  return resultTable(response, "Lock queues", ["Name", "Kind", ...QUEUE_HEADINGS], rows, response.more);
 }
 
 async function electionTable(name) {
@@ -79,7 +79,7 @@ async function electionTable(name) {
   const rows = response.elections.flatMap((election) =>
     queueRows(election, "leader").map((cells) => [displayField(election, "name"), ...cells]),
   );
-  return resultTable(response, "Queues of elections", ["Name", ...QUEUE_HEADINGS], rows, response.more);
+  return resultTable(response, "Election queues", ["Name", ...QUEUE_HEADINGS], rows, response.more);
 }
 
 /** Resolve to [response, limiters], where each rate limiter is [name, key prefix]. */
@@ -109,7 +109,7 @@ async function rateLimiterTable(nameFilter) {
   return resultTable(
     response,
     "Current windows",
-    ["Rate limiter", "Window", "Permits taken"],
+    ["Rate limiter", "Window", "Permits used"],
     rows,
     response.cursor,
   );
@@ -160,6 +160,6 @@ async function leaseDetails(lease) {
   ]);
   return [
     mutedText(`It expires in ${formatNumber(response.remaining_ms / 1000)} s. Its keys:`),
-    resultTable(response, "Keys of the lease", ["Key"], rows),
+    resultTable(response, "Attached keys", ["Key"], rows),
   ];
 }

@@ -103,7 +103,7 @@ export function shardRing({ groups, shards }) {
   }
   return h(
     "svg",
-    { class: "ring", viewBox: "-135 -135 270 270", role: "img", "aria-label": "The ring of shards" },
+    { class: "ring", viewBox: "-135 -135 270 270", role: "img", "aria-label": "Shard ring" },
     h("text", { y: 4 }, `${shards.length} shards`),
     shards.map(({ shard, group }) => mark(shard, group, isFirstGroup(group) ? 84 : 66, 108)),
     shards.map(

@@ -30,7 +30,7 @@ export function faultsView(container, signal) {
       playground.story &&
       notice(
         "",
-        "This is the cluster of a story. ",
+        "This cluster belongs to a story. ",
         button("Start a new cluster", () => runCommand("reset")),
       );
     patchChildren(
@@ -98,7 +98,7 @@ export function writeOutcomeTable() {
   const rows = [
     [badge("good", "acknowledged"), formatNumber(acknowledged), "must never be lost"],
     [badge("bad", "failed"), formatNumber(failed), "certainly not applied"],
-    [badge("warn", "unknown"), formatNumber(unknown), "perhaps applied"],
+    [badge("warn", "unknown"), formatNumber(unknown), "possibly applied"],
   ];
   return table("Writes", ["Outcome", "Writes", "Meaning"], rows);
 }
@@ -107,7 +107,7 @@ function loadCard(runCommand) {
   const { is_running, check } = playground.load;
   return card(
     "Load",
-    mutedText("Clients write new keys through all nodes in turn, also through dead ones, and never retry."),
+    mutedText("Clients write new keys through all nodes in turn, including dead ones, and never retry."),
     row(
       button(
         is_running ? "Stop writing" : "Start writing",

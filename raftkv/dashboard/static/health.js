@@ -11,7 +11,7 @@ export function healthBanner() {
   details.push(...warnings);
   if (cluster.failover)
     details.push(
-      `${cluster.failover.from}, which served this page, doesn't respond. The page continues on ${cluster.failover.to}.`,
+      `${cluster.failover.from}, which served this page, doesn't respond. The page failed over to ${cluster.failover.to}.`,
     );
   return notice(
     tone === "good" && warnings.length ? "warn" : tone,
@@ -50,7 +50,7 @@ function assessHealth() {
   if (!nodes.length)
     return [
       "",
-      cluster.user ? "This node waits to be added to a cluster." : "Connecting …",
+      cluster.user ? "This node is waiting to be added to a cluster." : "Connecting …",
       failure?.status && failure.message,
     ];
 
@@ -62,7 +62,7 @@ function assessHealth() {
       "bad",
       `No quorum: ${upCount} of ${voters.length} nodes can be reached, and ${quorum} are needed.`,
       "Writes and linearizable reads are rejected here. Keys on this page may be stale.",
-      `Start or reconnect ${quorum - upCount} of these nodes: ${formatNames(down)}. The cluster then continues by itself. Only if their data is lost for good, see raftkv recover --help.`,
+      `Start or reconnect ${quorum - upCount} of these nodes: ${formatNames(down)}. The cluster then recovers automatically. Only if their data is permanently lost, see raftkv recover --help.`,
     ];
   }
   const partitioned = voters.filter((node) => node.isUp && spareVoters >= 0 && !working.includes(node));
@@ -78,7 +78,7 @@ function assessHealth() {
   );
   const problems = [
     down.length && `Start or reconnect ${formatNames(down)}.`,
-    partitioned.length && `Cut off from the leader: ${formatNames(partitioned)}. Check the links.`,
+    partitioned.length && `Partitioned from the leader: ${formatNames(partitioned)}. Check the links.`,
     brokenLinks.length &&
       `Broken links: ${brokenLinks.join(", ")}. Until you repair them, an election may fail.`,
     ...cluster.silentGroups.map(

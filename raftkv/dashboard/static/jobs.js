@@ -190,7 +190,7 @@ async function jobList(queue, state, cursor, actionButton) {
     ];
   });
   return [
-    h("nav", { "aria-label": "States of jobs" }, tabs),
+    h("nav", { "aria-label": "Job states" }, tabs),
     row(
       pauseButton(queue, stats, actionButton),
       state === "dead" &&

@@ -181,7 +181,7 @@ export function keyPanel(container, key, onChanged) {
     return async () => {
       const question = `Revert ${displayBytes(key)} to revision ${oldItem.mod_revision}?`;
       const consequences =
-        "Its value from then is saved as a new version, unless the key has changed since you opened it.";
+        "That revision's value is saved as a new version, unless the key has changed since you opened it.";
       if (!(await confirmDialog(question, consequences))) return;
       await runAndReport(result, async () => {
         try {

@@ -15,7 +15,7 @@ export function liveCard(title, signal, load, ...staticContent) {
     } catch (error) {
       patchChildren(
         errorBox,
-        notice("bad", error.message, content.hasChildNodes() && " What follows is stale."),
+        notice("bad", error.message, content.hasChildNodes() && " The data below is stale."),
       );
     }
   });

@@ -56,7 +56,7 @@ export function operationsView(container, signal, { hasFixedMembers }) {
       ),
       card(
         "Back up",
-        mutedText("A consistent copy of all data. raftkv restore makes a new cluster of it."),
+        mutedText("A consistent copy of all data. raftkv restore creates a new cluster from it."),
         form("Download a backup", [], downloadBackup),
       ),
     ),
@@ -81,7 +81,7 @@ async function transferLeadership({ id }) {
   if (
     !(await confirmDialog(
       `Make ${id} the leader?`,
-      `The leader brings ${id} up to date, and has it start an election. Writes wait for a moment, and none is lost.`,
+      `The leader brings ${id} up to date, and has it start an election. Writes wait briefly, and none is lost.`,
     ))
   )
     return;

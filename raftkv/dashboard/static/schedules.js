@@ -55,7 +55,8 @@ function taskLink(name, { task, task_id: job }) {
 }
 
 async function deleteSchedule(title, prefix) {
-  const consequences = "Its runs are forgotten, and its alerts end. It returns if a scheduler runs it again.";
+  const consequences =
+    "Its run history is deleted, and its alerts clear. It returns if a scheduler runs it again.";
   if (!(await confirmDialog(`Delete the schedule ${title}?`, consequences))) return;
   await write("DELETE", "/v1/kv", { prefix });
   return `Deleted the schedule ${title}.`;

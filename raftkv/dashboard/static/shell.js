@@ -80,7 +80,7 @@ export function startApp(views) {
       needsReload &&
       notice(
         "",
-        "A member has an address that is new to this page. Reload it, so that it can continue there, too.",
+        "A member has an address that is new to this page. Reload it, so that it can fail over to that member.",
       );
     patchChildren($("#health"), !denied && !view.isRecorded && [healthBanner(), reloadNotice]);
 

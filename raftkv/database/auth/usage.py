@@ -25,7 +25,7 @@ def check_fair_share(shares: FairShareQuota, user: str, capacity: int, resource:
     """
     if user != NO_USER and not shares.has_capacity(user, capacity):
         raise UserLimitExceeded(
-            f"{format_share_exhausted_message(user, resource)}: ask another node", retry_after_ms=1000
+            f"{format_share_exhausted_message(user, resource)}: try another node", retry_after_ms=1000
         )
 
 

@@ -152,7 +152,7 @@ class WorkerWaitQueue:
     async def _wait_for_change(self, event: asyncio.Event, timeout_s: float) -> None:
         """Wait at most ``timeout_s`` for the job queue to change, a claim to finish, or ``event``."""
         if (hub := self._watch_hub).is_closed:
-            raise ShuttingDown("this node is stopping; ask another", retry_after_ms=100)
+            raise ShuttingDown("this node is stopping; try another node", retry_after_ms=100)
         watcher = hub.watch_prefix(self._keys.prefix, self._keys.end, after=None, wake=event.set)
         timer = asyncio.get_running_loop().call_later(min(timeout_s, _CLOCK_CHECK_INTERVAL_S), event.set)
         # Like a request that waits for a lock, this watcher doesn't count towards the limit on watches.

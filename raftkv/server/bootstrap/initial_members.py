@@ -152,7 +152,7 @@ class ClusterBootstrap:
         self._announced_cluster: InitialClusterState | None = None
 
         self._pending_poll: asyncio.Future[InitialClusterState | None] | None = None
-        self.waiting_for: dict[NodeId, str] = dict.fromkeys(self._peer_addresses, "not asked yet")
+        self.waiting_for: dict[NodeId, str] = dict.fromkeys(self._peer_addresses, "not contacted yet")
         """The initial members that are blocking the bootstrap, each mapped to the reason."""
         self.is_ready = False
         """Whether this node has restored a backup and is waiting for members that haven't.

@@ -137,7 +137,7 @@ def find_blocking_members(
     """
     reasons: dict[NodeId, str] = {}
     for node in local_member.initial_members:
-        response = local_member if node == local_member.node else responses.get(node, "not asked yet")
+        response = local_member if node == local_member.node else responses.get(node, "not contacted yet")
         if isinstance(response, str):
             reasons[node] = response
         elif response.initial_members != local_member.initial_members:

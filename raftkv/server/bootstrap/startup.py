@@ -161,10 +161,10 @@ def load_startup_state(
 def _log_and_list_corruption(storage: OpenedStorage, repaired_corruption: str | None) -> tuple[str, ...]:
     """Log corrupt snapshots and a corrupt manifest. Return the descriptions for the node's status."""
     for reason in storage.quarantine_reasons:
-        logger.error("Snapshot is damaged: renamed it, using an older one", where=reason)
+        logger.error("Snapshot is corrupt: renamed it, using an older one", where=reason)
     findings = storage.quarantine_reasons if repaired_corruption is None else (repaired_corruption,)
     if storage.manifest_problem:
-        logger.error("The manifest is damaged: replaced it. Check the disk", where=storage.manifest_problem)
+        logger.error("The manifest is corrupt: replaced it. Check the disk", where=storage.manifest_problem)
         findings += (storage.manifest_problem,)
     return findings
 
@@ -229,13 +229,13 @@ def _open_or_repair_storage(
     try:
         repair_plan = plan_repair(files, directory, identity)
     except UnrepairableLogError as repair_error:
-        logger.error("The damage can't be repaired", reason=str(repair_error))
+        logger.error("The corruption can't be repaired", reason=str(repair_error))
         raise corruption from None
     if is_log_discarded:
         logger.warning("The log was discarded because the disk was full: getting the data from the leader")
     else:
         logger.error(
-            "The data is damaged, repairing it. Check the disk",
+            "The data is corrupt, repairing it. Check the disk",
             where=corruption.finding,
             kept_index=repair_plan.retained_log_end.last_index,
             needs_other_nodes=repair_plan.needs_entries_from_peers,

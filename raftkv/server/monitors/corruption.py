@@ -104,8 +104,9 @@ class CorruptionMonitor:
         """Wait until the node has recovered any entries that it lost, then remove the quarantined log."""
         if self._node.is_repairing_log:
             logger.warning(
-                "This node lacks entries because of damage or a full disk, and waits for a leader that has "
-                "them. Until then it can't lead, and votes only for nodes that have them",
+                "This node lacks entries because of corruption or a full disk, "
+                "and waits for a leader that has them. "
+                "Until then it can't lead, and votes only for nodes that have them",
                 last_index=self._node.log.last_index,
             )
             while self._node.is_repairing_log:  # noqa: ASYNC110 - no event to wait for
@@ -119,7 +120,7 @@ class CorruptionMonitor:
             await self._io_thread.run(lambda: remove_quarantined_segments(self._files, self._directory))
             self._quarantined_log_may_exist = False
         except FatalNodeError as error:
-            logger.error("Can't remove the damaged log", reason=str(error))
+            logger.error("Can't remove the corrupt log", reason=str(error))
 
     async def _scrub(self) -> None:
         """Check all files once, at a limited rate, and update the set of corrupt files."""
@@ -143,7 +144,7 @@ class CorruptionMonitor:
             self._corrupt_paths.add(corrupt_file.path)
             self._finding_count += 1
             self._last_finding = corrupt_file.problem
-            logger.error("A file is damaged, replacing it. Check the disk", where=corrupt_file.problem)
+            logger.error("A file is corrupt, replacing it. Check the disk", where=corrupt_file.problem)
 
     async def _replace_corrupt_files(self) -> None:
         """Replace the corrupt files. Raises ``FatalNodeError`` or ``SnapshotFailed``."""
@@ -170,7 +171,7 @@ class CorruptionMonitor:
         remaining_names = await self._io_thread.run(self._list_data_dir)
         self._corrupt_paths = {path for path in corrupt_segments if path.name in remaining_names}
         if not self._corrupt_paths:
-            logger.info("Damaged files replaced", files=[path.name for path in paths])
+            logger.info("Corrupt files replaced", files=[path.name for path in paths])
 
     async def _replace_segments_with_snapshot(self, last_segment: Path) -> None:
         """Replace the log up to the end of ``last_segment`` with a snapshot."""

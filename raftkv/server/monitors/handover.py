@@ -76,7 +76,7 @@ def find_removal_blocker(
         return None
     if not candidates:
         return RemovalBlocker(
-            f"no other working member has room for the history of {leaving_id} "
+            f"no other working member has space for the history of {leaving_id} "
             f"({format_size(leaving_coverage.size_bytes)}). "
             "Raise --archive-bytes on one of them, or free its disk, or use --force to give up that history",
             is_permanent=True,

@@ -67,7 +67,7 @@ class SimDiscovery:
         # Both functions run at the peer. ``reply(result, error)`` sends the response back.
         def respond(reply: ReplyCallback) -> None:
             body = handler(peer)
-            reply(body, ValueError("answered HTTP 503") if body is None else None)
+            reply(body, ValueError("returned HTTP 503") if body is None else None)
 
         def on_arrival(reply: ReplyCallback) -> None:
             if peer.is_up:

@@ -48,7 +48,7 @@ class RawHttpConnection:
     async def request(
         self, method: str, target: str, timeout_s: float, headers: Mapping[str, str], body: bytes = b""
     ) -> RawResponse:
-        """Send a request, omitting headers with empty values. Raises NotSent or NoResponse."""
+        """Send a request, omitting headers with empty values. Raises RequestNotSent or NoResponse."""
         was_sent = False
         try:
             async with asyncio.timeout(timeout_s):

@@ -142,7 +142,7 @@ def test_truncated_download_fails_without_failover_and_leaves_no_file(
     result = run_backup(path, endpoints=f"{one.url},{two.url}")
     assert result.exit_code == 1
     assert result.output.startswith(f"Error: {one.url}")
-    assert ("No backup was made" if missing_bytes else f"{path}: damaged at byte ") in result.output
+    assert ("No backup was made" if missing_bytes else f"{path}: corrupt at byte ") in result.output
     assert (two.requests, list(tmp_path.iterdir())) == (0, [])
 
 

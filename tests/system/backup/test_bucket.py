@@ -107,7 +107,7 @@ def test_single_backup_in_s3_is_saved_verified_and_restored(node: RestNode, tmp_
         == SAMPLE_KEY_COUNT
     )
     assert "has no backup" in run_cli("snapshot", "verify", f"{url}2").stderr
-    assert "with a single moment" in run_cli("snapshot", "verify", url, "--to", "1h").stderr
+    assert "with one point in time" in run_cli("snapshot", "verify", url, "--to", "1h").stderr
 
 
 @pytest.mark.usefixtures("s3")

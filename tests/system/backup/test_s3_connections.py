@@ -140,7 +140,7 @@ def test_non_s3_unreachable_or_invalid_endpoint_raises_specific_error(
 ) -> None:
     server.content = b"<html><p>Welcome</html>"
     endpoints = {
-        f"http://127.0.0.1:{server.server_port}": "doesn't answer like an S3 server",
+        f"http://127.0.0.1:{server.server_port}": "doesn't respond like an S3 server",
         "http://127.0.0.1:1": "refuses the connection",
         "ftp://127.0.0.1": "must be a URL such as",
     }

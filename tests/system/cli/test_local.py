@@ -122,7 +122,7 @@ def test_restart_is_not_suggested_for_node_that_lost_its_data(tmp_path: Path) ->
         pids = local.parse_pids(local.read_banner())
         [directory] = (path for path in tmp_path.rglob("n2") if path.is_dir())
         directory.rename(tmp_path / "moved")
-        assert "ended with exit code 65" in local.stderr.readline()
+        assert "exited with code 65" in local.stderr.readline()
         os.kill(pids["n1"], signal.SIGKILL)
         os.kill(pids["n3"], signal.SIGKILL)
         _, rest = local.finish()
@@ -138,7 +138,7 @@ def test_local_exits_1_with_reason_if_node_fails_to_start(tmp_path: Path) -> Non
         code, stderr = local.finish()
         assert code == 1
         assert "n2 (pid " in stderr
-        assert "ended with exit code 74" in stderr
+        assert "exited with code 74" in stderr
         assert "the disk is full: free some space" in stderr
         assert local.stdout.read() == ""
 

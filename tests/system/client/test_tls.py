@@ -135,7 +135,7 @@ def test_untrusted_ca_is_reported_before_unreachable_endpoints(node: RestNode) -
     ):
         client.get("a")
     assert caught.value.detail.startswith(f"{url(node)}: the node's certificate is rejected: ")
-    assert caught.value.detail.endswith(f"ca= in Python. No answer from {dead} (connection refused)")
+    assert caught.value.detail.endswith(f"ca= in Python. No response from {dead} (connection refused)")
 
     options = ["--endpoints", f"{dead},{url(node)}", "--ca", other, "--timeout", f"{DEADLINE_S:g}s"]
     status = CliRunner().invoke(main, ["status", *options])

@@ -33,25 +33,25 @@ RESTORE = "the cluster is restored from a backup, or recovered"
 
 # Rows whose faults can't be injected from outside a process, and the tests that cover them instead.
 TESTED_ELSEWHERE = {
-    "the network loses, repeats, delays or reorders messages": "tests/unit/sim",
+    "the network drops, duplicates, delays or reorders messages": "tests/unit/sim",
     "system clocks jump or disagree": "tests/unit/sim",
     "clocks run at different speeds": "tests/unit/sim",
     "the leader's disk hangs": "tests/system/cluster/test_disks.py",
     "a disk is full": "tests/system/cluster/test_disks.py",
     "a write to the disk fails": "tests/system/cluster/test_disks.py",
     "a node crashes in the middle of a write": "tests/system/cluster/test_disks.py",
-    "the log is damaged on disk, shortened or missing": "tests/unit/storage",
-    "a node crashes, and the end of its log also turns to zeros": "tests/unit/storage/test_manifest.py",
+    "the log is corrupt, truncated or missing": "tests/unit/storage",
+    "a node crashes, and its log tail is also zeroed": "tests/unit/storage/test_manifest.py",
     "memory errors or bugs change a node's data": "tests/system/cluster/test_divergence.py",
     "a member loses its disk": "tests/system/cluster/test_identity.py",
     "clients use too many connections or too much memory, through any API": (
         "tests/unit/api/test_connection_limits.py"
     ),
     "clients store more than fits in memory": "tests/system/cluster/test_memory.py",
-    "a node was away for long": "tests/unit/cluster/test_snapshots.py",
+    "a node was offline for a long time": "tests/unit/cluster/test_snapshots.py",
     "a follower's disk is slower than the writes": "tests/unit/sim",
     "a member on a slow link is far behind": "tests/unit/sim",
-    "nodes of different clusters meet": "tests/system/cluster/test_backup.py",
+    "nodes of different clusters connect": "tests/system/cluster/test_backup.py",
     "a member loses its disk, and its options name no other node": (
         "tests/unit/cluster/test_cluster_conflict.py"
     ),
@@ -272,7 +272,7 @@ async def released_lock_skips_cancelled_waiter(store: Store) -> None:
     assert staying.result() > first
 
 
-@promise("full lifetimes")
+@promise("no early lease expiry")
 async def lease_expires_only_after_full_ttl(store: Store) -> None:
     client = store.connect()
     key = store.key()
@@ -319,7 +319,7 @@ async def watch_delivers_each_change_once_and_in_order(store: Store) -> None:
 
 
 @promise(
-    "a minority of the nodes crashes, hangs or is cut off",
+    "a minority of the nodes crashes, hangs or is partitioned",
     "exactly once",
     'error with `"outcome": "unknown"`, or no response',
     when=lambda c: c.is_replicated,
@@ -338,7 +338,7 @@ async def cluster_stays_available_when_leader_crashes(store: Store) -> None:
         assert not patient.failures
 
 
-@promise("a minority of the nodes crashes, hangs or is cut off", when=lambda c: c.is_replicated)
+@promise("a minority of the nodes crashes, hangs or is partitioned", when=lambda c: c.is_replicated)
 async def cluster_stays_available_when_any_node_hangs(store: Store) -> None:
     async with Writers(store) as writers:
         for node in store.owners:
@@ -424,7 +424,7 @@ async def graceful_leader_shutdown_fails_no_write_on_other_nodes(store: Store) -
     assert not patient.failures
 
 
-@promise("durability", "all nodes crash at once")
+@promise("durability", "all nodes crash simultaneously")
 async def acknowledged_writes_survive_a_crash_of_all_nodes(store: Store) -> None:
     async with Writers(store) as writers, Register(store) as register:
         await writers.progress()

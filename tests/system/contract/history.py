@@ -81,7 +81,7 @@ async def get_modification_time(store: Store, key: str) -> str:
     return time
 
 
-@promise("Look at the past")
+@promise("Query the history")
 async def every_node_has_each_version(store: Store) -> None:
     client = store.connect()
     key = store.key("k")
@@ -110,12 +110,12 @@ async def every_node_has_each_version(store: Store) -> None:
         assert [item["revision"] for item in page["versions"]] == [item["revision"] for item in versions]
 
 
-@promise("How far it reaches back", when=lambda c: c.origin in (Origin.NEW, Origin.RESTARTED))
+@promise("Retention", when=lambda c: c.origin in (Origin.NEW, Origin.RESTARTED))
 async def earlier_versions_are_preserved(store: Store) -> None:
     assert await History(store).values(f"{EARLIER}deleted") == [None, "4"]
 
 
-@promise("How far it reaches back", when=lambda c: c.origin == Origin.RESTORED)
+@promise("Retention", when=lambda c: c.origin == Origin.RESTORED)
 async def read_at_time_before_restore_fails_as_compacted(store: Store) -> None:
     with expect_rejection("compacted"):
         await History(store).at(EARLIER, "1d")

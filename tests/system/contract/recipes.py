@@ -118,7 +118,7 @@ async def queue_user(store: Store, name: str, actions: str) -> User:
     )
 
 
-@QUEUES_PAGE.promise("Priorities and times", when=has_python)
+@QUEUES_PAGE.promise("Priorities and delays", when=has_python)
 async def paused_queue_delivers_by_priority_after_resume(store: Store) -> None:
     client, call = await connect(store, "queues")
     queue = client.queue(NAME, ttl=LONG_TTL_S)

@@ -30,7 +30,7 @@ async def sharded_store_rejects_etcd_api(store: Store) -> None:
 
 
 @promise(
-    "adding a group while there are leases from etcd",
+    "adding a group while etcd API leases exist",
     when=lambda c: c.origin == Origin.IMPORTED and not c.is_sharded,
 )
 async def etcd_leases_prevent_adding_group(store: Store) -> None:
@@ -107,7 +107,7 @@ async def sharded_store_rejects_client_backup(store: Store) -> None:
 
 
 @promise(
-    "a continuous backup or recovery of a [state machine of your own](../guide/embedding.md)",
+    "a continuous backup or recovery of a [custom state machine](../guide/embedding.md)",
     when=lambda c: c.api == Api.EMBEDDED,
 )
 async def continuous_backup_rejects_custom_state_machine(store: Store) -> None:

@@ -60,7 +60,7 @@ def test_user_role_and_token_changes_on_access_page_take_effect_in_api(
         assert write_as(password) == 201
         page.get_by_label("User name").fill("ada")
         click(page, "Create user")
-        expect_text(page, "there is a user ada already")
+        expect_text(page, "the user ada already exists")
 
         page.get_by_label("For user").fill("ada")
         page.get_by_label("Valid for").fill("1h")

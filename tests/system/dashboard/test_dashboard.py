@@ -104,7 +104,7 @@ def test_dashboard_fails_over_from_killed_node_and_reports_quorum_loss(
     check_access()
     click(page, "Keys")
     click(page, "after")
-    expect_text(page, f"Stale: this is the copy of {last.name}")
+    expect_text(page, f"Stale: this data is from {last.name}")
     page.evaluate("location.hash = 'keys?key=missing'")
     expect_text(page, "lacks the key, but it may exist")
     last.kill()
@@ -263,7 +263,7 @@ def test_coordination_page_shows_lock_waiter_becoming_holder(
     leases = [node.call("/v1/leases", ttl="1h")["lease"] for _ in range(2)]
     node.call("/v1/locks/job", value="ada", lease=leases[1])
     page.goto(f"{node.url}/ui#coordination")
-    queue = page.get_by_role("group", name="Queues of locks").locator("tbody tr")
+    queue = page.get_by_role("group", name="Lock queues").locator("tbody tr")
     with ThreadPoolExecutor() as threads:
         threads.submit(node.call, f"/v1/locks/job?wait={DEADLINE_S}s", value="bob", lease=leases[0])
         expect(queue).to_contain_text(["holderada", "waiting, no. 1bob"])
@@ -289,7 +289,7 @@ def test_coordination_page_lists_lock_types_and_rate_limiter_usage(
         page.goto(f"{single.nodes[0].url}/ui#coordination")
         for name, texts in (
             (
-                "Queues of locks",
+                "Lock queues",
                 ["docshared lockholder", "joblockholder", *["poolsemaphore, 2 of 3 taken"] * 2],
             ),
             ("Current windows", ["api3,600 s2"]),

@@ -34,7 +34,7 @@ def url() -> Iterator[str]:
 def play(page: Page) -> None:
     page.get_by_label("Speed").select_option("50")
     click(page, "Play")
-    expect(page.locator(".story")).to_contain_text(re.compile("The end|can't go on"))
+    expect(page.locator(".story")).to_contain_text(re.compile("The end|can't continue"))
     assert "The end" in page.inner_text(".story")
     for name in ("Next", "Play"):
         expect(page.get_by_role("button", name=name, exact=True)).to_have_attribute("aria-disabled", "true")

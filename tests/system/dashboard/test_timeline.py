@@ -104,7 +104,7 @@ def test_election_events_are_in_causal_order_despite_imprecise_times(page: Page)
     lines = respond(page, "n1", (1000, "transfer", 1, "n2"), delay_ms=300, skew_ms=None)
     assert [line.partition(" ")[2] for line in lines] == [
         "n1 transfers leadership to n2",
-        "n2 asks for votes in term 2",
+        "n2 requests votes in term 2",
         "n2 is elected leader of term 2",
         "n3 follows n2 in term 2",
     ]
@@ -115,6 +115,6 @@ def test_missed_event_is_inserted_before_later_events_of_same_node(page: Page) -
     respond(page, "n2", election, first_number=2)
     assert respond(page, "n2", (1000, "link_down", 0, "n1"), (4000, "candidate", 2, None), election) == [
         "01.000 n2 lost the link to n1",
-        "04.000 n2 asks for votes in term 2",
+        "04.000 n2 requests votes in term 2",
         "06.000 n2 is elected leader of term 2",
     ]

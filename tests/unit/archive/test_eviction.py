@@ -73,7 +73,7 @@ async def test_history_of_short_lived_keys_is_evicted_before_settings(
     assert not warnings(node)
     assert node.archive.status()["reach_ms"] == 13_000
 
-    with pytest.raises(RevisionCompacted, match="removed to make room"):
+    with pytest.raises(RevisionCompacted, match="evicted to free space"):
         await node.values(good + 9)
     with pytest.raises(CompactedError):
         await node.collect_watch_changes(good)

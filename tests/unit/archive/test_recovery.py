@@ -473,7 +473,7 @@ async def test_history_lost_warning_survives_restart_until_retention_ends(node: 
     with pytest.raises(RevisionCompacted):
         await node.archive.read_range_at(b"k", None, 1, 9)
     await node.archive.flush()
-    assert "damaged" in warnings(node)["n1/history_missing"]
+    assert "archive corrupt" in warnings(node)["n1/history_missing"]
     task = start_backfill(node)
     await advance(1000)
     task.cancel()
@@ -481,7 +481,7 @@ async def test_history_lost_warning_survives_restart_until_retention_ends(node: 
 
     restarted = ArchivedMachine(node.file.path, copy_via_snapshot(node.machine))
     await restarted.archive.flush()
-    assert "damaged" in warnings(restarted)["history_lost"]
+    assert "archive corrupt" in warnings(restarted)["history_lost"]
     # Release 0.1.0 reads the first row, and accepts exactly these fields.
     first = restarted.file._fetch_value("SELECT json FROM state")
     assert (len(msgspec.json.decode(first, type=ArchiveFileMetadata)), restarted.file.state.version) == (8, 4)

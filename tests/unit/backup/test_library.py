@@ -61,7 +61,7 @@ def test_restore_reports_monotonic_progress_until_each_step_completes(file: Path
 def test_invalid_arguments_and_bad_files_raise_backup_error(file: Path, tmp_path: Path) -> None:
     with pytest.raises(backup.BackupError, match="No such file"):
         backup.verify(tmp_path / "missing")
-    with pytest.raises(backup.BackupError, match="is a file, with a single moment"):
+    with pytest.raises(backup.BackupError, match="is a file, with one point in time"):
         backup.verify(file, moment=datetime.now(UTC))
     with pytest.raises(backup.BackupError, match="isn't empty"):
         backup.restore(file, tmp_path, node_id="n1", cluster=CLUSTER)
@@ -72,7 +72,7 @@ def test_invalid_arguments_and_bad_files_raise_backup_error(file: Path, tmp_path
     with pytest.raises(backup.BackupError, match="has no time zone"):
         backup.verify(tmp_path, moment=datetime.now(UTC).replace(tzinfo=None))
     file.write_bytes(file.read_bytes()[:-1])
-    with pytest.raises(backup.BackupError, match="damaged at byte"):
+    with pytest.raises(backup.BackupError, match="corrupt at byte"):
         backup.verify(file)
 
 

@@ -121,7 +121,7 @@ def test_option_names_metavars_and_defaults_follow_conventions() -> None:
         "PREFIX": "prefix$",
         "SIZE": "bytes|free-disk",
         "DURATION": "timeout|ttl|interval|retention|-ms$|days$|seconds$",
-        "MOMENT": "-(at|to|since)$",
+        "WHEN": "-(at|to|since)$",
     }
     for context, option in OPTIONS:
         where = f"{context.command_path} {option.opts[0]}"
@@ -165,7 +165,7 @@ def test_all_point_in_time_options_accept_same_formats() -> None:
     today = f"{datetime.now(UTC).astimezone():%Y-%m-%d}"
     assert parse_time_or_age("09:20") == parse_time_or_age("9:20") == parse_time_or_age(f"{today} 09:20")
     for text in ("10m", "09:20", "09:20:30", f"{today}T09:20", "2020-01-01 09:20+02:00"):
-        assert all(values("MOMENT", text))
+        assert all(values("WHEN", text))
 
 
 @pytest.mark.usefixtures("noon")

@@ -74,7 +74,7 @@ def test_show_prints_lock_holder_or_exits_1_if_not_held(node: RestNode) -> None:
 def test_lock_exits_4_when_no_node_responds() -> None:
     result = run_at(DEAD_URL, "lock", "job", "--timeout", "300ms", "--", "true")
     assert result.exit_code == 4
-    assert result.output.startswith("Error: no node answered: ")
+    assert result.output.startswith("Error: no node responded: ")
 
 
 def test_lease_is_renewed_while_waiting_for_lock(

@@ -120,7 +120,7 @@ CHANGES: list[tuple[tuple[str, ...], str, dict[str, Any] | None, str]] = [
         ("replace", "n2", "n4", "d:4"),
         f"POST {PATH}",
         {"id": "n4", "address": "d:4", "promote": True, "replaces": "n2", "force": False},
-        "n4 is a member; once it has caught up it votes in the place of n2",
+        "n4 is a member; once it has caught up it votes in place of n2",
     ),
     (("promote", "n4"), f"POST {PATH}/n4/promote", None, "n4 is a voter"),
     (("promote", "n4", "--force"), f"POST {PATH}/n4/promote?force=true", None, "n4 is a voter"),

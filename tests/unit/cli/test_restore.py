@@ -105,7 +105,7 @@ def test_truncated_backup_is_rejected_with_byte_offset(command: str, file: Path,
     file.write_bytes(file.read_bytes()[:-28])
     assert_backup_rejected(
         file,
-        f"damaged at byte {file.stat().st_size}: the file ends without its end record",
+        f"corrupt at byte {file.stat().st_size}: the file ends without its end record",
         command,
         tmp_path,
     )

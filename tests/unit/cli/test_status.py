@@ -104,7 +104,7 @@ def test_corruption_warning_is_shown_only_while_corrupt_files_remain(
     reporting: Reporting, found: int, files: list[str]
 ) -> None:
     stderr = run_at(reporting(LEADER | {"damage": {"found": found, "files": files}}), "status").stderr
-    assert ("n1 has found damaged files" in stderr) == bool(files)
+    assert ("n1 has found corrupt files" in stderr) == bool(files)
 
 
 def test_cluster_warning_is_shown_once_preferring_text_from_leader(reporting: Reporting) -> None:

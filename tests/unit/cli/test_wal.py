@@ -243,7 +243,7 @@ def test_verify_reports_missing_manifest_but_exits_0(directory: Path) -> None:
     (directory / "MANIFEST").unlink()
     result = run("verify", directory)
     assert result.exit_code == 0
-    assert "the next start replaces the manifest" in result.stdout
+    assert "the next startup replaces the manifest" in result.stdout
 
 
 def test_verify_treats_log_with_torn_tail_as_intact(directory: Path) -> None:
@@ -299,12 +299,12 @@ def test_corrupt_snapshot_fails_verify_only_if_needed_at_startup(shortened: Path
     older.write_bytes(older.read_bytes()[:-1])
     result = run("verify", shortened)
     assert result.exit_code == 0, "it isn't needed"
-    assert f"a snapshot that can't be used: {older}: damaged at byte 543: the file ends" in result.stdout
+    assert f"a snapshot that can't be used: {older}: corrupt at byte 543: the file ends" in result.stdout
     assert "Replace this member" not in result.output
     newest.write_bytes(b"")
     result = run("verify", shortened)
     assert result.exit_code == 1
-    assert f"the node would not start. {newest}: damaged at byte 0" in result.stderr
+    assert f"the node would not start. {newest}: corrupt at byte 0" in result.stderr
     assert "intact" not in result.stdout
     report = json.loads(run("verify", shortened, "--output", "json").stdout)
     assert report["snapshots"][0]["index"] is None

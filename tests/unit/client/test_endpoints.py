@@ -41,7 +41,7 @@ def test_failure_summary_groups_endpoints_by_reason() -> None:
     for endpoint, reason in (("http://a:1", "refused"), ("http://b:1", "hangs"), ("http://c:1", "refused")):
         endpoints.record_failure(endpoint, RequestNotSent(reason))
     assert (
-        "no node answered: http://a:1, http://c:1 (refused); http://b:1 (hangs). "
+        "no node responded: http://a:1, http://c:1 (refused); http://b:1 (hangs). "
         in endpoints.failure_summary
     )
 
@@ -59,4 +59,4 @@ def test_failure_summary_lists_rejected_certificate_first() -> None:
     endpoints = EndpointPool("https://a:1,https://b:1")
     endpoints.record_failure("https://a:1", RequestNotSent("refused"))
     endpoints.record_failure("https://b:1", CertificateRejected("bad certificate"))
-    assert endpoints.failure_summary == "https://b:1: bad certificate. No answer from https://a:1 (refused)"
+    assert endpoints.failure_summary == "https://b:1: bad certificate. No response from https://a:1 (refused)"

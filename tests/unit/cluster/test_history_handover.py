@@ -115,7 +115,7 @@ async def test_replacement_by_node_without_archive_capacity_requires_force(tmp_p
         new = start_new_node(cluster, "n2", old, "--archive-bytes", "0")
         await add_member(cluster, new, old, replaces="n1")
         await asyncio.sleep(SETTLE_S)
-        assert "has room for the history of n1" in (await get_member_info(cluster, new, old))["blocked"]
+        assert "has space for the history of n1" in (await get_member_info(cluster, new, old))["blocked"]
         await add_member(cluster, new, old, replaces="n1", force=True)
         assert await old.wait_for_exit() == 0
 

@@ -125,7 +125,7 @@ def test_golden_lease_scripts_produce_their_recorded_output() -> None:
 @pytest.mark.parametrize("rule", ALL)
 def test_removal_of_any_lease_rule_fails_golden_script_or_test(rule: str) -> None:
     with Mutant(rule, (ALL[rule],)).applied():
-        if rule == "another term frees a voter":
+        if rule == "higher term clears the vote lease":
             with pytest.raises(AssertionError):
                 test_higher_term_does_not_release_voter_from_granted_lease()
         else:

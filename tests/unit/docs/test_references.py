@@ -54,7 +54,7 @@ def test_reference_check_reports_missing_tests_scripts_mutants_and_symbols() -> 
     page = """
 | Rule | Code | Tests |
 |---|---|---|
-| `sound` | `log.Log.append` | `election/prevote.txt` `mutant: fsync does nothing` |
+| `sound` | `log.Log.append` | `election/prevote_requires_up_to_date_log.txt` `mutant: fsync does nothing` |
 | `wrong` | `log.Log.lost` | `election/lost.txt` `mutant: lost` `test_log.py::test_lost` `lost.py::test_it` |
 """
     tests = ["election/lost.txt", "mutant: lost", "test_log.py::test_lost", "lost.py::test_it"]

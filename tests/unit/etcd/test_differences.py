@@ -22,7 +22,7 @@ ROWS = {
     "revisions after a restore": ["test_restore_warns_if_revision_exceeds_32_bits"],
     "deleting a range": ["test_range_delete_work_budget_matches_documented_key_counts"],
     "transactions": ["test_txn_is_limited_to_5000_operations_and_8_mib_of_writes"],
-    "keys of one lease": ["test_keys_per_lease_are_capped_so_expiry_fits_work_budget"],
+    "keys per lease": ["test_keys_per_lease_are_capped_so_expiry_fits_work_budget"],
     "a transaction that puts and deletes the same key": [
         "test_txn_that_puts_and_deletes_same_key_is_rejected"
     ],
@@ -45,9 +45,7 @@ ROWS = {
     "a permission that is granted again, or for a range of one key": [
         "test_granting_equivalent_range_replaces_existing_permission"
     ],
-    "requests that change nothing": [
-        "test_repeated_compact_at_zero_succeeds_and_campaign_returns_current_revision"
-    ],
+    "no-op requests": ["test_repeated_compact_at_zero_succeeds_and_campaign_returns_current_revision"],
     "invalid requests for locks and elections": ["test_unlock_without_key_fails_with_invalid_argument"],
     "progress notifications": ["test_idle_watch_reports_progress_on_each_heartbeat"],
     "a watcher that doesn't read": [
@@ -57,10 +55,8 @@ ROWS = {
     "a response or snapshot that isn't read": [
         "test_response_is_aborted_if_client_never_opens_flow_control_window"
     ],
-    "an observer of an election that is far behind": [
-        "test_lagging_election_observer_skips_to_latest_value_after_compaction"
-    ],
-    "logins with a password": ["test_concurrent_guesses_are_throttled_without_blocking_other_addresses"],
+    "a lagging election observer": ["test_lagging_election_observer_skips_to_latest_value_after_compaction"],
+    "password logins": ["test_concurrent_guesses_are_throttled_without_blocking_other_addresses"],
     "a write with an unknown outcome, over JSON": [
         "test_write_error_is_reported_as_retryable_only_if_write_was_not_applied"
     ],

@@ -261,7 +261,7 @@ def test_decreasing_term_or_oversized_incarnation_is_fatal_corruption(record: An
 )
 def test_invalid_node_id_in_segment_header_is_fatal_corruption(length: int, name: bytes) -> None:
     files = segment(b"", checksummed_header(encode_segment_header(HEADER)[:48] + bytes([length]) + name))
-    with pytest.raises(FatalNodeError, match="damaged at byte 48: the node id is invalid") as raised:
+    with pytest.raises(FatalNodeError, match="corrupt at byte 48: the node id is invalid") as raised:
         open_wal(files)
     assert raised.value.exit_code == 65
 

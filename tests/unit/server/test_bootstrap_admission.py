@@ -144,4 +144,4 @@ def test_bootstrap_messages_round_trip_and_malformed_input_is_rejected() -> None
 def test_initial_member_blocks_bootstrap_until_it_sends_matching_response() -> None:
     n1 = InitialMemberMessage(NodeId("n1"), "d1", "a:1", INITIAL_MEMBER.initial_members, "", 2)
     assert find_blocking_members(n1, {INITIAL_MEMBER.node: INITIAL_MEMBER}) == {}
-    assert find_blocking_members(n1, {}) == {"n2": "not asked yet"}
+    assert find_blocking_members(n1, {}) == {"n2": "not contacted yet"}

@@ -149,7 +149,7 @@ async def test_joining_node_retries_until_it_gets_valid_cluster_response(tmp_pat
         line["reason"] for line in lines if line["event"] == "Can't reach the cluster to join, retrying"
     ]
     assert len(reasons) == 4  # unreachable; 503 (logged once); not JSON; no members
-    assert reasons[1] == "answered HTTP 503"
+    assert reasons[1] == "returned HTTP 503"
     assert await resolve_identity(joiner(tmp_path, UNREACHABLE_URL)) == identity
 
 

@@ -106,7 +106,7 @@ async def test_restore_error_at_startup_is_not_treated_as_corruption(
     assert raised.value.__cause__ is error
     assert "in buggy_method" in caplog.text
     assert await words_after_restart(config) == ["one", "two"]
-    assert "damaged" not in caplog.text
+    assert "corrupt" not in caplog.text
 
 
 async def test_restore_error_during_snapshot_install_stops_only_follower(tmp_path: Path) -> None:

@@ -70,7 +70,7 @@ def test_truncated_backup_is_rejected_with_byte_offset(first: int) -> None:
     content = encode_backup(machine(30).export())
     for cut in range(first, len(content), STRIDE):
         with pytest.raises(
-            CorruptBackupError, match=rf"^{FILE}: damaged at byte \d+: the file ends "
+            CorruptBackupError, match=rf"^{FILE}: corrupt at byte \d+: the file ends "
         ) as raised:
             check_backup_file(files_with(content[:cut]))
         assert raised.value.exit_code == 65
@@ -82,7 +82,7 @@ def test_backup_with_flipped_bit_is_rejected_as_corrupt(first: int) -> None:
     content = encode_backup(machine(30).export())
     for offset in range(first, len(content), STRIDE):
         changed = content[:offset] + bytes([content[offset] ^ 4]) + content[offset + 1 :]
-        with pytest.raises(CorruptBackupError, match="damaged at byte"):
+        with pytest.raises(CorruptBackupError, match="corrupt at byte"):
             check_backup_file(files_with(changed))
 
 

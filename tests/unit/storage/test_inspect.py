@@ -109,7 +109,7 @@ def test_verify_reports_corruption_with_same_message_as_startup(directory: Path)
     assert (report["segments"], report["batches"], report["total_bytes"]) == (1, 1, 576)
     lines = dump_wal(directory)
     assert [next(lines).type, next(lines).type] == [RecordType.BOOT, RecordType.COMMIT]
-    with pytest.raises(FatalNodeError, match="damaged at byte 576"):
+    with pytest.raises(FatalNodeError, match="corrupt at byte 576"):
         next(lines)
 
 

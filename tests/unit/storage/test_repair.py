@@ -226,7 +226,7 @@ def test_verify_reports_whether_log_is_repairable_or_being_repaired() -> None:
     write_identity(files, DIRECTORY, SOLE_MEMBER)
     assert verify_data_dir(DIRECTORY, files)["repairable"] is None
     write_identity(files, DIRECTORY, IDENTITY)
-    assert "damaged at byte" in verify_data_dir(DIRECTORY, files)["repairable"]
+    assert "corrupt at byte" in verify_data_dir(DIRECTORY, files)["repairable"]
     start(files)
     report = verify_data_dir(DIRECTORY, files)
     assert (report["damage"], report["repairing"]) == (None, True)

@@ -105,7 +105,7 @@ def test_snapshot_with_missing_or_trailing_bytes_is_rejected() -> None:
         with pytest.raises(CorruptSnapshotError) as raised:
             store.verify(META)
         assert raised.value.exit_code == 65
-        assert re.match(rf"{path}: damaged at byte \d+: the file ends ", str(raised.value))
+        assert re.match(rf"{path}: corrupt at byte \d+: the file ends ", str(raised.value))
         assert raised.value.offset <= cut
     for more in (b"\0", data):
         files.put_durable_file(path, data + more)

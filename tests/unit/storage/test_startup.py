@@ -138,7 +138,7 @@ def test_corrupt_snapshot_fails_startup_if_older_snapshot_does_not_reach_log() -
         files.put_durable_file(path, content)
         error = startup_error(files)
         assert error.exit_code == 65
-        assert str(error).startswith(f"{path}: damaged at byte ")
+        assert str(error).startswith(f"{path}: corrupt at byte ")
         assert "; without it the log begins after entry 3@1, and the previous snapshot ends at 2@1" in str(
             error
         )
@@ -162,7 +162,7 @@ def test_compacted_log_without_covering_snapshot_is_rejected() -> None:
     error = startup_error(files)
     assert error.exit_code == 65
     first = DIRECTORY / names(files, "wal-")[0]
-    assert f"{first}: damaged at byte 0: the log begins after entry 3@1, and there is no snapshot" in str(
+    assert f"{first}: corrupt at byte 0: the log begins after entry 3@1, and there is no snapshot" in str(
         error
     )
     write_entry_snapshot(snapshots_in(files), make_snapshot_meta(2), [])
@@ -306,7 +306,7 @@ def test_startup_fails_if_installed_snapshot_is_missing_or_corrupt() -> None:
     files.put_durable_file(path, data[:-1])
     error = startup_error(files)
     assert error.exit_code == 65
-    assert f"{path}: damaged at byte " in str(error)
+    assert f"{path}: corrupt at byte " in str(error)
     assert "the log begins after entry 6@2, and the previous snapshot ends at 2@1" in str(error)
     files.unlink(path)
     assert "the log begins after entry 6@2, and the previous snapshot ends at 2@1" in str(

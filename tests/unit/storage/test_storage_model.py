@@ -213,7 +213,7 @@ class StorageModel(RuleBasedStateMachine):
             self.start([])
             assert self.opened.quarantine_reasons
             return
-        with pytest.raises(FatalNodeError, match=f"^{path}: damaged at byte "):
+        with pytest.raises(FatalNodeError, match=f"^{path}: corrupt at byte "):
             open_sample_storage(self.files, self.segment_bytes)
         self.files.put_durable_file(path, intact)
         self.start([])

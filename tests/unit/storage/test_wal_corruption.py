@@ -130,7 +130,7 @@ def test_corrupt_byte_in_any_segment_is_rejected_with_record_offset(value: bytes
                 files.put_durable_file(path, data[:offset] + bytes((byte,)) + data[offset + 1 :])
                 error = recovery_error(files)
                 assert error.exit_code in (65, 78), (offset, byte)
-                match = re.search(rf"^{path}: damaged at byte (\d+): .*Replace this member", str(error))
+                match = re.search(rf"^{path}: corrupt at byte (\d+): .*Replace this member", str(error))
                 assert match, error
                 assert "\n" not in str(error)
                 # The error gives the offset of the record or header that contains the corrupt byte.
@@ -167,7 +167,7 @@ def test_non_final_segment_with_missing_or_extra_bytes_is_rejected() -> None:
         files.put_durable_file(first, data[:cut])
         assert recovery_error(files).exit_code == 65
     files.put_durable_file(first, data + b"more")
-    assert "damaged at byte" in str(recovery_error(files))
+    assert "corrupt at byte" in str(recovery_error(files))
 
 
 def zero_sectors(data: bytes, lost: tuple[tuple[int, int], ...]) -> bytes:
@@ -202,7 +202,7 @@ def test_zeroed_sector_before_later_commit_is_rejected_as_corrupt() -> None:
         files.put_durable_file(path, zero_sectors(data, (sector,)))
         error = recovery_error(files)
         assert error.exit_code == 65
-        assert str(error).startswith(f"{path}: damaged at byte ")
+        assert str(error).startswith(f"{path}: corrupt at byte ")
         assert "was committed later" in str(error) or sector[0] < FILE_HEADER_BYTES + 64, "the first batch"
 
 
@@ -340,7 +340,7 @@ def test_gap_in_batch_numbers_or_indexes_between_segments_is_rejected() -> None:
         second,
         append_batch(encode_segment_header(header), encode_boot_record(header.salt, 1), 9, header.salt),
     )
-    assert f"{second}: damaged at byte 0: begins with batch 9, but the previous segment ends at 5" in str(
+    assert f"{second}: corrupt at byte 0: begins with batch 9, but the previous segment ends at 5" in str(
         recovery_error(files)
     )
     header = dataclasses.replace(header, first_batch_number=6, first_index=5)

@@ -98,7 +98,7 @@ def compare(programs: ProgramRunner, cluster: LocalCluster, options: argparse.Na
     details = describe_environment(
         f"raftkv {raftkv.__version__}, {project.evaluate('versions()')}, "
         f"PostgreSQL {database.query('SHOW server_version').split()[0]}; {WORKERS} workers; "
-        f"turns: {options.repetitions}, each with {options.tasks:,} tasks"
+        f"rounds: {options.repetitions}, each with {options.tasks:,} tasks"
     )
     return [*lines, "", details]
 

@@ -138,7 +138,7 @@ def compare(cluster: LocalCluster, directory: Path, options: argparse.Namespace)
                 results[name].append(measure_columns(workloads[name], options))
                 echo(f"turn {repetition + 1} {format_row(name, results[name][-1])}")
     details = describe_environment(
-        f"{versions}; {COMPARED_WORKERS} workers; turns: {options.repetitions}, each with "
+        f"{versions}; {COMPARED_WORKERS} workers; rounds: {options.repetitions}, each with "
         f"{options.jobs:,} jobs for a rate and {options.single_jobs:,} for the latency"
     )
     echo(f"\n{format_table(results)}\n{details}")

@@ -55,7 +55,7 @@ async def run_group(group: str, programs: Mapping[str, Path], options: argparse.
             echo(lines[-1])
     version = run_step(str(programs[ETCD]), "--version").split()[2].decode()
     details = describe_environment(
-        f"raftkv {raftkv.__version__}, etcd {version}; turns: {options.repetitions}"
+        f"raftkv {raftkv.__version__}, etcd {version}; rounds: {options.repetitions}"
     )
     echo(f"\n{details}")
     if options.write:

@@ -172,7 +172,7 @@ def make_rows(options: argparse.Namespace) -> list[WorkloadRow]:
     gets = partial(measure_call_rate, method=RANGE, request=encode(RANGE, key=make_key(0)))
     return [
         WorkloadRow(f"load {options.keys:,} values, s", partial(load_keys, **size), once=True),
-        WorkloadRow("memory of a node, MB", partial(measure_memory_mb, **size), once=True),
+        WorkloadRow("memory per node, MB", partial(measure_memory_mb, **size), once=True),
         WorkloadRow(
             "conditional updates/s, one at a time",
             partial(updates, count=250 * options.seconds, width=1),
@@ -184,5 +184,5 @@ def make_rows(options: argparse.Namespace) -> list[WorkloadRow]:
         WorkloadRow("gets/s, 64 at a time", partial(gets, count=5000 * options.seconds, width=8)),
         WorkloadRow(f"list {listed:,} values, ms", partial(measure_list_ms, count=listed)),
         WorkloadRow("list all keys, ms", partial(measure_list_ms, count=options.keys, keys_only=True)),
-        WorkloadRow("restart of a follower, s", partial(measure_restart_s, **size)),
+        WorkloadRow("follower restart, s", partial(measure_restart_s, **size)),
     ]

@@ -18,7 +18,7 @@ ResultsByStore = Mapping[str, float]
 
 
 def format_header(stores: Collection[str]) -> str:
-    return f"| work | {' | '.join(stores)} |\n|---|{'---:|' * len(stores)}"
+    return f"| workload | {' | '.join(stores)} |\n|---|{'---:|' * len(stores)}"
 
 
 @dataclass(frozen=True, slots=True)

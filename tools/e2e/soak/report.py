@@ -36,7 +36,7 @@ def format_summary(recording: Recording) -> list[str]:
         f"**Duration:** {recording.cycles[-1].end_s / 60:.0f} minutes.",
         f"**Work:** {figures}.",
         f"**Events:** {events}.",
-        f"**Wraps since the upgrade:** {wraps}.",
+        f"**Rollovers since the upgrade:** {wraps}.",
     ]
     rows = [["process", *(resource.title for resource in RESOURCES)], ["---"] * (1 + len(RESOURCES))]
     for process in ending.lasting:
@@ -52,7 +52,7 @@ def format_summary(recording: Recording) -> list[str]:
     return [
         ending.environment,
         "".join(textwrap.fill(f"- {item}", 100, subsequent_indent="  ") + "\n" for item in items),
-        f"These are the floors of the last {EVALUATED_CYCLES} cycles:\n",
+        f"Lower quartiles of the last {EVALUATED_CYCLES} cycles:\n",
         "".join(f"| {' | '.join(row)} |\n" for row in rows),
     ]
 
@@ -102,5 +102,5 @@ def _spread_labels(positions: list[float]) -> list[float]:
 def write_page(recording: Recording, image: Path) -> None:
     shutil.copyfile(image, IMAGE)
     picture = f"![Memory, open files, sockets and threads of all processes](../images/{IMAGE.name})\n"
-    legend = "Vertical lines are events, and the shaded cycles are judged.\n"
+    legend = "Vertical lines are events, and the shaded cycles are evaluated.\n"
     write_section("soak", ["## The last run\n", picture, legend, *format_summary(recording)], PAGE)

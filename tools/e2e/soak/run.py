@@ -154,7 +154,7 @@ class SoakRun:
         async def has_new_level() -> bool:
             return {status["level"] for status in await self._fetch_statuses()} == {FEATURE_LEVEL}
 
-        self._record_event("upgrade of the nodes")
+        self._record_event("node upgrade")
         for node in self._cluster.nodes:
             await self._site.restart(node, self._new)
             await self._until_working()
@@ -164,7 +164,7 @@ class SoakRun:
         # A job that failed on a new node and finished on a 0.2.0 node leaves its failure record behind.
         await self._admin.delete_prefix(f"{QUEUE}failures/")
 
-        self._record_event("upgrade of the clients")
+        self._record_event("client upgrade")
         for names in (LONG_LIVED_PROCESSES, REDEPLOYED_PROCESSES):
             await self._deploy(*names)
 
