@@ -19,18 +19,18 @@ RELEASED_METHODS = {
     "state": "",
     "table": "",
     "is_empty": "",
-    "steps": "home_incarnation encoded_steps",
+    "steps": "home_cluster_id encoded_steps",
     "pinned": "shards",
     "rows": "shards after",
     "changes": "shards since",
-    "freeze": "home_incarnation shard_epochs since copy_started_at_ms",
+    "freeze": "home_cluster_id shard_epochs since copy_started_at_ms",
     "rest": "shard_epochs copy_started_at_ms after",
     "left": "shards after",
     "accounts": "",
     "accounts_version": "",
     "keep": "table accounts",
-    "report": "incarnation home_incarnation urls",
-    "fence": "incarnation",
+    "report": "cluster_id home_cluster_id urls",
+    "fence": "replaced_cluster_id",
 }
 
 
