@@ -121,7 +121,7 @@ def test_file_larger_than_s3_part_size_uploads_and_downloads_intact(tmp_path: Pa
 
 
 @pytest.mark.usefixtures("s3")
-def test_s3_rotation_deletes_oldest_backup_but_keeps_other_clusters_backup(
+def test_s3_rotation_deletes_oldest_own_backup_but_keeps_backup_of_other_cluster(
     node: RestNode, tmp_path: Path
 ) -> None:
     directory = parse_location(f"{BUCKET}/nightly/")

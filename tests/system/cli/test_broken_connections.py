@@ -21,7 +21,7 @@ from tests.support.cli.run_commands import run_at
 @pytest.mark.parametrize(
     "fault", [CLOSE_BEFORE_EXECUTING, CLOSE_AFTER_EXECUTING, TRUNCATE_RESPONSE, GARBAGE], ids=str
 )
-def test_broken_connection_fails_over_read_but_write_exits_3_without_retry(
+def test_after_broken_connection_read_fails_over_but_write_exits_3_without_retry(
     thread: LoopThread, fault: Fault
 ) -> None:
     with faulty_nodes(thread, fault, None) as (one, two):

@@ -98,7 +98,7 @@ def test_results_expose_raw_response_document_even_after_pickling(client: Client
     assert ([listed.lease for listed in instances], instances.document["name"]) == ([instance.lease], "web")
 
 
-def test_with_endpoints_reuses_credentials_to_download_other_groups_snapshot(
+def test_with_endpoints_reuses_credentials_to_download_snapshot_of_other_group(
     client: Client, groups: GroupPair
 ) -> None:
     with (

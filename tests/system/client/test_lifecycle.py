@@ -101,7 +101,9 @@ def test_stop_in_signal_handler_does_not_wait_for_other_threads(client: Client) 
         signal.signal(signal.SIGUSR1, previous_handler)
 
 
-def test_closing_client_withdraws_waiting_election_candidate(node: RestNode, client: Client) -> None:
+def test_closing_client_cancels_waiting_run_as_leader_and_revokes_candidate_lease(
+    node: RestNode, client: Client
+) -> None:
     with client.campaign("l", ttl=3600), ThreadPoolExecutor() as pool:
         with client.with_endpoints(node.url) as other:
             waiting = pool.submit(other.run_as_leader, "l", print, ttl=3600)
@@ -110,7 +112,7 @@ def test_closing_client_withdraws_waiting_election_candidate(node: RestNode, cli
         assert len(client.leases()) == 1
 
 
-def test_scheduled_run_over_time_limit_fails_but_keeps_leadership(client: Client) -> None:
+def test_scheduled_run_over_time_limit_fails_but_keeps_leadership_while_running(client: Client) -> None:
     leaders = []
 
     def report(run: Run) -> None:

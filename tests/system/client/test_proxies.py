@@ -45,7 +45,7 @@ def _no_proxies(monkeypatch: pytest.MonkeyPatch) -> None:
         ),
     ],
 )
-def test_loopback_hosts_and_no_proxy_matches_bypass_proxy(
+def test_proxy_is_bypassed_only_for_loopback_hosts_and_hosts_in_no_proxy(
     monkeypatch: pytest.MonkeyPatch, no_proxy: str, direct: str, proxied: str
 ) -> None:
     monkeypatch.setenv("HTTP_PROXY", "proxy:3128")

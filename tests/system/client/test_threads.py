@@ -52,7 +52,7 @@ def test_ctrl_c_during_thread_start_loses_no_iterator_item(has_started: bool) ->
         assert list(steps) == [1, 2]
 
 
-async def test_lock_acquire_and_release_use_three_requests_and_single_thread(
+async def test_lock_acquire_and_release_send_three_requests_and_start_one_thread(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     started = []

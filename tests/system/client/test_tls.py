@@ -126,7 +126,7 @@ def test_tls_misconfiguration_is_explained_and_write_is_not_applied(
         raftkv.Client(url(node), key="alice.key")
 
 
-def test_untrusted_ca_is_reported_before_unreachable_endpoints(node: RestNode) -> None:
+def test_error_message_lists_untrusted_certificate_before_unreachable_endpoint(node: RestNode) -> None:
     dead = "https://127.0.0.1:1"
     other = str(ca("another").path)
     with (

@@ -207,7 +207,7 @@ async def test_close_does_not_wait_for_tls_shutdown_from_node() -> None:
             pass
 
 
-async def test_unknown_refusing_and_slowly_resolving_hosts_raise_distinct_errors(
+async def test_unknown_host_refused_connection_and_slow_lookup_have_distinct_error_messages(
     exchange: FetchFunction, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     ended = threading.Event()

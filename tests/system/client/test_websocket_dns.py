@@ -12,7 +12,9 @@ from raftkv.client.http.websocket.dispatcher import HandshakeParams
 from raftkv.client.http.websocket.loop_websockets import AsyncWebSocketPool
 
 
-async def test_websocket_tries_all_addresses_of_shared_resolver(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_websocket_uses_shared_resolver_and_connects_despite_unreachable_first_address(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     requests: list[bytes] = []
 
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:

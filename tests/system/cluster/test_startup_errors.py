@@ -64,7 +64,9 @@ async def test_invalid_option_exits_with_error_and_creates_no_data_directory(
     assert not node.data_dir.exists(), "an invalid start must not create files"
 
 
-async def test_locked_or_other_nodes_data_directory_is_rejected_and_left_intact(tmp_path: Path) -> None:
+async def test_data_directory_in_use_or_owned_by_other_node_is_rejected_and_left_intact(
+    tmp_path: Path,
+) -> None:
     async with launch_cluster(tmp_path, size=3) as cluster:
         n1, n2, _ = cluster.nodes
         assert (await cluster.put(n1, "key", "value")).status == 201

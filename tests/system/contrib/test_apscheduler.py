@@ -156,7 +156,7 @@ def test_catch_up_run_after_restore_warns_of_possible_duplicate(
 
 
 @pytest.mark.parametrize("is_overdue", [False, True])
-def test_run_following_run_skipped_by_restore_warns_only_if_overdue(
+def test_first_run_due_after_restore_warns_of_duplicate_only_if_overdue(
     pair: tuple[SteppedScheduler, SteppedScheduler],
     client: Client,
     monkeypatch: pytest.MonkeyPatch,

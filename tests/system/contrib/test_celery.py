@@ -133,7 +133,7 @@ def test_runs_due_before_restore_are_skipped_with_warning(
 
 @pytest.mark.parametrize("restored_at", [START + HOUR, None])
 @pytest.mark.parametrize("is_overdue", [False, True])
-def test_run_is_sent_if_restore_time_is_earlier_or_unknown(
+def test_run_is_sent_if_due_after_restore_or_restore_time_is_unknown(
     beats: BeatHarness,
     monkeypatch: pytest.MonkeyPatch,
     caplog: pytest.LogCaptureFixture,
@@ -271,7 +271,7 @@ def test_interval_schedule_keeps_period_across_dst_changes(beats: BeatHarness, c
     assert counts == [step // 2 for step in range(1, 13)]
 
 
-def test_half_hourly_crontab_fires_at_most_twice_in_repeated_dst_hour(beats: BeatHarness) -> None:
+def test_half_hourly_crontab_fires_once_or_twice_in_repeated_dst_hour(beats: BeatHarness) -> None:
     beats.now = repeated = datetime(2020, 10, 25, 1, tzinfo=UTC)
     beat = beats.start(crontab("*/30"), timezone="Europe/Berlin")
     for step in range(1, 13):

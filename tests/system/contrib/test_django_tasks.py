@@ -386,7 +386,7 @@ def test_enqueue_once_runs_task_once_per_due_time(has_results: bool) -> None:
     assert scan_values("ticks/") == ["1", "1"]
 
 
-def test_enqueue_once_rejects_earlier_due_time_and_names_key_to_delete() -> None:
+def test_enqueue_once_rejects_earlier_due_time_until_key_named_in_error_is_deleted() -> None:
     def enqueue(day: int) -> None:
         task_backends["default"].enqueue_once(tasks.count, "daily", datetime(2030, 1, day, tzinfo=UTC))
 

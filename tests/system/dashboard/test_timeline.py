@@ -88,7 +88,7 @@ def test_displayed_timestamp_is_unchanged_by_later_polls(page: Page, skew_ms: in
     assert respond(page, "n3", (1400, "link_down", 0, "n1"), skew_ms=skew_ms)[-1] == line
 
 
-def test_timestamps_follow_agreeing_node_clocks_and_correct_skewed_clock(page: Page) -> None:
+def test_timestamps_from_skewed_node_are_adjusted_to_clocks_of_other_nodes(page: Page) -> None:
     respond(page, "n1", (1000, "stepped_down", 1, None), skew_ms=3000)
     respond(page, "n3", (1020, "follows", 2, "n2"), skew_ms=-20_000)
     assert respond(page, "n2", (1010, "elected", 2, "n2"), delay_ms=300, skew_ms=3000) == [

@@ -144,7 +144,7 @@ def backup_with_bugs(directory: Path, node: HarnessNode) -> Iterator[BackupTarge
             process.kill()
 
 
-def test_alert_rules_pass_promtool_unit_tests() -> None:
+def test_alerts_fire_as_specified_for_synthetic_series() -> None:
     result = subprocess.run(["promtool", "test", "rules", CASES], capture_output=True, text=True, check=False)
     assert result.returncode == 0, result.stdout + result.stderr
 

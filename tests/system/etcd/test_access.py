@@ -75,7 +75,7 @@ def call_for_error(rpc: GrpcClient, name: str, request: dict[str, Any]) -> str:
         return str(error.details())
 
 
-def test_each_method_denies_exactly_users_without_required_permission(rpc: GrpcClient) -> None:
+def test_each_method_is_denied_if_and_only_if_user_lacks_required_permission(rpc: GrpcClient) -> None:
     rpc("AuthEnable")
     others = METHODS.keys() - {row[0] for row in ACCESS_TABLE} - {"Authenticate"}
     for name, request, allowed in [*ACCESS_TABLE, *((name, {}, "") for name in others)]:

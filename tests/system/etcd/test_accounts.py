@@ -60,7 +60,9 @@ def test_user_name_is_rejected_with_invalid_utf8_in_url_or_colon_in_basic_auth(
         Client(gateway.url, user="system:node", password="password")
 
 
-def test_empty_transaction_needs_no_permission(gateway: GatewayClient, rpc: GrpcClient) -> None:
+def test_empty_transaction_needs_no_permission_but_compare_does(
+    gateway: GatewayClient, rpc: GrpcClient
+) -> None:
     for name in ("ada", "root"):
         rpc("RoleAdd", name=name)
         rpc("UserAdd", name=name, **NO_PASSWORD)

@@ -15,7 +15,9 @@ GREETING = r"Greeting (\d+): (\w+)"
 SENDING = r"Claimed a run of greet \S+ as (\S+)"
 
 
-async def test_celery_example_counts_each_scheduled_task_once_despite_node_crashes(site: ExampleSite) -> None:
+async def test_celery_example_counter_has_no_gaps_or_overcount_despite_node_crashes(
+    site: ExampleSite,
+) -> None:
     worker_command, beat_command = (
         f"{command} --loglevel INFO"
         for command in re.findall(r"(?m)^celery .*", read_with_long_timeouts(EXAMPLES / "celery_app.py"))

@@ -62,12 +62,12 @@ def test_simulation_finds_bug_in_each_faulty_example(tmp_path: Path, code: str, 
     ],
 )
 @pytest.mark.deep
-def test_corrected_example_passes_simulation(tmp_path: Path, name: str) -> None:
+def test_simulation_finds_no_bug_in_corrected_examples(tmp_path: Path, name: str) -> None:
     simulate_example(tmp_path, WITH_CONDITION, name, scaled(20))
 
 
 @pytest.mark.deep
-def test_standby_takeover_example_passes_hour_long_simulation(tmp_path: Path) -> None:
+def test_standby_takes_over_in_documented_simulation_example(tmp_path: Path) -> None:
     (tmp_path / "page.py").write_text(CODE)
     test = runpy.run_path(str(tmp_path / "page.py"))["test_the_standby_takes_over"].__wrapped__
     simulate(seeds=1, duration="1h")(test)()

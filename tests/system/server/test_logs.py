@@ -49,7 +49,7 @@ def capture_log_lines(level: str, log_format: str) -> list[str]:
     return result.stderr.splitlines()
 
 
-def test_json_log_has_object_per_line_with_level_node_and_timestamp() -> None:
+def test_each_json_log_line_is_object_with_level_node_and_timestamp() -> None:
     lines = [json.loads(line) for line in capture_log_lines("info", "json")]
     assert [(line["event"], line["level"]) for line in lines] == [
         ("info", "info"),

@@ -47,7 +47,9 @@ def lines_until(reader: int, last: str) -> list[str]:
     return lines
 
 
-async def test_second_process_is_rejected_even_if_lock_file_was_deleted(tmp_path: Path) -> None:
+async def test_data_directory_stays_locked_without_lock_file_and_wal_deletion_stops_node(
+    tmp_path: Path,
+) -> None:
     async with launch_cluster(tmp_path, size=1) as cluster:
         (node,) = cluster.nodes
 

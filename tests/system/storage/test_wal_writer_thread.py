@@ -71,7 +71,7 @@ class WriterHarness:
             self.posted.get()()
 
 
-def test_wal_writer_accepts_write_with_storage_protocol_keywords() -> None:
+def test_wal_writer_accepts_keyword_argument_names_of_storage_protocol() -> None:
     owner = WriterHarness(FaultyFileSystem())
     storage: interfaces.Storage = owner.disk
     try:

@@ -111,7 +111,7 @@ def test_etag_rewritten_by_compressing_proxy_still_matches(client: Connection, c
         assert client.request("PUT", "/v1/kv/a", [("If-Match", tag)], b"red").status == 412
 
 
-def test_key_response_has_vary_accept_and_no_cache_headers(client: Connection) -> None:
+def test_key_response_sets_vary_accept_and_cache_control_no_cache(client: Connection) -> None:
     """Proxies may cache responses too, and must distinguish the representations."""
     client.request("PUT", "/v1/kv/a", body=b"blue")
     for headers in ([], [("Accept", "application/json")], [("If-None-Match", '"1"')]):
@@ -121,7 +121,7 @@ def test_key_response_has_vary_accept_and_no_cache_headers(client: Connection) -
 
 
 @pytest.mark.parametrize("target", ["/v1/kv/missing", "/v1/leases/9", "/v1/kv?limit=x", "/unknown"])
-def test_error_response_has_no_cache_header(client: Connection, target: str) -> None:
+def test_error_response_sets_cache_control_no_cache(client: Connection, target: str) -> None:
     for method in ("GET", "HEAD", "PATCH"):
         reply = client.request(method, target)
         assert reply.status >= 400

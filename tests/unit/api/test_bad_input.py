@@ -218,13 +218,13 @@ def test_body_timeout_returns_408_and_closes_connection(
 
 
 def test_time_waiting_for_body_counts_against_request_timeout(node: RestNode) -> None:
-    with Connection(node) as client, Connection(node) as other:
+    with Connection(node) as client:
         client.send(encode_http_request("PUT", "/v1/kv/a?timeout=4s", [("Content-Length", "1")]))
-        assert other.request("GET", "/livez").status == 200
+        node.loop.skip(1)
         client.send(b"v")
         assert client.read_response("PUT").status == 201
     (left_ms,) = node.service.timeouts_ms
-    assert 0 < left_ms < 4000
+    assert 0 < left_ms <= 3000
 
 
 TRUNCATED_REQUESTS = {

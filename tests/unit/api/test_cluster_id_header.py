@@ -31,7 +31,7 @@ def test_watch_and_snapshot_streams_include_cluster_id_header(node: RestNode) ->
 
 
 def test_request_with_matching_cluster_id_is_served(node: RestNode, client: Connection) -> None:
-    for _ in range(3):  # later requests hit the header cache
+    for _ in range(3):
         assert client.request("PUT", "/v1/kv/a", [LOCAL_CLUSTER_HEADER], b"1").status in (200, 201)
         assert client.request("GET", "/v1/kv/a", [LOCAL_CLUSTER_HEADER]).body == b"1"
     assert len(node.service.commands) == 3

@@ -33,7 +33,9 @@ def test_origin_is_allowed_only_if_member_advertises_matching_url(
     assert (origin in client.request("GET", "/ui").headers["content-security-policy"]) == is_allowed
 
 
-def test_cross_site_link_opens_dashboard_but_not_api_assets_or_iframe(client: Connection) -> None:
+def test_cross_site_navigation_opens_dashboard_but_gets_403_for_api_or_asset_or_iframe(
+    client: Connection,
+) -> None:
     assert [
         client.request("GET", path, CROSS_SITE_LINK_HEADERS).status
         for path in ("/ui", "/ui/", "/v1/overview", "/ui/dom.js")

@@ -109,7 +109,7 @@ def test_write_over_user_share_gets_429_while_root_still_succeeds(
     assert secured.ask("root", method, path.format(9), body, key.format(9)).status in (200, 201)
 
 
-def test_reusing_another_users_idempotency_key_does_not_acquire_their_lock(start: NodeFactory) -> None:
+def test_reusing_lock_holders_idempotency_key_does_not_grant_lock_to_another_user(start: NodeFactory) -> None:
     secured = start()
     assert secured.ask("writer", "POST", "/v1/locks/k", TTL, "same").status == 200
     for user, path in (("everywhere", "/v1/locks/k"), ("root", "/v1/locks/k?wait=1ms")):

@@ -188,7 +188,7 @@ def test_allow_host_accepts_only_exact_names_and_wildcard_subdomains(loop: Memor
 
 
 def test_repeated_requests_get_same_host_and_origin_check_result(node: RestNode) -> None:
-    """Header lines that were seen before aren't parsed again; rejected lines are never cached."""
+    """The host checks are cached, which must not change their results."""
     for host, status in (("localhost", 404), ("pages.example", 403)):
         for _ in range(3):
             assert send_request(node, "GET", "/v1/kv/a", [], host=host).status == status
@@ -281,7 +281,7 @@ def test_cors_exposes_all_response_headers_in_openapi_document() -> None:
         ("POST", "/v1/cluster/members", b'{"id": "n4", "address": "d:4"}'),
     ],
 )
-def test_only_browser_requests_must_declare_json_content_type(
+def test_only_requests_with_browser_headers_must_declare_json_content_type(
     node: RestNode, method: str, target: str, body: bytes
 ) -> None:
     """Other clients are exempt, because curl sends a form content type by default."""

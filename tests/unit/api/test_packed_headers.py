@@ -33,7 +33,7 @@ def test_packed_read_has_same_metadata_in_single_header_and_disables_caching(
     assert {"raftkv-cluster", "raftkv-members", "raftkv-revision"} <= set(plain.headers)
 
 
-def test_packed_write_response_has_revision_but_no_cache_headers(client: Connection) -> None:
+def test_packed_write_response_has_revision_and_omits_cache_control(client: Connection) -> None:
     reply = client.request("PUT", "/v1/kv/a", PACKED, b"1")
     assert set(reply.headers) == STANDARD | {"raftkv-packed"}
     assert raftkv_headers(reply)["raftkv-revision"] == str(reply.json["revision"])

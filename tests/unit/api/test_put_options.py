@@ -77,7 +77,7 @@ def test_write_without_idempotency_key_proposes_plain_command(node: RestNode, cl
     assert [decode(command).op for command in node.service.commands] == ["put", "delete"]
 
 
-def test_put_with_ttl_creates_implicit_lease_that_overwrite_removes(
+def test_put_with_ttl_creates_implicit_lease_and_overwrite_without_ttl_removes_lease(
     node: RestNode, client: Connection
 ) -> None:
     done = client.request("PUT", "/v1/kv/a?ttl=30s", body=b"v")

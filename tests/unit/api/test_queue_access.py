@@ -36,7 +36,9 @@ def user_with(root: RestQueueClient, actions: str, name: str = "ada") -> RestQue
 
 
 @pytest.mark.parametrize("actions", ["read", "write", "read,write"])
-def test_queue_routes_require_permission_and_name_it_when_denied(root: RestQueueClient, actions: str) -> None:
+def test_queue_routes_require_permissions_and_denial_names_required_permission(
+    root: RestQueueClient, actions: str
+) -> None:
     user = user_with(root, actions)
     root.put(*"abcdef")
     receipts = [{"receipt": root.take()["receipt"]} for _ in range(4)]

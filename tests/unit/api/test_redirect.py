@@ -17,7 +17,7 @@ from tests.support.api.node import N1, RestNode
         ("/v1/locks/l?redirect=true", "/v1/locks/l"),
     ],
 )
-def test_follower_redirects_to_leader_url_without_redirect_parameter(
+def test_follower_redirects_to_leader_and_strips_redirect_parameter_from_location(
     client: Connection, asked: str, rest: str
 ) -> None:
     reply = client.request("GET", asked)

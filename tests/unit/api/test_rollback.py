@@ -91,7 +91,7 @@ def test_rollback_in_full_store_succeeds_if_total_size_does_not_grow(
     assert set(store.values(prefix="").values()) == {"g" * 100}
 
 
-def test_rollback_that_would_exceed_quota_fails_with_unknown_outcome(store: HistoryStore) -> None:
+def test_rollback_over_quota_is_partially_applied_and_fails_with_unknown_outcome(store: HistoryStore) -> None:
     time = store.set("{k}/a", "good" * 100)
     store.set("{k}/a", None)
     store.set("{k}/b", "junk")

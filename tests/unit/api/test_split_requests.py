@@ -53,7 +53,7 @@ def test_connect_with_content_length_cannot_smuggle_request(node: RestNode, clie
     assert node.store.get(b"evil") is None
 
 
-def test_http1_request_is_served_when_first_packet_matches_http2_preface(
+def test_http1_request_is_served_when_first_packet_is_prefix_of_http2_preface(
     node: RestNode, client: Connection
 ) -> None:
     node.wait(lambda: bool(node.connections))

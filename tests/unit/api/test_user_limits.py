@@ -60,7 +60,7 @@ def test_user_over_rate_limit_gets_429_without_affecting_other_users(
         assert client.request("GET", "/v1/kv/k", accounts.headers["reader"]).status == 200
 
 
-def test_accepted_and_invalid_requests_are_not_double_counted(
+def test_accepted_and_invalid_requests_are_not_counted_twice_toward_rate_limit(
     node: RestNode, accounts: AccountHeaders
 ) -> None:
     set_user_limits(node, "writer", requests_per_s=3)

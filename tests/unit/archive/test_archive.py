@@ -407,7 +407,7 @@ async def test_member_that_missed_only_purge_erases_purged_value(
     late.file.close()
 
 
-async def test_new_member_of_restored_cluster_backfills_to_restored_revision(
+async def test_new_member_of_restored_cluster_resolves_time_to_restored_revision(
     node: ArchivedMachine, tmp_path: Path
 ) -> None:
     restored_revision = node.store.restored_revision = node.run(Put(b"k", b"1"))

@@ -73,7 +73,7 @@ def values_in(page: GroupKeyStatesPage) -> dict[bytes, bytes | None]:
     return {key: state.item and state.item.value for key, _, (state,) in states}
 
 
-async def test_point_in_time_pinned_after_eviction_resolves_same_on_other_member(
+async def test_point_in_time_from_member_with_evictions_reads_full_state_on_other_member(
     node: ArchivedMachine, member: Callable[..., ArchivedMachine]
 ) -> None:
     node.run(Put(b"quiet", b"1"), *(Put(b"busy", b"%d" % number) for number in range(2, 9)))

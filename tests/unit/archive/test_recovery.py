@@ -239,7 +239,7 @@ async def test_blocked_archive_bounds_memory_and_refetches_dropped_changes(
 
 
 @pytest.mark.parametrize("is_freed", [True, False])
-async def test_changes_wait_for_disk_space_and_are_dropped_after_timeout(
+async def test_changes_waiting_for_disk_space_are_dropped_only_if_shortage_persists(
     node: ArchivedMachine, is_freed: bool
 ) -> None:
     node.run(Put(b"k", bytes(500_000)), Delete(b"k"))
@@ -383,7 +383,7 @@ async def test_history_is_refetched_if_space_is_freed_while_filling_gaps(
     assert contents(short) == contents(node)
 
 
-async def test_backfill_resumes_if_space_is_freed_while_aborting(
+async def test_backfill_resumes_if_space_is_freed_while_backfill_is_being_aborted(
     node: ArchivedMachine, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     node.run(*[Put(b"k", bytes(3000))] * 60)

@@ -127,7 +127,7 @@ C = snapshot("c")
         pytest.param(b"", A, "unreadable", id="empty"),
     ],
 )
-def test_rotation_keeps_and_warns_about_backup_that_is_not_superseded(
+def test_rotation_deletes_superseded_backup_but_keeps_and_warns_about_others(
     old: bytes | dict[str, bytes],
     new: bytes | dict[str, bytes],
     warning: str,

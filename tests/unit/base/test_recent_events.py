@@ -8,7 +8,7 @@ from unittest.mock import patch
 from raftkv.base.recent_events import RecentEventLog
 
 
-def test_reported_event_keeps_its_original_wall_time() -> None:
+def test_event_is_reported_with_wall_time_of_occurrence() -> None:
     async def check() -> None:
         events = RecentEventLog()
         with patch("time.time", return_value=100.0):

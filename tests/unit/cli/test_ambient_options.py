@@ -121,7 +121,7 @@ def test_one_off_backup_ignores_metrics_listen_env_var(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("setting", ["limit = [1]", "limit = inf", "ca = 1.5", "reverse = 2026-01-01"])
-def test_wrong_toml_type_is_usage_error_of_its_command_only(setting: str, tmp_path: Path) -> None:
+def test_wrong_toml_type_is_usage_error_only_for_configured_command(setting: str, tmp_path: Path) -> None:
     file = tmp_path / "raftkv.toml"
     file.write_text(f"[list]\n{setting}")
     result = CliRunner().invoke(main, ["list", "--config", str(file)])

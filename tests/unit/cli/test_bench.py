@@ -22,7 +22,7 @@ def _in_virtual_time(command_loop: MemoryLoop, monkeypatch: pytest.MonkeyPatch) 
 
 
 @pytest.mark.parametrize("keys", sample_cases(["10", "1400"], 2))
-def test_bench_reports_put_and_get_statistics_and_deletes_its_keys(node: RestNode, keys: str) -> None:
+def test_bench_reports_put_and_get_statistics_and_leaves_no_keys(node: RestNode, keys: str) -> None:
     """1400 keys are more than the run has time to write, and more than one request can delete."""
     result = run_at(node.url, "bench", "--time", "5ms", "--clients", "4", "--keys", keys, "--output", "json")
     assert (result.exit_code, result.stderr) == (0, "")

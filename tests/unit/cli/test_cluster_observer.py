@@ -50,7 +50,7 @@ def test_commit_progress_alone_emits_no_event(steady: ObserverHarness) -> None:
     assert len(steady.events) == 1
 
 
-def test_unreachable_event_omits_leader_label_after_step_down(steady: ObserverHarness) -> None:
+def test_former_leader_is_not_called_leader_in_unreachable_event(steady: ObserverHarness) -> None:
     steady.see("n1", "follower", 3)
     steady.lose("n1")
     assert steady.events[-1] == "n1 doesn't respond: connection refused"

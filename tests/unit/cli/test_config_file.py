@@ -26,7 +26,7 @@ def test_version_option_prints_package_version() -> None:
     assert run("--version").output == f"raftkv {__version__}\n"
 
 
-def test_help_lists_main_commands_and_unknown_outcome_exit_code() -> None:
+def test_help_lists_main_commands_and_exit_code_for_unknown_outcome() -> None:
     output = run("--help").output
     for word in ("serve", "local", "put", "get", "delete", "list", "status", "health", "3  outcome unknown"):
         assert word in output

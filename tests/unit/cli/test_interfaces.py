@@ -326,7 +326,7 @@ def test_output_option_is_read_from_config_file(client: Client, shell: Shell, tm
 # -- leases and the recipes built on them (their commands are tested in separate files) ----------------------
 
 
-def test_lease_can_be_renewed_and_revoking_deletes_its_keys(client: Client) -> None:
+def test_lease_can_be_renewed_and_revocation_deletes_attached_keys(client: Client) -> None:
     lease = client.grant(30).lease
     client.put("k", "v", lease=lease)
     assert (client.keep_alive(lease).ttl_s, client.lease(lease).keys) == (30, ("k",))

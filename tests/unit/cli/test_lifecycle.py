@@ -398,7 +398,7 @@ def test_service_and_exec_keep_child_running_during_outage(
 
 
 @OUTAGES
-def test_service_registers_again_after_losing_lease(
+def test_service_registers_again_after_losing_lease_during_outage(
     node: RestNode, children: FakeChildren, error: RaftkvError
 ) -> None:
     async def program() -> None:

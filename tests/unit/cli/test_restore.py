@@ -134,7 +134,7 @@ def test_backup_with_newer_format_or_snapshot_version_is_rejected(
 
 
 @pytest.mark.parametrize("command", ["restore", "verify"])
-def test_backup_with_missing_keys_is_rejected(command: str, file: Path, tmp_path: Path) -> None:
+def test_backup_without_data_chunks_is_rejected(command: str, file: Path, tmp_path: Path) -> None:
     encoder = SnapshotEncoder(OWNER, BACKUP_META)
     head, *_ = make_sample_machine().export()
     file.write_bytes(

@@ -61,7 +61,7 @@ def test_instance_registered_with_existing_lease_is_removed_on_revoke(node: Rest
 
 
 @pytest.mark.parametrize("relists", [False, True])
-def test_lost_lease_stops_command_unless_relist_is_set(
+def test_revoked_lease_stops_command_unless_relist_option_is_set(
     node: RestNode, children: FakeChildren, relists: bool
 ) -> None:
     async def program() -> int:

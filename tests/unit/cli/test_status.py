@@ -114,7 +114,9 @@ def test_cluster_warning_is_shown_once_preferring_text_from_leader(reporting: Re
     assert run_at(reporting(follower), "status").stderr == "Earlier\n"
 
 
-def test_bootstrapping_cluster_is_not_reported_as_lost_majority(reporting: Reporting) -> None:
+def test_bootstrapping_is_reported_as_lost_majority_only_if_cluster_already_exists(
+    reporting: Reporting,
+) -> None:
     bootstrapping = BOOTSTRAPPING | {"node": "n1"}
     result = run_at(f"{reporting(bootstrapping)},{DEAD_URL}", "status")
     assert (result.exit_code, "no leader: the cluster isn't created yet" in result.stderr) == (4, True)

@@ -162,7 +162,7 @@ def test_prune_keeps_leased_message_dot_and_out_of_prefix_keys(shell: CliShell) 
     assert {"{k}", "{k}0"} < values(shell, "").keys()
 
 
-def test_sync_message_does_not_overwrite_non_empty_value(shell: CliShell) -> None:
+def test_sync_message_overwrites_empty_value_but_not_user_data(shell: CliShell) -> None:
     shell.store.set(P, "mine")
     assert "would replace the value" in sync(shell, NEW, "--yes --message why", 1).stderr
     assert values(shell) == {"": "mine"}

@@ -208,7 +208,7 @@ def test_write_exits_3_if_retries_cannot_resolve_unknown_outcome(start_node: Sta
     assert run_at(endpoints, "put", "k", "v", "--idempotency-key", "t", "--timeout", "1s").exit_code == 3
 
 
-def test_mutually_exclusive_options_are_usage_errors(node: RestNode) -> None:
+def test_conflicting_delete_and_list_options_are_usage_errors(node: RestNode) -> None:
     for arguments in (
         ("delete", "k", "--prefix", "--end", "l"),
         ("delete", "k", "--prefix", "--if-revision", "1"),

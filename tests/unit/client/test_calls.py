@@ -34,7 +34,9 @@ async def test_lock_is_mutually_exclusive_with_increasing_fencing_tokens(node: R
         assert (info.holder, info.waiters) == (None, 0)
 
 
-async def test_lock_abandoned_by_closed_client_is_acquired_with_higher_token(node: RestNode) -> None:
+async def test_lock_abandoned_by_closed_client_is_reacquired_with_higher_fencing_token(
+    node: RestNode,
+) -> None:
     async with AsyncClient(node.url, learn=False) as client:
         dead = AsyncClient(node.url, learn=False)
         before = await dead.lock("l", ttl=4).acquire()

@@ -130,7 +130,7 @@ async def test_unrecognized_error_preserves_http_status_and_code() -> None:
         ),  # the last response only describes its own attempt
     ],
 )
-async def test_timed_out_write_has_unknown_outcome_only_if_any_attempt_did(
+async def test_timed_out_write_has_unknown_outcome_only_after_lost_response(
     steps: list[StubResponse | str], outcome: Outcome
 ) -> None:
     async with StubNode(list(steps)) as node, AsyncClient(node.url, timeout=0.3) as client:

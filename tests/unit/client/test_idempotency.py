@@ -111,7 +111,7 @@ def test_pauses_with_pending_writes_rotate_client_id_once_per_minute() -> None:
     assert list(Counter(ids).values()) == [1, 60, 1]
 
 
-async def test_write_is_retried_with_new_client_id_after_key_released() -> None:
+async def test_write_is_retried_with_new_client_id_after_key_released_error() -> None:
     script = [make_problem(409, "key_released"), PUT]
     async with StubNode(script) as node, AsyncClient(node.url, learn=False) as client:
         assert (await client.put("k", "v")).revision == 7

@@ -215,7 +215,7 @@ async def min_remaining_ttl_fraction(lease: AsyncKeptLease) -> float:
     return min(left_s) / lease.ttl_s
 
 
-async def test_slow_renewals_keep_over_third_of_ttl_remaining() -> None:
+async def test_slow_renewals_keep_more_than_one_third_of_ttl_remaining() -> None:
     """The latencies of successive renewals must not accumulate."""
     async with AsyncKeptLease(EventLoopRuntime(), SlowCalls(0.3), 1.0) as lease:
         assert await min_remaining_ttl_fraction(lease) > 1 / 3
@@ -227,7 +227,7 @@ def make_lease_response(ttl_s: float) -> StubResponse:
 
 
 @pytest.mark.parametrize("ttl_s", [0.6, 3])
-async def test_short_lease_keeps_over_third_of_ttl_despite_hung_node(ttl_s: float) -> None:
+async def test_short_lease_keeps_more_than_one_third_of_ttl_despite_hung_node(ttl_s: float) -> None:
     async with (
         StubNode([make_lease_response(ttl_s), HANGS]) as first,
         StubNode([SlowResponse(make_lease_response(ttl_s), ttl_s / 10)]) as second,

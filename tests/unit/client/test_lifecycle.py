@@ -592,7 +592,9 @@ async def test_scheduled_run_interrupted_by_shutdown_consumes_no_attempt(
     assert await attempts(client) == [(1, "interrupted"), (1, "interrupted"), (1, "succeeded")]
 
 
-async def test_stop_notifies_leader_function_with_stop_event_and_cancels_others(client: AsyncClient) -> None:
+async def test_stop_sets_stop_event_or_cancels_leader_function_without_stop_parameter(
+    client: AsyncClient,
+) -> None:
     notified = []
 
     async def listens(leadership: object, stop: asyncio.Event) -> None:
@@ -662,7 +664,7 @@ async def test_scheduled_run_that_fails_during_shutdown_consumes_no_attempt(
     assert await attempts(client) == [(1, "failed"), (1, "succeeded")]
 
 
-async def test_job_runs_once_if_outage_is_shorter_than_its_lease(
+async def test_job_runs_once_if_outage_is_shorter_than_lease_ttl(
     loop: MemoryLoop, node: RestNode, client: AsyncClient
 ) -> None:
     async def patient_worker(worker_client: AsyncClient, work: Work) -> None:

@@ -159,7 +159,7 @@ def test_transaction_builder_accumulates_conditions_and_can_be_nested() -> None:
     ]
 
 
-def test_invalid_operation_raises_type_error_showing_its_value() -> None:
+def test_invalid_operation_raises_type_error_showing_given_value() -> None:
     with Client("http://127.0.0.1:1") as client:
         for use in (
             lambda wrong: client.txn().then(wrong),
@@ -180,7 +180,7 @@ def test_if_revision_false_is_sent_instead_of_dropped() -> None:
         assert request.query == (("if_revision", "False"),)
 
 
-def test_non_json_value_and_sync_with_on_async_client_raise_clear_errors() -> None:
+def test_non_json_item_and_missing_async_with_raise_descriptive_errors() -> None:
     with pytest.raises(ValueError, match="'config' is not JSON"):
         Item("config", b"", 1, 1, 1).json()
     with pytest.raises(TypeError, match="async with"), AsyncClient():  # type: ignore[attr-defined]

@@ -133,7 +133,7 @@ async def test_registration_reports_permission_loss_and_is_relisted_when_restore
         assert (instance.listed, client.background_errors) == (True, {})
 
 
-async def test_rejected_lease_renewal_is_reported_despite_survives_outages(account: Account) -> None:
+async def test_rejected_renewal_is_reported_even_with_survives_outages_option(account: Account) -> None:
     async with account.client() as client:
         lease = client.kept_lease(TTL_S, survives_outages=True)
         await lease.start()

@@ -50,7 +50,7 @@ async def statuses(client: AsyncClient) -> list[tuple[float, str]]:
 
 
 @pytest.mark.parametrize("options", [{}, {"retry": True}, {"missed": "skip"}])
-async def test_latest_run_before_restore_is_interrupted_and_not_repeated(
+async def test_last_run_due_before_restore_is_skipped_and_recorded_as_interrupted(
     node: RestNode, client: AsyncClient, options: dict[str, Any], caplog: pytest.LogCaptureFixture
 ) -> None:
     await run_between(client, 1, 2)

@@ -95,7 +95,9 @@ async def test_member_replacement_waits_while_old_member_archive_is_locked(tmp_p
         assert await count_versions(cluster, new) == 5
 
 
-async def test_member_removal_is_rejected_if_only_other_archive_is_locked(tmp_path: Path) -> None:
+async def test_member_removal_is_rejected_while_archive_of_sole_remaining_member_is_locked(
+    tmp_path: Path,
+) -> None:
     async with with_history(tmp_path, size=2) as (cluster, leader):
         (other,) = cluster.others(leader)
         await other.terminate()

@@ -46,7 +46,7 @@ async def test_growing_and_shrinking_cluster_under_load_loses_no_writes(tmp_path
         await writes.check(cluster, n1, "a")
 
 
-async def test_stopped_node_is_replaced_in_one_request_and_its_return_causes_no_election(
+async def test_stopped_node_is_replaced_in_one_request_and_causes_no_election_on_restart(
     tmp_path: Path,
 ) -> None:
     async with launch_cluster(tmp_path, size=3) as cluster:
@@ -67,6 +67,7 @@ async def test_stopped_node_is_replaced_in_one_request_and_its_return_causes_no_
         term = (await cluster.request("GET", leader, "/v1/status")).body["term"]
         stopped.start()
         await cluster.until_serving(stopped)
+        await asyncio.sleep(2)  # several election timeouts
         assert (await cluster.put(new, "after", "v")).status == 201
         assert (await cluster.request("GET", leader, "/v1/status")).body["term"] == term
 

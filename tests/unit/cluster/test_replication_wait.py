@@ -42,7 +42,9 @@ async def test_replicated_all_write_is_visible_to_stale_reads_on_every_node(
                     assert await stale_values(cluster) == {expected}
 
 
-async def test_write_with_member_down_raises_not_replicated_but_is_applied_once(tmp_path: Path) -> None:
+async def test_replicated_all_write_with_member_down_raises_not_replicated_but_is_applied_once(
+    tmp_path: Path,
+) -> None:
     async with launch_cluster(tmp_path) as cluster:
         leader = await cluster.leader()
         missing, other = cluster.others(leader)
@@ -97,7 +99,7 @@ async def test_replicated_all_write_survives_leader_crash_and_succeeds_when_memb
         assert (await cluster.get(stopped, "k", "?consistency=stale")).raw == b"v"
 
 
-async def test_replicated_all_write_waits_for_dead_learner_until_its_removal(tmp_path: Path) -> None:
+async def test_replicated_all_write_waits_until_dead_learner_is_removed(tmp_path: Path) -> None:
     async with launch_cluster(tmp_path, size=1) as cluster:
         (first,) = cluster.nodes
         learner = start_new_node(cluster, "n2", first)
@@ -130,7 +132,7 @@ async def test_write_waiting_for_hung_member_does_not_delay_other_calls(tmp_path
 
 
 @pytest.mark.deep
-async def test_not_replicated_error_names_hung_member_that_is_clients_first_endpoint(tmp_path: Path) -> None:
+async def test_not_replicated_error_names_hung_member_after_client_failover(tmp_path: Path) -> None:
     async with launch_cluster(tmp_path) as cluster:
         leader = await cluster.leader()
         hung = cluster.others(leader)[0]

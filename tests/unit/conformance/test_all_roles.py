@@ -62,7 +62,7 @@ def test_vote_for_higher_term_is_granted_and_persisted_in_any_role(role: str) ->
 
 
 @pytest.mark.parametrize("role", ROLES)
-def test_vote_request_with_stale_log_is_rejected_but_its_higher_term_is_adopted(role: str) -> None:
+def test_higher_term_vote_request_with_stale_log_is_rejected_but_advances_term(role: str) -> None:
     single = in_role(role)
     sent = single.receive("n2", RequestVote(Index(1), Term(1)), term=9)
     assert filter_messages(sent, RequestVoteReply, "n2") == [RequestVoteReply(granted=False)]

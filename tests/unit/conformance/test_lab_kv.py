@@ -115,7 +115,7 @@ SCENARIOS = {
 
 
 @pytest.mark.parametrize("name", sample_cases(SCENARIOS, 12))
-def test_lab_scenario_injects_its_faults_and_passes_simulator_checks(
+def test_lab_scenario_stays_linearizable_under_configured_faults(
     name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     scenario = SCENARIOS[name]

@@ -169,7 +169,7 @@ def test_snapshot_survives_repeated_restarts_and_later_writes(seed: int) -> None
 
 
 @pytest.mark.parametrize("through", ["leader", "follower"])
-def test_sequential_writes_average_under_third_of_heartbeat_interval(through: str) -> None:
+def test_writes_with_snapshots_average_under_third_of_heartbeat_interval(through: str) -> None:
     """TestSpeed4C, in virtual time, where taking a snapshot is instant."""
     lab = SnapshotLab(3, seed=0)
     leader = lab.leader()

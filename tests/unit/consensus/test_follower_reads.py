@@ -95,7 +95,7 @@ def test_read_request_from_other_term_is_not_granted(offset: int) -> None:
     assert not is_granted_immediately(leader, N2, leader.node.current_term + offset)
 
 
-def test_learner_read_is_not_granted_immediately() -> None:
+def test_read_is_granted_immediately_to_voter_but_not_to_learner() -> None:
     leader = leader_with_learner(3)
     assert not is_granted_immediately(leader, N4)
     assert is_granted_immediately(leader, N2)

@@ -49,7 +49,7 @@ def test_new_leader_is_up_to_date_as_soon_as_its_no_op_commits() -> None:
     assert cluster.node("n1").up_to_date_at_ms == cluster.now_ms, "no second round is needed"
 
 
-def test_follower_is_not_up_to_date_until_new_leader_commits_in_its_term() -> None:
+def test_follower_is_not_up_to_date_until_first_commit_of_new_term() -> None:
     """After all nodes restart, the new leader's commit index is initially 0."""
     cluster = ConsensusCluster(["n1", "n2", "n3"])
     cluster.elect("n1")

@@ -80,7 +80,7 @@ def test_leader_steps_down_on_message_with_higher_term(message: Message) -> None
 
 
 @pytest.mark.parametrize("role", ["follower", "candidate", "leader"])
-def test_request_with_stale_term_is_rejected_without_state_change(role: str) -> None:
+def test_request_with_stale_term_changes_no_state_and_gets_no_vote(role: str) -> None:
     """If a server receives a request with a stale term number, it rejects the request."""
     single = NodeHarness(log=[1, 3])
     if role == "candidate":

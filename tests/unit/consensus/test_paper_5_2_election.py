@@ -239,7 +239,7 @@ def test_election_timeouts_are_spread_over_whole_interval() -> None:
     assert {int((timeout - low) // tenth) for timeout in draws} >= set(range(10))
 
 
-def test_first_two_election_timeouts_are_rarely_within_one_millisecond() -> None:
+def test_two_earliest_of_five_nodes_rarely_time_out_within_one_millisecond() -> None:
     """This makes split votes rare."""
     rng = random.Random(5)
     close = 0

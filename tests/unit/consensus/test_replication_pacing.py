@@ -56,7 +56,7 @@ def test_follower_several_windows_behind_catches_up_in_one_pacing_interval() -> 
     assert not follower_lag(cluster, "n3")
 
 
-def test_first_write_after_idle_interval_reaches_paced_follower_immediately(
+def test_write_after_pause_of_one_pacing_interval_reaches_paced_follower_immediately(
     cluster: ConsensusCluster,
 ) -> None:
     cluster.advance(TIMING.pace_ms)

@@ -31,7 +31,7 @@ VOTER = (1, 2, 2, 4, 4)
         ((0, 0), (5, 4), 0, None),  # a faulty candidate: it has committed more than it has
     ],
 )
-def test_paxos_candidate_gets_missing_entries_or_is_rejected_if_unavailable(
+def test_paxos_voter_sends_missing_entries_or_rejects_candidate_if_unable_to(
     last: tuple[int, int], commit: tuple[int, int], begins: int, sent: list[int] | None
 ) -> None:
     log = Log(entries(*VOTER))

@@ -125,7 +125,7 @@ async def test_retry_with_same_idempotency_key_keeps_queue_position() -> None:
         await table.acquire(ttl_ms=1000, idempotency_key="t")
 
 
-async def test_timeout_on_lagging_node_returns_lock_already_granted_elsewhere() -> None:
+async def test_timed_out_waiter_on_lagging_node_gets_lock_if_holder_already_released() -> None:
     """A retry with the same idempotency key may have acquired the lock on another node, without a write."""
     table = FakeLockNode()
     held = await table.acquire(ttl_ms=10**6)

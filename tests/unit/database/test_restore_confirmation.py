@@ -107,7 +107,7 @@ async def test_restored_copy_becomes_separate_store_and_leaves_live_store_unchan
             receiver.require_sender_in_same_store(sender.identity)
 
 
-async def test_confirm_of_copy_is_rejected_if_since_removed_group_is_not_restored() -> None:
+async def test_confirm_of_copy_is_rejected_if_group_removed_after_backup_is_not_restored() -> None:
     store = await start_sharded_store()
     saved = backups(store)
     await store.admins[HOME_GROUP_NAME].remove_group("g2", store.deadline)

@@ -101,7 +101,7 @@ async def test_lease_expiry_is_paused_until_restore_is_confirmed() -> None:
     assert await store.get(KEY) is None
 
 
-async def test_lease_granted_before_sharding_blocks_move_of_its_keys_shard_only() -> None:
+async def test_pre_sharding_lease_blocks_only_move_of_shard_with_leased_key() -> None:
     store = ShardedStore()
     database = store.services[HOME_GROUP_NAME].database
     lease = (await database.execute(GrantLease(0, 10_000), deadline=store.deadline)).lease

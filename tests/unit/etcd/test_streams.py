@@ -133,7 +133,7 @@ def test_watch_requiring_leader_is_closed_on_node_that_never_had_leader(
 
 
 @pytest.mark.parametrize(("leader", "code"), [(None, "no_quorum"), ("n2", "timeout")])
-def test_rejected_watch_counts_as_timeout_with_leader_and_no_quorum_without(
+def test_rejected_watch_counts_as_timeout_if_leader_is_known_else_as_no_quorum(
     node: RestNode, call: Call, leader: NodeId | None, code: str
 ) -> None:
     node.service.leader = leader

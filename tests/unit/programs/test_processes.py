@@ -172,7 +172,7 @@ def test_each_step_and_commit_fault_type_can_delay_write(monkeypatch: pytest.Mon
 
 
 @without_faults
-async def test_lock_expired_during_process_pause_is_never_entered_as_lost(sim: Sim) -> None:
+async def test_paused_process_does_not_enter_with_block_holding_expired_lock(sim: Sim) -> None:
     first = sim.client().lock("x")
     seen = []
     await first.acquire()

@@ -175,7 +175,7 @@ async def test_schedule_advanced_by_0_2_0_scheduler_is_not_listed_as_late(sim: S
 
 
 @without_faults
-async def test_enqueued_run_reports_task_but_is_stored_as_succeeded(sim: Sim) -> None:
+async def test_run_that_enqueues_task_is_listed_as_enqueued_but_stored_as_succeeded(sim: Sim) -> None:
     async def enqueue(run: Run) -> None:
         run.enqueued("shop.report", "7")
         scheduler.stop()

@@ -41,7 +41,7 @@ async def test_nested_service_objects_copy_arguments_and_results(sim: Sim) -> No
 
 
 @without_faults
-async def test_always_and_eventually_call_service_methods_without_await(sim: Sim) -> None:
+async def test_always_and_eventually_conditions_call_service_methods_without_await(sim: Sim) -> None:
     table = sim.service("table", Table())
     sim.always(lambda: table.count() in (0, 1))
     await table.add({"n": 1})

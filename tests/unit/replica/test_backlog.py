@@ -21,7 +21,7 @@ LARGE = b"x" * (1 << 20)  # a follower sends it again after 8 s
 
 
 def full_leader(max_backlog_batches: int = 16) -> tuple[ReplicaCluster, ReplicaServer]:
-    """Fill a leader's pending bytes. Nothing is committed until ``cluster.drop`` is cleared."""
+    """Fill a leader's pending bytes. Nothing is committed until ``cluster.dropped_types`` is cleared."""
     cluster = ReplicaCluster(
         node_limits=RaftLimits(max_pending_bytes=100, max_backlog_batches=max_backlog_batches)
     )

@@ -218,7 +218,7 @@ def test_promoting_non_member_is_rejected() -> None:
     assert "n9 is not a member" in assert_failed(requester, ChangeRefused, Outcome.NOT_APPLIED)
 
 
-def test_removal_is_rejected_only_if_too_few_voters_would_be_reachable() -> None:
+def test_with_one_voter_down_removing_live_voter_fails_but_removing_down_voter_succeeds() -> None:
     cluster = cluster_with_leader()
     leader = cluster.leader
     other, dead = cluster.followers

@@ -299,7 +299,7 @@ def test_restarted_nodes_recover_state_by_replaying_log() -> None:
     assert cluster.leader.get_result("r") is None
 
 
-def test_lost_batch_blocks_batches_beyond_inflight_sequence_span() -> None:
+def test_lost_batch_blocks_batches_beyond_inflight_sequence_span_until_resent() -> None:
     cluster = ReplicaCluster(limits=ReplicaLimits(max_inflight_seq_span=3))
     cluster.elect()
     follower = cluster.followers[0]

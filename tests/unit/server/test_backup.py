@@ -99,7 +99,7 @@ async def test_backup_is_throttled_to_its_event_loop_share(
 # -- the log, for continuous backups -----------------------------------------------------------------------
 
 
-async def test_log_excerpts_are_paginated_and_compacted_only_up_to_backup_progress(
+async def test_log_is_read_in_pages_and_compacted_only_up_to_backup_progress(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(backup_module, "EXCERPT_ENTRIES", 3)

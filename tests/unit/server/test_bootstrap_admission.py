@@ -141,7 +141,7 @@ def test_bootstrap_messages_round_trip_and_malformed_input_is_rejected() -> None
             decode_bootstrap_message(bad)
 
 
-def test_initial_member_blocks_bootstrap_until_it_sends_matching_response() -> None:
+def test_initial_member_blocks_bootstrap_until_it_responds() -> None:
     n1 = InitialMemberMessage(NodeId("n1"), "d1", "a:1", INITIAL_MEMBER.initial_members, "", 2)
     assert find_blocking_members(n1, {INITIAL_MEMBER.node: INITIAL_MEMBER}) == {}
     assert find_blocking_members(n1, {}) == {"n2": "not contacted yet"}

@@ -97,7 +97,7 @@ async def test_write_is_forwarded_as_soon_as_replication_resumes() -> None:
     assert len(rig.get_sent_messages(Propose)) == 1
 
 
-async def test_read_completes_as_soon_as_awaited_member_is_removed() -> None:
+async def test_read_completes_as_soon_as_member_needed_to_confirm_it_is_removed() -> None:
     rig = DriverHarness("n1", "n2")
     await rig.become_leader()
     rig.driver.change_members(RemoveMember(NodeId("n2")), force=False, deadline=deadline_after(5000))

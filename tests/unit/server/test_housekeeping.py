@@ -120,7 +120,7 @@ async def test_periodic_tick_is_due_only_while_leases_exist(ttl_ms: int | None, 
 
     table = FakeLockNode()
     if ttl_ms is None or due_ms is None:
-        await advance(900)
+        await advance(60_000)
         assert housekeeping(table)._next_command() is None
         return
     table.grant(ttl_ms)

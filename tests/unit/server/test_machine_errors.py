@@ -44,7 +44,7 @@ async def words_after_restart(config: Config) -> list[str]:
     return machine.words
 
 
-async def test_apply_error_is_printed_and_chained_live_and_in_replay(
+async def test_apply_error_is_printed_and_set_as_cause_during_proposal_and_log_replay(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # Hide pytest's handlers, as in a program that doesn't configure logging.

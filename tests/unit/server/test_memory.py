@@ -175,7 +175,7 @@ async def test_full_log_is_reported_until_snapshot_completes(tmp_path: Path) -> 
 @pytest.mark.parametrize(
     ("connected", "age_ms", "waits"), [(True, 0, True), (False, 0, False), (True, 9e3, False)]
 )
-async def test_quota_waits_for_peer_with_full_log_only_if_peer_is_live(
+async def test_peer_with_full_log_blocks_writes_only_if_connected_with_recent_status(
     tmp_path: Path, connected: bool, age_ms: float, waits: bool
 ) -> None:
     async with standalone_node(

@@ -81,7 +81,7 @@ async def test_rejections_from_other_cluster_or_non_member_do_not_stop_node() ->
     assert process.failures == []
 
 
-async def test_node_is_removed_only_if_leaderless_and_newest_peer_membership_omits_it() -> None:
+async def test_node_considers_itself_removed_only_if_leaderless_and_not_in_newest_peer_membership() -> None:
     process = MonitorHarness("n1", "n2", "n3")
     process.statuses[N2] = {"members_index": 5, "members": ["n2", "n3"]}  # not later
     await process.look_for(10)
@@ -115,7 +115,7 @@ WITH_EARLIER_N1 = Membership(WITH.voters, incarnations=((N1, Incarnation("lost",
         pytest.param([WITHOUT], 0, id="nothing about it"),
     ],
 )
-async def test_peer_reported_removal_counts_only_if_node_joined_before_it(
+async def test_peer_reported_removal_counts_only_if_newer_than_nodes_own_join(
     memberships: list[Membership], removed: int
 ) -> None:
     entries = [

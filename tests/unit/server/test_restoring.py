@@ -141,7 +141,7 @@ async def test_members_restore_same_relative_time_and_disk_loss_does_not_restore
     assert members.nodes[0].status()["revision"] == 0
 
 
-async def test_failed_or_withdrawn_restore_leaves_data_unchanged(members: Members) -> None:
+async def test_failed_or_canceled_restore_leaves_data_unchanged(members: Members) -> None:
     await members.restart(0, 1, 2)
     await members.put("old")
     members.backup.is_lost = True
@@ -191,7 +191,7 @@ async def test_clients_switch_to_new_cluster_after_repeated_restores(members: Me
     assert members.nodes[0].status()["previous_cluster_ids"] == [OWNER.cluster_id]
 
 
-async def test_only_restore_without_old_data_warns_to_restart_clients(members: Members) -> None:
+async def test_restore_warns_to_restart_clients_only_if_node_had_no_old_data(members: Members) -> None:
     for source, warns in (("monday", True), ("tuesday", False)):
         with capture_logs() as lines:
             await members.restart(0, 1, 2, restore_from=source)

@@ -41,7 +41,7 @@ def test_disk_replacement_and_bootstrap_faults_each_leave_most_plans_unchanged()
 
 
 @pytest.mark.deep
-def test_simulations_pass_when_initial_members_exit_during_bootstrap() -> None:
+def test_cluster_serves_clients_after_initial_members_exit_during_bootstrap() -> None:
     """Each run ends by checking that the cluster serves clients."""
     seeds = [seed for seed in range(200) if BOOTSTRAP_FAULT in dict(Simulation(seed).plan.fault_rates)][:6]
     reports = [simulate_seed(seed) for seed in seeds]

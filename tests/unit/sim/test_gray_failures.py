@@ -34,7 +34,7 @@ def test_minority_of_plans_get_gray_failures_and_every_type_occurs() -> None:
 
 @pytest.mark.deep
 @pytest.mark.parametrize("trial", GRAY_FAILURE_TRIALS)
-def test_simulation_passes_each_gray_failure_trial(trial: str) -> None:
+def test_cluster_keeps_invariants_under_each_type_of_gray_failure(trial: str) -> None:
     """Further seeds are tried by ``raftkv simulate``."""
     report = simulate_seed(next(seed for seed in range(60) if Simulation(seed).plan.gray_failure == trial))
     assert report.failure is None

@@ -57,7 +57,7 @@ def test_fault_free_simulation_serves_history_without_compacted_errors() -> None
 
 
 @pytest.mark.deep
-def test_history_simulations_pass_and_hit_every_probe() -> None:
+def test_history_simulations_match_model_and_hit_every_coverage_probe() -> None:
     probes = Counter[str]()
     for seed in range(100):
         if seed >= scaled(8) and all(probes[name] for name in HISTORY_PROBES):

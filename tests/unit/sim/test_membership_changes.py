@@ -54,7 +54,7 @@ def test_random_membership_changes_cover_add_promote_remove_and_update() -> None
 
 
 @pytest.mark.deep
-def test_simulations_with_spare_servers_change_membership_and_pass() -> None:
+def test_cluster_keeps_invariants_and_serves_clients_after_random_membership_changes() -> None:
     """Each run ends by checking that the final members serve clients."""
     seeds = [seed for seed in range(60) if Simulation(seed).plan.spare_count][:6]
     reports = [simulate_seed(seed) for seed in seeds]

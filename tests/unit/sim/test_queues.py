@@ -22,7 +22,7 @@ def test_streamed_jobs_share_log_entries_and_stay_in_order(seed: int) -> None:
 
 
 @pytest.mark.deep
-def test_queue_simulations_pass_and_hit_every_probe() -> None:
+def test_queue_simulations_match_model_and_hit_every_coverage_probe() -> None:
     probes = Counter[str]()
     for run_count in count():
         if run_count >= scaled(4) and all(probes[name] for name in PROBES):

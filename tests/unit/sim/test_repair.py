@@ -15,7 +15,7 @@ from tools.mutants.corruption import SCENARIOS
 
 
 @pytest.mark.parametrize("name", SCENARIOS)
-def test_scripted_corruption_repair_scenarios_pass(name: str) -> None:
+def test_cluster_keeps_invariants_in_scripted_corruption_scenarios(name: str) -> None:
     for seed in range(scaled(6)):
         report = SCENARIOS[name](seed)
         assert report.failure is None, f"seed {seed}: {report.failure}\n{report.trace}"
@@ -36,7 +36,7 @@ def simulate_with_bit_flips(seed: int) -> SimulationReport:
 
 
 @pytest.mark.deep
-def test_simulations_with_frequent_bit_flips_repair_corruption_and_pass() -> None:
+def test_cluster_repairs_corruption_and_keeps_invariants_under_frequent_bit_flips() -> None:
     repairs = 0
     for seed in range(max(4, scaled(8))):
         report = simulate_with_bit_flips(seed)

@@ -16,7 +16,7 @@ SEEDS = 5
 
 
 @pytest.mark.deep
-def test_shared_client_simulations_pass_and_hit_every_probe_and_outcome() -> None:
+def test_shared_client_simulations_keep_invariants_and_hit_every_coverage_probe_and_outcome() -> None:
     probes = Counter[str]()
     outcomes = Counter[str]()
     for seed in count():

@@ -80,7 +80,9 @@ def test_snapshot_matches_reference_model_after_each_batch(batches: int) -> None
 def test_model_detects_snapshot_that_is_one_batch_behind(batches: int) -> None:
     """The exception is the duplicate batch, which changes nothing."""
     reference, machine = make_reference_and_machine(batches)
-    if batches != 2:
+    if batches == 2:
+        reference.check_snapshot("n1", batches + 1, machine.export())
+    else:
         with pytest.raises(InvariantViolation, match="differs from the model"):
             reference.check_snapshot("n1", batches + 1, machine.export())
 
@@ -104,7 +106,7 @@ def test_model_detects_snapshot_with_different_value(value: bytes) -> None:
 # -- Expected disk state --
 
 
-def test_installed_snapshot_replaces_expected_log_only_if_its_last_entry_is_missing() -> None:
+def test_installed_snapshot_replaces_expected_log_only_if_log_lacks_last_snapshot_entry() -> None:
     durable = ExpectedDiskState(entries(1, 1, 2, 2, 2), entries=entries(1, 1, 1))
     durable.record_durable_writes([StorageWrite(None, (), meta(4, 2))])
     assert durable.entries == entries(1, 1, 2, 2)

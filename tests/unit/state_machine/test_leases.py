@@ -115,7 +115,7 @@ def test_lease_snapshot_iterator_ignores_later_changes() -> None:
     assert dict(rows) == dict.fromkeys([first, second], Lease(100, 100, is_implicit=False))
 
 
-def test_lookup_of_lease_id_beyond_64_bits_finds_nothing() -> None:
+def test_lookup_of_lease_id_beyond_64_bits_returns_nothing_instead_of_raising() -> None:
     leases = LeaseTable()
     assert leases.get(MAX_ID + 1) is leases.get(MIN_ID - 1) is None
     assert leases.list_page(MAX_ID + 1, 1) == leases.list_page(MIN_ID - 2, 1) == []

@@ -152,7 +152,7 @@ def test_export_step_visits_bounded_number_of_rows_despite_many_new_keys(
     assert [*chunks, *export] == before
 
 
-def test_export_chunk_boundaries_do_not_depend_on_later_writes() -> None:
+def test_export_chunk_boundaries_do_not_depend_on_concurrent_writes() -> None:
     """The first chunk's range gains more new keys than one step visits."""
     machine = KvMachine()
     for number in range(900):

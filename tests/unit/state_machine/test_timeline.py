@@ -83,7 +83,7 @@ def test_wall_time_made_ambiguous_by_clock_rewind_resolves_to_range() -> None:
     assert clocks.time(clocks.wall_ms) == (now_ms, now_ms)
 
 
-def test_wall_times_resolve_exactly_after_clock_was_briefly_one_year_ahead() -> None:
+def test_past_and_current_times_still_resolve_after_clock_was_briefly_one_year_ahead() -> None:
     clocks = Clocks()
     before_ms = clocks.run(5)
     clocks.run(5)

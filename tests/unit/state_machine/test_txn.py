@@ -201,7 +201,7 @@ def with_waiters(*leases: int) -> StateMachineHarness:
     return driven
 
 
-def test_new_queue_key_is_delivered_to_first_waiter_with_receipt() -> None:
+def test_new_queue_key_is_claimed_for_first_waiter_and_receipt_is_written() -> None:
     driven = with_waiters(8, 7)
     for key, lease in ((b"q/a", 8), (b"q/z", 7), (b"q/b", None)):
         _, claim = driven.execute(

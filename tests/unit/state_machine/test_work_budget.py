@@ -89,7 +89,7 @@ def fill(driven: StateMachineHarness, keys: int) -> None:
 
 @pytest.fixture(scope="module")
 def large() -> MeteredMachine:
-    """Shared: no test may change it."""
+    """A machine that the tests share, so no test may change its existing keys."""
     driven = MeteredMachine()
     fill(driven, KEYS)
     driven.execute(encode_put(b"big", b"v" * (1 << 20)))
@@ -271,7 +271,9 @@ def apply_all(machine: KvMachine, commands: list[bytes], seq: int) -> list[objec
     return list(applied.results)
 
 
-def test_expensive_commands_in_same_batch_are_postponed_but_puts_are_not(large: MeteredMachine) -> None:
+def test_batch_postpones_all_but_one_expensive_command_and_never_postpones_puts(
+    large: MeteredMachine,
+) -> None:
     expensive_txn = encode_txn(
         [Compare(b"k", CompareTarget.VERSION, CompareOperator.GREATER, 0, b"k02")], [], []
     )

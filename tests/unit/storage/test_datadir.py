@@ -59,7 +59,7 @@ def lock_as_the_first_release(path: Path) -> BinaryIO:
     return file
 
 
-def test_lock_is_mutually_exclusive_with_file_only_lock_of_first_release(tmp_path: Path) -> None:
+def test_lock_is_mutually_exclusive_with_file_only_lock_of_version_0_1_0(tmp_path: Path) -> None:
     with lock_as_the_first_release(tmp_path):
         assert "in use" in str(lock_error(tmp_path))
     lock = lock_data_dir(OsFileSystem(), tmp_path)

@@ -147,7 +147,7 @@ def test_corrupt_snapshot_fails_startup_if_older_snapshot_does_not_reach_log() -
     assert indexes(open_sample_storage(files)) == [1, 2, 3, 4]
 
 
-def test_uncompacted_log_starts_even_if_its_only_snapshot_is_corrupt() -> None:
+def test_startup_replays_uncompacted_log_if_sole_snapshot_is_corrupt() -> None:
     files = stopped_node_files(4, 3)
     files.put_durable_file(newest_snapshot_path(files), b"nothing")
     opened = open_sample_storage(files)

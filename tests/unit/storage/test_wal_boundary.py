@@ -281,7 +281,7 @@ def test_legacy_segments_without_position_records_are_not_compacted() -> None:
         open_wal(files)
 
 
-def test_node_id_is_checked_after_wal_compaction() -> None:
+def test_open_rejects_compacted_wal_of_another_node() -> None:
     files, wal = log(3)
     wal.compact_through(Index(2))
     with pytest.raises(FatalNodeError, match=f"belongs to node '{NODE}'"):

@@ -154,7 +154,7 @@ def test_truncated_or_corrupt_first_batch_is_rejected_not_treated_as_torn() -> N
             assert recovery_error(files).exit_code == 65
 
 
-def test_non_final_segment_with_missing_or_extra_bytes_is_rejected() -> None:
+def test_non_final_segment_with_missing_bytes_or_trailing_garbage_is_rejected() -> None:
     files = small_log(make_write(make_entry(3, DENSE)), segment_bytes=600)
     first = list_segments(files)[0]
     data = read_used_bytes(files, first)

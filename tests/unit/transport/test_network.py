@@ -118,7 +118,7 @@ async def test_latest_status_is_resent_to_restarted_peer() -> None:
             await until(lambda: restarted.network.get_peer_views()[0].status == {"run": 1})
 
 
-async def test_stopped_peer_is_reported_lost_once_and_reconnects_after_restart() -> None:
+async def test_stopped_peer_is_reported_lost_once_per_stop_and_reconnects_after_restart() -> None:
     one, two = make_peer_pair()
     async with running_peers(one, two):
         await until(lambda: one.is_connected() and two.is_connected())

@@ -74,7 +74,7 @@ async def test_messages_queued_behind_blocked_send_share_next_frame() -> None:
 
 
 @pytest.mark.parametrize("is_slow", [False, True])
-async def test_sender_holds_messages_for_next_connection_after_cancellation(is_slow: bool) -> None:
+async def test_message_queued_after_sender_is_cancelled_waits_for_next_connection(is_slow: bool) -> None:
     connection = Connection()
     tasks = asyncio.all_tasks()
     serving = await connection.open()

@@ -224,7 +224,7 @@ ALL_SHARD_PATHS = [
 
 
 @pytest.mark.parametrize("path", SINGLE_SHARD_PATHS)
-def test_single_shard_read_needs_quorum_and_min_revision_only_in_owning_group(
+def test_single_shard_read_needs_no_quorum_or_min_revision_in_forwarding_group(
     groups: GroupPair, path: str
 ) -> None:
     groups.move("g2")

@@ -270,7 +270,7 @@ def test_put_or_lock_with_lease_of_another_shard_fails_with_cross_shard(
         )
 
 
-def test_cross_group_batch_with_forbidden_key_is_not_applied(
+def test_batch_with_one_forbidden_key_does_not_write_permitted_key(
     groups: GroupPair, accounts: AccountHeaders
 ) -> None:
     groups.headers = accounts.headers["elsewhere"]

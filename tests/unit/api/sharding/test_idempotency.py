@@ -116,7 +116,7 @@ def test_lock_and_election_waits_succeed_when_idempotency_table_is_full(
         assert groups.request(groups.home, "POST", f"{path}?wait=5s", {"ttl": "1h"}).status == 200
 
 
-def test_repeated_acquire_with_same_request_id_reuses_lease_and_token(groups: GroupPair) -> None:
+def test_repeated_acquire_with_same_request_id_reuses_lease_and_fencing_token(groups: GroupPair) -> None:
     node = groups.home
     queue = LockId(LOCK, KEY.encode())
     candidate = AcquireRequest(ttl_ms=10**6, request_id="the same")

@@ -35,7 +35,9 @@ def test_revision_of_later_page_precedes_changes_to_earlier_pages(groups: GroupP
     assert groups.request(groups.home, "GET", f"/v1/kv?cursor={cursor}").json["revision"] < written
 
 
-def test_historical_list_never_reports_revision_of_another_group(loop: MemoryLoop, tmp_path: Path) -> None:
+def test_historical_list_does_not_report_higher_revision_of_busier_group(
+    loop: MemoryLoop, tmp_path: Path
+) -> None:
     with closing(HistoryStore(loop, tmp_path, is_sharded=True)) as store:
         groups = store.groups
         assert groups is not None

@@ -57,7 +57,7 @@ def test_unconfirmed_batch_is_applied_once_and_reports_lagging_groups(groups: Gr
     assert [result["increment"]["value"] for result in results] == [1, 1]
 
 
-def test_batch_waits_only_for_groups_that_own_its_keys(groups: GroupPair) -> None:
+def test_batch_does_not_wait_for_replication_in_uninvolved_group(groups: GroupPair) -> None:
     groups.move("g2")
     groups.home.service.unconfirmed = [NodeId("n2")]
     assert (

@@ -275,7 +275,9 @@ def test_restart_uses_stored_retention(world: MaintainedBackup, retain_s: int | 
 
 
 @pytest.mark.parametrize("is_full", [False, True])
-def test_existing_backup_without_retention_deletes_nothing(world: MaintainedBackup, is_full: bool) -> None:
+def test_existing_backup_without_stored_retention_warns_and_keeps_oldest_state(
+    world: MaintainedBackup, is_full: bool
+) -> None:
     times = write_segments(world, 5, apart_ms=1000 * HOUR_MS, every_s=1)
     for _ in range(2):
         world.start(None)

@@ -268,7 +268,7 @@ def test_sole_snapshot_and_its_log_expire_only_if_cluster_is_inactive(world: Bac
 
 
 @pytest.mark.parametrize("skew_ms", [-1000 * HOUR_MS, 1000 * HOUR_MS])
-def test_temporary_clock_skew_does_not_affect_restores_before_or_after(
+def test_restores_to_times_before_and_after_temporary_clock_skew_are_correct(
     world: BackupWorld, skew_ms: int
 ) -> None:
     before = write_segments(world, 3)

@@ -161,7 +161,7 @@ async def test_write_dropped_on_reused_connection_then_rejected_has_unknown_outc
     assert (failed.value.outcome, len(group.first.received_requests)) == (Outcome.UNKNOWN, 3)
 
 
-async def test_hung_node_times_out_single_write_and_is_then_avoided(group: Group) -> None:
+async def test_write_to_hung_node_times_out_and_later_writes_avoid_that_node(group: Group) -> None:
     assert await group.status_of(PUT) == 200
     group.first.hangs = True
     with pytest.raises(TimedOut) as failed:

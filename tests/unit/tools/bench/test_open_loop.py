@@ -61,9 +61,8 @@ def test_latency_includes_waiting_for_a_connection() -> None:
     connection.data_received(CREATED)
     assert connection.due_s == [1.0, 2.0, 3.0]
     assert queue.count_pending(1) == 1
-    assert queue.latencies_ms == sorted(
-        queue.latencies_ms, reverse=True
-    )  # each is due later than the one before
+    first_ms, second_ms = queue.latencies_ms
+    assert first_ms - second_ms == pytest.approx(1_000), "both finished together, but were due 1 s apart"
 
 
 def test_requests_do_not_wait_for_earlier_responses() -> None:

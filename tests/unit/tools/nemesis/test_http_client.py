@@ -254,7 +254,7 @@ def test_recorded_requests_survive_json_file_round_trip(tmp_path: Path) -> None:
     assert read_requests(tmp_path / "requests") == [unknown, done]
 
 
-def test_flatten_yields_leaves_of_nested_exception_groups() -> None:
+def test_flatten_exceptions_yields_leaves_of_nested_exception_groups() -> None:
     one = UnexpectedResponse("a 400")
     other = UnexpectedResponse("a 500")
     assert list(flatten_exceptions(ExceptionGroup("", [ExceptionGroup("", [one]), other]))) == [one, other]

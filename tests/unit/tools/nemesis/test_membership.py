@@ -156,7 +156,7 @@ async def test_member_replacement_waits_until_new_node_is_committed_voter(member
     ],
     ids=["voters", "learner", "joint", "not committed", "rejected", "no response"],
 )
-async def test_voters_returns_none_unless_membership_is_committed_and_stable(
+async def test_fetch_voters_returns_none_unless_membership_is_committed_and_stable(
     membership: ClusterMembers, result: Result, expected: list[str] | None
 ) -> None:
     assert await fetch_voters(FakeCluster([result]).cluster, membership.members[0]) == expected

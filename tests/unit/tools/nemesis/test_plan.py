@@ -124,7 +124,7 @@ def test_network_faults_target_leader_more_often_than_chance() -> None:
     assert sum(on_leader) > 1.5 * len(on_leader) / 5
 
 
-def test_round_lasts_requested_duration_plus_at_most_final_calm_period() -> None:
+def test_round_lasts_requested_duration_plus_at_most_final_quiet_period() -> None:
     windows = FaultPlanner(11).plan_round(3, 60.0, ALL_CAPABILITIES)
     total_s = sum(window.duration_s + window.quiet_period_s for window in windows)
     assert 60.0 <= total_s < 60.0 + windows[-1].quiet_period_s + 1e-6

@@ -125,7 +125,7 @@ def test_hello_with_invalid_field_value_is_rejected(key: str, value: Any) -> Non
 
 
 @given(msgpack_values)
-def test_decoding_random_hello_or_status_raises_only_wire_error(value: Any) -> None:
+def test_decoding_random_hello_or_status_succeeds_or_raises_wire_error(value: Any) -> None:
     for kind, decode in ((0, decode_hello), (2, decode_frame)):
         for items in ([value], [value, value], [{"version": value}], [{**FIELDS, "runs": value}]):
             with contextlib.suppress(WireError):
