@@ -44,7 +44,7 @@ def test_endless_timer_raises_timeout_error_at_event_limit(
         loop.run(tick())
 
 
-async def test_until_raises_assertion_error_if_condition_never_holds() -> None:
+async def test_waiting_for_condition_that_never_holds_raises_assertion_error() -> None:
     with pytest.raises(AssertionError, match="waiting for the impossible"):
         await until(lambda: False, "the impossible")
 

@@ -54,7 +54,7 @@ def test_create_is_idempotent_and_never_overwrites_object(bucket: BackupBucket) 
     assert bucket.read("one") == b"first"
 
 
-def test_exactly_one_concurrent_ownership_claim_succeeds(bucket: BackupBucket) -> None:
+def test_exactly_one_concurrent_claim_of_bucket_ownership_succeeds(bucket: BackupBucket) -> None:
     ids = [f"{number:016}" for number in range(8)]
     with ThreadPoolExecutor(len(ids)) as pool:
         first = list(pool.map(bucket.try_claim_ownership, ids))
@@ -155,7 +155,7 @@ def test_s3_rotation_deletes_oldest_own_backup_but_keeps_backup_of_other_cluster
     assert "of another cluster" in warnings[-1]
 
 
-def test_restore_receipt_blocks_only_repeat_of_same_restore(bucket: BackupBucket) -> None:
+def test_recorded_restore_blocks_only_restore_with_same_name(bucket: BackupBucket) -> None:
     bucket.create("monday.snap", b"")
     for source in (bucket.url, f"{bucket.url}/monday.snap"):
         check_not_already_restored(source, "first")

@@ -221,7 +221,7 @@ def back_up_twice(node: RestNode) -> list[str]:
 
 
 @pytest.mark.parametrize("lacks", [*RANGE_BEHAVIORS, "conditions"])
-def test_backup_rotation_needs_neither_ranges_nor_conditional_writes(
+def test_backup_rotation_needs_neither_range_requests_nor_conditional_writes(
     server: Server, node: RestNode, lacks: str
 ) -> None:
     server.lacks = lacks
@@ -254,7 +254,7 @@ def test_scheduled_backup_exits_1_if_listing_is_unsupported(server: Server, node
         ("listings: empty", "listing lacks"),
     ],
 )
-def test_ownership_claim_fails_without_conditional_writes_or_listing(
+def test_claiming_bucket_ownership_fails_without_conditional_writes_or_listing(
     server: Server, lacks: str, message: str
 ) -> None:
     server.lacks = lacks
@@ -262,7 +262,7 @@ def test_ownership_claim_fails_without_conditional_writes_or_listing(
         BackupBucket.from_url(f"{BUCKET}/prod").try_claim_ownership("a" * 16)
 
 
-def test_backup_bucket_needs_neither_ranges_nor_bulk_deletes(
+def test_backup_bucket_needs_neither_range_requests_nor_bulk_deletes(
     server: Server, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     server.lacks = "ranges"

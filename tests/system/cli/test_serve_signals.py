@@ -39,7 +39,7 @@ def test_serve_exits_0_on_signal_during_startup_and_restores_handler(
 
 
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
-def test_signal_received_in_finalizer_causes_exit_at_next_check() -> None:
+def test_sigterm_received_in_finalizer_is_deferred_until_exit_if_signaled_is_called() -> None:
     """Python ignores a SystemExit that is raised in a finalizer."""
 
     class Last:

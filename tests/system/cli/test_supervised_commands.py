@@ -50,7 +50,7 @@ def test_lock_command_gets_fencing_token_lease_and_inherited_environment(
     assert expected <= set(capfd.readouterr().out.splitlines())
 
 
-def test_put_run_under_lock_is_not_attached_to_lock_lease(node: RestNode) -> None:
+def test_key_written_by_child_of_lock_command_is_not_attached_to_lock_lease(node: RestNode) -> None:
     """Nested raftkv commands must not mistake the lock's environment variables for options."""
     assert run(node, *LOCK, sys.executable, "-m", "raftkv", "put", "k", "v").exit_code == 0
     assert node.store.get(b"k").lease == 0

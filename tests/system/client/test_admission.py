@@ -21,7 +21,7 @@ from tests.support.waiting import DEADLINE_S, block_until
 
 
 @pytest.mark.parametrize("stop_at", range(12))
-def test_thread_interrupted_in_release_blocks_no_waiter_and_leaks_no_permit(stop_at: int) -> None:
+def test_thread_preempted_in_limiter_release_blocks_no_waiter_and_leaks_no_permit(stop_at: int) -> None:
     runtime = ThreadRuntime()
     limiter = AdaptiveConcurrencyLimiter(runtime, INITIAL_CALL_LIMIT)
     lines = 0

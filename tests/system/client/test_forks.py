@@ -601,7 +601,7 @@ def test_thread_acquires_internal_lock_while_greenlet_is_cpu_bound(url: str, own
     run(url, program, beginning="")
 
 
-def test_lock_that_callback_waits_for_is_free_in_child_under_gevent(url: str) -> None:
+def test_thread_lock_awaited_by_view_callback_is_unlocked_in_child_under_gevent(url: str) -> None:
     """An example is the ``logging`` lock when gunicorn --preload forks its first worker."""
     program = """
         from gevent import monkey; monkey.patch_all()
@@ -657,7 +657,7 @@ def test_socket_close_is_deferred_while_thread_waits_to_read(url: str) -> None:
     )
 
 
-def test_child_does_not_reuse_spare_lease_of_parent(url: str) -> None:
+def test_child_does_not_reuse_lock_lease_cached_by_parent(url: str) -> None:
     run(
         url,
         """

@@ -16,7 +16,7 @@ from tests.support.waiting import block_until
 TIMEOUT_S = 1.0
 
 
-def test_expired_request_is_not_applied_and_leaves_no_half_built_response(
+def test_expired_request_is_not_applied_and_http_response_constructor_does_not_raise(
     raftkv_cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Since Python 3.13, a response whose constructor has failed prints a traceback when it is finalized."""

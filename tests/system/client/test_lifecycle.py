@@ -126,7 +126,7 @@ def test_scheduled_run_over_time_limit_fails_but_keeps_leadership_while_running(
     assert leaders[0] is not None
 
 
-def test_leader_exceeding_grace_period_resigns_only_after_function_returns(
+def test_run_as_leader_resigns_only_after_function_returns_even_past_grace_period(
     node: RestNode, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("raftkv.client.recipes.lifecycle._EXTRA_WAIT_AFTER_GRACE_S", 0)

@@ -186,7 +186,7 @@ def test_change_of_only_content_type_is_applied_and_cached(client: Client, tmp_p
         assert LiveSettings(Typed, offline, "shop", cache=tmp_path / "cache").current == settings.current
 
 
-def test_before_validator_receives_parsed_literal(client: Client) -> None:
+def test_pydantic_before_mode_validator_receives_parsed_value_instead_of_text(client: Client) -> None:
     class Switch(BaseModel):
         mode: str
 
@@ -199,7 +199,7 @@ def test_before_validator_receives_parsed_literal(client: Client) -> None:
     assert LiveSettings(Switch, client, "shop").current.mode == "off"
 
 
-def test_untagged_settings_follow_all_groups_of_sharded_store() -> None:
+def test_settings_prefix_without_hash_tag_gets_updates_from_all_raft_groups() -> None:
     with (
         closing(LoopThread()) as thread,
         closing(GroupPair(thread)) as groups,

@@ -90,7 +90,7 @@ async def assert_connect_times_out(send: FetchFunction, request: Request, url: s
 
 
 @pytest.mark.parametrize("repeatable", [True, False])
-async def test_concurrent_handshakes_are_limited_and_late_connections_are_reused(
+async def test_concurrent_handshakes_are_limited_and_connections_completed_after_timeout_are_reused(
     send: FetchFunction, slow: SlowNode, repeatable: bool
 ) -> None:
     request = GET._replace(repeatable=repeatable)

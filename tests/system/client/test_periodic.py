@@ -40,14 +40,14 @@ async def do_nothing() -> None:
     pass
 
 
-async def test_hung_steps_block_only_their_own_thread_pool(runtime: ThreadRuntime) -> None:
+async def test_hung_periodic_tasks_block_only_their_own_thread_pool(runtime: ThreadRuntime) -> None:
     started = await saturate_pool(runtime, "down")
     waiting = runtime.spawn_periodic(do_nothing, NextStepTiming(0, inf, "down"))
     await until(runtime.spawn_periodic(do_nothing, NextStepTiming(0, inf, "up")).done)
     assert (len(started), waiting.done()) == (MAX_THREADS_PER_POOL, False)
 
 
-async def test_step_runs_at_deadline_even_when_pool_is_full(runtime: ThreadRuntime) -> None:
+async def test_periodic_task_runs_at_deadline_even_when_thread_pool_is_full(runtime: ThreadRuntime) -> None:
     """This way, a lost lease is reported in time even if other renewals hang."""
     await saturate_pool(runtime, "down")
     task = runtime.spawn_periodic(do_nothing, NextStepTiming(0, 0.05, "down"))

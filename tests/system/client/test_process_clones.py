@@ -263,7 +263,7 @@ def test_memory_snapshot_clones_claim_jobs_with_distinct_leases(url: str) -> Non
     run(url, program)
 
 
-def test_children_sharing_registration_register_as_distinct_instances(url: str) -> None:
+def test_forked_children_sharing_service_registration_register_as_distinct_instances(url: str) -> None:
     program = """
         client = raftkv.Client(URL, timeout=600, learn=False)
         registration = client.register("web", "here:80", ttl=600)

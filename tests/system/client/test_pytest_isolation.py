@@ -34,7 +34,7 @@ def early():
     with refused():
         program.from_settings.put("fixture", "1")
 
-def test_other_fixtures(early, raftkv_cluster):
+def test_module_scoped_fixture_cannot_reach_real_cluster(early, raftkv_cluster):
     raftkv.Client().put("a", "1")
 
 def test_new_clients_and_commands_use_the_cluster(raftkv_client):
@@ -54,17 +54,17 @@ def test_other_endpoints_are_refused(raftkv_cluster):
         program.from_settings.watch("a").start()
     assert "its own clusters" in command("put", "child", "1", "--endpoints", REAL).stderr
 
-def test_a_fixture_that_is_requested_late(request):
+def test_dynamically_requested_fixture_blocks_access_to_real_cluster(request):
     request.getfixturevalue("raftkv_client")
     with refused():
         program.from_settings.put("late", "1")
 
 @pytest.mark.raftkv_not_isolated
-def test_on_purpose(raftkv_client):
+def test_not_isolated_marker_allows_write_to_real_cluster(raftkv_client):
     program.from_settings.put("marked", "1", timeout=60)
 
 @simulate(seeds=1, duration=1)
-async def test_simulated(sim):
+async def test_isolation_allows_write_to_simulated_cluster(sim):
     await sim.client().put("simulated", "1")
 """
 
@@ -73,11 +73,11 @@ def test_a_client_from_before_the_test_is_refused(raftkv_client):
     with refused():
         program.from_environment.put("imported", "1")
 
-def test_a_second_cluster(raftkv_client):
+def test_isolation_allows_write_to_second_local_cluster(raftkv_client):
     with LocalCluster(1) as cluster, cluster.client() as client:
         client.put("second", "1")
 
-def test_without_fixtures():
+def test_real_cluster_is_reachable_without_raftkv_fixtures():
     assert os.environ["RAFTKV_TOKEN"] == "secret"
     raftkv.Client(token="").put("plain", "1")
 """
@@ -87,7 +87,7 @@ def test_a_client_from_before_the_test_uses_the_cluster(raftkv_client):
     program.from_environment.put("imported", "1")
     assert raftkv_client.get("imported")
 
-def test_without_fixtures():
+def test_real_cluster_is_unreachable_even_without_raftkv_fixtures():
     with refused():
         program.from_settings.put("plain", "1")
 """

@@ -188,7 +188,7 @@ def test_reopened_client_claims_job_with_new_lease(node: RestNode) -> None:
     assert len(leases) == 2
 
 
-def test_suspect_job_runs_alone_despite_multiple_worker_threads(client: Client) -> None:
+def test_job_redelivered_after_lease_loss_runs_alone_despite_multiple_worker_threads(client: Client) -> None:
     queue = client.queue("q", ttl=TTL_S, max_attempts=1)
     running = {}
     queue.put("suspect")

@@ -264,7 +264,7 @@ async def test_connection_is_reused_after_chunked_response(trailer: bytes) -> No
     listening.close()
 
 
-async def test_only_repeatable_requests_reuse_open_connections() -> None:
+async def test_only_safely_retryable_requests_reuse_open_connections() -> None:
     """A connection isn't reused if the node has closed it, or is about to."""
     served = list[int]()  # number of requests on each connection
     ended = list[asyncio.Event]()

@@ -57,7 +57,9 @@ async def test_archived_revisions_survive_kill_and_are_backfilled_after_downtime
         await cluster.until_logged(offline, "The archive backfill has finished")
 
 
-async def test_archive_evicts_busy_prefix_silently_but_warns_when_evicting_other_keys(tmp_path: Path) -> None:
+async def test_full_archive_warns_only_when_evicting_history_outside_configured_busy_prefix(
+    tmp_path: Path,
+) -> None:
     limit_bytes = 1 << 20
     options = ("--archive-bytes", str(limit_bytes), "--archive-busy-prefix", "busy/")
     async with launch_cluster(tmp_path, 1, options=options) as cluster:

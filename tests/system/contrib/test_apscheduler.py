@@ -224,7 +224,7 @@ def test_job_runs_once_when_two_schedulers_claim_concurrently(
     assert runs == ["run"]
 
 
-def test_abandoned_claim_is_taken_over_after_30_seconds(
+def test_job_claimed_by_dead_scheduler_is_taken_over_after_30_seconds(
     pair: tuple[SteppedScheduler, SteppedScheduler], client: Client
 ) -> None:
     one, _ = pair
@@ -238,7 +238,7 @@ def test_abandoned_claim_is_taken_over_after_30_seconds(
     assert one.get_job("daily").next_run_time == START + DAY
 
 
-def test_job_does_not_run_when_claim_succeeds_close_to_expiry(
+def test_job_does_not_run_if_claiming_it_takes_most_of_claim_timeout(
     pair: tuple[SteppedScheduler, SteppedScheduler], client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     one, _ = pair
@@ -254,7 +254,7 @@ def test_job_does_not_run_when_claim_succeeds_close_to_expiry(
 
 
 @pytest.mark.parametrize("trigger", [{"run_date": START}, {"trigger": "cron", "hour": 0}])
-def test_scheduler_survives_outage_and_repeats_unrecorded_run(
+def test_scheduler_survives_outage_and_reruns_job_whose_completion_was_not_stored(
     pair: tuple[SteppedScheduler, SteppedScheduler],
     client: Client,
     trigger: dict[str, Any],
@@ -562,7 +562,7 @@ def test_job_due_during_interpreter_exit_stays_in_store(
     assert RaftkvJobStore(client=client).lookup_job("late") is not None
 
 
-def test_recorded_run_uses_less_storage_than_claim(
+def test_recording_run_of_claimed_job_reduces_stored_size(
     pair: tuple[SteppedScheduler, SteppedScheduler], client: Client
 ) -> None:
     """A full store rejects only writes that increase its size."""

@@ -133,7 +133,7 @@ def test_runs_due_before_restore_are_skipped_with_warning(
 
 @pytest.mark.parametrize("restored_at", [START + HOUR, None])
 @pytest.mark.parametrize("is_overdue", [False, True])
-def test_run_is_sent_if_due_after_restore_or_restore_time_is_unknown(
+def test_task_is_sent_if_due_after_cluster_restore_or_restore_time_is_unknown(
     beats: BeatHarness,
     monkeypatch: pytest.MonkeyPatch,
     caplog: pytest.LogCaptureFixture,
@@ -214,7 +214,7 @@ def test_resent_run_keeps_same_task_id(beats: BeatHarness, options: dict[str, st
     assert beats.sent == 2 * [options.get("task_id", beats.sent[0])]
 
 
-def test_beat_ignores_unsent_run_of_entry_missing_from_its_schedule(beats: BeatHarness) -> None:
+def test_beat_does_not_retry_failed_send_of_task_missing_from_its_schedule(beats: BeatHarness) -> None:
     new = beats.start(name="report/new")
     beats.is_broker_down = True
     beats.tick(DAY, new)
@@ -279,13 +279,13 @@ def test_half_hourly_crontab_fires_once_or_twice_in_repeated_dst_hour(beats: Bea
     assert 1 <= len(beats.sent) <= 2
 
 
-def test_entries_with_names_over_key_size_limit_are_sent_separately(beats: BeatHarness) -> None:
+def test_beat_entries_with_names_over_key_size_limit_do_not_collide(beats: BeatHarness) -> None:
     both = [beats.start(name="report" * 1000 + end) for end in "ab"]
     beats.tick(DAY, *both)
     assert len(beats.sent) == 2
 
 
-def test_impossible_crontab_is_logged_and_does_not_block_other_entries(
+def test_impossible_crontab_is_logged_and_does_not_block_other_beat_entries(
     beats: BeatHarness, caplog: pytest.LogCaptureFixture
 ) -> None:
     schedules = {"typo": crontab(0, 0, day_of_month=31, month_of_year=4), "report": DAY}

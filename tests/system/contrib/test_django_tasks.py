@@ -426,7 +426,7 @@ def test_worker_drains_backlog_with_single_ack_request_per_task(monkeypatch: pyt
     assert {refreshed(result).status for result in results} == {"SUCCESSFUL"}
 
 
-def test_blocked_task_finished_receiver_sees_result_and_prefetched_task_is_released() -> None:
+def test_slow_receiver_of_task_finished_signal_sees_result_and_prefetched_task_is_requeued() -> None:
     seen = []
 
     def receiver(task_result: Any, **_: object) -> None:

@@ -94,7 +94,7 @@ def test_playground_shows_injected_faults_and_detects_missing_writes(
 
 
 @pytest.mark.parametrize("name", STORIES)
-def test_every_playground_story_plays_all_steps_to_completion(
+def test_every_guided_scenario_plays_to_completion(
     page: Page, url: str, name: str, check_access: Callable[[], None]
 ) -> None:
     page.goto(f"{url}#stories")
@@ -121,7 +121,7 @@ def test_every_playground_story_plays_all_steps_to_completion(
         expect_text(page, "1 of 1 nodes up")
 
 
-def test_split_vote_story_completes_with_lagging_follower(page: Page, url: str) -> None:
+def test_guided_split_vote_scenario_completes_with_lagging_follower(page: Page, url: str) -> None:
     """A lagging follower can't become a candidate, and slow links stop it from catching up."""
     page.goto(f"{url}#stories")
     click(page, f"Begin: {STORIES['split_vote'].title}")

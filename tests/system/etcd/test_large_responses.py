@@ -104,7 +104,7 @@ def test_large_txn_response_is_streamed_with_bounded_memory(
 
 
 @pytest.mark.parametrize("over_grpc", [False, True])
-def test_stall_record_is_cleared_when_client_resumes_reading(
+def test_connection_is_no_longer_marked_stalled_once_client_resumes_reading(
     node: RestNode, monkeypatch: pytest.MonkeyPatch, over_grpc: bool
 ) -> None:
     """Two checks may see the same number of unread bytes even though the client is making progress."""

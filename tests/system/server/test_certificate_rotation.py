@@ -219,7 +219,7 @@ async def test_sharding_succeeds_while_certificate_file_on_disk_is_not_yet_valid
         await add_group_and_rebalance(node, client)
 
 
-async def test_secrets_load_waits_only_briefly_for_certificate_to_become_valid(
+async def test_loading_node_certificate_waits_only_briefly_for_it_to_become_valid(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     ca = MinimalCertificate("ca")

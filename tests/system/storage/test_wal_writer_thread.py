@@ -396,7 +396,7 @@ def test_wal_at_byte_limit_accepts_vote_but_blocks_entry_until_limit_rises() -> 
 
 
 @pytest.mark.parametrize("is_waiting", [True, False])
-def test_force_discard_leaves_single_segment_and_blocks_further_entries(is_waiting: bool) -> None:
+def test_forced_log_discard_leaves_single_wal_segment_and_blocks_further_appends(is_waiting: bool) -> None:
     files = FaultyFileSystem()
     owner = WriterHarness(files, segment_bytes=1_024)
     for index in range(1, 6):

@@ -113,7 +113,7 @@ async def test_websocket_calls_are_counted_by_key_prefix(loop: MemoryLoop) -> No
     ("header", "client"),
     [("1.1.1.1, 10.0.0.7, 10.9.0.1", "10.0.0.7"), ("nonsense", "127.0.0.1"), ("", "127.0.0.1")],
 )
-def test_client_is_last_untrusted_forwarded_address_or_else_socket_peer(
+def test_client_address_is_last_untrusted_x_forwarded_for_hop_or_else_socket_peer(
     node: RestNode, header: str, client: str
 ) -> None:
     send(node, "GET", "/v1/kv/k", headers=[*ROOT, ("X-Forwarded-For", header)])

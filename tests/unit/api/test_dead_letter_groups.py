@@ -63,7 +63,9 @@ def test_missing_group_filter_or_invalid_cursor_is_rejected(
 
 
 @both_actions
-def test_duplicate_request_neither_repeats_nor_skips_jobs(curl: RestQueueClient, action: str) -> None:
+def test_duplicate_bulk_retry_or_delete_request_neither_repeats_nor_skips_jobs(
+    curl: RestQueueClient, action: str
+) -> None:
     curl.node.store.revision = 1 << 50  # Large revisions make the stored result larger.
     curl.put(*IDS)
     fail_waiting(curl)
@@ -75,7 +77,7 @@ def test_duplicate_request_neither_repeats_nor_skips_jobs(curl: RestQueueClient,
     assert second["count"] + finish_group_action(curl, action, second["cursor"]) == len(IDS)
 
 
-def test_group_retry_does_not_repeat_job_that_fails_again_between_pages(curl: RestQueueClient) -> None:
+def test_bulk_retry_does_not_repeat_job_that_fails_again_between_pages(curl: RestQueueClient) -> None:
     curl.put(*IDS)
     fail_waiting(curl)
     first = curl.request_ok("POST /dead/retry", error_type="Outage")
@@ -84,7 +86,7 @@ def test_group_retry_does_not_repeat_job_that_fails_again_between_pages(curl: Re
 
 
 @both_actions
-def test_group_action_skips_job_that_changes_group_concurrently(
+def test_bulk_retry_or_delete_skips_job_whose_error_type_changes_concurrently(
     curl: RestQueueClient, node: RestNode, action: str
 ) -> None:
     curl.put("a", "b")
@@ -98,7 +100,7 @@ def test_group_action_skips_job_that_changes_group_concurrently(
     assert curl.request_ok("GET /jobs/a")["state"] == "dead"
 
 
-def test_group_actions_leave_new_job_with_same_id_waiting(curl: RestQueueClient) -> None:
+def test_bulk_retry_and_delete_leave_new_job_with_same_id_waiting(curl: RestQueueClient) -> None:
     curl.put("a", "b")
     fail_waiting(curl)
     curl.put("a")
@@ -107,7 +109,7 @@ def test_group_actions_leave_new_job_with_same_id_waiting(curl: RestQueueClient)
 
 
 @both_actions
-def test_group_retry_and_delete_succeed_when_store_is_over_quota(
+def test_bulk_retry_and_delete_succeed_when_store_is_over_quota(
     curl: RestQueueClient, node: RestNode, action: str
 ) -> None:
     curl.put(*IDS, priority=3)

@@ -24,7 +24,7 @@ def send_kv_requests(client: Connection, *, writes: bool) -> list[Reply]:
     return [client.request("GET", "/v1/kv/a"), client.request("GET", "/v1/kv")]
 
 
-def test_status_table_covers_all_error_classes_except_lease_lost() -> None:
+def test_http_status_test_cases_cover_all_error_classes_except_lease_lost() -> None:
     """Only clients raise ``LeaseLost`` itself."""
     error_classes = {
         cls for cls in vars(errors).values() if isinstance(cls, type) and issubclass(cls, RaftkvError)

@@ -88,7 +88,7 @@ def test_empty_request_without_permissions_gets_403_and_stores_no_idempotency_ke
         ("POST", "/v1/services/k{}", {"id": "i", "address": "a", **TTL}, "", "too_many_leases"),
     ],
 )
-def test_write_over_user_share_gets_429_while_root_still_succeeds(
+def test_user_over_lease_or_idempotency_key_quota_gets_429_while_root_still_succeeds(
     start: NodeFactory,
     monkeypatch: pytest.MonkeyPatch,
     *,
@@ -118,7 +118,9 @@ def test_reusing_lock_holders_idempotency_key_does_not_grant_lock_to_another_use
 
 
 @pytest.mark.parametrize("path", ["/v1/watch?key=k", "/v1/kv/k?wait=1m"])
-def test_user_at_watch_share_is_rejected_until_watch_closes(start: NodeFactory, path: str) -> None:
+def test_user_at_watch_quota_is_rejected_until_one_of_their_watches_closes(
+    start: NodeFactory, path: str
+) -> None:
     secured = start(max_watches=4)
     hub = secured.node.service.hub
     shares = secured.node.service.database.watch_quota

@@ -33,7 +33,9 @@ _DOCUMENTS = _trees(st.recursive(_LEAVES, lambda inner: st.lists(inner) | _trees
 @pytest.mark.deep
 @pytest.mark.parametrize("form", [JSON_FORMAT, MSGPACK_FORMAT], ids=["json", "msgpack"])
 @given(_DOCUMENTS)
-def test_chunked_encoding_equals_whole_document_encoding(form: ResponseFormat, document: Any) -> None:
+def test_serializing_in_chunks_gives_same_bytes_as_serializing_whole_document(
+    form: ResponseFormat, document: Any
+) -> None:
     with mock.patch("raftkv.api.http.formats._CHUNK_BYTES", 2):
         assert b"".join(form.dump_chunks(document)) == form.dump(document)
 

@@ -299,7 +299,7 @@ def test_reads_default_to_linearizable_and_stale_reads_skip_read_barrier(
 @pytest.mark.parametrize(
     ("text", "timeout_ms"), [("1ms", 1), ("500ms", 500), ("2s", 2000), ("1m", 60_000), ("60000ms", 60_000)]
 )
-def test_service_deadline_is_95_percent_of_request_timeout(
+def test_cluster_operation_gets_95_percent_of_request_timeout(
     node: RestNode, client: Connection, text: str, timeout_ms: float
 ) -> None:
     client.request("PUT", f"/v1/kv/a?timeout={text}", body=b"v")
@@ -325,7 +325,7 @@ def test_service_deadline_is_95_percent_of_request_timeout(
         ("/v1/kv/-?name=a", 400),
     ],
 )
-def test_put_with_misused_name_parameter_is_rejected_and_stores_nothing(
+def test_put_with_invalid_key_name_query_parameter_is_rejected_and_stores_nothing(
     client: Connection, target: str, status: int
 ) -> None:
     assert client.request("PUT", target, body=b"v").status == status

@@ -20,7 +20,7 @@ def raftkv_headers(reply: Reply) -> dict[str, str]:
 @pytest.mark.parametrize(
     "target", ["/v1/kv/a?format=json", "/v1/kv/a?format=json&consistency=stale", "/v1/kv/absent", "/v1/kv"]
 )
-def test_packed_read_has_same_metadata_in_single_header_and_disables_caching(
+def test_read_response_packs_metadata_into_single_header_and_disables_caching(
     client: Connection, target: str
 ) -> None:
     client.request("PUT", "/v1/kv/a?ttl=1m", body=b"1")

@@ -71,7 +71,9 @@ def test_invalid_idempotency_key_is_rejected(node: RestNode, client: Connection,
     assert node.service.commands == []
 
 
-def test_write_without_idempotency_key_proposes_plain_command(node: RestNode, client: Connection) -> None:
+def test_write_without_idempotency_key_is_proposed_without_idempotency_wrapper(
+    node: RestNode, client: Connection
+) -> None:
     client.request("PUT", "/v1/kv/a", body=b"1")
     client.request("DELETE", "/v1/kv/a")
     assert [decode(command).op for command in node.service.commands] == ["put", "delete"]

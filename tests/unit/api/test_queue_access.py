@@ -68,7 +68,7 @@ def test_queue_routes_require_permissions_and_denial_names_required_permission(
         ({"if": [{"key": f"{PREFIX}ids/a", "target": "exists"}]}, f"read:{PREFIX}*"),
     ],
 )
-def test_operations_and_conditions_attached_to_put_or_ack_need_caller_permission(
+def test_operations_and_conditions_attached_to_enqueue_or_ack_need_caller_permission(
     root: RestQueueClient, own: dict[str, Any], permission: str
 ) -> None:
     user = user_with(root, "write")
@@ -78,7 +78,7 @@ def test_operations_and_conditions_attached_to_put_or_ack_need_caller_permission
     assert root.counts() == {"running": 1}
 
 
-def test_take_with_lease_of_inaccessible_key_is_denied(root: RestQueueClient) -> None:
+def test_taking_job_with_lease_of_inaccessible_key_is_denied(root: RestQueueClient) -> None:
     lease = root.request_ok("PUT /v1/kv/secret?ttl=1h")["lease"]
     root.put("a")
     assert user_with(root, "read,write").request_error_code("POST /take", lease=lease) == "permission_denied"

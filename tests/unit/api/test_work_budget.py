@@ -129,7 +129,7 @@ def test_large_batch_is_split_into_commands_and_not_reapplied_on_retry(
     assert post(client, "/v1/batch", {"ops": [*operations, puts[0]]}).status == 413
 
 
-def test_split_batches_with_numbered_keys_apply_once_without_accumulating_results(
+def test_split_batches_with_sequenced_idempotency_keys_apply_once_and_keep_one_result(
     node: RestNode, client: Connection
 ) -> None:
     operations = [{"increment": {"key": "n"}}] * 1_000

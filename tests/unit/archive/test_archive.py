@@ -445,7 +445,7 @@ async def test_reverse_page_before_first_key_is_empty(node: ArchivedMachine) -> 
 
 
 @pytest.mark.parametrize("reverse", [False, True])
-async def test_read_rows_returns_past_revision_from_memory_and_from_archive(
+async def test_paged_read_at_past_revision_returns_same_items_from_memory_and_from_archive(
     node: ArchivedMachine, reverse: bool
 ) -> None:
     revision = node.run(*(Put(b"k%03d" % number, b"old") for number in range(0, 200, 2)))
@@ -510,7 +510,7 @@ async def test_scrub_detects_corruption_in_last_row_of_large_revision(
 
 
 @pytest.mark.usefixtures("small_steps")
-async def test_large_revision_expires_in_steps_and_is_not_served_partially(node: ArchivedMachine) -> None:
+async def test_large_revision_expires_in_batches_and_is_not_served_partially(node: ArchivedMachine) -> None:
     before = write_large_revision(node)
     await node.archive.flush()
     assert all(node.file.delete_expired_changes(NEVER) for _ in range(6))

@@ -48,7 +48,7 @@ def test_insert_statements_are_bounded_by_rows_and_bytes(
     assert archive._fetch_value("SELECT count(*) FROM changes") == count
 
 
-def test_new_pages_are_not_written_to_journal(archive: ArchiveFile) -> None:
+def test_new_database_pages_are_not_written_to_sqlite_journal(archive: ArchiveFile) -> None:
     def other_bytes() -> int:
         return sum(path.stat().st_size for path in archive.path.parent.iterdir() if path != archive.path)
 
@@ -77,7 +77,7 @@ def test_expiry_and_eviction_do_not_fetch_each_deleted_row(archive: ArchiveFile)
 
 
 @pytest.mark.parametrize(("limit", "value"), [("_STEP_ROWS", 4), ("_STEP_BYTES", 500)])
-def test_deletion_steps_are_bounded_by_rows_and_bytes(
+def test_expiry_and_eviction_delete_in_batches_bounded_by_rows_and_bytes(
     archive: ArchiveFile, monkeypatch: pytest.MonkeyPatch, limit: str, value: int
 ) -> None:
     monkeypatch.setattr(file, limit, value)
@@ -90,7 +90,7 @@ def test_deletion_steps_are_bounded_by_rows_and_bytes(
 
 
 @pytest.mark.parametrize("turn", [0.25, 0.75])
-async def test_flush_loop_writes_once_per_second_at_given_offset(
+async def test_flush_loop_writes_once_per_second_at_given_time_offset(
     tmp_path: Path, turn: float, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     loop = asyncio.get_running_loop()

@@ -62,7 +62,7 @@ def warnings(node: ArchivedMachine) -> list[str]:
 
 
 @pytest.mark.parametrize(("prefix", "ttl_ms"), [(b"queues/{mail}/", 0), (b"busy/", 0), (b"s/", DAY_MS)])
-async def test_history_of_short_lived_keys_is_evicted_before_settings(
+async def test_history_of_short_lived_keys_is_evicted_before_history_of_config_keys(
     node: ArchivedMachine, prefix: bytes, ttl_ms: int
 ) -> None:
     good = overwrite_setting(node)
@@ -88,7 +88,7 @@ async def test_history_of_short_lived_keys_is_evicted_before_settings(
     assert not node.file.state.range_gaps
 
 
-async def test_writes_during_pruning_do_not_evict_history_of_settings(
+async def test_writes_during_pruning_do_not_evict_history_of_rarely_written_key(
     node: ArchivedMachine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     good = overwrite_setting(node)
@@ -134,7 +134,7 @@ async def test_node_warns_while_history_is_shorter_than_configured(
 
 
 @pytest.mark.parametrize("donor_bytes", [LIMIT_BYTES, 1 << 30])
-async def test_backfill_into_small_archive_keeps_settings_and_reports_evicted_range(
+async def test_backfill_into_small_archive_keeps_config_key_history_and_reports_evicted_range(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, donor_bytes: int
 ) -> None:
     """Either the donor has already evicted the range, or the new member has to during the backfill."""
@@ -158,7 +158,9 @@ async def test_backfill_into_small_archive_keeps_settings_and_reports_evicted_ra
         member.file.close()
 
 
-async def test_unleased_key_stays_readable_inside_gap_of_leased_keys(node: ArchivedMachine) -> None:
+async def test_unleased_key_history_stays_readable_in_range_where_leased_key_history_was_evicted(
+    node: ArchivedMachine,
+) -> None:
     good = node.run(Put(b"s/5", b"good"), Put(b"s/6", b"same"))
     node.run(Put(b"s/5", b"bad"))
     await node.archive.flush()
@@ -174,7 +176,7 @@ async def test_unleased_key_stays_readable_inside_gap_of_leased_keys(node: Archi
     assert not (await node.archive.read_deletions(b"t", None, 9, NEVER)).range_gaps
 
 
-def test_merged_gaps_are_bounded_and_cover_leased_keys_but_not_settings() -> None:
+def test_merged_history_gaps_are_bounded_and_cover_leased_keys_but_not_config_keys() -> None:
     rng = random.Random(1)
     locks = [b"config/service-%d/lock" % number for number in range(3)]
     keys = [*locks, *(b"s/%x" % rng.getrandbits(60) for _ in range(2000)), b"\xff" * 200, b"long" * 99]

@@ -562,7 +562,7 @@ async def test_history_purged_after_eviction_is_not_reported_lost(node: Archived
     assert warnings(node) == {}
 
 
-async def test_backfill_keeps_post_purge_versions_that_donor_has_evicted(
+async def test_backfill_keeps_post_purge_versions_that_source_member_has_evicted(
     node: ArchivedMachine, member: MemberFactory, tmp_path: Path
 ) -> None:
     """The new member's snapshot ends with the last change before the purge."""
@@ -665,7 +665,7 @@ async def test_hung_archive_thread_is_reported_and_catches_up_after_resuming(tmp
     node.file.close()
 
 
-async def test_writes_and_long_statements_advance_progress_count(node: ArchivedMachine) -> None:
+async def test_writes_and_long_sql_statements_advance_archive_progress_counter(node: ArchivedMachine) -> None:
     await node.archive.flush()
     steps = node.file.progress_count
     node.run(*[Put(b"k", b"v")] * 2_000)

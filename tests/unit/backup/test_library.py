@@ -43,7 +43,9 @@ def test_verify_and_restore_return_backup_summary_without_printing(
     )
 
 
-def test_restore_reports_monotonic_progress_until_each_step_completes(file: Path, tmp_path: Path) -> None:
+def test_restore_reports_monotonic_progress_up_to_total_keys_and_then_total_bytes(
+    file: Path, tmp_path: Path
+) -> None:
     calls: list[tuple[str, int, int | None]] = []
     backup.restore(
         file, tmp_path / "n1", node_id="n1", cluster=CLUSTER, progress=lambda *call: calls.append(call)

@@ -72,7 +72,7 @@ class ShardInterval(NamedTuple):
     value: int | None
 
 
-async def test_parts_taken_during_moves_contain_all_earlier_writes_or_are_rejected() -> None:
+async def test_group_snapshots_taken_during_shard_moves_have_all_earlier_writes_or_are_rejected() -> None:
     """The shard moves around, and its key is written whenever a group begins to serve it."""
     store = ShardedStore()
     await store.add_groups()
@@ -122,7 +122,7 @@ async def test_parts_taken_during_moves_contain_all_earlier_writes_or_are_reject
 # -- verify ------------------------------------------------------------------------------------------------
 
 
-def test_verify_counts_key_present_in_two_parts_once(groups: GroupPair, tmp_path: Path) -> None:
+def test_verify_counts_key_present_in_two_group_snapshots_once(groups: GroupPair, tmp_path: Path) -> None:
     g2 = snapshot_of(groups.other)
     groups.move("g1")
     summary = verify(write_tar_backup(tmp_path, g1=snapshot_of(groups.home), g2=g2))
@@ -144,7 +144,9 @@ def test_verify_fails_if_group_or_shard_is_missing(groups: GroupPair, tmp_path: 
         assert (result.exit_code, problem in result.output) == (1, True), result.output
 
 
-def test_verify_rejects_part_of_unconfirmed_restored_group(groups: GroupPair, tmp_path: Path) -> None:
+def test_verify_rejects_snapshot_of_restored_group_with_unconfirmed_shard_ownership(
+    groups: GroupPair, tmp_path: Path
+) -> None:
     """The home cluster lists a restored group before that group learns which shards it still owns."""
     service = groups.other.service
     encoder = SnapshotEncoder(OwningNode(cluster_id=service.cluster_id, node_id=OWNER.node_id), BACKUP_META)
@@ -159,7 +161,9 @@ def test_verify_rejects_part_of_unconfirmed_restored_group(groups: GroupPair, tm
     assert (result.exit_code, "group g2 wasn't confirmed" in result.output) == (1, True)
 
 
-def test_corrupt_part_is_detected_and_earlier_part_stays_restorable(file: Path, tmp_path: Path) -> None:
+def test_corrupt_group_snapshot_is_detected_and_earlier_group_in_file_stays_restorable(
+    file: Path, tmp_path: Path
+) -> None:
     with tarfile.open(file) as packed:
         last = packed.getmembers()[-1]
     intact = file.read_bytes()

@@ -65,7 +65,7 @@ def is_set(command: str, option: str, *arguments: str) -> bool:
         ("import keys", "dry_run", True),
     ],
 )
-def test_only_ambient_options_are_read_from_environment_and_top_level_config(
+def test_only_allowlisted_options_are_read_from_environment_and_top_level_config(
     command: str, option: str, is_ambient: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     file = tmp_path / "raftkv.toml"
@@ -77,7 +77,7 @@ def test_only_ambient_options_are_read_from_environment_and_top_level_config(
     assert is_set(command, option) == is_ambient
 
 
-def test_safety_options_have_env_vars_and_retired_options_have_none() -> None:
+def test_options_like_dry_run_have_env_vars_but_options_like_yes_and_force_do_not() -> None:
     for (command, name), option in OPTIONS.items():
         if name in ("dry_run", "check", "replicated", "consistency"):
             assert option.envvar, (command, name)
@@ -85,7 +85,7 @@ def test_safety_options_have_env_vars_and_retired_options_have_none() -> None:
             assert not option.envvar, (command, name)
 
 
-def test_ambient_option_tables_name_only_existing_options() -> None:
+def test_env_var_allowlists_name_only_existing_options() -> None:
     listed = {
         (command, name) for command, names in ambient_options._OPTIONS_BY_COMMAND.items() for name in names
     }
@@ -93,7 +93,7 @@ def test_ambient_option_tables_name_only_existing_options() -> None:
     assert {name for _, name in OPTIONS} >= ambient_options._GLOBAL_OPTIONS
 
 
-def test_only_non_empty_retired_env_var_causes_warning() -> None:
+def test_no_longer_supported_env_var_causes_warning_only_if_non_empty() -> None:
     environment = {"RAFTKV_YES": "1", "RAFTKV_FORCE": "", "RAFTKV_ID": "n1", "RAFTKV_DUE": "09:00"}
     result = CliRunner().invoke(main, ["completion", "zsh"], env=environment)
     assert result.exit_code == 0
@@ -101,7 +101,7 @@ def test_only_non_empty_retired_env_var_causes_warning() -> None:
     assert warning.startswith("Warning: RAFTKV_YES is ignored")
 
 
-def test_serve_warns_about_retired_top_level_keys_and_starts(tmp_path: Path) -> None:
+def test_serve_warns_about_no_longer_supported_top_level_config_keys_and_starts(tmp_path: Path) -> None:
     file = tmp_path / "raftkv.toml"
     retired = "".join(f"{name} = 1\n" for name in ambient_options.FORMERLY_AMBIENT_OPTIONS)
     file.write_text(f'id = "a"\ncluster = "a=127.0.0.1:9001"\ndata-dir = "data"\n{retired}')

@@ -52,7 +52,7 @@ def test_documentation_examples_match_actual_output(rewrite: bool) -> None:
     assert rewrite or updated == text
 
 
-def test_only_paxos_elects_leader_in_stale_hub_scenario() -> None:
+def test_only_paxos_elects_leader_if_sole_node_that_reaches_majority_has_stale_log() -> None:
     by_algorithm = recordings("stale-hub")
     assert by_algorithm["raft"].leader is None
     assert by_algorithm["paxos"].leader == "n3"

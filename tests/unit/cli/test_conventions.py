@@ -85,7 +85,7 @@ def test_prefix_flag_used_as_value_of_another_option_sets_no_prefix() -> None:
 
 
 @pytest.mark.parametrize("value", ["true", "a/", ""])
-def test_ambient_prefix_applies_to_export_but_not_delete_or_rollback(
+def test_prefix_from_environment_or_config_applies_to_export_but_not_delete_or_rollback(
     value: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     file = tmp_path / "raftkv.toml"

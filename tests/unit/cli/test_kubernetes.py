@@ -167,13 +167,15 @@ def test_member_count_change_is_rejected_unless_scaling_is_allowed(change: HelmR
         HelmReleaseChange(3, restore_digest="old", is_rollback=True),
     ],
 )
-def test_restore_and_rollback_are_allowed_while_cluster_is_down(change: HelmReleaseChange) -> None:
+def test_backup_restore_and_helm_rollback_are_allowed_while_cluster_is_down(
+    change: HelmReleaseChange,
+) -> None:
     world = FakeRelease(3, restore="old", answers=False)
     world.pods.clear()
     world.prepare(change)
 
 
-def test_rollback_that_would_trigger_restore_is_rejected() -> None:
+def test_helm_rollback_that_would_trigger_backup_restore_is_rejected() -> None:
     with pytest.raises(CliError, match="would replace the data"):
         FakeRelease(3, restore="second").prepare(
             HelmReleaseChange(3, restore_digest="first", is_rollback=True)

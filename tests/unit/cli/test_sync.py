@@ -151,7 +151,9 @@ def test_bad_source_bad_prefix_or_prune_environment_variable_changes_nothing(
     assert items(shell, "") == before
 
 
-def test_prune_keeps_leased_message_dot_and_out_of_prefix_keys(shell: CliShell) -> None:
+def test_prune_keeps_leased_keys_dot_prefixed_keys_sync_messages_and_keys_outside_prefix(
+    shell: CliShell,
+) -> None:
     sync(shell, OLD, "--yes --message outer")
     sync(shell, {"a": "1"}, "--yes --message inner", prefix=f"{P}sub/")
     shell.store.set(f"{P}leased", "1", ttl="1h")
@@ -162,7 +164,7 @@ def test_prune_keeps_leased_message_dot_and_out_of_prefix_keys(shell: CliShell) 
     assert {"{k}", "{k}0"} < values(shell, "").keys()
 
 
-def test_sync_message_overwrites_empty_value_but_not_user_data(shell: CliShell) -> None:
+def test_message_option_overwrites_empty_value_at_prefix_key_but_not_user_data(shell: CliShell) -> None:
     shell.store.set(P, "mine")
     assert "would replace the value" in sync(shell, NEW, "--yes --message why", 1).stderr
     assert values(shell) == {"": "mine"}
@@ -413,7 +415,9 @@ def test_yaml_export_omits_leased_keys_and_syncs_back_without_differences(shell:
 
 
 @single_and_sharded
-def test_literal_content_type_is_diffed_exported_and_restored_by_undo(shell: CliShell) -> None:
+def test_content_type_marking_non_string_values_is_diffed_exported_and_restored_by_undo(
+    shell: CliShell,
+) -> None:
     sync(shell, {"a": "false"})
     assert "content type: none -> text/x-sync-literal" in sync(shell, {"a": False}, "--check", 1).stdout
     sync(shell, {"a": False, "b": None})

@@ -36,7 +36,7 @@ def test_txn_exits_0_for_then_branch_and_1_for_else_branch(node: RestNode, tmp_p
 
 
 @pytest.mark.parametrize(("command", "exit_code"), [("txn", 0), ("batch", 3)])
-def test_omitted_results_print_reason_and_exit_3_only_for_batch(
+def test_response_without_results_prints_reason_and_exits_3_for_batch_but_not_txn(
     start_node: StartNode, command: str, exit_code: int
 ) -> None:
     response = {"revision": 7, "succeeded": True, "results": None, "detail": "the results were too large"}
@@ -82,7 +82,9 @@ def test_batch_prints_each_result_and_exits_1_if_any_operation_fails(node: RestN
         ),
     ],
 )
-def test_failed_increment_error_names_candidate_keys(node: RestNode, keys: list[str], says: str) -> None:
+def test_failed_increment_error_names_keys_that_may_have_caused_it(
+    node: RestNode, keys: list[str], says: str
+) -> None:
     run(node, "put", "text", "x")
     run(node, "put", "large", str(2**63 - 1))
     increments = [{"increment": {"key": key}} for key in keys]

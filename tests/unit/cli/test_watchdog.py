@@ -67,7 +67,7 @@ def run_watchdog(
         pytest.param({10: b""}, [("SIGTERM", 10), ("SIGKILL", 27)], id="raftkv is gone"),
     ],
 )
-def test_process_group_is_killed_before_lease_expiry_or_immediately_on_loss(
+def test_process_group_is_killed_before_lease_expiry_or_immediately_on_lease_loss(
     monkeypatch: pytest.MonkeyPatch, later: dict[float, bytes], expected: list[tuple[str, int]]
 ) -> None:
     assert run_watchdog(monkeypatch, {0: b"group 7\nuntil 60\n"} | later) == expected

@@ -45,7 +45,7 @@ async def test_lock_abandoned_by_closed_client_is_reacquired_with_higher_fencing
             assert lock.fencing_token > before
 
 
-async def test_held_condition_succeeds_only_during_same_lock_acquisition(node: RestNode) -> None:
+async def test_lock_held_txn_condition_succeeds_only_during_same_lock_acquisition(node: RestNode) -> None:
     async with AsyncClient(node.url, learn=False) as client:
         for lock in (client.lock("l/ö", ttl=10.0), client.campaign("e", ttl=10.0)):
             with pytest.raises(LockLost):
@@ -58,7 +58,9 @@ async def test_held_condition_succeeds_only_during_same_lock_acquisition(node: R
                 assert not (await client.txn().when(still_held).then(Put("k", "2")).commit()).succeeded
 
 
-async def test_view_changes_yields_complete_copy_of_latest_revision(node: RestNode) -> None:
+async def test_iterating_prefix_view_changes_yields_copy_of_all_items_at_latest_revision(
+    node: RestNode,
+) -> None:
     async with AsyncClient(node.url, learn=False) as client:
         async with client.view("v/") as view:
             changes = view.changes()
@@ -84,7 +86,7 @@ async def test_view_changes_yields_complete_copy_of_latest_revision(node: RestNo
                 await waiter
 
 
-async def test_observe_and_follow_instances_yield_each_change(node: RestNode) -> None:
+async def test_election_leader_and_service_instance_streams_yield_each_change(node: RestNode) -> None:
     async with AsyncClient(node.url, learn=False) as client:
         leaders = client.observe("e")
         instances = client.follow_instances("web")
@@ -121,7 +123,7 @@ async def test_paginated_scan_is_unaffected_by_concurrent_delete(node: RestNode)
         assert [item async for item in client.scan("k")] == []
 
 
-async def test_closing_client_marks_kept_lease_as_lost(node: RestNode) -> None:
+async def test_closing_client_marks_auto_renewed_lease_as_lost(node: RestNode) -> None:
     async with AsyncClient(node.url, learn=False) as client:
         lease = client.kept_lease(ttl=6)
         await lease.start()

@@ -156,7 +156,7 @@ async def test_cancelled_recipe_releases_all_held_resources(
 
 @for_programs
 @for_cancellations
-async def test_cancelled_client_block_releases_resources_and_closes_client(
+async def test_cancellation_inside_client_context_manager_releases_resources_and_closes_client(
     node: RestNode, client: AsyncClient, program: Program, cancel: Cancel
 ) -> None:
     task_client = AsyncClient(node.url, learn=False)

@@ -29,7 +29,7 @@ def node(*script: ScriptStep, cluster: str = "old", previous: tuple[str, ...] = 
     return StubNode(list(script) or [PUT], cluster=cluster, previous_cluster_ids=previous)
 
 
-def test_first_cluster_id_is_pinned_and_replaced_only_by_successor() -> None:
+def test_first_cluster_id_is_pinned_and_replaced_only_by_cluster_restored_from_it() -> None:
     pin = ClusterIdPin()
     assert pin.pin_or_verify("")
     assert pin.pin_or_verify("a")
@@ -124,7 +124,7 @@ async def test_cluster_switch_immediately_loses_locks_and_leases() -> None:
         assert not client._cluster_tracker.switch_listeners
 
 
-async def test_cluster_switch_cancels_lock_block() -> None:
+async def test_switch_to_restored_cluster_interrupts_critical_section_with_lock_lost() -> None:
     async with node(GRANTED, LOCKED, PUT) as server, AsyncClient(server.url) as client:
 
         async def critical_section() -> None:

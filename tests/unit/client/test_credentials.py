@@ -68,7 +68,7 @@ def test_client_copy_keeps_credentials_and_repr_hides_password() -> None:
     assert "secret" not in repr(client)
 
 
-def test_derived_client_keeps_previous_token_as_fallback_after_rotation(
+def test_client_copy_for_other_endpoints_keeps_old_token_as_fallback_after_token_rotation(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     """Scheduled commands derive their clients with ``with_endpoints``."""

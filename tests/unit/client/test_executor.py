@@ -226,7 +226,7 @@ async def test_client_discovers_members_and_fails_over_to_them() -> None:
         assert len(two.requests) == 1
 
 
-async def test_learn_false_restricts_client_to_configured_endpoints() -> None:
+async def test_disabling_member_discovery_restricts_client_to_configured_endpoints() -> None:
     async with (
         StubNode([PUT]) as one,
         StubNode([PUT]) as two,

@@ -34,7 +34,7 @@ async def test_view_and_watch_resume_after_expired_token_is_replaced(
     ]
 
 
-async def test_watch_with_expired_token_raises_unauthenticated_within_patience_limit(
+async def test_watch_with_expired_token_raises_unauthenticated_within_reconnect_timeout(
     account: Account,
 ) -> None:
     async with account.client() as client, client.watch(prefix="k", patience=5) as watch:

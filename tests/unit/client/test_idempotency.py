@@ -103,7 +103,7 @@ def test_client_id_rotates_after_300_idle_seconds(pause_s: int, ids: int) -> Non
     assert len(collect_client_ids(IdempotencyKeyGenerator(clock=count(0, pause_s).__next__), 3)) == ids
 
 
-def test_pauses_with_pending_writes_rotate_client_id_once_per_minute() -> None:
+def test_time_gaps_between_pending_writes_rotate_client_id_at_most_once_per_minute() -> None:
     """A cloned process can't skip sequence numbers while a write is pending."""
     keys = IdempotencyKeyGenerator(clock=count().__next__)
     with ExitStack() as writes:

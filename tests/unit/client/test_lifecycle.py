@@ -203,7 +203,7 @@ async def test_graceful_shutdown_finishes_current_work_and_releases_keys(
 
 
 @for_activities()
-async def test_stop_ends_idle_activity_immediately(
+async def test_client_stop_ends_idle_work_loop_immediately(
     kind: ActivityType, node: RestNode, client: AsyncClient
 ) -> None:
     async with running(kind, node, work_for(0)) as process:
@@ -214,7 +214,9 @@ async def test_stop_ends_idle_activity_immediately(
 
 
 @for_activities()
-async def test_activity_started_after_stop_does_no_work(kind: ActivityType, client: AsyncClient) -> None:
+async def test_work_loop_started_after_client_stop_does_no_work(
+    kind: ActivityType, client: AsyncClient
+) -> None:
     await kind.offer(client)
     client.stop()
     process = Process(client, work_for(0))
@@ -348,7 +350,7 @@ async def exits() -> None:
 
 @for_activities(lambda kind: kind.calls_function)
 @pytest.mark.parametrize("behave", [raises, awaits_a_cancelled_task, has_a_failing_task_group, exits])
-async def test_work_function_error_is_logged_and_activity_continues(
+async def test_work_function_error_is_logged_and_work_loop_continues(
     kind: ActivityType,
     node: RestNode,
     behave: Work,
@@ -380,7 +382,7 @@ def test_backoff_has_jitter_and_is_capped_at_60_seconds() -> None:
 
 
 @for_activities(lambda kind: kind.calls_function)
-async def test_time_limit_cancels_work_function_and_activity_continues(
+async def test_time_limit_cancels_work_function_and_work_loop_continues(
     kind: ActivityType, node: RestNode, caplog: pytest.LogCaptureFixture
 ) -> None:
     async with running(kind, node, work_for(100), time_limit="2s") as process:
@@ -400,7 +402,7 @@ async def outage(loop: MemoryLoop, node: RestNode, duration_s: float) -> None:
 
 
 @for_activities()
-async def test_activity_resumes_after_outage_longer_than_ttl(
+async def test_work_loop_resumes_after_outage_longer_than_lease_ttl(
     kind: ActivityType, loop: MemoryLoop, node: RestNode, client: AsyncClient
 ) -> None:
     async with running(kind, node, work_for(0)) as process:
@@ -451,7 +453,7 @@ async def assert_processes_new_work(kind: ActivityType, process: Process, client
 
 
 @for_activities()
-async def test_activity_resumes_after_expired_token_is_renewed(
+async def test_work_loop_resumes_after_expired_token_is_renewed(
     kind: ActivityType, account: Account, caplog: pytest.LogCaptureFixture
 ) -> None:
     async with running(kind, account.node, work_for(0), account.client()) as process:
@@ -464,7 +466,7 @@ async def test_activity_resumes_after_expired_token_is_renewed(
 
 @for_activities()
 @pytest.mark.parametrize("for_s", [TTL_S / 2, 10 * TTL_S], ids=["briefly", "long"])
-async def test_activity_reports_lost_permission_and_resumes_when_restored(
+async def test_work_loop_reports_lost_permission_and_resumes_when_it_is_restored(
     kind: ActivityType, for_s: float, account: Account, caplog: pytest.LogCaptureFixture
 ) -> None:
     async with running(kind, account.node, work_for(0), account.client()) as process:
@@ -497,7 +499,9 @@ async def test_missing_permission_at_startup_raises_permission_denied(
 
 @pytest.mark.deep
 @for_activities()
-async def test_activity_continues_after_all_members_are_replaced(kind: ActivityType, tmp_path: Path) -> None:
+async def test_work_loop_continues_after_all_cluster_members_are_replaced(
+    kind: ActivityType, tmp_path: Path
+) -> None:
     async with harness.launch_cluster(tmp_path, size=1) as cluster:
         (old,) = cluster.nodes
         async with running(kind, old, work_for(0), AsyncClient(old.url)) as process:
@@ -545,7 +549,7 @@ async def test_lock_waiter_acquires_lock_after_outage_longer_than_its_ttl(
 
 
 @for_activities()
-async def test_activity_runs_again_on_reopened_client(kind: ActivityType, node: RestNode) -> None:
+async def test_work_loop_runs_again_on_reopened_client(kind: ActivityType, node: RestNode) -> None:
     client = AsyncClient(node.url, learn=False)
     for _ in range(2):
         async with running(kind, node, work_for(0.5), client) as process:
@@ -609,7 +613,9 @@ async def test_stop_sets_stop_event_or_cancels_leader_function_without_stop_para
     assert notified == [True]
 
 
-async def test_final_change_after_stop_reports_all_partitions_as_lost(client: AsyncClient) -> None:
+async def test_last_partition_assignment_change_after_client_stop_reports_all_partitions_lost(
+    client: AsyncClient,
+) -> None:
     lost = []
     async with client.partitions("part", 2) as partitions:
         async for change in partitions.changes():
@@ -619,7 +625,7 @@ async def test_final_change_after_stop_reports_all_partitions_as_lost(client: As
     assert lost == [(set(), 2), ({0, 1}, 2)]
 
 
-async def test_current_work_can_open_views_and_watches_after_stop(
+async def test_running_work_function_can_open_views_and_watches_after_client_stop(
     node: RestNode, client: AsyncClient
 ) -> None:
     async def behave() -> None:

@@ -298,7 +298,7 @@ async def test_concurrently_starting_workers_agree_on_new_partition_count(counts
         await until(lambda: all(len(worker.owned) == share for worker in crew.tasks))
 
 
-async def test_partitions_do_not_move_during_round() -> None:
+async def test_partitions_move_only_between_iterations_of_rounds_loop() -> None:
     async with (
         running_workers(0) as crew,
         crew.client() as client,

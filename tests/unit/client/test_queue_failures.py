@@ -107,7 +107,9 @@ async def test_time_limit_traceback_shows_where_handler_was_waiting(
     assert "in hang" in caplog.text
 
 
-async def test_claim_records_worker_name_without_extra_write(client: AsyncClient, node: RestNode) -> None:
+async def test_claiming_job_records_worker_name_without_extra_write(
+    client: AsyncClient, node: RestNode
+) -> None:
     queue = client.queue("q")
     await queue.put("", id="a")
     revision = node.store.revision

@@ -318,7 +318,7 @@ async def test_job_costs_three_writes_regardless_of_worker_count(
     assert len(await client.leases()) == 1
 
 
-async def test_dead_idle_workers_using_legacy_claims_consume_no_attempts(client: AsyncClient) -> None:
+async def test_dead_idle_workers_using_legacy_job_claims_consume_no_job_attempts(client: AsyncClient) -> None:
     queue = client.queue(NAME, max_attempts=2)
     dead = []
     for place in "123":

@@ -80,7 +80,7 @@ async def test_hung_node_delays_transaction_results_by_at_most_two_seconds(call:
         assert now_s() - began_s < 2.1
 
 
-async def test_results_not_kept_is_raised_only_after_full_timeout() -> None:
+async def test_batch_raises_results_not_kept_error_only_after_waiting_full_timeout_for_hung_node() -> None:
     async with nodes(HANGS, NOT_KEPT) as (client, _):
         began_s = now_s()
         with pytest.raises(ResultsNotKept):

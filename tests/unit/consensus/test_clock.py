@@ -34,7 +34,7 @@ def start_cluster(names: tuple[str, ...] = NAMES) -> ConsensusCluster:
     return cluster
 
 
-def test_leader_clock_advance_is_capped_until_availability_is_recorded() -> None:
+def test_cluster_time_advance_is_capped_since_leader_was_last_known_available() -> None:
     clock = LeaderClusterClock(1000, max_unconfirmed_advance_ms=300)
     assert clock.cluster_time_at(5000) == 1000  # it hasn't served yet
     clock.record_availability(5000)

@@ -54,7 +54,7 @@ def test_heartbeat_round_is_skipped_only_if_leader_and_follower_form_quorum(
 
 
 @pytest.mark.parametrize("request_type", [ReadIndex, LeaseRead])
-def test_immediate_grant_has_commit_index_and_starts_no_round(
+def test_immediate_read_index_reply_has_commit_index_and_starts_no_heartbeat_round(
     request_type: type[ReadIndex | LeaseRead],
 ) -> None:
     leader = established_leader()
@@ -67,7 +67,7 @@ def test_immediate_grant_has_commit_index_and_starts_no_round(
     assert leader.leader_role.round == round_before
 
 
-def test_granted_read_does_not_wait_for_commit_index_on_bulk_connection() -> None:
+def test_read_index_reply_comes_with_commit_heartbeat_while_large_append_is_in_flight() -> None:
     leader = established_leader()
     leader.node.propose([b"small"])
     leader.end_turn()
@@ -101,7 +101,7 @@ def test_read_is_granted_immediately_to_voter_but_not_to_learner() -> None:
     assert is_granted_immediately(leader, N2)
 
 
-def test_immediate_grant_in_joint_membership_needs_majority_of_old_voters() -> None:
+def test_immediate_read_index_reply_in_joint_membership_needs_majority_of_old_voters() -> None:
     leader = leader_with_learner(2)
     leader.node.change_members(2, PromoteLearner(N4), force=True)
     assert leader.node.membership.is_joint
@@ -110,7 +110,7 @@ def test_immediate_grant_in_joint_membership_needs_majority_of_old_voters() -> N
 
 
 @pytest.mark.parametrize(("removed", "expected"), [(N1, False), (N2, False), (N3, True)])
-def test_immediate_grant_in_joint_membership_needs_majority_of_new_voters(
+def test_immediate_read_index_reply_in_joint_membership_needs_majority_of_new_voters(
     removed: NodeId, expected: bool
 ) -> None:
     leader = established_leader()
@@ -137,7 +137,7 @@ def test_follower_read_does_not_extend_leader_lease_or_freshness() -> None:
     assert (node.leader_lease_expires_at_ms, node.leadership_confirmed_at_ms, node.up_to_date_at_ms) == before
 
 
-def test_reconnected_follower_gets_immediate_grant_only_after_new_heartbeat_round() -> None:
+def test_reconnected_follower_gets_immediate_read_index_reply_only_after_new_heartbeat_round() -> None:
     leader = established_leader()
     leader.wait(leader.node.timing.heartbeat_ms)
     leader.node.on_peer_lost(N2)
@@ -160,7 +160,9 @@ def depose_silently(cluster: ConsensusCluster) -> None:
 
 
 @pytest.mark.parametrize("paxos", [(), (N1, N2, N3)], ids=["raft", "paxos"])
-def test_delayed_request_to_deposed_leader_grants_no_later_read(paxos: tuple[str, ...]) -> None:
+def test_delayed_read_index_request_does_not_confirm_later_read_on_deposed_leader(
+    paxos: tuple[str, ...],
+) -> None:
     cluster = ConsensusCluster([N1, N2, N3], paxos=paxos)
     cluster.elect(N1)
     cluster.read(N2, 1)

@@ -15,7 +15,7 @@ def test_leader_is_up_to_date_as_of_start_of_last_confirmed_heartbeat_round() ->
     assert cluster.node("n1").up_to_date_at_ms == started_ms
 
 
-def test_heartbeat_does_not_refresh_follower_that_lacks_committed_entries() -> None:
+def test_heartbeat_does_not_mark_follower_up_to_date_if_it_lacks_committed_entries() -> None:
     cluster = ConsensusCluster(["n1", "n2", "n3"])
     cluster.elect("n1")
     up_to_date_ms = cluster.node("n3").up_to_date_at_ms

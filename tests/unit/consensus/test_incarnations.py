@@ -59,7 +59,7 @@ def test_incarnation_conflicts_only_for_different_or_copied_data_directory(
     assert bool(conflict) == bool(why)
 
 
-def test_unregistered_initial_member_may_claim_any_incarnation_of_its_directory() -> None:
+def test_unregistered_initial_member_conflicts_only_if_data_directory_differs() -> None:
     assert find_incarnation_conflict(Incarnation("disk", 0, ""), Incarnation("disk", 3, "c"), {1: "a"}) == ""
     assert find_incarnation_conflict(Incarnation("disk", 0, ""), Incarnation("other", 3, "c")) != ""
 

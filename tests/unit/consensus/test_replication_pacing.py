@@ -42,7 +42,7 @@ def test_paced_follower_gets_several_entries_in_one_message(cluster: ConsensusCl
     assert len(sent.message.entries) == 5
 
 
-def test_follower_several_windows_behind_catches_up_in_one_pacing_interval() -> None:
+def test_follower_several_inflight_windows_behind_catches_up_in_one_pacing_interval() -> None:
     """With one window per interval, it might never catch up (seed 611676)."""
     limits = RaftLimits(max_append_entries=1, max_inflight_messages=1)
     cluster = ConsensusCluster(["n1", "n2", "n3"], timing=TIMING, limits=limits)

@@ -111,7 +111,7 @@ def test_breaking_paxos_rule_allows_two_values_to_be_chosen(
     assert frozenset("xy") in outcomes()
 
 
-def test_chosen_value_needs_majority_of_each_group_in_same_ballot() -> None:
+def test_chosen_value_needs_majority_of_each_acceptor_set_in_same_ballot() -> None:
     learner = PaxosLearner[str]()
     accepted = AcceptedProposal(3, "x")
     for name in ("a", "b"):

@@ -110,7 +110,7 @@ def test_expensive_requests_do_bounded_work_per_event_loop_callback(node: RestNo
     assert {name: calls for name, (calls, limit) in costs.items() if calls > limit} == {}, costs
 
 
-def test_watch_encodes_revision_with_large_previous_values_in_bounded_slices(
+def test_watch_with_large_previous_values_encodes_bounded_json_per_event_loop_callback(
     node: RestNode, loop: MemoryLoop
 ) -> None:
     node.run(node.service.propose(encode_level(FEATURE_LEVEL)))

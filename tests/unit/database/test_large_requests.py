@@ -11,7 +11,7 @@ from raftkv.database.large_requests import TimeSlicer, yield_to_event_loop
 
 
 @pytest.mark.parametrize(("pass_s", "passes"), [(0.0, 6), (0.005, 1)])
-async def test_yield_lasts_several_loop_iterations_unless_loop_is_busy(
+async def test_yield_to_event_loop_waits_several_iterations_unless_loop_is_busy(
     monkeypatch: pytest.MonkeyPatch, pass_s: float, passes: int
 ) -> None:
     loop = asyncio.get_running_loop()
@@ -29,7 +29,7 @@ async def test_yield_lasts_several_loop_iterations_unless_loop_is_busy(
     assert counted == passes
 
 
-async def test_time_slicer_yields_to_event_loop_after_each_slice() -> None:
+async def test_long_computation_yields_to_event_loop_after_each_time_slice() -> None:
     """The clock of unit tests gives each step a tenth of a slice, however long it really takes."""
     done: list[int] = []
 

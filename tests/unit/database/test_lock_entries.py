@@ -139,7 +139,7 @@ async def test_timed_out_waiter_on_lagging_node_gets_lock_if_holder_already_rele
 
 
 @pytest.mark.parametrize("fields", [{"idempotency_key": "t"}, {"keeps_entry": True}, {}])
-async def test_failed_permission_check_removes_entry_unless_retry_may_share_entry(
+async def test_failed_permission_check_dequeues_lock_waiter_unless_retry_may_share_its_position(
     fields: dict[str, Any],
 ) -> None:
     def check() -> None:

@@ -76,7 +76,7 @@ GROWING_COMMANDS: dict[str, Callable[[int], RequestCommand]] = {
 
 
 @pytest.mark.parametrize("kind", GROWING_COMMANDS)
-async def test_concurrent_leases_and_waiters_stop_at_2_percent_reserve(kind: str) -> None:
+async def test_concurrent_leases_and_waiters_may_exceed_quota_by_only_2_percent(kind: str) -> None:
     service = await FullService().fill()
     count = 600 if "lease" in kind else 100
     accepted = await asyncio.gather(
@@ -89,7 +89,7 @@ async def test_concurrent_leases_and_waiters_stop_at_2_percent_reserve(kind: str
     assert await service.accepts(GROWING_COMMANDS[kind](count)) is (service.growth_bytes < 0)
 
 
-async def test_claims_stop_at_4_percent_reserve_but_retry_is_accepted() -> None:
+async def test_job_claims_may_exceed_quota_by_only_4_percent_but_retried_claim_is_accepted() -> None:
     service = await FullService().fill()
     for number in range(200):
         service.machine.store.put(b"q/%d%b" % (number, LONG), b"", None)
@@ -101,7 +101,7 @@ async def test_claims_stop_at_4_percent_reserve_but_retry_is_accepted() -> None:
     assert await service.accepts(Claim(b"q/", b"q0", LEASE), "key 0"), "a retry gets its result"
 
 
-async def test_only_one_concurrent_transaction_is_credited_for_deleting_same_key() -> None:
+async def test_only_one_concurrent_transaction_may_reuse_space_freed_by_deleting_same_key() -> None:
     service = await FullService().fill()
     moves = [txn(Delete(b"a"), Put(b"%d" % number, b"v" * 500_000)) for number in range(5)]
     assert sum(await asyncio.gather(*map(service.accepts, moves))) == 1
@@ -116,14 +116,14 @@ async def test_full_store_accepts_overwrite_in_transaction_only_if_value_is_no_l
     assert not await service.accepts(txn(Delete(b"none"), Put(b"c", b"v")))
 
 
-async def test_delete_credit_does_not_cover_overhead_of_many_small_keys() -> None:
+async def test_full_store_rejects_transaction_whose_per_key_overhead_exceeds_space_it_frees() -> None:
     service = await FullService().fill()
     small = [Put(b"%d" % number, b"", "x" * 250, ttl_ms=60_000) for number in range(1500)]
     assert not await service.accepts(txn(Delete(b"a"), *small))
     assert await service.accepts(txn(Delete(b"a"), Put(b"dead/a", b"v" * 500_000, ttl_ms=60_000)))
 
 
-async def test_credited_transaction_is_rejected_once_other_writes_exhaust_reserve() -> None:
+async def test_size_neutral_transaction_is_rejected_once_other_writes_exhaust_quota_reserve() -> None:
     service = await FullService().fill()
     assert await service.accepts(txn(Put(b"a", b"w" * 500_000)))
     service.machine.store.put(
@@ -132,7 +132,7 @@ async def test_credited_transaction_is_rejected_once_other_writes_exhaust_reserv
     assert not await service.accepts(txn(Delete(b"a"), Put(b"c", b"v" * 500_000)))
 
 
-async def test_roles_stop_growing_at_reserve_but_can_still_shrink_or_be_deleted() -> None:
+async def test_roles_stop_growing_when_quota_reserve_is_exhausted_but_can_shrink_or_be_deleted() -> None:
     service = await FullService().fill()
     accounts = service.database.accounts
     permissions = [Permission(frozenset({Action.READ}), b"%d%b" % (number, LONG * 5)) for number in range(10)]

@@ -24,7 +24,7 @@ EXISTS = Compare(b"k", CompareTarget.EXISTS, CompareOperator.EQUAL, 1)
     ],
     ids=["range", "limited", "nested", "never run", "conditional", "its operations fail one by one"],
 )
-def test_only_unconditional_unlimited_range_deletes_outside_batches_are_found(
+def test_find_unconditional_range_deletes_skips_conditional_limited_and_batched_deletes(
     command: RequestCommand, is_counted: bool
 ) -> None:
     assert find_unconditional_range_deletes(command) == ([(b"a", b"b")] if is_counted else [])

@@ -107,7 +107,7 @@ async def test_restored_copy_becomes_separate_store_and_leaves_live_store_unchan
             receiver.require_sender_in_same_store(sender.identity)
 
 
-async def test_confirm_of_copy_is_rejected_if_group_removed_after_backup_is_not_restored() -> None:
+async def test_confirming_store_copy_is_rejected_if_group_removed_after_backup_is_not_restored() -> None:
     store = await start_sharded_store()
     saved = backups(store)
     await store.admins[HOME_GROUP_NAME].remove_group("g2", store.deadline)
@@ -118,7 +118,7 @@ async def test_confirm_of_copy_is_rejected_if_group_removed_after_backup_is_not_
         await store.admins[HOME_GROUP_NAME].confirm_restore(store.deadline)
 
 
-async def test_confirm_of_copy_rejects_group_claimed_by_live_store() -> None:
+async def test_confirming_store_copy_rejects_group_that_belongs_to_live_store() -> None:
     store = await start_sharded_store()
     saved = backups(store)
     store.restore("g2", saved["g2"])
@@ -179,7 +179,7 @@ async def test_group_restored_at_new_address_serves_only_currently_owned_shards(
 
 @pytest.mark.parametrize("name", [HOME_GROUP_NAME, "g2"])
 @pytest.mark.parametrize("is_reached", [True, False])
-async def test_replaced_incarnation_stops_serving_and_cannot_be_confirmed_again(
+async def test_cluster_replaced_by_restore_stops_serving_and_cannot_be_confirmed_again(
     name: str, is_reached: bool
 ) -> None:
     store = await start_sharded_store()
@@ -220,7 +220,9 @@ async def test_old_group_learns_of_replacement_from_peers_if_home_cluster_is_gon
 
 
 @pytest.mark.parametrize("name", [HOME_GROUP_NAME, "g2"])
-async def test_old_incarnation_learns_of_replacement_from_groups_restored_in_place(name: str) -> None:
+async def test_old_cluster_learns_of_its_replacement_from_groups_restored_at_same_addresses(
+    name: str,
+) -> None:
     """None of the clusters known to the old incarnation still exists."""
     store = await start_sharded_store()
     address = {group: "new" if group == name else group for group in GROUPS}
@@ -257,7 +259,7 @@ async def test_group_added_after_backup_is_fenced_only_by_confirm_with_replace(
     assert status(store, "g4") is after
 
 
-async def test_confirm_waits_until_slow_old_incarnations_are_fenced(
+async def test_confirm_restore_waits_until_slow_replaced_clusters_are_fenced(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """If all groups are replaced on other machines, no old incarnation ever contacts a new incarnation."""
@@ -269,7 +271,7 @@ async def test_confirm_waits_until_slow_old_incarnations_are_fenced(
     assert {status(store, name) for name in GROUPS} == {GroupMembershipStatus.REPLACED}
 
 
-async def test_add_group_rejects_old_incarnation_unaware_of_replacement() -> None:
+async def test_add_group_rejects_old_cluster_unaware_of_its_replacement() -> None:
     store = await start_sharded_store()
     store.restore("new", store.backup("g2"))
     store.partitioned = {"g2"}
@@ -283,7 +285,7 @@ async def test_add_group_rejects_old_incarnation_unaware_of_replacement() -> Non
         await store.admins[HOME_GROUP_NAME].add_group("g2", ["g2"], store.deadline)
 
 
-async def test_new_incarnation_stays_waiting_until_all_groups_are_notified() -> None:
+async def test_restored_group_becomes_member_only_after_all_groups_are_notified() -> None:
     """Otherwise, the old incarnation could still serve the clients of g3."""
     store = await start_sharded_store()
     store.restore("new", store.backup("g2"))
@@ -341,7 +343,7 @@ async def test_empty_replacement_group_skips_past_lost_revisions_and_lease_ids()
 # -- the home cluster is replaced --------------------------------------------------------------------------
 
 
-async def test_restored_home_cluster_adopts_groups_and_moves_newer_than_backup() -> None:
+async def test_restored_home_cluster_adopts_groups_added_and_shard_moves_made_after_backup() -> None:
     store = await start_sharded_store()
     await store.execute(Put(b"leaves", b"in the backup"))
     backup = store.backup(HOME_GROUP_NAME)
@@ -361,7 +363,9 @@ async def test_restored_home_cluster_adopts_groups_and_moves_newer_than_backup()
     assert keys(store, HOME_GROUP_NAME) == [b"g1"]
 
 
-async def test_home_backup_from_before_sharding_adopts_groups_by_confirm_not_add_group() -> None:
+async def test_home_cluster_from_pre_sharding_backup_regains_groups_by_confirm_restore_not_add_group() -> (
+    None
+):
     store = ShardedStore()
     for key in (b"stays", b"moves"):
         await store.services[HOME_GROUP_NAME].database.execute(
@@ -391,7 +395,7 @@ async def test_unrelated_cluster_cannot_take_over_as_home_cluster() -> None:
         await store.admins["other"].confirm_restore(store.deadline, replace=True, addresses={"g2": ["g2"]})
 
 
-async def test_confirm_does_not_treat_replaced_cluster_as_ancestor() -> None:
+async def test_confirm_restore_rejects_cluster_that_replaced_home_cluster_without_its_backup() -> None:
     store = await start_sharded_store()
     old_home = store.stop(HOME_GROUP_NAME)
     store.start(HOME_GROUP_NAME, FakeService(cluster_id="other", replaced_cluster_ids=[old_home.cluster_id]))
@@ -401,7 +405,7 @@ async def test_confirm_does_not_treat_replaced_cluster_as_ancestor() -> None:
         )
 
 
-async def test_group_rejects_step_from_replaced_home_cluster() -> None:
+async def test_group_rejects_sharding_command_from_replaced_home_cluster() -> None:
     """The step may have been in flight while the new home cluster read the groups' state."""
     store = await start_sharded_store()
     old = store.table.home_cluster_id
@@ -415,7 +419,7 @@ async def test_group_rejects_step_from_replaced_home_cluster() -> None:
     assert store.owners(shard_of_key(b"g2")) == ["g2"]
 
 
-async def test_frozen_copy_unknown_to_restored_home_is_deleted_after_next_move() -> None:
+async def test_frozen_shard_copy_unknown_to_restored_home_cluster_is_deleted_after_next_move() -> None:
     """Otherwise, the group that holds the copy could never be removed."""
     store = await start_sharded_store()
     backup = store.backup(HOME_GROUP_NAME)

@@ -102,7 +102,7 @@ async def test_large_values_written_during_move_are_copied_in_bounded_chunks(
 
 
 @pytest.mark.usefixtures("small_pieces")
-async def test_long_keys_are_copied_deleted_and_swept_in_bounded_chunks() -> None:
+async def test_shard_move_copies_deletes_and_cleans_up_long_keys_in_bounded_chunks() -> None:
     store = await start_sharded_store()
     keys = [b"{job}%02d" % number + bytes(1_000) for number in range(40)]
     for key in keys:
@@ -147,7 +147,7 @@ async def test_move_finishes_when_clients_write_faster_than_copy() -> None:
     assert store.services["g2"].machine.store.count(b"{job}", b"{job}~") == len(keys) > 0
 
 
-async def test_stale_row_copied_by_concurrent_mover_does_not_survive_move() -> None:
+async def test_stale_value_copied_by_concurrent_mover_does_not_survive_shard_move() -> None:
     """A mover finds the shard empty. Before the freeze, a second mover copies a row that then changes."""
     store = await start_sharded_store()
     others = [0]

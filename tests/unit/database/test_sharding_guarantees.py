@@ -142,7 +142,7 @@ async def test_pre_sharding_idempotency_keys_survive_rebalance_with_bounded_rpc_
         assert again.revision == item.mod_revision
 
 
-async def test_move_extends_retention_of_client_results_to_latest_write_in_any_group() -> None:
+async def test_shard_move_keeps_idempotency_results_based_on_clients_latest_write_in_any_group() -> None:
     store = ShardedStore()
     await store.add_groups()
     other = store.services["g2"]
@@ -177,7 +177,7 @@ async def test_account_sync_skips_failing_group_and_does_not_reread_unchanged_ac
     await store.settle()
 
 
-async def test_range_count_excludes_rows_of_shard_still_being_imported() -> None:
+async def test_range_count_excludes_keys_of_shard_still_being_imported() -> None:
     store = ShardedStore()
     await store.add_groups()
     await move_shard(store, "g2")
@@ -262,7 +262,7 @@ async def test_shard_can_move_after_restored_home_cluster_loses_later_epochs() -
     await move_shard(store, "g3")
 
 
-async def test_restarted_copy_keeps_shard_marked_as_having_leftover_keys() -> None:
+async def test_restarted_shard_import_keeps_shard_marked_as_having_leftover_keys() -> None:
     store = ShardedStore()
     await store.add_groups()
     await store.execute(Put(KEY, b""))

@@ -41,12 +41,12 @@ def rows(text: str) -> set[str]:
 
 
 @pytest.mark.parametrize("page", sorted({promise.page for promise in PROMISES}))
-def test_headings_and_rows_cited_by_contract_checks_exist(page: str) -> None:
+def test_doc_headings_and_table_rows_cited_by_contract_checks_exist(page: str) -> None:
     cited = {heading for promise in PROMISES if promise.page == page for heading in promise.headings}
     assert cited - {*find_headings(read_doc_page(page)), *rows(read_doc_page(page))} == set()
 
 
-def test_every_row_of_guarantees_page_is_mapped_to_test() -> None:
+def test_every_table_row_of_guarantees_page_is_mapped_to_test() -> None:
     text, _, rest = read_doc_page(guarantees.PAGE.name).partition("## Unsupported combinations")
     cited = {row for promise in guarantees.PAGE.promises for row in promise.headings}
     assert rows(text) - cited == guarantees.TESTED_ELSEWHERE.keys()

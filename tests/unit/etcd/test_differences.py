@@ -50,7 +50,7 @@ ROWS = {
     "progress notifications": ["test_idle_watch_reports_progress_on_each_heartbeat"],
     "a watcher that doesn't read": [
         "test_paused_watcher_receives_all_events_after_resuming_reads",
-        "test_paused_watchers_beyond_memory_share_are_closed",
+        "test_paused_watchers_beyond_paused_stream_memory_limit_are_closed",
     ],
     "a response or snapshot that isn't read": [
         "test_response_is_aborted_if_client_never_opens_flow_control_window"

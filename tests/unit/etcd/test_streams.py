@@ -209,7 +209,7 @@ def test_paused_watcher_does_not_block_large_read_and_survives_memory_pressure(
 
 @over_json_and_grpc
 @pytest.mark.parametrize("node", [{"max_buffer_bytes": 10 * MIB}], indirect=True)
-def test_paused_watchers_beyond_memory_share_are_closed(
+def test_paused_watchers_beyond_paused_stream_memory_limit_are_closed(
     loop: MemoryLoop, node: RestNode, gateway: GatewayClient, over_grpc: bool
 ) -> None:
     with ExitStack() as stack:
@@ -221,7 +221,7 @@ def test_paused_watchers_beyond_memory_share_are_closed(
 
 
 @pytest.mark.parametrize("node", [{"max_buffer_bytes": MIB // 2}], indirect=True)
-def test_stalled_connections_with_buffered_events_beyond_memory_share_lose_watches(
+def test_stalled_connections_lose_watches_when_buffered_events_exceed_memory_limit(
     loop: MemoryLoop, node: RestNode, call: Call
 ) -> None:
     """No handler waits for these clients: each has less than 64 KiB left to read."""
@@ -233,7 +233,7 @@ def test_stalled_connections_with_buffered_events_beyond_memory_share_lose_watch
 
 
 @pytest.mark.parametrize("node", [{"max_buffer_bytes": 2 * MIB}], indirect=True)
-def test_paused_stream_is_closed_when_queued_requests_exceed_memory_share(
+def test_paused_stream_is_closed_when_queued_requests_exceed_memory_limit(
     loop: MemoryLoop, node: RestNode, call: Call
 ) -> None:
     """Otherwise, a few such streams would permanently exhaust the memory budget."""

@@ -104,7 +104,7 @@ def random_step(rng: Random, changed_at: int) -> list[Any]:
 
 @pytest.mark.deep
 @pytest.mark.parametrize("seed", range(scaled(20)))
-def test_invalid_sharding_steps_never_crash_apply_or_break_snapshot_round_trip(seed: int) -> None:
+def test_invalid_sharding_commands_never_crash_apply_or_break_snapshot_round_trip(seed: int) -> None:
     rng = Random(seed)
     others = [encode_put(KEY, b"v"), encode_put(KEY, b"v", ttl_ms=1_000), encode_delete(KEY)]
     others += [encode_put(KEY, b"v", lease=LEASE), encode_grant(1_000, 0, KEY)]

@@ -15,7 +15,9 @@ ERROR_TYPES = ("Outage", "Obsolete", "Declined")
 
 
 @simulate(seeds=scaled(4), duration=20)
-async def test_bulk_retry_and_delete_affect_exactly_selected_groups_under_faults(sim: Sim) -> None:
+async def test_bulk_retry_and_delete_affect_exactly_dead_letters_matching_filter_under_faults(
+    sim: Sim,
+) -> None:
     queue = sim.client().queue("q")
     ids = {kind: [f"{number:02}-{kind}" for number in range(GROUP_JOBS)] for kind in ERROR_TYPES}
     for error_type, job_ids in ids.items():

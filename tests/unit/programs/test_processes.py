@@ -155,7 +155,9 @@ def test_simulation_detects_double_increment_after_outage_loses_response(
 @pytest.mark.parametrize(
     "kind", sorted({*faults._FAULTS_BY_TRIGGER["step"], *faults._FAULTS_BY_TRIGGER["commit"]})
 )
-def test_each_step_and_commit_fault_type_can_delay_write(monkeypatch: pytest.MonkeyPatch, kind: str) -> None:
+def test_each_fault_type_triggered_by_client_call_or_commit_can_delay_write(
+    monkeypatch: pytest.MonkeyPatch, kind: str
+) -> None:
     inject_single_fault(monkeypatch, "step", kind)
     limit_s = 0.03 if kind in ("kill_node", "kill_leader") else 0.2
 

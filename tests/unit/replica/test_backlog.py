@@ -111,7 +111,9 @@ def test_timed_out_batches_do_not_keep_new_batch_out_of_backlog() -> None:
     assert isinstance(follower.get_result(b"large"), PutResult)
 
 
-def test_on_persisted_requests_turn_when_backlog_can_be_appended(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_on_persisted_requests_loop_iteration_when_backlog_can_be_appended(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     cluster = ReplicaCluster(node_limits=RaftLimits(max_pending_bytes=100))
     leader = cluster.elect()
     persisted = leader.replica.node.on_persisted

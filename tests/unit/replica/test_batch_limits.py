@@ -10,7 +10,7 @@ from raftkv.state_machine.commands.results import PutResult
 from tests.support.replica.harness import ReplicaCluster
 
 
-def test_writes_proposed_in_same_turn_share_one_log_entry() -> None:
+def test_writes_proposed_in_same_loop_iteration_share_one_log_entry() -> None:
     cluster = ReplicaCluster()
     leader = cluster.elect()
     before = leader.replica.node.log.last_index
@@ -38,7 +38,9 @@ def test_commands_accumulate_into_next_batch_at_inflight_limit() -> None:
 
 
 @pytest.mark.parametrize("limits", [{"max_batch_commands": 5}, {"max_batch_bytes": 1000}], ids=str)
-def test_only_full_batches_are_sent_beyond_partial_inflight_limit(limits: dict[str, int]) -> None:
+def test_only_full_batches_are_sent_once_inflight_limit_for_partial_batches_is_reached(
+    limits: dict[str, int],
+) -> None:
     cluster = ReplicaCluster(limits=ReplicaLimits(max_inflight_batches=4, max_inflight_partial=2, **limits))
     leader = cluster.elect()
     before = leader.replica.node.log.last_index

@@ -84,7 +84,7 @@ def test_lease_renewals_do_not_starve_large_command() -> None:
     assert list(leader.results).index("large") < batch_size
 
 
-def test_postponed_command_is_applied_before_later_command() -> None:
+def test_command_postponed_by_work_budget_is_applied_before_later_command() -> None:
     cluster = make_upgraded_cluster()
     leader = cluster.leader
     for ticket in ("first", "postponed"):

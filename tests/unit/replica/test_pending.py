@@ -91,7 +91,7 @@ def test_timed_out_write_in_appended_batch_reports_unknown_and_still_applies() -
     assert answer.outcome is Outcome.UNKNOWN
 
 
-def test_write_timing_out_while_leader_is_full_is_not_applied() -> None:
+def test_write_timing_out_while_leader_is_at_pending_bytes_limit_is_not_applied() -> None:
     cluster = ReplicaCluster(node_limits=RaftLimits(max_pending_bytes=100))
     leader = cluster.elect()
     cluster.dropped_types = {AppendEntries}
@@ -109,7 +109,7 @@ def test_write_timing_out_while_leader_is_full_is_not_applied() -> None:
     assert answer.outcome is Outcome.NOT_APPLIED
 
 
-def test_large_write_on_full_leader_commits_soon_after_capacity_frees_up() -> None:
+def test_large_write_blocked_by_pending_bytes_limit_commits_soon_after_capacity_frees_up() -> None:
     """Regression: it waited for the resend timeout of a forwarded batch, which is 8 s for 1 MiB."""
     cluster = ReplicaCluster(node_limits=RaftLimits(max_pending_bytes=100))
     leader = cluster.elect()

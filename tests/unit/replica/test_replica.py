@@ -299,7 +299,7 @@ def test_restarted_nodes_recover_state_by_replaying_log() -> None:
     assert cluster.leader.get_result("r") is None
 
 
-def test_lost_batch_blocks_batches_beyond_inflight_sequence_span_until_resent() -> None:
+def test_lost_batch_blocks_batches_beyond_sequence_number_window_until_resent() -> None:
     cluster = ReplicaCluster(limits=ReplicaLimits(max_inflight_seq_span=3))
     cluster.elect()
     follower = cluster.followers[0]
@@ -315,7 +315,7 @@ def test_lost_batch_blocks_batches_beyond_inflight_sequence_span_until_resent() 
     assert len(follower.results) == 11
 
 
-def test_batches_not_accepted_by_full_leader_are_applied_after_failover() -> None:
+def test_batches_blocked_by_leaders_pending_bytes_limit_are_applied_after_failover() -> None:
     cluster = ReplicaCluster(node_limits=RaftLimits(max_pending_bytes=100))
     old = cluster.elect()
     cluster.dropped_types = {AppendEntries}

@@ -34,7 +34,7 @@ def start_sliced_delete() -> ReplicaCluster:
     return cluster
 
 
-def test_long_sliced_delete_causes_no_election_or_lease_expiry() -> None:
+def test_long_incrementally_applied_delete_causes_no_election_or_lease_expiry() -> None:
     cluster = start_sliced_delete()
     leader = cluster.leader
     term = cluster.leader.replica.node.current_term

@@ -140,7 +140,7 @@ def test_installing_received_snapshot_twice_raises_invariant_violation() -> None
         behind.replica.apply(ready)
 
 
-def test_older_or_duplicate_snapshot_in_same_turn_does_not_replace_first() -> None:
+def test_older_or_duplicate_snapshot_in_same_loop_iteration_does_not_replace_first() -> None:
     _, leader, behind = cluster_with_lagging_follower()
     meta, chunks = leader.snapshot
     term = leader.replica.node.current_term

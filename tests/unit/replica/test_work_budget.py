@@ -126,7 +126,7 @@ def test_postponed_command_fails_with_unknown_outcome_when_leader_is_lost(
     assert follower.machine.store.revision == INCREMENTS
 
 
-def test_log_replay_is_spread_over_turns_by_work_budget() -> None:
+def test_log_replay_is_spread_over_loop_iterations_by_work_budget() -> None:
     """After a restart, a node learns of thousands of committed entries at the same time."""
     cluster = make_upgraded_cluster(1)
     (server,) = cluster.live_servers

@@ -69,7 +69,7 @@ def test_backup_before_any_entry_is_applied_raises_no_quorum() -> None:
         create_backup_stream(OWNER, replica, KvMachine())
 
 
-async def test_backup_is_throttled_to_its_event_loop_share(
+async def test_backup_is_throttled_to_fixed_fraction_of_event_loop_time(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A chunk that took one second is followed by a sleep of four."""

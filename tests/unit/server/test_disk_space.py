@@ -60,7 +60,7 @@ def test_cluster_free_space_is_determined_by_majority_of_voters(n1: str, n2: str
     assert majority_free_bytes(VOTERS, NodeId("n1"), LocalDiskSpace(FREE_BYTES[n1]), views) == free
 
 
-def test_full_member_that_reaches_single_peer_uses_that_peers_free_space() -> None:
+def test_majority_free_space_is_that_of_sole_reachable_peer_when_local_disk_is_full() -> None:
     five = [*VOTERS, NodeId("n4"), NodeId("n5")]
     assert majority_free_bytes(five, NodeId("n1"), LocalDiskSpace(0), [view("n2", "fine")]) == 100
 

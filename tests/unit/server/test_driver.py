@@ -130,7 +130,7 @@ async def test_single_node_acknowledges_write_only_once_durable() -> None:
     assert get_outcome(ticket) == PutResult(1, 1)
 
 
-async def test_writes_in_same_loop_iteration_share_one_turn_and_entry() -> None:
+async def test_concurrent_writes_share_one_driver_iteration_and_one_log_entry() -> None:
     rig = DriverHarness("n1", "n2", "n3")
     await rig.become_leader()
     before = rig.replica.turns
@@ -144,7 +144,7 @@ async def test_writes_in_same_loop_iteration_share_one_turn_and_entry() -> None:
     assert [get_outcome(ticket) for ticket in tickets] == [PutResult(i, 1) for i in range(1, 101)]
 
 
-async def test_completed_disk_write_that_commits_nothing_runs_no_turn() -> None:
+async def test_completed_disk_write_that_commits_nothing_triggers_no_driver_iteration() -> None:
     follower = DriverHarness("n1", "n2", "n3")
     leader = DriverHarness("n1", "n2", "n3")
     await follower.receive("n2", make_append_entries(1, 3))

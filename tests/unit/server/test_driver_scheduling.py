@@ -144,7 +144,7 @@ async def test_message_arriving_between_two_writes_does_not_split_their_batch() 
     assert rig.replica.node.log.last_index == 2, "both writes are in one entry"
 
 
-async def test_turn_skips_trackers_without_pending_requests() -> None:
+async def test_driver_iteration_skips_read_or_write_processing_when_none_is_pending() -> None:
     rig = await start_follower()
     read = rig.driver.read_barrier(deadline_after(5000))
     with mock.patch.object(PendingWrites, "before_ready") as writes_visited:

@@ -131,7 +131,7 @@ async def test_stop_fails_pending_requests_without_fatal_error() -> None:
     assert rig.fatal_errors == [], "a stop is no failure"
 
 
-async def test_driver_stopped_before_first_turn_does_no_io_and_rejects_requests() -> None:
+async def test_driver_stopped_before_first_iteration_does_no_io_and_rejects_requests() -> None:
     rig = DriverHarness("n1", "n2", "n3")
     rig.driver.stop("before the first turn")
     await assert_stopped(rig)

@@ -31,7 +31,7 @@ async def keep_leading(rig: DriverHarness) -> None:
             await rig.receive(follower, HeartbeatReply(round_number))
 
 
-async def test_idle_leader_runs_bounded_number_of_turns_per_heartbeat() -> None:
+async def test_idle_leader_runs_bounded_number_of_driver_iterations_per_heartbeat() -> None:
     rig = DriverHarness("n1", "n2", "n3")
     await rig.become_leader()
     before = rig.replica.turns
@@ -43,7 +43,7 @@ async def test_idle_leader_runs_bounded_number_of_turns_per_heartbeat() -> None:
     assert rig.replica.turns - before <= 2 * heartbeats + replies + 10
 
 
-async def test_idle_single_node_runs_at_most_two_turns_per_heartbeat_interval() -> None:
+async def test_idle_single_node_runs_at_most_two_driver_iterations_per_heartbeat_interval() -> None:
     rig = DriverHarness("n1")
     await settle()
     await rig.complete_writes()
@@ -54,7 +54,7 @@ async def test_idle_single_node_runs_at_most_two_turns_per_heartbeat_interval() 
     assert rig.replica.turns - before <= 2 * TEN_S / HEARTBEAT_MS + 10
 
 
-async def test_idle_follower_runs_at_most_one_turn_per_heartbeat() -> None:
+async def test_idle_follower_runs_at_most_one_driver_iteration_per_heartbeat() -> None:
     rig = DriverHarness("n1", "n2", "n3")
     before = rig.replica.turns
     for round_number in range(TEN_S // HEARTBEAT_MS):

@@ -118,7 +118,7 @@ async def test_exception_in_custom_apply_stops_node_with_fatal_error(tmp_path: P
         await node.wait()
 
 
-async def test_metrics_count_batches_elections_turns_and_fsyncs(tmp_path: Path) -> None:
+async def test_metrics_count_batches_elections_driver_iterations_and_fsyncs(tmp_path: Path) -> None:
     (config,) = make_configs(tmp_path, 1)
     async with Node(config, WordListMachine()) as node, aiohttp.ClientSession() as session:
         for number in range(3):

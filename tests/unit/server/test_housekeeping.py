@@ -51,7 +51,7 @@ async def test_feature_level_is_raised_only_when_all_members_support_it(
     assert command == (RaiseFeatureLevel(NEXT_LEVEL) if raised else None)
 
 
-async def test_due_lease_triggers_tick_during_rolling_upgrade() -> None:
+async def test_expired_lease_triggers_clock_tick_command_during_rolling_upgrade() -> None:
     table = FakeLockNode()
     table.grant(1000)
     await advance(1001)
@@ -101,7 +101,7 @@ async def test_idle_follower_frees_compacted_history() -> None:
     await asyncio.gather(running, return_exceptions=True)
 
 
-async def test_mass_lease_expiry_uses_several_entries_within_one_interval() -> None:
+async def test_mass_lease_expiry_uses_several_log_entries_within_one_housekeeping_interval() -> None:
     table = FakeLockNode()
     for _ in range(2_000):
         table.grant(1000)
@@ -115,7 +115,9 @@ async def test_mass_lease_expiry_uses_several_entries_within_one_interval() -> N
 
 
 @pytest.mark.parametrize(("ttl_ms", "due_ms"), [(4_000, 1_000), (3_600_000, 10_000), (None, None)])
-async def test_periodic_tick_is_due_only_while_leases_exist(ttl_ms: int | None, due_ms: int | None) -> None:
+async def test_periodic_clock_tick_command_is_due_only_while_leases_exist(
+    ttl_ms: int | None, due_ms: int | None
+) -> None:
     """An outage of all nodes loses the cluster time since the last entry."""
 
     table = FakeLockNode()

@@ -154,7 +154,7 @@ async def test_joining_node_retries_until_it_gets_valid_cluster_response(tmp_pat
 
 
 @pytest.mark.parametrize(("entries", "follows"), [(0, True), (1, False)])
-async def test_self_adding_node_switches_cluster_only_while_its_log_is_empty(
+async def test_node_with_add_self_option_switches_cluster_only_while_its_log_is_empty(
     tmp_path: Path, entries: int, follows: bool
 ) -> None:
     async with member(CLUSTER_RESPONSE, {**CLUSTER_RESPONSE, "cluster_id": "f" * 16}) as (url, _):

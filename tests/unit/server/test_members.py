@@ -173,7 +173,7 @@ def test_membership_report_omits_data_directories_of_learners() -> None:
     assert build_membership_report(node)["directories"] == {N1: DISK}
 
 
-async def test_joining_node_connects_to_contacts_and_logs_member_add_command() -> None:
+async def test_joining_node_connects_to_known_members_and_logs_member_add_command() -> None:
     process = MonitorHarness(NO_MEMBERS)
     with capture_logs() as lines:
         process.members.start()
@@ -334,7 +334,7 @@ async def test_empty_node_with_data_dir_conflict_logs_remove_and_add_commands() 
     assert [line["run"] for line in lines] == ["raftkv member remove n1; raftkv member add n1 a:1"]
 
 
-async def test_self_adding_node_logs_no_member_commands() -> None:
+async def test_node_with_add_self_option_logs_no_member_add_or_remove_instructions() -> None:
     process = MonitorHarness(NO_MEMBERS, add_self=True)
     process.rejecting[N2] = (CloseCode.DATA_DIR_CONFLICT, "another data directory is registered for it")
     with capture_logs() as lines:

@@ -109,7 +109,7 @@ def test_memory_estimate_for_tiny_keys_is_between_one_and_two_times_actual(ttl_m
     )
 
 
-def test_restored_store_shares_row_objects_with_history() -> None:
+def test_restored_store_and_history_share_one_copy_of_stored_value() -> None:
     driven = StateMachineHarness()
     machine = KvMachine()
     driven.execute(encode_put(b"k", b"value"))
@@ -153,7 +153,7 @@ async def test_history_is_trimmed_to_its_memory_share(tmp_path: Path) -> None:
         assert len(history) == 3  # a MiB
 
 
-async def test_full_log_is_reported_until_snapshot_completes(tmp_path: Path) -> None:
+async def test_log_over_memory_limit_is_reported_as_full_until_snapshot_completes(tmp_path: Path) -> None:
     async with standalone_node(tmp_path) as node:
         node.worker.pause()
         monitor = create_monitor(node, 24 * MIB)  # a MiB for the log

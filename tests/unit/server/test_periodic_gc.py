@@ -37,7 +37,7 @@ def without_other_collections() -> Iterator[None]:
         pytest.param(0, 0, False, False, id="unknown number of objects"),
     ],
 )
-async def test_old_cycle_is_freed_within_minute_unless_collection_could_be_slow(
+async def test_old_reference_cycle_is_freed_within_minute_unless_gc_could_be_slow(
     objects: int, keys: int, visits_rows: bool, is_freed: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(sys, "getallocatedblocks", lambda: objects)

@@ -132,7 +132,7 @@ async def test_peer_reported_removal_counts_only_if_newer_than_nodes_own_join(
     assert process.removed == removed
 
 
-async def test_acknowledged_index_survives_step_down_and_resets_for_new_data_directory() -> None:
+async def test_index_acknowledged_by_peer_survives_step_down_and_resets_with_its_data_directory() -> None:
     process = MonitorHarness("n1", "n2", "n3")
     progress = {
         N2: Progress(Index(1), last_contact_at_ms=0.0),

@@ -204,7 +204,7 @@ async def check_history(client: AsyncClient) -> None:
     assert (await client.history.versions("\0")).removed == "purged"
 
 
-async def test_client_keys_cannot_read_or_modify_reserved_rows(
+async def test_clients_cannot_read_or_modify_reserved_internal_keys(
     nodes: list[Node], client: AsyncClient
 ) -> None:
     before = (await client.history.diff("", since="0s")).until
@@ -241,7 +241,7 @@ async def test_client_keys_cannot_read_or_modify_reserved_rows(
 
 
 @pytest.mark.parametrize("nodes", ["single"], indirect=True)
-async def test_watches_and_exports_omit_reserved_rows(
+async def test_watches_and_exports_omit_reserved_internal_keys(
     nodes: list[Node], client: AsyncClient, tmp_path: Path
 ) -> None:
     async with client.watch(prefix="\0") as watch, aclosing(aiter(watch)) as events:

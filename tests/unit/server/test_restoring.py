@@ -215,7 +215,7 @@ async def test_restored_node_keeps_its_data_and_exits_instead_of_joining_cluster
     assert identity.starting_data
 
 
-async def test_restore_moves_conflict_marker_aside(members: Members) -> None:
+async def test_restore_lets_node_start_despite_earlier_cluster_conflict_marker(members: Members) -> None:
     (config,) = members.configs = make_configs(members.configs[0].data_dir.parent, 1)
     await members.restart(0)
     write_conflict_marker(OsFileSystem(), config.data_dir, "cluster c2")

@@ -23,7 +23,7 @@ from raftkv.sim.world.files import SimFileSystem, TornWriteMode
 NAME = Path("/data/wal-1.log")
 
 
-def test_some_plans_replace_disks_but_only_with_at_least_three_nodes() -> None:
+def test_some_simulation_plans_replace_disks_but_only_with_at_least_three_nodes() -> None:
     plans = [maybe_add_disk_replacements(draw_base_plan(Random(seed)), Random(seed)) for seed in range(200)]
     swapping = [
         plan for plan in plans if {kind for kind, _ in plan.fault_rates} & set(DISK_REPLACEMENT_FAULTS)
@@ -32,7 +32,7 @@ def test_some_plans_replace_disks_but_only_with_at_least_three_nodes() -> None:
     assert min(plan.size for plan in swapping) == 3
 
 
-def test_disk_replacement_and_bootstrap_faults_each_leave_most_plans_unchanged() -> None:
+def test_most_simulation_plans_get_no_disk_replacement_and_most_get_no_bootstrap_fault() -> None:
     plans = [draw_base_plan(Random(seed)) for seed in range(50)]
     assert (
         sum(maybe_add_disk_replacements(plan, Random(seed)) is plan for seed, plan in enumerate(plans)) > 25
@@ -67,7 +67,7 @@ def test_replaced_disk_contains_only_data_that_was_durable_at_backup() -> None:
     assert files.list_directory(NAME.parent) == []
 
 
-def test_lost_entries_count_toward_majority_until_next_disk_replacement() -> None:
+def test_checker_counts_log_entries_of_replaced_disk_toward_majority_until_next_replacement() -> None:
     entry = Entry(Index(1), Term(1), EntryKind.NOOP, 0, b"")
     disk = ExpectedDiskState([], entries=[entry])
     disk.record_disk_replacement(ExpectedDiskState([]), lost_entries=disk.entries)

@@ -175,6 +175,8 @@ class GroupRemoved(HistorySimulation):
 
 
 @pytest.mark.parametrize("is_set_back_first", [True, False])
-def test_group_removal_compacts_only_earlier_history_despite_clock_set_back(is_set_back_first: bool) -> None:
+def test_shard_group_removal_compacts_only_earlier_history_despite_clock_rewind(
+    is_set_back_first: bool,
+) -> None:
     report = run_and_report(GroupRemoved(is_set_back_first=is_set_back_first))
     assert report.failure is None, report.trace

@@ -28,7 +28,7 @@ def test_plans_with_spare_servers_have_membership_changes_and_no_bit_flips() -> 
         assert plan.server_names[: plan.size] == plan.membership.voters
 
 
-def test_maybe_add_spare_servers_leaves_most_plans_unchanged() -> None:
+def test_most_simulation_plans_get_no_spare_servers() -> None:
     plans = [draw_base_plan(Random(seed)) for seed in range(50)]
     assert sum(maybe_add_spare_servers(plan, Random(seed)) is plan for seed, plan in enumerate(plans)) > 25
 

@@ -17,7 +17,7 @@ FIRST_SEED = 3
 
 
 @pytest.mark.parametrize("seed", range(2))
-def test_streamed_jobs_share_log_entries_and_stay_in_order(seed: int) -> None:
+def test_job_enqueue_and_claim_share_one_log_entry_and_jobs_stay_in_order(seed: int) -> None:
     assert simulate_job_stream(seed).failure is None
 
 

@@ -114,7 +114,7 @@ def test_installed_snapshot_replaces_expected_log_only_if_log_lacks_last_snapsho
     assert durable.entries == entries(1, 1, 2, 2), "what follows that entry stays"
 
 
-def test_log_write_is_backed_by_snapshot_only_once_snapshot_is_durable() -> None:
+def test_checker_accepts_snapshot_install_in_log_only_once_snapshot_is_durable() -> None:
     durable = ExpectedDiskState(entries(1, 1, 1))
     write = StorageWrite(None, (), meta(2))
     assert not durable.is_backed_by_snapshot(write)

@@ -147,7 +147,7 @@ def test_exhausted_work_budget_postpones_only_puts_with_idempotency_key() -> Non
     assert list(map(type, results[1:])) == [PostponedResult, PutResult, PutResult]
 
 
-def test_batch_command_with_invalid_member_is_rejected_as_malformed() -> None:
+def test_batch_command_with_invalid_subcommand_is_rejected_as_malformed() -> None:
     driven = StateMachineHarness()
     strange = [None, [], [[1]], [{}], [1.0, b"k", b"v", None, None], [True, b"k", b"v", None, None], b"put"]
     for member in [*strange, [10, []], [3, 1]]:

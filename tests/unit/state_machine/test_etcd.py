@@ -137,7 +137,9 @@ def test_import_parts_are_idempotent_and_lease_ttls_start_when_import_finishes()
         assert len(driven.machine.store) == keys
 
 
-def test_timeline_starts_at_revision_and_time_when_import_finishes(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_point_in_time_history_starts_at_revision_and_time_when_import_finishes(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     driven = StateMachineHarness()
     monkeypatch.setattr(driven.machine, "wall_clock", lambda: driven.time_ms)
     for content in (BeginImport(), ImportChanges([change(7, b"a")]), FollowImport(), FinishImport()):
@@ -168,7 +170,7 @@ def test_imported_history_may_exceed_change_limit_until_later_writes_trim_it(
     assert not restorer.finish().etcd.to_snapshot_values()
 
 
-def test_watcher_gets_compacted_error_if_import_extends_delivered_revision() -> None:
+def test_watcher_gets_compacted_error_if_import_adds_change_to_already_delivered_revision() -> None:
     driven = StateMachineHarness()
     driven.execute(encoded(next_import_part(driven, BeginImport())))
     watcher = WatchHub(driven.machine.store, lambda wake: wake()).watch_range(b"a", None, None, lambda: None)

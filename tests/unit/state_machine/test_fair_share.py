@@ -155,7 +155,7 @@ def test_idempotency_keys_are_scoped_per_user(key: str) -> None:
     assert [driven.machine.has_stored_result(user, key) for user in ("ada", "joe")] == [True, False]
 
 
-def test_user_cannot_release_numbered_keys_of_another_user() -> None:
+def test_user_cannot_release_sequenced_idempotency_keys_of_another_user() -> None:
     driven = StateMachineHarness()
     do(driven, "eve", encode_idempotent(format_sequenced_key("0" * 32, 9, 9), b"print", COUNT))
     assert (
@@ -172,7 +172,7 @@ def test_retry_is_deduplicated_after_authentication_is_enabled_or_disabled(
     assert [do(driven, user, encode_idempotent(key, b"print", COUNT)).value for user in users] == [1, 1]
 
 
-def test_user_command_nested_in_another_command_is_malformed() -> None:
+def test_run_as_user_wrapper_nested_in_another_command_is_malformed() -> None:
     driven = StateMachineHarness()
     inner = encode_as_user("ada", COUNT)
     assert isinstance(do(driven, "bob", inner), MalformedResult)

@@ -87,7 +87,7 @@ def test_retry_of_txn_with_large_result_returns_summary_without_reapplying() -> 
     )
 
 
-def test_numbered_keys_deduplicate_until_client_watermark_releases_them() -> None:
+def test_sequenced_idempotency_keys_deduplicate_until_client_watermark_passes_them() -> None:
     driven = StateMachineHarness()
     first = apply_with_key(driven, format_sequenced_key(CLIENT, 1, 1))
     assert apply_with_key(driven, format_sequenced_key(CLIENT, 1, 1)) == first
@@ -114,7 +114,7 @@ def test_late_write_below_client_watermark_is_rejected_as_released() -> None:
     assert counter_value(driven) == 1
 
 
-def test_plain_and_numbered_idempotency_keys_have_separate_limits(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_plain_and_sequenced_idempotency_keys_have_separate_limits(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(idempotency_keys, "MAX_BYTES", 1)
     monkeypatch.setattr(idempotency_numbers, "MAX_CLIENTS", 1)
     driven = StateMachineHarness()
@@ -130,7 +130,7 @@ def test_plain_and_numbered_idempotency_keys_have_separate_limits(monkeypatch: p
     assert reason_of(apply_with_key(driven, format_sequenced_key(OTHER_CLIENT, 1, 1))) is None
 
 
-def test_numbered_writes_are_rejected_at_byte_limit_until_results_are_released(
+def test_sequenced_writes_are_rejected_at_byte_limit_until_cached_results_are_released(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(idempotency_numbers, "MAX_BYTES", 2_000)
@@ -159,7 +159,7 @@ def test_numbered_writes_are_rejected_at_byte_limit_until_results_are_released(
         f"client:{CLIENT}:{idempotency_numbers.MAX_SEQ_WINDOW + 1}:1",
     ],
 )
-def test_invalid_numbered_key_is_treated_as_plain_idempotency_key(key: str) -> None:
+def test_invalid_sequenced_idempotency_key_is_treated_as_plain_idempotency_key(key: str) -> None:
     assert parse_sequenced_key(key) is None
     driven = StateMachineHarness()
     apply_with_key(driven, key)
@@ -207,7 +207,7 @@ NUMBERED_WRITES = st.builds(
 
 @given(st.lists(NUMBERED_WRITES | st.just(encode_put(b"a", b"3")), min_size=6, max_size=16), st.booleans())
 @examples(60)
-def test_numbered_writes_have_same_effect_in_bulk_as_individually(
+def test_writes_with_sequenced_idempotency_keys_have_same_effect_in_bulk_as_individually(
     commands: list[bytes], is_small: bool
 ) -> None:
     together = StateMachineHarness()
@@ -242,7 +242,7 @@ def test_consecutive_new_writes_of_known_client_are_committed_in_bulk(
     assert list(map(len, changes)) == [1, 3, 1]
 
 
-def test_watermark_raised_earlier_in_same_entry_rejects_lower_numbered_write() -> None:
+def test_client_watermark_raised_earlier_in_same_batch_rejects_lower_sequence_number() -> None:
     driven = StateMachineHarness()
     put = encode_put(b"k", b"v")
     numbers = [(1, 0), (2, 1), (4, 0), (3, 2)]

@@ -23,7 +23,7 @@ def may_hold_together(limits: list[int]) -> bool:
     return all(earlier < limit for earlier, limit in enumerate(limits))
 
 
-def test_entry_holds_lock_if_compatible_with_earlier_entries_or_else_has_blockers() -> None:
+def test_lock_request_is_granted_if_compatible_with_earlier_requests_and_otherwise_blocked() -> None:
     for limits in product((EXCLUSIVE, SHARED, 1, 2, 4), repeat=4):
         *earlier, last = (
             LockEntry(LockId(LOCK, b"name").entry_key(b"%d" % token, limit), token, token, token, b"")

@@ -25,7 +25,7 @@ def _restarted(store: Store) -> Store:
 
 
 @given(st.lists(st.tuples(_STEPS, _KEYS, st.integers(1, 3), st.binary(max_size=3))))
-def test_lock_queue_orders_entries_by_create_revision(steps: list[tuple[str, bytes, int, bytes]]) -> None:
+def test_lock_queue_orders_requests_by_create_revision(steps: list[tuple[str, bytes, int, bytes]]) -> None:
     store = Store()
     for step, key, lease, value in steps:
         revision = store.revision + 1

@@ -96,7 +96,7 @@ def test_restore_never_lowers_revision_and_rejects_overflow_or_invalid_snapshot(
         list(convert_for_new_cluster([], 0))
 
 
-def test_unused_revision_follows_wall_clock_and_advances_even_if_clock_is_behind() -> None:
+def test_revision_chosen_for_restore_follows_wall_clock_and_advances_even_if_clock_is_behind() -> None:
     in_2027_s = 1_800_000_000
     first = choose_unused_revision(7, in_2027_s)
     assert (

@@ -224,7 +224,7 @@ def test_restoring_group_from_backup_never_leaves_shard_stuck_or_with_two_owners
     assert result[1:] == (None, 0)
 
 
-def test_model_check_finds_two_owners_if_restored_group_skips_confirmation(
+def test_model_check_finds_two_owners_if_restored_group_serves_without_confirming_ownership(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(World, "is_confirmed", lambda world, name: True)

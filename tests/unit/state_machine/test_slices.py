@@ -129,7 +129,7 @@ def visible(machine: KvMachine) -> Any:
 
 
 @pytest.mark.parametrize("name", COMMANDS)
-def test_sliced_command_is_atomic_to_readers_and_matches_unsliced_result(name: str) -> None:
+def test_incrementally_applied_command_is_atomic_to_readers_and_matches_applying_at_once(name: str) -> None:
     sliced = filled(900, 100).machine
     whole = filled(900, 10**6).machine
     before = visible(sliced)
@@ -147,7 +147,7 @@ def test_sliced_command_is_atomic_to_readers_and_matches_unsliced_result(name: s
 
 
 @pytest.mark.parametrize("first", range(0, 24, 2))
-def test_store_snapshot_opened_and_read_between_slices_is_consistent(first: int) -> None:
+def test_store_snapshot_opened_and_read_while_command_is_partly_applied_is_consistent(first: int) -> None:
     machine = filled(2_400, 400).machine
     store = machine.store
     snapshots = [machine.store.open_snapshot()]
@@ -170,7 +170,7 @@ def test_store_snapshot_opened_and_read_between_slices_is_consistent(first: int)
 
 @pytest.mark.deep
 @pytest.mark.parametrize("name", COMMANDS)
-def test_each_slice_of_large_command_makes_bounded_number_of_function_calls(name: str) -> None:
+def test_large_command_makes_bounded_number_of_function_calls_between_yields(name: str) -> None:
     """The bound equals the number of keys, so no slice can make a call for every key."""
     machine = filled(30_000).machine
     calls = [0]
@@ -186,7 +186,7 @@ def test_each_slice_of_large_command_makes_bounded_number_of_function_calls(name
     assert max(calls) < 30_000 < sum(calls)
 
 
-def test_range_reader_catches_up_with_large_deletion_in_several_steps() -> None:
+def test_range_reader_catches_up_with_large_deletion_incrementally() -> None:
     machine = filled(5_000).machine
     reader = RangeReader(machine.store, machine.store.revision, b"k", b"l")
     apply(machine, "deletion")
@@ -216,7 +216,7 @@ def test_over_budget_deletion_of_leased_keys_stops_within_budget_and_deletes_not
     assert machine.store.count(b"k", b"l") == 3_000
 
 
-def test_replacing_store_contents_mid_command_clears_emptied_leases() -> None:
+def test_replacing_store_contents_mid_command_clears_record_of_leases_left_without_keys() -> None:
     machine = filled(900, 100).machine
     other = filled(9).machine
     data = machine.encode_batch(BatchId("n2", 1, 1, 1), [encode(COMMANDS["deletion"])])

@@ -125,7 +125,7 @@ def test_export_includes_last_keys_even_if_deleted_before_being_read() -> None:
         store_snapshot.MAX_VISITED_ROWS + 1,
     ],
 )
-def test_export_step_visits_bounded_number_of_rows_despite_many_new_keys(
+def test_export_visits_bounded_number_of_keys_per_chunk_despite_many_new_keys(
     old: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A key that belongs to the export lies at the boundary between two steps."""
@@ -165,7 +165,7 @@ def test_export_chunk_boundaries_do_not_depend_on_concurrent_writes() -> None:
     assert [chunk for chunk in export if chunk] == before
 
 
-def test_key_chunks_are_limited_to_about_64_kib_and_by_row_count() -> None:
+def test_key_chunks_are_limited_to_about_64_kib_and_by_key_count() -> None:
     *full, last = export_key_chunks(make_machine_with_keys(6_000))
     assert full
     assert all(64 << 10 <= len(chunk) <= 70 << 10 for chunk in full)
@@ -176,7 +176,7 @@ def test_key_chunks_are_limited_to_about_64_kib_and_by_row_count() -> None:
     assert len(export_key_chunks(small)) == 3
 
 
-def test_store_snapshot_retains_only_changed_rows_that_are_still_unread() -> None:
+def test_store_snapshot_retains_old_values_only_of_changed_keys_not_yet_read() -> None:
     machine = make_machine_with_keys(3_000)
     names = [name for name, _ in get_visible_state(machine)[1]]
     snapshot = machine.store.open_snapshot()
@@ -232,7 +232,7 @@ def test_concurrent_exports_each_reflect_state_at_their_start() -> None:
         assert [chunk for chunk in (*read, *export) if chunk] == chunks
 
 
-def test_closed_or_exhausted_export_retains_no_rows() -> None:
+def test_closed_or_exhausted_export_retains_no_old_values() -> None:
     machine = make_machine_with_keys(2_000)
     last = get_visible_state(machine)[1][-1][0]
     for end in (StateExporter.close, list):

@@ -161,7 +161,7 @@ def test_compare_outcome_selects_success_or_failure_branch(compare: Compare, hol
         assert result.results == (IncrementResult(-2, 3, 2),)
 
 
-def test_claimed_key_cannot_be_claimed_again_until_lease_is_revoked() -> None:
+def test_claimed_job_cannot_be_claimed_again_until_lease_is_revoked() -> None:
     driven = StateMachineHarness()
     for command in (
         encode_grant(1000, 7),
@@ -184,7 +184,7 @@ def test_claimed_key_cannot_be_claimed_again_until_lease_is_revoked() -> None:
     assert claim(8) == (b"a", 3)
 
 
-def test_claim_writes_nothing_outside_its_range() -> None:
+def test_job_claim_writes_nothing_outside_its_key_range() -> None:
     """Permissions are checked for the range."""
     driven = StateMachineHarness()
     driven.execute(encode_grant(1000, 7))
@@ -201,7 +201,7 @@ def with_waiters(*leases: int) -> StateMachineHarness:
     return driven
 
 
-def test_new_queue_key_is_claimed_for_first_waiter_and_receipt_is_written() -> None:
+def test_new_job_is_claimed_for_first_waiting_worker_and_copied_to_its_handoff_key() -> None:
     driven = with_waiters(8, 7)
     for key, lease in ((b"q/a", 8), (b"q/z", 7), (b"q/b", None)):
         _, claim = driven.execute(
@@ -221,13 +221,15 @@ def test_new_queue_key_is_claimed_for_first_waiter_and_receipt_is_written() -> N
 
 
 @pytest.mark.parametrize(("value_bytes", "receipt_bytes"), [(2045, 2050), (2046, 0)])
-def test_receipt_copies_value_only_up_to_size_limit(value_bytes: int, receipt_bytes: int) -> None:
+def test_job_payload_is_copied_to_workers_handoff_key_only_within_size_limit(
+    value_bytes: int, receipt_bytes: int
+) -> None:
     driven = with_waiters(7)
     driven.execute(encode_txn([], [encode_put(b"q/a", bytes(value_bytes)), encode_claim(b"q/", b"q0")], []))
     assert len(driven.machine.store.get(b"q/handed/7").value) == receipt_bytes
 
 
-def test_previously_claimed_key_goes_to_waiter_only_on_explicit_claim() -> None:
+def test_previously_claimed_job_goes_to_waiting_worker_only_if_worker_claims_it_itself() -> None:
     driven = with_waiters(7, 8)
     driven.execute(encode_txn([], [encode_put(b"q/a", b"job"), encode_claim(b"q/", b"q0")], []))
     driven.execute(encode_revoke(7))
@@ -237,5 +239,5 @@ def test_previously_claimed_key_goes_to_waiter_only_on_explicit_claim() -> None:
 
 
 @pytest.mark.parametrize("end", [None, b"r"])
-def test_claim_for_waiters_is_rejected_if_range_is_not_a_prefix(end: bytes | None) -> None:
+def test_job_claim_for_waiting_workers_is_rejected_if_key_range_is_not_a_prefix(end: bytes | None) -> None:
     assert "must begin with its start" in str(StateMachineHarness().execute(encode_claim(b"q/", end)))

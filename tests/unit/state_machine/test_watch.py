@@ -282,7 +282,7 @@ def test_heartbeat_wakes_watchers_in_bounded_batches() -> None:
     assert counts == [2, 4, 5]
 
 
-def test_large_revision_is_scanned_in_steps_and_returned_in_single_pull() -> None:
+def test_revision_with_many_changes_is_scanned_incrementally_but_delivered_in_one_batch() -> None:
     store = Store()
     hub = WatchHub(store, lambda work: None)
     first, other, interrupted = (

@@ -127,7 +127,7 @@ def test_command_over_work_budget_is_rejected_and_changes_nothing(
     assert large.is_too_costly(encode_idempotent("payment" + str(hash(command)), b"", command))
 
 
-def test_range_compare_stops_at_first_deciding_row(large: MeteredMachine) -> None:
+def test_range_compare_stops_at_first_key_that_decides_outcome(large: MeteredMachine) -> None:
     for compare in (
         Compare(b"k", CompareTarget.VERSION, CompareOperator.GREATER, 1, b"l"),
         Compare(b"k", CompareTarget.VALUE, CompareOperator.EQUAL, b"y", b"l"),
@@ -179,7 +179,7 @@ def test_large_range_is_deleted_in_pages_within_work_budget() -> None:
     )
 
 
-def test_delete_page_covers_fewer_keys_when_keys_are_long() -> None:
+def test_paginated_range_delete_removes_fewer_keys_per_page_when_keys_are_long() -> None:
     driven = MeteredMachine()
     for start in (0, 1_000):
         driven.execute(encode_puts([(b"%4000d" % number, b"") for number in range(start, start + 1_000)]))
@@ -319,7 +319,7 @@ def test_smallest_budget_allows_deleting_1300_keys_but_not_2000() -> None:
     assert driven.execute(encode_delete_range(b"k", b"k001300")).deleted == 1_300
 
 
-def test_delete_page_covers_fewer_keys_when_keys_have_leases() -> None:
+def test_paginated_range_delete_removes_fewer_keys_per_page_when_keys_have_leases() -> None:
     driven = MeteredMachine()
     for number in range(1_100):
         driven.execute(encode_put(b"k%06d" % number, b"", ttl_ms=1_000))
@@ -339,7 +339,7 @@ def test_budget_exceeded_message_matches_pinned_text() -> None:
     )
 
 
-def test_compaction_frees_history_in_bounded_steps() -> None:
+def test_compacted_history_is_freed_by_bounded_amount_per_applied_command() -> None:
     """Historical reads return the same result before and after the memory is freed."""
     driven = MeteredMachine()
     fill(driven, KEYS)

@@ -114,7 +114,7 @@ def test_os_file_can_be_rewound_overwritten_and_resized_in_place(tmp_path: Path)
     assert 0 <= space.free_bytes <= space.total_bytes
 
 
-def test_identity_write_on_full_disk_uses_reserve_and_fails_once_exhausted() -> None:
+def test_identity_file_write_on_full_disk_uses_reserved_space_and_fails_when_none_is_left() -> None:
     files = FullUntilUnlinkFileSystem()
     identity = NodeIdentity(NodeId("n1"), "00ff" * 4)
     files.create(DIRECTORY / "RESERVE.0").close()

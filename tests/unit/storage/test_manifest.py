@@ -529,7 +529,7 @@ def test_crash_during_repair_preserves_term_and_original_log_end(tear: TornWrite
 # -- costs, and real files ---------------------------------------------------------------------------------
 
 
-def test_append_and_vote_within_term_headroom_need_single_sync_each() -> None:
+def test_append_and_vote_need_one_fsync_each_while_term_is_within_manifest_term_bound() -> None:
     node = Node()
     node.start()
     before = node.disk.sync_calls

@@ -120,7 +120,7 @@ def test_zeroed_sector_is_not_a_valid_record() -> None:
             r.read_record(bytes(512), 0, salt)
 
 
-def test_commit_search_finds_records_surrounded_by_garbage() -> None:
+def test_commit_record_scan_finds_records_surrounded_by_garbage() -> None:
     commits = [r.encode_commit_record(9, r.CommitRecordPayload(n, n, 0)) for n in (5, 6)]
     data = b"\xff" * 64 + commits[0] + bytes(96) + commits[1] + b"\xff" * 7
     found = [(record.offset, commit.batch_number) for record, commit in r.find_commit_records(data, 32, 9)]
@@ -128,7 +128,7 @@ def test_commit_search_finds_records_surrounded_by_garbage() -> None:
     assert list(r.find_commit_records(data, 224, 9)) == []
 
 
-def test_commit_search_skips_misaligned_corrupt_and_wrong_salt_records() -> None:
+def test_commit_record_scan_skips_misaligned_corrupt_and_wrong_salt_records() -> None:
     commit = r.encode_commit_record(9, r.CommitRecordPayload(5, 1, 0))
     assert list(r.find_commit_records(commit, 0, 8)) == []  # another segment's salt
     assert list(r.find_commit_records(b"\xff" * 16 + commit, 0, 9)) == []

@@ -170,7 +170,7 @@ def test_repair_with_corrupt_last_entry_assumes_maximal_log_end_and_bumps_term()
     assert log.hard_state == HardState(Term(TERM + 1), None)
 
 
-def test_repair_does_not_mistake_log_copy_in_value_for_records() -> None:
+def test_repair_does_not_mistake_wal_bytes_embedded_in_entry_payload_for_records() -> None:
     files, opened = populated_storage()
     opened.wal.request_rotation(opened.wal.active_segment_path)
     opened.wal.append_and_sync([make_write(term=6)])

@@ -159,7 +159,7 @@ def test_io_error_during_compaction_fails_wal_permanently(monkeypatch: pytest.Mo
         (make_snapshot_meta(9), []),
     ],
 )
-def test_boundary_without_matching_entry_clears_log_and_allows_appends(
+def test_snapshot_boundary_without_matching_entry_clears_log_and_allows_appends(
     boundary: SnapshotMeta, expected: list[int]
 ) -> None:
     files, wal = log(4)
@@ -181,7 +181,9 @@ def test_boundary_without_matching_entry_clears_log_and_allows_appends(
 
 @pytest.mark.parametrize("gone", range(4))
 @pytest.mark.parametrize("index", [1, 3])
-def test_boundary_at_matching_entry_keeps_log_and_forbids_overwriting_entry(index: int, gone: int) -> None:
+def test_snapshot_boundary_at_matching_entry_keeps_log_and_forbids_overwriting_entry(
+    index: int, gone: int
+) -> None:
     """This also holds once the entry's segment is removed, and the log starts beyond the boundary."""
     files, wal = log(3)
     wal.append_and_sync([make_write(term=9, boundary=make_snapshot_meta(index))])
@@ -194,7 +196,7 @@ def test_boundary_at_matching_entry_keeps_log_and_forbids_overwriting_entry(inde
         wal.append_and_sync([make_write(make_entry(index, term=9))])
 
 
-def test_replayed_boundary_at_matching_entry_keeps_later_entries() -> None:
+def test_replayed_snapshot_boundary_at_matching_entry_keeps_later_entries() -> None:
     """Earlier versions wrote such boundary records."""
     log = RecoveredLog()
     assert all(log.try_append_or_replace(make_entry(index)) for index in range(1, 5))
@@ -203,7 +205,7 @@ def test_replayed_boundary_at_matching_entry_keeps_later_entries() -> None:
 
 
 @pytest.mark.parametrize("gone", range(7))
-def test_conflicting_boundary_is_recovered_however_many_old_segments_remain(gone: int) -> None:
+def test_conflicting_snapshot_boundary_is_recovered_however_many_old_segments_remain(gone: int) -> None:
     """The boundary discards all entries, even if it lies before the first remaining segment's position."""
     files, wal = log(5)
     wal.append_and_sync([make_write(boundary=make_snapshot_meta(3, 2))])
@@ -213,7 +215,7 @@ def test_conflicting_boundary_is_recovered_however_many_old_segments_remain(gone
     assert state(reopened(files)) == (make_snapshot_meta(3, 2), [4, 5, 6])
 
 
-def test_write_stores_hard_state_then_boundary_then_entries() -> None:
+def test_write_stores_hard_state_then_snapshot_boundary_then_entries() -> None:
     files, wal = log(2)
     wal.append_and_sync(
         [make_write(make_entry(8, term=2), make_entry(9, term=2), term=3, boundary=make_snapshot_meta(7, 2))]
@@ -225,7 +227,7 @@ def test_write_stores_hard_state_then_boundary_then_entries() -> None:
     assert state(reopened(files)) == (make_snapshot_meta(7, 2), [8, 9])
 
 
-def test_segments_before_boundary_can_be_compacted() -> None:
+def test_segments_before_snapshot_boundary_can_be_compacted() -> None:
     files, wal = log(3)
     wal.append_and_sync([make_write(boundary=make_snapshot_meta(9, 2))])
     wal.append_and_sync([make_write(make_entry(10, bytes(300), term=2))])
@@ -235,14 +237,16 @@ def test_segments_before_boundary_can_be_compacted() -> None:
 
 
 @pytest.mark.parametrize("boundary", [make_snapshot_meta(0), make_snapshot_meta(3), make_snapshot_meta(4, 7)])
-def test_boundary_before_or_conflicting_with_previous_boundary_is_rejected(boundary: SnapshotMeta) -> None:
+def test_snapshot_boundary_before_or_conflicting_with_previous_boundary_is_rejected(
+    boundary: SnapshotMeta,
+) -> None:
     _, wal = log(2)
     wal.append_and_sync([make_write(boundary=make_snapshot_meta(4, 2))])
     with pytest.raises(FatalNodeError, match=f"a boundary at {boundary.index}@{boundary.term}"):
         wal.append_and_sync([make_write(boundary=boundary)])
 
 
-def test_entry_not_directly_after_boundary_is_rejected() -> None:
+def test_entry_not_directly_after_snapshot_boundary_is_rejected() -> None:
     for bad in (4, 6):
         _, wal = log(2)
         with pytest.raises(FatalNodeError, match=f"entry {bad} would follow entry 4"):

@@ -188,7 +188,7 @@ async def test_reloader_keeps_old_certificate_until_all_files_are_fully_replaced
 
 
 @pytest.mark.parametrize(("left_s", "is_used"), [(DAY_S, False), (1, True)])
-async def test_just_issued_certificate_is_delayed_unless_current_is_about_to_expire(
+async def test_reload_of_just_issued_certificate_is_delayed_unless_current_is_about_to_expire(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, left_s: int, is_used: bool
 ) -> None:
     """The delay allows for peers whose clocks are behind."""

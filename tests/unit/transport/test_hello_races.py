@@ -50,13 +50,13 @@ async def get_rejection_code(socket: aiohttp.ClientWebSocketResponse, **fields: 
     return code
 
 
-async def test_hello_overtaken_by_acknowledgement_is_accepted() -> None:
+async def test_handshake_is_accepted_when_overtaken_by_acknowledgement_of_later_log_entry() -> None:
     async with leader() as one, raw_link(one) as socket:
         one.acknowledged_index = 11
         await perform_handshake(socket, **INCARNATION, last_index=10)
 
 
-async def test_busy_follower_connects_without_being_mistaken_for_older_copy() -> None:
+async def test_busy_follower_connects_without_being_mistaken_for_stale_copy_of_its_data_directory() -> None:
     """The follower acknowledges an entry after each hello that it sends, in either direction."""
     one = RecordingPeer("n1", {"n2": UNREACHABLE_ADDRESS})
 

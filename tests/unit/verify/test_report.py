@@ -36,7 +36,7 @@ def test_documented_history_passes_and_documented_report_matches_output() -> Non
     assert blocks[-1].lstrip("\n") == report.render_text(STALE, revisions.check(STALE))
 
 
-def test_search_report_shows_offenders_and_longest_valid_order() -> None:
+def test_linearizability_report_shows_offending_operations_and_longest_valid_order() -> None:
     lines = report.render_text(STALE, linearizability.check(STALE)).splitlines()
     assert lines[0] == "key b'a': no order of its operations explains all results"
     assert [line.split()[1] for line in lines if line.startswith("!")] == ["c2", "c3"]

@@ -25,7 +25,7 @@ tally.check_and_clear(0)
 @pytest.mark.parametrize(
     ("runs", "error"), [("10", ""), ("0", "Job 1 has run 0 times"), ("001", "Job 0 has run 2 times")]
 )
-def test_tally_fails_unless_each_job_ran_exactly_once(runs: str, error: str) -> None:
+def test_benchmark_job_count_check_fails_unless_each_job_ran_exactly_once(runs: str, error: str) -> None:
     command = [sys.executable, "-c", PROGRAM, runs]
     result = subprocess.run(
         command, cwd=Path(__file__).parents[4], capture_output=True, text=True, check=False

@@ -303,7 +303,7 @@ def test_lock_and_lease_lists_are_identical_after_shard_move(groups: GroupPair) 
     assert listed() == before
 
 
-def test_list_fails_with_no_quorum_on_node_without_group_table(
+def test_key_list_fails_with_no_quorum_on_node_without_shard_routing_table(
     groups: GroupPair, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(ShardLocator, "table", None)
@@ -455,7 +455,9 @@ def test_forwarded_request_with_wrong_sender_or_receiver_is_rejected(groups: Gro
     assert groups.request(groups.other, "PUT", "/v1/kv/elsewhere", b"v").json["code"] == "moved"
 
 
-def test_unknown_sender_gets_no_quorum_from_node_that_just_started(groups: GroupPair) -> None:
+def test_request_forwarded_by_unknown_group_gets_no_quorum_error_from_just_started_node(
+    groups: GroupPair,
+) -> None:
     """The node may not have applied the latest group table from its log yet."""
     groups.move("g2")
     genuine = dict(groups.forwarding_headers())

@@ -13,7 +13,7 @@ from tests.support.virtual_time import MemoryLoop
 
 
 @pytest.mark.parametrize(("path", "field"), [("/v1/txn", "then"), ("/v1/batch", "ops")])
-def test_forwarded_operation_is_rejected_if_owner_feature_level_is_too_low(
+def test_forwarded_operation_is_rejected_if_owning_group_is_not_upgraded_to_support_it(
     loop: MemoryLoop, path: str, field: str
 ) -> None:
     body = {field: [{"increment": {"key": KEY}}]}

@@ -220,7 +220,7 @@ def test_forwarding_node_certificate_does_not_satisfy_client_cert_auth(
 
 
 @pytest.mark.parametrize("proof", [[], [("Raftkv-Node-Token", "a guess")]])
-def test_certified_user_header_is_rejected_without_valid_node_token(
+def test_header_naming_client_certificate_user_is_rejected_without_valid_node_token(
     groups: GroupPair, accounts: AccountHeaders, proof: list[tuple[str, str]]
 ) -> None:
     groups.headers = [

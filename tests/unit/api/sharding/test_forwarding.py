@@ -58,7 +58,7 @@ def test_upstream_error_is_not_appended_to_partly_sent_value(
         assert b"".join(client.read_lines()).endswith(VALUE[:100])
 
 
-def test_packed_headers_combine_local_cluster_id_with_owner_revision(
+def test_raftkv_packed_response_header_has_local_cluster_id_and_revision_of_owning_group(
     groups: GroupPair, client: Connection
 ) -> None:
     with client:

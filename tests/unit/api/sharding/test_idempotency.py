@@ -171,7 +171,7 @@ def test_batch_idempotency_key_is_scoped_to_user_in_every_group(loop: MemoryLoop
         groups.close()
 
 
-def test_item_claimed_in_other_group_counts_toward_batch_read_limit(
+def test_value_returned_by_job_claim_in_other_group_counts_toward_batch_read_limit(
     groups: GroupPair, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     groups.move("g2")

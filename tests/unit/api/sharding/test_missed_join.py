@@ -33,7 +33,7 @@ def fall_behind(groups: GroupPair, staleness_ms: float | None) -> None:
 
 
 @pytest.mark.parametrize("staleness_ms", [None, 50.0], ids=["just started", "lagging"])
-def test_node_unaware_of_join_forwards_token_deletion_to_home_cluster(
+def test_node_unaware_its_group_joined_sharded_store_forwards_token_deletion_to_home_cluster(
     groups: GroupPair, staleness_ms: float | None
 ) -> None:
     groups.request(groups.home, "PUT", "/v1/users/alice", {})
@@ -43,7 +43,9 @@ def test_node_unaware_of_join_forwards_token_deletion_to_home_cluster(
     assert groups.home.service.database.accounts.get_token(token) is None
 
 
-def test_node_unaware_of_join_forwards_batch_to_owning_group(groups: GroupPair) -> None:
+def test_node_unaware_its_group_joined_sharded_store_forwards_batch_to_owning_group(
+    groups: GroupPair,
+) -> None:
     fall_behind(groups, None)
     reply = groups.request(groups.other, "POST", "/v1/batch", {"ops": [{"put": {"key": "k", "value": "v"}}]})
     assert list(reply.json["results"][0]) == ["put"]

@@ -97,7 +97,7 @@ def test_unknown_credentials_get_401_with_home_quorum_and_503_without(groups: Gr
     assert groups.request(groups.other, "GET", READ).json["code"] == "key_not_found"
 
 
-def test_accounts_version_read_before_token_creation_does_not_cause_401(
+def test_token_created_during_pending_accounts_version_query_gets_503_instead_of_401(
     groups: GroupPair, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     query_times_s = record_version_queries(groups, monkeypatch, delay_s=3)
@@ -109,7 +109,7 @@ def test_accounts_version_read_before_token_creation_does_not_cause_401(
     assert (guess.read_response().status, valid.read_response().status) == (401, 503)
 
 
-def test_version_queries_for_unknown_tokens_are_coalesced_and_rate_limited(
+def test_accounts_version_queries_caused_by_unknown_tokens_are_coalesced_and_rate_limited(
     groups: GroupPair, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     query_times_s = record_version_queries(groups, monkeypatch, delay_s=0)

@@ -51,7 +51,7 @@ def test_large_roles_are_copied_to_new_group(clusters: GroupPair) -> None:
     assert len(list(other.service.database.accounts.iter_roles())) == 10
 
 
-def test_sharded_batch_of_3000_operations_needs_under_300_commands(clusters: GroupPair) -> None:
+def test_sharded_batch_of_3000_operations_needs_under_300_raft_proposals(clusters: GroupPair) -> None:
     home = clusters.home
     other = clusters.other
     assert clusters.request(home, "POST", "/v1/groups", {"name": "g2", "urls": [other.url]}).status == 200

@@ -69,7 +69,7 @@ def test_queue_list_paginates_over_all_groups_in_order(groups: GroupPair) -> Non
         assert listed == [(name, True) for name in names]
 
 
-def test_waiting_takes_and_running_jobs_survive_shard_move(groups: GroupPair) -> None:
+def test_long_polling_dequeue_requests_and_running_jobs_survive_shard_move(groups: GroupPair) -> None:
     curl = RestQueueClient(groups.home)
     curl.put("running")
     running = curl.take()
@@ -87,7 +87,7 @@ def test_waiting_takes_and_running_jobs_survive_shard_move(groups: GroupPair) ->
     assert curl.counts() == {"running": 3}
 
 
-def test_take_claims_single_job_if_shard_moves_before_response(groups: GroupPair) -> None:
+def test_dequeue_request_claims_only_one_job_if_shard_moves_before_response(groups: GroupPair) -> None:
     curl = RestQueueClient(groups.home)
     curl.put("a", "b")
     lease = curl.request_ok("POST /v1/leases", ttl="1h", key=KEY)["lease"]

@@ -36,7 +36,9 @@ def test_forwarded_write_waits_only_for_members_of_owning_group(
         assert "member n3 of group g2" in problem["detail"]
 
 
-def test_unconfirmed_batch_is_applied_once_and_reports_lagging_groups(groups: GroupPair) -> None:
+def test_partly_replicated_batch_reports_lagging_groups_and_is_applied_once_despite_retries(
+    groups: GroupPair,
+) -> None:
     groups.move("g2")
     groups.headers = [("Idempotency-Key", "once")]
     path = "/v1/batch?replicated=all"
@@ -73,7 +75,7 @@ def test_read_only_batch_does_not_wait_for_replication(groups: GroupPair) -> Non
     assert groups.request(groups.home, "POST", "/v1/batch?replicated=all", reads).status == 200
 
 
-def test_batch_outcome_is_applied_if_group_lacks_quorum_to_confirm(groups: GroupPair) -> None:
+def test_batch_is_reported_as_applied_if_group_lacks_quorum_to_confirm_replication(groups: GroupPair) -> None:
     groups.move("g2")
     groups.other.service.barrier_error = NoQuorum("no quorum")
     assert unconfirmed_groups_and_members(

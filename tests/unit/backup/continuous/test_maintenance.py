@@ -287,7 +287,9 @@ def test_existing_backup_without_stored_retention_warns_and_keeps_oldest_state(
     assert world.value_at(times[0]) == 0
 
 
-def test_running_process_adopts_replaced_retention(world: MaintainedBackup) -> None:
+def test_running_backup_process_adopts_retention_period_stored_by_another_process(
+    world: MaintainedBackup,
+) -> None:
     times = write_segments(world, 5, apart_ms=HOUR_MS, every_s=1)
     world.start(180)
     first = world.keeper

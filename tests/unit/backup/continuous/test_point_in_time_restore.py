@@ -165,7 +165,7 @@ def test_log_growth_triggers_early_snapshot(world: BackupWorld, monkeypatch: pyt
     assert 1 < len(world.load_chain().snapshots) < 6
 
 
-def test_copier_behind_compacted_log_warns_and_resumes_after_gap(world: BackupWorld) -> None:
+def test_log_backup_that_falls_behind_compaction_warns_and_resumes_after_gap(world: BackupWorld) -> None:
     write_segments(world, 2)
     lost = world.write(2)
     world.write(3)
@@ -195,7 +195,7 @@ def test_restore_past_bad_segment_fails_and_suggests_last_restorable_time(
     assert world.value_at(parse_suggested_time_ms(message)) == 1
 
 
-def test_corrupt_last_segment_fails_restore_until_copier_restarts(world: BackupWorld) -> None:
+def test_corrupt_last_segment_fails_restore_until_log_backup_restarts(world: BackupWorld) -> None:
     write_segments(world, 3)
     chain = world.load_chain()
     world.store.put(chain.segment_name(chain.segments[-1]), b"")
@@ -204,7 +204,9 @@ def test_corrupt_last_segment_fails_restore_until_copier_restarts(world: BackupW
     assert world.value_at(None) == 2
 
 
-def test_restarted_copier_makes_backup_restorable_after_missing_segment(world: BackupWorld) -> None:
+def test_restarting_log_backup_makes_latest_state_restorable_after_missing_segment(
+    world: BackupWorld,
+) -> None:
     write_segments(world, 3)
     chain = world.load_chain()
     world.store.delete(chain.segment_name(chain.segments[2]))
@@ -281,7 +283,7 @@ def test_restores_to_times_before_and_after_temporary_clock_skew_are_correct(
     assert [world.value_at(time_ms) for time_ms in before + after] == [0, 1, 2] * 2
 
 
-def test_copier_rejects_diverged_log_with_same_cluster_id(world: BackupWorld) -> None:
+def test_log_backup_rejects_diverged_log_with_same_cluster_id(world: BackupWorld) -> None:
     write_segments(world, 1)
     world.home.log = Log([Entry(Index(at), Term(2), EntryKind.NOOP, 0, b"") for at in (1, 2, 3)])
     with pytest.raises(BackupDivergedError):

@@ -65,7 +65,9 @@ async def group() -> AsyncIterator[Group]:
         await others.close()
 
 
-async def test_requests_name_both_groups_and_only_internal_calls_authorize_as_root(group: Group) -> None:
+async def test_requests_name_sender_and_receiver_groups_and_only_internal_calls_use_root_token(
+    group: Group,
+) -> None:
     assert await group.status_of(PUT) == 200
     assert await group.others.connect(group.urls, REMOTE_GROUP).call("state", deadline=now() + 60) == 7
     forwarded, call = group.first.received_requests

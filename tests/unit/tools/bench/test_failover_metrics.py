@@ -52,7 +52,7 @@ def test_baseline_latency_and_gap_come_from_window_before_fault() -> None:
     assert result.gap_ms == pytest.approx(600)
 
 
-def test_bins_count_only_times_inside_window_around_fault() -> None:
+def test_histogram_counts_only_timestamps_inside_window_around_fault() -> None:
     middle = round(BEFORE_S / BIN_S)
     times_s = [-BEFORE_S - 0.001, -BEFORE_S + 0.001, -0.001, 0.001, 0.009, AFTER_S - 0.001, AFTER_S + 0.001]
     counts = count_by_bin(times_s)

@@ -3,7 +3,7 @@
 from tools.bench.recovery import BEFORE_S, PAUSE_S, RUN_S, CallResult, ClientLoad, evaluate_recovery
 
 
-def test_recovery_row_reports_failures_last_slow_second_and_lost_locks() -> None:
+def test_overload_result_table_reports_failed_calls_recovery_time_and_lost_locks() -> None:
     load = ClientLoad([], 1, 0)
     resumed_s = BEFORE_S + PAUSE_S
     load.calls = [CallResult(second, 0.002 if second < BEFORE_S else 0.004, False) for second in range(RUN_S)]

@@ -286,7 +286,7 @@ def test_encoding_too_many_entries_or_batches_raises_wire_error() -> None:
         encode_envelopes([envelope(m.Propose((b"",) * (MAX_ARRAY_ITEMS + 1)))])
 
 
-def test_message_at_entry_limit_decodes_but_three_in_one_frame_are_rejected() -> None:
+def test_message_at_log_entry_limit_decodes_but_frame_with_three_such_messages_is_rejected() -> None:
     entries = tuple(entry(index, b"") for index in range(1, MAX_ARRAY_ITEMS + 1))
     sent = [envelope(m.AppendEntries(Index(0), Term(0), entries, Index(0)))]
     assert decode_envelopes(encode_envelopes(sent)) == sent
