@@ -353,7 +353,7 @@ CREDENTIALS = (
 @given(method=METHODS, path=PATHS, query=QUERIES, headers=HEADERS, credentials=CREDENTIALS, body=BODIES)
 @example(method="GET", path="/v1/kv/k", query="", headers=[], credentials="Bearer \xff", body=None)
 @examples(100)
-def test_random_credentials_never_grant_access_or_cause_5xx(
+def test_random_credentials_never_grant_rest_api_access_or_cause_5xx(
     guarded: RestNode,
     *,
     method: str,

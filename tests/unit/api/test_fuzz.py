@@ -33,7 +33,7 @@ def fuzzed(loop: MemoryLoop) -> Iterator[RestNode]:
 @pytest.mark.deep
 @given(method=METHODS, path=PATHS, query=QUERIES, headers=HEADERS, body=BODIES)
 @examples(300)
-def test_random_request_gets_no_5xx_and_kept_alive_connection_stays_usable(
+def test_random_rest_request_gets_no_5xx_and_kept_alive_connection_stays_usable(
     fuzzed: RestNode,
     *,
     method: str,
@@ -57,7 +57,7 @@ def test_random_request_gets_no_5xx_and_kept_alive_connection_stays_usable(
     | st.binary(max_size=60).map(lambda junk: encode_http_request("PUT", "/v1/kv/k") + junk)
 )
 @examples(200)
-def test_random_bytes_get_no_5xx_and_node_stays_live(fuzzed: RestNode, data: bytes) -> None:
+def test_random_bytes_get_no_5xx_from_rest_api_and_node_stays_live(fuzzed: RestNode, data: bytes) -> None:
     """The node must also close the connection once the client has finished sending."""
     # The gRPC preface: see tests/unit/etcd/test_fuzz.py
     assume(not data.startswith(b"PRI * HTTP/2.0"))

@@ -110,7 +110,7 @@ def headers(node: RestNode) -> Headers:
 
 @given(request=REQUESTS)
 @examples(100)
-def test_random_request_neither_reveals_nor_changes_forbidden_values(
+def test_random_rest_request_neither_reveals_nor_changes_forbidden_values(
     node: RestNode, headers: Headers, request: GeneratedRequest
 ) -> None:
     method, path, document = request

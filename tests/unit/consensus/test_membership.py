@@ -76,7 +76,7 @@ def test_decoding_encoded_membership_returns_equal_membership(membership: Member
     st.binary(max_size=60)
     | st.text("membership 1\nvoters n1 n2outgoing- learner promote", max_size=60).map(str.encode)
 )
-def test_arbitrary_bytes_raise_value_error_or_reencode_identically(data: bytes) -> None:
+def test_decode_membership_round_trips_arbitrary_bytes_or_raises_value_error(data: bytes) -> None:
     try:
         membership = decode_membership(data)
     except ValueError:

@@ -78,7 +78,9 @@ connections = st.one_of(
 
 @given(names, st.data())
 @examples(150)
-def test_mutated_request_decodes_or_raises_value_error(name: str, data: st.DataObject) -> None:
+def test_protobuf_and_json_codecs_decode_mutated_request_or_raise_value_error(
+    name: str, data: st.DataObject
+) -> None:
     for codec, strategy in (
         (ProtobufCodec(), mutated_bytes(st.just(encode_protobuf_request(name)))),
         (JsonCodec(), documents),

@@ -48,7 +48,7 @@ def assert_valid_envelope(envelope: Envelope) -> None:
 @pytest.mark.deep
 @given(mutated_bytes(frames))
 @examples(200)
-def test_mutated_frame_round_trips_or_raises_one_line_wire_error(frame: bytes) -> None:
+def test_peer_frame_decoders_round_trip_mutated_frame_or_raise_one_line_wire_error(frame: bytes) -> None:
     received = try_decode(decode_envelopes, frame)
     if received is not None:
         assert decode_envelopes(encode_envelopes(received)) == received

@@ -76,7 +76,7 @@ LINES = (
 
 @given(st.lists(LINES, min_size=1, max_size=4))
 @examples(150)
-def test_arbitrary_history_round_trips_or_raises_error_with_line_number(lines: list[str]) -> None:
+def test_read_history_round_trips_arbitrary_lines_or_raises_error_with_line_number(lines: list[str]) -> None:
     try:
         read = read_history(lines)
     except BadHistory as error:

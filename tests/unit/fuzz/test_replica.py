@@ -243,7 +243,7 @@ def run_random_step(player: ReplicaHarness, data: st.DataObject) -> None:
     st.data(),
 )
 @examples(150)
-def test_arbitrary_messages_raise_known_invariant_violation_or_leave_no_pending_requests(
+def test_replica_given_arbitrary_messages_raises_known_violation_or_completes_all_requests(
     prepare: Callable[[ReplicaHarness], None] | None, data: st.DataObject
 ) -> None:
     player = ReplicaHarness()

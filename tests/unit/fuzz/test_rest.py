@@ -169,7 +169,7 @@ BODIES = st.none() | st.binary(max_size=20) | st.sampled_from([b"", b"v" * 4096,
 
 @given(method=METHODS, path=PATHS, query=QUERIES, headers=HEADERS, body=BODIES, in_chunks=st.booleans())
 @examples(100)
-def test_arbitrary_request_gets_success_or_well_formed_client_error(
+def test_arbitrary_rest_request_gets_success_or_well_formed_client_error(
     node: RestNode,
     *,
     method: str,

@@ -171,7 +171,7 @@ def test_wal_with_mutated_record_bytes_recovers_or_fails_cleanly(content: bytes)
 
 @given(st.binary(max_size=2000))
 @examples(50)
-def test_random_bytes_are_rejected_as_segment_and_cause_no_crash_as_records(content: bytes) -> None:
+def test_random_bytes_are_rejected_as_wal_segment_and_cause_no_crash_as_records(content: bytes) -> None:
     files = FaultyFileSystem()
     files.put_durable_file(DIRECTORY / HEADER.file_name, content)
     assert not check(files)

@@ -1,6 +1,6 @@
 """Simulation tests for the guarantee of each program in docs/guide/recipes.md, using asyncio and fakes.
 
-Each test must be named after its recipe's heading.
+Each test's name must start with its recipe's heading.
 """
 
 from __future__ import annotations
@@ -22,15 +22,15 @@ TTL_S = 10
 simulated = simulate(seeds=scaled(4), duration=30)
 
 
-def test_every_heading_of_recipes_page_has_matching_test() -> None:
+def test_every_heading_of_recipes_page_starts_a_test_name() -> None:
     page = (Path(__file__).parents[3] / "docs" / "guide" / "recipes.md").read_text(encoding="utf-8")
-    assert {f"test_{heading.lower().replace(' ', '_')}" for heading in re.findall("\n## (.*)", page)} <= set(
-        globals()
-    )
+    for heading in re.findall("\n## (.*)", page):
+        prefix = f"test_{heading.lower().replace(' ', '_')}_"
+        assert any(name.startswith(prefix) for name in globals()), f"no test name starts with {prefix}"
 
 
 @simulated
-async def test_live_settings(sim: Sim) -> None:
+async def test_live_settings_stay_valid_and_consistent_and_adopt_last_change_if_valid(sim: Sim) -> None:
     using: dict[str, list[str]] = {}
 
     async def operator(client: AsyncClient) -> None:
@@ -57,7 +57,9 @@ async def test_live_settings(sim: Sim) -> None:
 
 
 @simulated
-async def test_cron_job_on_one_of_several_hosts(sim: Sim) -> None:
+async def test_cron_job_on_one_of_several_hosts_keeps_running_and_marks_each_period_at_most_once(
+    sim: Sim,
+) -> None:
     period_s = 15
     ran = set()
     marked = {}  # due times, by revision
@@ -111,7 +113,7 @@ class Ledger:
 
 
 @simulated
-async def test_lock_with_a_fencing_token(sim: Sim) -> None:
+async def test_lock_with_a_fencing_token_loses_no_updates(sim: Sim) -> None:
     ledger = sim.service("ledger", Ledger())
 
     async def deposit(client: AsyncClient) -> None:
@@ -128,7 +130,7 @@ async def test_lock_with_a_fencing_token(sim: Sim) -> None:
 
 
 @simulated
-async def test_service_discovery(sim: Sim) -> None:
+async def test_service_discovery_eventually_lists_only_the_remaining_instance(sim: Sim) -> None:
     known: list[str] = []
 
     async def server(client: AsyncClient, address: str, for_s: float | None) -> None:
@@ -147,7 +149,7 @@ async def test_service_discovery(sim: Sim) -> None:
 
 
 @simulated
-async def test_counter(sim: Sim) -> None:
+async def test_counter_counts_each_order_exactly_once(sim: Sim) -> None:
     new: Counter[int] = Counter()
 
     async def count(client: AsyncClient) -> None:
@@ -166,7 +168,7 @@ async def test_counter(sim: Sim) -> None:
 
 
 @simulated
-async def test_shared_work(sim: Sim) -> None:
+async def test_shared_work_is_split_evenly_and_serves_every_customer_in_fencing_token_order(sim: Sim) -> None:
     customers = ["ada", "bob", "eve"]
     tokens: dict[str, dict[int, int]] = defaultdict(dict)  # by customer and revision
     served_s = {}

@@ -51,12 +51,12 @@ def check_agreement(data: bytes) -> None:
 
 
 @given(st.binary(max_size=60))
-def test_random_bytes_are_applied_deterministically_without_raising(data: bytes) -> None:
+def test_state_machine_applies_random_bytes_deterministically_without_raising(data: bytes) -> None:
     check_agreement(data)
 
 
 @given(VALUES)
-def test_random_msgpack_is_applied_deterministically_without_raising(value: Any) -> None:
+def test_state_machine_applies_random_msgpack_deterministically_without_raising(value: Any) -> None:
     check_agreement(msgpack.packb(value))
 
 
@@ -70,7 +70,7 @@ def test_batch_with_random_fields_is_applied_deterministically_without_raising(v
 
 
 @given(st.lists(COMMANDS, max_size=3), st.binary(max_size=3))
-def test_random_commands_are_applied_deterministically_without_raising(
+def test_state_machine_applies_random_commands_deterministically_without_raising(
     commands: list[Any], junk: bytes
 ) -> None:
     data = msgpack.packb(

@@ -186,7 +186,9 @@ CHUNKS = st.one_of(st.binary(max_size=40), (VALUES | SESSIONS | ROW_CHUNKS).map(
 @pytest.mark.deep
 @examples(300)
 @given(first=HEADS, chunks=st.lists(CHUNKS, max_size=4))
-def test_random_chunks_are_rejected_or_restore_usable_machine(first: list[int], chunks: list[bytes]) -> None:
+def test_random_snapshot_chunks_are_rejected_or_restore_usable_state_machine(
+    first: list[int], chunks: list[bytes]
+) -> None:
     try:
         machine = feed(msgpack.packb(first), *chunks)
     except ValueError:

@@ -189,7 +189,7 @@ def test_data_and_eof_arrive_intact_regardless_of_fragmentation(lengths: list[in
 
 @examples(100)
 @given(st.binary(min_size=1), CHUNK_SIZES, st.booleans())
-def test_garbage_is_not_delivered_and_plaintext_client_gets_tls_hint(
+def test_tls_server_delivers_no_garbage_and_sends_tls_hint_to_plaintext_client(
     garbage: bytes, sizes: list[int], looks_like_tls: bool
 ) -> None:
     server = Server()

@@ -149,7 +149,7 @@ def test_membership_change_encodes_to_golden_frame(change: MembershipChange, sen
 @example(b"\x91" * 5000)
 @example(b"\xdd\xff\xff\xff\xff")
 @example(b"\xd6\xff\x00\x00\x00\x00")
-def test_random_bytes_raise_short_single_line_wire_error(data: bytes) -> None:
+def test_decode_envelopes_raises_short_single_line_wire_error_for_random_bytes(data: bytes) -> None:
     with pytest.raises(WireError) as caught:
         decode_envelopes(data)
     assert "\n" not in str(caught.value)
@@ -157,7 +157,7 @@ def test_random_bytes_raise_short_single_line_wire_error(data: bytes) -> None:
 
 
 @given(st.lists(envelopes, min_size=1, max_size=3), st.data())
-def test_mutated_frame_raises_wire_error_or_decodes_to_valid_envelopes(
+def test_decode_envelopes_round_trips_mutated_frame_or_raises_wire_error(
     sent: list[m.Envelope], data: st.DataObject
 ) -> None:
     frame = bytearray(encode_envelopes(sent))
@@ -174,7 +174,7 @@ def test_mutated_frame_raises_wire_error_or_decodes_to_valid_envelopes(
 
 
 @given(msgpack_values)
-def test_random_structure_raises_wire_error_or_decodes_to_valid_envelopes(value: Any) -> None:
+def test_decode_envelopes_round_trips_random_structure_or_raises_wire_error(value: Any) -> None:
     for shape in (
         value,
         [1, value],
