@@ -80,7 +80,7 @@ def test_connection_reset_cancels_pending_watch(node: RestNode) -> None:
     node.wait_for_no_connections()
 
 
-def test_server_resets_client_that_stops_reading_and_releases_response_memory(node: RestNode) -> None:
+def test_server_resets_connection_and_frees_response_memory_if_client_stops_reading(node: RestNode) -> None:
     """After a normal close, the kernel would keep the unsent data."""
     with closing(RestNode(node.loop, replace(LIMITS, max_stall_ms=50.0))) as strict, socket.socket() as stuck:
         strict.store.put(b"a", bytes(16 << 20), None)

@@ -18,7 +18,9 @@ from tests.support.server.embedded import make_configs
 from tests.support.waiting import until
 
 
-async def test_startup_fails_while_backup_is_missing_and_restores_once_present(tmp_path: Path) -> None:
+async def test_startup_restore_fails_while_backup_is_missing_and_succeeds_once_file_exists(
+    tmp_path: Path,
+) -> None:
     file = tmp_path / "monday.snap"
     (config,) = make_configs(tmp_path, 1, restore_from=str(file), restore_bump_revision=100)
     with pytest.raises(FatalNodeError, match=r"can't be restored.*monday\.snap") as failed:

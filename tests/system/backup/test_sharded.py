@@ -131,7 +131,7 @@ def test_backup_that_misses_moving_shard_is_retried_up_to_attempt_limit(
         assert (result.exit_code, list(tmp_path.iterdir())) == (1, [])
 
 
-def test_client_backup_of_sharded_store_raises_cross_shard(groups: GroupPair) -> None:
+def test_client_backup_of_sharded_store_raises_cross_shard_error(groups: GroupPair) -> None:
     with (
         Client(groups.home.url, timeout=DEADLINE_S) as client,
         pytest.raises(CrossShard, match="raftkv backup"),

@@ -166,7 +166,7 @@ def test_raftkv_reaps_adopted_orphan_processes(node: RestNode) -> None:
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="other systems can't do this")
-def test_zombie_in_process_group_does_not_block_stop() -> None:
+def test_zombie_in_process_group_does_not_block_stopping_command() -> None:
     with child.supervise_command(("sleep", "3600"), {}, grace_s=3600) as running:
         group = running._group._group_leader.pid
         with subprocess.Popen(["true"], process_group=group):

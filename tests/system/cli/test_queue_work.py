@@ -32,7 +32,7 @@ def broken(tmp_path: Path) -> Path:
     return script
 
 
-def test_worker_alternates_queues_and_exits_at_max_jobs_or_when_empty(
+def test_worker_alternates_queues_and_exits_at_max_jobs_or_when_queues_are_empty(
     node: RestNode, client: Client, capfd: pytest.CaptureFixture[str]
 ) -> None:
     client.queue("mail").put_many(["a", "b", "c"])

@@ -138,7 +138,7 @@ def test_requests_over_default_limits_are_rejected_via_client_cli_and_curl(
     client.delete(longest)
 
 
-def test_client_and_cli_add_move_and_remove_learner(
+def test_client_and_cli_add_learner_change_its_address_and_remove_it(
     url: str, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The learner never runs, so it can't be promoted."""

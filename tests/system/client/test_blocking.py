@@ -22,7 +22,7 @@ NOWHERE = "http://127.0.0.1:1"
 TTL_S = 3600
 
 
-def test_unreachable_cluster_reports_disconnect_once_despite_failing_listener(
+def test_client_reports_disconnected_state_once_even_if_another_listener_raises(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     caplog.set_level(logging.INFO, "raftkv")

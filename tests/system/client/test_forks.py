@@ -307,7 +307,7 @@ def test_async_client_allows_successive_event_loops_but_not_concurrent_loops(url
     )
 
 
-def test_client_close_raises_in_thread_waiting_on_watch(url: str) -> None:
+def test_thread_waiting_on_watch_gets_error_when_client_is_closed(url: str) -> None:
     run(
         url,
         """
@@ -488,7 +488,7 @@ def test_gevent_timeout_fails_job_but_not_worker(url: str) -> None:
     run(url, program, beginning="")
 
 
-def test_started_view_keeps_updating_after_late_gevent_patch(url: str) -> None:
+def test_view_started_before_gevent_monkey_patching_keeps_updating(url: str) -> None:
     """As gunicorn does with --preload: it imports gevent, then the program, and patches each worker later."""
     program = """
         from gevent import monkey
@@ -711,7 +711,7 @@ def test_signal_handler_exception_interrupts_lock_wait(url: str, error: str) -> 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="it reads /proc")
 @pytest.mark.parametrize("patches", [False, True], ids=["threads", "gevent"])
-def test_failover_uses_fewer_tasks_than_calls_and_close_frees_threads_and_files(
+def test_failover_runs_fewer_concurrent_tasks_than_calls_and_close_frees_threads_and_files(
     url: str, patches: bool
 ) -> None:
     program = f"""

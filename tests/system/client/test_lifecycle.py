@@ -80,7 +80,7 @@ def test_watch_revision_excludes_prefetched_events(client: Client, is_together: 
         assert watch.revision == written
 
 
-def test_stop_in_signal_handler_does_not_wait_for_other_threads(client: Client) -> None:
+def test_stopping_client_in_signal_handler_does_not_wait_for_other_threads(client: Client) -> None:
     began = threading.Event()
     has_returned = threading.Event()
 

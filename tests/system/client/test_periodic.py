@@ -55,7 +55,9 @@ async def test_periodic_task_runs_at_deadline_even_when_thread_pool_is_full(runt
     assert task.exception() is None
 
 
-async def test_waiting_task_is_cancelled_immediately_when_pool_is_full(runtime: ThreadRuntime) -> None:
+async def test_cancelling_queued_task_takes_effect_immediately_even_if_thread_pool_is_full(
+    runtime: ThreadRuntime,
+) -> None:
     await saturate_pool(runtime, "down")
     task = runtime.spawn_periodic(do_nothing, NextStepTiming(0, inf, "down"))
     runtime.cancel(task)

@@ -54,7 +54,7 @@ def test_proxy_is_bypassed_only_for_loopback_hosts_and_hosts_in_no_proxy(
     assert [host for host in hosts if find_proxy(f"http://{host}")] == proxied.split()
 
 
-def test_proxy_variable_is_per_scheme_and_uppercase_is_ignored_under_cgi(
+def test_proxy_variable_is_per_scheme_and_uppercase_http_proxy_is_ignored_under_cgi(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setenv("HTTP_PROXY", "upper:1")

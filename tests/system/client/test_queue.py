@@ -21,7 +21,7 @@ TTL_S = 3600
 
 
 @pytest.mark.parametrize("is_loop", [False, True])
-def test_blocking_job_over_time_limit_becomes_dead_letter(client: Client, is_loop: bool) -> None:
+def test_job_over_time_limit_becomes_dead_letter_with_blocking_client(client: Client, is_loop: bool) -> None:
     queue = client.queue("q", ttl=TTL_S, backoff=0, time_limit=0.05)
 
     def hang(job: Job) -> None:
@@ -126,7 +126,7 @@ def test_worker_threads_process_multiple_queues_concurrently(client: Client) -> 
     assert list(client.scan("queues/")) == []
 
 
-def test_stop_ends_concurrent_worker_waiting_on_multiple_queues(client: Client) -> None:
+def test_stopping_client_ends_multithreaded_worker_waiting_on_multiple_queues(client: Client) -> None:
     queues = [client.queue(name, ttl=TTL_S) for name in "ab"]
     functions = dict.fromkeys(queues, lambda job: client.stop())
     worker = threading.Thread(target=client.work, args=(functions,), kwargs={"concurrency": 3})
@@ -138,7 +138,9 @@ def test_stop_ends_concurrent_worker_waiting_on_multiple_queues(client: Client) 
 
 
 @pytest.mark.skipif(sys.platform == "win32", reason="signals need Unix")
-def test_sigterm_is_graceful_after_main_thread_has_finished_its_jobs(node: RestNode, client: Client) -> None:
+def test_sigterm_lets_other_thread_finish_job_after_main_thread_is_done(
+    node: RestNode, client: Client
+) -> None:
     program = """if True:
         import os, signal, sys, threading, time, raftkv
 

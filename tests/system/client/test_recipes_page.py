@@ -156,7 +156,7 @@ async def test_settings_recipe_ignores_invalid_change_and_survives_leader_kill(
         raftkv_cluster.wait_ready()
 
 
-async def test_cron_recipe_fails_over_when_leader_loses_lease(
+async def test_cron_recipe_fails_over_when_elected_worker_loses_lease(
     stage: ProgramRunner, raftkv_client: Client
 ) -> None:
     (text,) = blocks("Cron job on one of several hosts", "python")

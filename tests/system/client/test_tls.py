@@ -151,7 +151,7 @@ async def test_rejected_client_certificate_raises_bad_endpoint(node: RestNode) -
             await client._executor.sender.send_http_request(Request("GET", "/livez"), url(node), DEADLINE_S)
 
 
-def test_connecting_to_peer_port_reports_that_port_is_for_nodes(
+def test_error_for_peer_port_says_that_port_is_for_other_nodes(
     loop_thread: LoopThread, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The peer port requires a client certificate."""

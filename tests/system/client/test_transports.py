@@ -131,7 +131,7 @@ async def test_endless_100_continue_responses_do_not_extend_timeout(exchange: Fe
             await asyncio.wait_for(ended.wait(), DEADLINE_S)
 
 
-async def test_connection_established_after_deadline_raises_request_not_sent() -> None:
+async def test_timeout_expiring_before_connect_completes_raises_request_not_sent() -> None:
     with (
         socket.create_server(("127.0.0.1", 0)) as listening,
         pytest.raises(RequestNotSent, match="no connection in time"),
@@ -166,7 +166,7 @@ async def test_connect_timeout_raises_request_not_sent(exchange: FetchFunction) 
     assert (type(caught.value), str(caught.value)) == (RequestNotSent, "no connection in time")
 
 
-def test_closing_blocking_transport_aborts_pending_handshake() -> None:
+def test_closing_blocking_transport_aborts_pending_tls_handshake() -> None:
     with socket.create_server(("127.0.0.1", 0)) as listening:
         with pytest.raises(RequestNotSent, match="no connection in time"):
             asyncio.run(fetch_blocking(GET, f"https://127.0.0.1:{listening.getsockname()[1]}", SHORT_S))

@@ -85,7 +85,9 @@ async def test_unusual_keys_use_websocket_and_large_values_fall_back_to_http(
 
 
 @pytest.mark.parametrize("name", BAD_HANDSHAKE_RESPONSES)
-async def test_calls_stay_on_http_when_websocket_server_is_not_node(relay: ClientRelay, name: str) -> None:
+async def test_calls_stay_on_http_after_bad_websocket_handshake_response(
+    relay: ClientRelay, name: str
+) -> None:
     relay.handshake_response = BAD_HANDSHAKE_RESPONSES[name]
     async with open_client(Client, relay.url) as client:
         assert [(await client.increment("n")).value for _ in range(8)] == list(range(1, 9))
@@ -131,7 +133,7 @@ async def test_timed_out_write_has_unknown_outcome_and_closes_websocket(
     await until(lambda: not relay.sockets)
 
 
-async def test_lock_wait_does_not_block_other_calls_and_is_aborted_by_close(
+async def test_lock_wait_does_not_block_other_calls_and_is_aborted_by_client_close(
     node: RestNode, relay: ClientRelay, client: Any
 ) -> None:
     holder, waiter = [(await client.grant(600)).lease for _ in range(2)]

@@ -142,7 +142,7 @@ async def check_quota(api: Api) -> None:
     await api("PUT", "/v1/kv/more", 201, data=b"v" * (QUOTA_BYTES // 10))
 
 
-async def test_write_cost_limit_is_enforced_only_by_node_that_receives_request(tmp_path: Path) -> None:
+async def test_work_budget_of_receiving_node_decides_whether_write_is_rejected(tmp_path: Path) -> None:
     async with launch_cluster(tmp_path) as cluster:
         strict, usual, large = cluster.nodes
         for node, options in (

@@ -57,7 +57,7 @@ async def test_archived_revisions_survive_kill_and_are_backfilled_after_downtime
         await cluster.until_logged(offline, "The archive backfill has finished")
 
 
-async def test_full_archive_warns_only_when_evicting_history_outside_configured_busy_prefix(
+async def test_archive_size_limit_warns_only_when_evicting_history_outside_busy_prefix(
     tmp_path: Path,
 ) -> None:
     limit_bytes = 1 << 20

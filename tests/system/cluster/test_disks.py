@@ -65,7 +65,7 @@ async def test_node_exits_at_file_size_limit_and_restarts_without_losing_writes(
         await check_writes(cluster, others_writes, "load/others/")
 
 
-async def test_full_disk_rejects_writes_across_restart_until_space_is_freed(tmp_path: Path) -> None:
+async def test_node_with_full_disk_rejects_puts_across_restart_until_space_is_freed(tmp_path: Path) -> None:
     with small_filesystem(tmp_path / "n1", "8m"):
         async with launch_cluster(tmp_path, size=1) as cluster:
             (node,) = cluster.nodes
@@ -127,7 +127,9 @@ async def test_leader_with_full_disk_steps_down_and_catches_up_when_space_is_fre
             await check_writes(cluster, writes)
 
 
-async def test_member_with_disk_filled_by_log_recovers_after_delete_and_compaction(tmp_path: Path) -> None:
+async def test_member_with_disk_filled_by_wal_recovers_after_key_deletion_and_compaction(
+    tmp_path: Path,
+) -> None:
     """Until then, the member reports the full disk, and can be restarted."""
     with small_filesystem(tmp_path / "n3", "16m"):
         async with launch_cluster(tmp_path) as cluster:

@@ -98,7 +98,7 @@ async def test_node_with_erased_disk_exits_and_is_replaced_by_suggested_command(
 
 
 @pytest.mark.deep
-async def test_node_with_stale_disk_exits_only_when_rejected_by_majority(tmp_path: Path) -> None:
+async def test_node_with_stale_data_directory_exits_only_when_rejected_by_majority(tmp_path: Path) -> None:
     async with launch_cluster(tmp_path) as cluster:
         n1, n2, n3 = cluster.nodes
         await stop_nodes(n3, by=signal.SIGTERM)

@@ -26,7 +26,9 @@ async def read_fencing_token(command: asyncio.subprocess.Process) -> int:
 
 
 @pytest.mark.deep
-async def test_lock_command_serializes_runs_and_proceeds_when_dead_holder_loses_lease(tmp_path: Path) -> None:
+async def test_lock_command_is_exclusive_and_proceeds_once_lease_of_killed_holder_is_revoked(
+    tmp_path: Path,
+) -> None:
     guarded = tmp_path / "guarded"
     began = tmp_path / "began"
     async with launch_cluster(tmp_path, size=1) as cluster:

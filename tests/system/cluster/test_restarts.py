@@ -41,7 +41,9 @@ async def test_killing_all_nodes_under_load_loses_no_acknowledged_write(tmp_path
 
 
 @pytest.mark.deep
-async def test_node_catches_up_under_load_after_long_downtime_and_completes_quorum(tmp_path: Path) -> None:
+async def test_node_catches_up_under_load_after_missing_many_writes_and_counts_toward_quorum(
+    tmp_path: Path,
+) -> None:
     async with launch_cluster(tmp_path) as cluster:
         leader = await cluster.leader()
         lagging, other = cluster.others(leader)

@@ -92,7 +92,9 @@ async def test_requested_snapshot_is_reported_in_status_and_loaded_at_restart(tm
 
 
 @pytest.mark.deep
-async def test_node_survives_failed_snapshot_writes_and_catches_up_when_space_returns(tmp_path: Path) -> None:
+async def test_node_survives_failed_snapshot_writes_and_catches_up_once_file_size_limit_is_lifted(
+    tmp_path: Path,
+) -> None:
     """The node can't take snapshots, and can't receive one from the leader, until there is space."""
     async with launch_cluster(tmp_path, options=FREQUENT_SNAPSHOT_OPTIONS) as cluster:
         writes = WriteOutcomes()

@@ -66,7 +66,7 @@ TESTED_ELSEWHERE = {
 
 
 @promise("durability", RESTORE)
-async def earlier_keys_and_leases_are_preserved(store: Store) -> None:
+async def keys_and_leases_survive_restart_restore_or_import(store: Store) -> None:
     client = store.connect()
     assert len(store.earlier.entries) == 2
     assert await client.scan(EARLIER) == store.earlier.entries
@@ -214,7 +214,7 @@ async def write_retried_with_idempotency_key_is_applied_once(store: Store) -> No
 
 
 @promise("bounded work")
-async def expensive_txn_is_rejected(store: Store) -> None:
+async def txn_over_work_budget_is_rejected(store: Store) -> None:
     client = store.connect()
     values = {store.key(str(number)): "v" for number in range(450)}
     with expect_rejection("too_costly"):
@@ -368,7 +368,7 @@ async def stale_reads_see_write_replicated_to_all(store: Store) -> None:
     "writes that all members confirm",
     when=lambda c: c.is_replicated and _has_replicated_writes(c),
 )
-async def not_replicated_error_names_missing_member(store: Store) -> None:
+async def not_replicated_error_names_member_that_is_down(store: Store) -> None:
     key = store.key()
     async with store.shard_at_rest():
         leader = await store.leader()

@@ -82,7 +82,7 @@ async def get_modification_time(store: Store, key: str) -> str:
 
 
 @promise("Query the history")
-async def every_node_has_each_version(store: Store) -> None:
+async def every_node_lists_all_versions_of_key(store: Store) -> None:
     client = store.connect()
     key = store.key("k")
     started_at = datetime.now(UTC)
@@ -111,7 +111,7 @@ async def every_node_has_each_version(store: Store) -> None:
 
 
 @promise("Retention", when=lambda c: c.origin in (Origin.NEW, Origin.RESTARTED))
-async def earlier_versions_are_preserved(store: Store) -> None:
+async def history_of_deleted_key_survives_restart(store: Store) -> None:
     assert await History(store).values(f"{EARLIER}deleted") == [None, "4"]
 
 
@@ -122,7 +122,7 @@ async def read_at_time_before_restore_fails_as_compacted(store: Store) -> None:
 
 
 @promise("Roll back")
-async def rollback_skips_leased_keys_and_changes_after_preview(store: Store) -> None:
+async def rollback_skips_leased_keys_and_keys_changed_after_preview(store: Store) -> None:
     client = store.connect()
     history = History(store)
     deleted, fixed, leased = (store.key(name) for name in ("deleted", "fixed", "leased"))

@@ -419,7 +419,7 @@ def test_re_adding_job_with_jitter_preserves_pending_run(
     assert runs == ["run"]
 
 
-def test_re_adding_job_with_lagging_clock_does_not_repeat_run(
+def test_re_adding_job_from_scheduler_with_lagging_clock_does_not_repeat_run(
     pair: tuple[SteppedScheduler, SteppedScheduler],
 ) -> None:
     one, other = pair
@@ -487,7 +487,7 @@ def test_job_with_unknown_executor_is_left_to_other_schedulers(
     assert runs == ["run"]
 
 
-def test_fixing_executor_of_skipped_job_wakes_scheduler(
+def test_skipped_job_runs_once_its_unknown_executor_is_corrected(
     client: Client, caplog: pytest.LogCaptureFixture
 ) -> None:
     runner = BackgroundScheduler(**options(client))

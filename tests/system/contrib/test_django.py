@@ -103,7 +103,9 @@ if child:
     assert client.get("n").text == "41"
 
 
-def test_isolate_clients_temporarily_redirects_existing_client(raftkv_endpoints: str, tmp_path: Path) -> None:
+def test_isolate_clients_temporarily_redirects_global_client_to_test_cluster(
+    raftkv_endpoints: str, tmp_path: Path
+) -> None:
     (tmp_path / "token").write_text("for production")
     production = unreachable_url()
     with override_settings(RAFTKV=LONG_TIMEOUTS | {"ENDPOINTS": production, "TOKEN": tmp_path / "token"}):

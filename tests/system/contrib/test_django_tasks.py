@@ -520,7 +520,7 @@ def test_tasks_reuse_database_and_cache_connections(concurrency: int) -> None:
     assert len(set(tasks.used_connections)) <= concurrency
 
 
-def test_db_connection_is_closed_around_task_except_inside_transaction(
+def test_db_connection_is_closed_before_and_after_task_except_inside_transaction(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     closed_at = []
@@ -597,7 +597,7 @@ def test_backend_does_not_contact_cluster_before_first_enqueue() -> None:
             tasks.echo.enqueue()
 
 
-def test_invalid_queue_backend_or_option_raises_descriptive_error() -> None:
+def test_unknown_queue_wrong_backend_or_invalid_option_raises_descriptive_error() -> None:
     with pytest.raises(CommandError, match="don't include male"):
         run_worker("male")
     with pytest.raises(CommandError, match="must have the BACKEND"):

@@ -220,7 +220,9 @@ def test_delete_removes_only_selected_key_behind_path_normalizing_proxy(
         assert [item.key for item in client.page().items] == [twin]
 
 
-def test_saving_invalid_json_requires_confirmation(page: Page, tmp_path: Path) -> None:
+def test_saving_invalid_json_requires_confirmation_only_where_json_is_expected(
+    page: Page, tmp_path: Path
+) -> None:
     def save(key: str, text: str) -> None:
         page.goto(f"{cluster.nodes[0].url}/ui#keys?key={key}")
         expect(page.get_by_role("heading", name=key, exact=True)).to_be_visible()

@@ -179,7 +179,7 @@ def test_list_refresh_does_not_move_keyboard_focus_to_another_job(page: Page, cl
     expect(page.get_by_label("Resume mail")).to_be_focused()
 
 
-def test_rejected_retry_all_reports_progress_and_error(page: Page, client: Client) -> None:
+def test_retry_all_reports_progress_and_error_when_one_retry_is_rejected(page: Page, client: Client) -> None:
     add_dead_letters(client, "mail", dict.fromkeys("abc", "x"))
     page.route("**/b/retry?*", lambda route: route.fulfill(status=507, json={"detail": "the store is full"}))
     visit(page, client)

@@ -149,7 +149,7 @@ def test_alerts_fire_as_specified_for_synthetic_series() -> None:
     assert result.returncode == 0, result.stdout + result.stderr
 
 
-async def test_leader_changes_alert_fires_on_frequent_elections_but_not_rolling_restart(
+async def test_leader_changes_alert_fires_on_frequent_transfers_but_not_rolling_restart(
     tmp_path: Path,
 ) -> None:
     """Worst case: each of the five nodes is the leader just before its restart."""
@@ -222,7 +222,7 @@ async def test_no_quorum_alert_fires_from_quorum_loss_until_recovery(tmp_path: P
     prometheus.check(tmp_path)
 
 
-async def test_no_quorum_alert_fires_when_targets_never_respond_or_disappear(tmp_path: Path) -> None:
+async def test_no_quorum_alert_fires_when_scrape_targets_disappear_or_never_respond(tmp_path: Path) -> None:
     async with launch_cluster(tmp_path, start=False) as cluster:
         prometheus = FakePrometheus(dict.fromkeys(cluster.nodes, "raftkv"), interval_s=300)
         await prometheus.scrape()

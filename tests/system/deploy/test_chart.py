@@ -140,7 +140,7 @@ def test_hook_job_arguments_parse_into_expected_cli_options(
     assert expected.items() <= parsed.items()
 
 
-def test_verify_job_is_rendered_only_for_restore_from_s3() -> None:
+def test_backup_verification_job_is_rendered_only_for_restore_from_s3() -> None:
     assert pod(ALL_FEATURES, "Job kv-verify")["spec"]["serviceAccountName"] == "s3"
     assert "Job kv-verify" not in render_chart(DEFAULTS)
     assert "Job kv-verify" not in render_chart("restore.from=/data/monday.snap")

@@ -140,7 +140,7 @@ def test_login_token_is_invalid_after_idle_timeout_or_password_change(
     assert call_for_error(rpc, "Range", KEY) == "etcdserver: invalid auth token"
 
 
-def test_api_token_is_accepted_as_password_only_for_its_own_user(
+def test_api_token_is_accepted_as_password_only_for_token_owner(
     gateway: GatewayClient, rpc: GrpcClient
 ) -> None:
     token = gateway.call("/v1/tokens", user="reader")["token"]

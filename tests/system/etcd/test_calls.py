@@ -123,7 +123,9 @@ def test_abrupt_shutdown_fails_open_calls_with_unavailable(node: RestNode, rpc: 
             next(stream)
 
 
-def test_election_skips_cancelled_and_revoked_candidates(node: RestNode, rpc: GrpcClient) -> None:
+def test_election_skips_candidates_with_cancelled_call_or_revoked_lease(
+    node: RestNode, rpc: GrpcClient
+) -> None:
     calls = []
     for lease in range(1, 5):
         rpc("LeaseGrant", ID=lease, TTL=100)
@@ -235,7 +237,9 @@ def test_partial_watch_batch_header_has_revision_of_last_event(node: RestNode, r
 
 
 @pytest.mark.parametrize("node", [{"max_watch_stall_ms": 50}], indirect=True)
-def test_stalled_watch_is_closed_without_affecting_other_streams(node: RestNode, rpc: GrpcClient) -> None:
+def test_stalled_watch_over_memory_budget_is_closed_without_affecting_other_streams(
+    node: RestNode, rpc: GrpcClient
+) -> None:
     """The watch is closed only because there is no memory budget for pausing it."""
     node.budget.max_paused_stream_bytes = 0
     other, unread = (rpc.stream("Watch", {"create_request": keys}) for keys in ({"key": b"k"}, ALL))

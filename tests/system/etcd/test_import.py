@@ -127,7 +127,7 @@ def test_import_fails_and_identifies_oversized_key(tmp_path: Path) -> None:
 
 
 @pytest.mark.deep
-def test_interrupted_import_resumes_and_blocks_writes_until_finished(tmp_path: Path) -> None:
+def test_interrupted_import_resumes_and_cluster_rejects_writes_until_import_finishes(tmp_path: Path) -> None:
     with run_etcd(tmp_path / "old") as old, run_raftkv(tmp_path / "new") as new:
         for seed in (1, 2):
             fill(old, seed)

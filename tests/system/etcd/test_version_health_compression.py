@@ -45,7 +45,7 @@ def health(rpc: GrpcClient, name: str, request: bytes = b"") -> Any:
     return rpc.channel.unary_stream(f"/grpc.health.v1.Health/{name}")(request, timeout=DEADLINE_S)
 
 
-def test_health_check_reports_serving_despite_auth_sharding_and_quorum_loss(
+def test_health_check_reports_serving_until_shutdown_despite_auth_sharding_and_quorum_loss(
     node: RestNode, rpc: GrpcClient
 ) -> None:
     rpc("UserAdd", name="root", options={"no_password": True})

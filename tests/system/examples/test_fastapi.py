@@ -18,7 +18,9 @@ POLLING = r"\[(\d+)\] INFO Polling with token (\d+)"
 CLEANING = r"Cleaning up for (\S+)"
 
 
-async def test_fastapi_example_keeps_exact_quota_and_single_leader_despite_crashes(site: ExampleSite) -> None:
+async def test_fastapi_example_enforces_request_quota_and_keeps_single_leader_despite_crashes(
+    site: ExampleSite,
+) -> None:
     # A worker that is silent for 5 s would be replaced, which can happen on a busy machine. But the limit
     # must be below the test's own: uvicorn 0.58 also waits that long for a worker that dies during a check.
     options = f"--workers 2 --no-access-log --timeout-worker-healthcheck {DEADLINE_S / 2:.0f}"

@@ -37,7 +37,7 @@ def newer_release(node: NodeProcess, number: int) -> Iterator[Client]:
         node.program = PROGRAM
 
 
-def test_downgraded_node_exits_on_newer_log_and_leaves_data_intact(tmp_path: Path) -> None:
+def test_downgraded_node_exits_on_log_from_newer_release_and_leaves_data_intact(tmp_path: Path) -> None:
     (node,) = NodeProcess.plan_cluster(tmp_path, 1)
     with newer_release(node, 1) as client:
         client.put("key", "kept")

@@ -48,7 +48,9 @@ def repository(tmp_path: Path) -> Path:
     return tmp_path
 
 
-def test_release_creates_tagged_commit_and_requires_changes_and_higher_version(repository: Path) -> None:
+def test_release_creates_tagged_commit_and_requires_changelog_entry_and_higher_version(
+    repository: Path,
+) -> None:
     release(repository, "0.1.0", dry_run=False)
     assert git(repository, "show", "--format=%s", "--no-patch", "v0.1.0^{commit}") == "Release 0.1.0"
     log = (repository / CHANGELOG).read_text()

@@ -141,7 +141,9 @@ async def test_tls_session_is_not_resumed_with_expired_certificate(
 
 
 @pytest.mark.deep
-async def test_ca_rotation_keeps_cluster_writable_and_disconnects_unrotated_node(tmp_path: Path) -> None:
+async def test_ca_rotation_keeps_cluster_writable_and_disconnects_node_with_old_certificate(
+    tmp_path: Path,
+) -> None:
     old_ca = MinimalCertificate("old ca")
     new_ca = MinimalCertificate("new ca")
     old = MinimalCertificate("node", old_ca)

@@ -58,7 +58,7 @@ async def node(tmp_path: Path) -> AsyncIterator[Node]:
         yield started
 
 
-async def test_all_routes_except_health_probes_require_client_certificate(node: Node) -> None:
+async def test_all_routes_except_health_probes_and_options_require_client_certificate(node: Node) -> None:
     routes = {(route.method, route.path.replace("{", "").replace("}", "")) for route in ROUTES}
     routes |= {("POST", path) for path in JSON_METHODS} | {("GET", "/version"), ("GET", "/unknown")}
     async with http_client(node.url, has_certificate=False) as stranger:

@@ -67,7 +67,7 @@ def test_each_json_log_line_is_object_with_level_node_and_timestamp() -> None:
     assert lines[5]["logger"] == "asyncio"
 
 
-def test_error_level_hides_lower_raftkv_events_but_keeps_library_warnings() -> None:
+def test_error_level_hides_less_severe_raftkv_events_but_keeps_library_warnings() -> None:
     events = [json.loads(line)["event"] for line in capture_log_lines("error", "json")]
     assert events == ["failed", "the node stops", "a library failed", "slow: 7 ms"]
 

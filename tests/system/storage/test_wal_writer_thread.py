@@ -418,7 +418,7 @@ def test_forced_log_discard_leaves_single_wal_segment_and_blocks_further_appends
     owner.disk.close()
 
 
-def test_close_drops_writes_blocked_by_byte_limit_without_failure() -> None:
+def test_close_drops_writes_blocked_by_byte_limit_without_reporting_failure() -> None:
     files = FaultyFileSystem()
     owner = WriterHarness(files)
     owner.disk.limit_appended_bytes(0)

@@ -251,7 +251,7 @@ def test_outgoing_link_closes_when_peer_certificate_expires_or_loses_trust(run: 
 
 
 @pytest.mark.parametrize("passes", range(6))
-def test_send_on_just_reset_link_causes_no_event_loop_error(passes: int) -> None:
+def test_send_right_after_peer_closes_link_causes_no_event_loop_error(passes: int) -> None:
     async def check() -> None:
         errors: list[str] = []
         asyncio.get_running_loop().set_exception_handler(lambda _, context: errors.append(context["message"]))

@@ -165,7 +165,7 @@ def test_key_and_user_names_appear_in_activity_but_not_in_metrics_or_status(node
 
 @pytest.mark.parametrize("token", [None, ROOT_TOKEN])
 @pytest.mark.usefixtures("all_are_slow")
-def test_request_forwarded_to_another_group_is_counted_only_on_entry_node(
+def test_request_forwarded_to_another_group_is_counted_only_on_node_client_contacted(
     loop: MemoryLoop, token: str | None
 ) -> None:
     with closing(GroupPair(loop, token)) as groups:
@@ -214,7 +214,7 @@ async def test_sampling_finds_busiest_prefix_and_client_with_bounded_memory(
     assert stats.get_top_counts("prefixes") == {"quiet/": 3}
 
 
-async def test_slow_requests_bypass_sampling_but_are_rate_limited_and_capped() -> None:
+async def test_slow_request_log_bypasses_sampling_but_is_rate_limited_and_bounded() -> None:
     stats = RequestStats("n1", NodeMetrics(), ())
     for _ in range(10_000):
         finish_request(stats, b"fast")

@@ -51,7 +51,7 @@ def test_audit_record_includes_request_duration(
     assert [record["duration_ms"] // 3_600_000 for record in records()] == [1] * 2
 
 
-def test_audit_log_records_user_request_and_status_without_secrets(
+def test_audit_log_records_user_method_path_and_status_without_secrets(
     node: RestNode, records: Callable[[], list[dict[str, Any]]]
 ) -> None:
     accounts = create_accounts(node)

@@ -79,7 +79,7 @@ def test_deleted_token_is_rejected_immediately(
         assert get_status(client, reader) == 401
 
 
-def test_role_change_takes_effect_immediately(
+def test_change_of_role_permissions_takes_effect_immediately(
     secured: RestNode, client: Connection, accounts: AccountHeaders
 ) -> None:
     reader = accounts.headers["reader"]
@@ -201,7 +201,7 @@ def test_root_token_as_password_authenticates_without_quorum(
     assert client.request("GET", "/v1/kv/k?consistency=stale", basic("root", ROOT_TOKEN)).status == 200
 
 
-def test_failed_logins_are_throttled_without_affecting_other_users_or_sessions(
+def test_failed_logins_are_throttled_without_affecting_other_users_or_cached_logins(
     client: Connection, accounts: AccountHeaders, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Throttling applies per user and address."""
@@ -238,7 +238,7 @@ def test_credentials_are_ignored_until_authentication_is_required(
     node.close()
 
 
-def test_just_started_node_catches_up_before_admitting_anonymous_request(
+def test_just_started_node_catches_up_and_then_rejects_anonymous_request(
     loop: MemoryLoop, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The node may not know yet that credentials are required."""

@@ -118,7 +118,7 @@ def test_backup_requires_quorum_unless_stale_consistency_is_requested(
     assert client.request("GET", "/v1/snapshot").status == 429
 
 
-def test_invalid_query_or_method_is_rejected(client: Connection) -> None:
+def test_backup_request_with_invalid_query_or_method_is_rejected(client: Connection) -> None:
     assert client.request("GET", "/v1/snapshot?consistency=linear").status == 400
     assert client.request("GET", "/v1/snapshot?prefix=a").status == 400
     assert client.request("DELETE", "/v1/snapshot").status == 405

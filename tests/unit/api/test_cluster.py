@@ -51,7 +51,7 @@ def test_cluster_endpoint_reports_member_lag_and_quorum_state(node: RestNode, cl
     assert (alone["connected"], alone["failures_tolerated"], alone["has_quorum"]) == (1, 0, False)
 
 
-def test_no_quorum_error_lists_unreachable_members_only_to_verified_users(loop: MemoryLoop) -> None:
+def test_no_quorum_error_lists_unreachable_members_only_to_authenticated_users(loop: MemoryLoop) -> None:
     node = RestNode(loop, root_token=ROOT_TOKEN)
     root = [("Authorization", f"Bearer {ROOT_TOKEN}")]
     unverified = create_accounts(node).headers["reader"]
@@ -90,7 +90,7 @@ def test_readiness_probe_succeeds_only_with_quorum(node: RestNode, client: Conne
         assert unready.json["checks"] == {"quorum": False, "leader": "n2", "links": {"n2": True}}
 
 
-def test_node_with_stuck_log_is_live_but_not_ready(node: RestNode, client: Connection) -> None:
+def test_node_is_live_but_not_ready_while_commits_are_stalled(node: RestNode, client: Connection) -> None:
     node.service.is_log_stuck = True
     reply = client.request("GET", "/readyz?verbose")
     assert (reply.status, reply.json["status"], reply.json["checks"]["quorum"]) == (503, "log stuck", True)

@@ -166,7 +166,7 @@ def test_shutdown_rejects_partially_received_body_with_503_not_applied(
 
 @pytest.mark.parametrize("target", ["/v1/kv/a?timeout=4s", "/v1/leases"])
 @pytest.mark.parametrize(("fails_after_s", "outcome"), [(0.05, "not_applied"), (60, "unknown")])
-def test_shutdown_reports_write_outcome_as_unknown_unless_write_resolves_quickly(
+def test_shutdown_reports_write_outcome_as_unknown_unless_proposal_fails_quickly(
     node: RestNode, monkeypatch: pytest.MonkeyPatch, target: str, fails_after_s: float, outcome: str
 ) -> None:
     async def propose(command: bytes, deadline: float) -> Any:

@@ -247,7 +247,7 @@ def test_partial_body_counts_against_memory_budget_until_request_finishes(
         ("POST", "/v1/txn", "unknown"),
     ],
 )
-def test_large_response_becomes_503_if_memory_runs_out_during_request(
+def test_large_response_becomes_503_if_memory_budget_runs_out_during_request(
     node: RestNode, monkeypatch: pytest.MonkeyPatch, method: str, path: str, outcome: str
 ) -> None:
     """Other requests exhaust the budget while this request waits for the cluster."""

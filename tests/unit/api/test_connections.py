@@ -91,7 +91,7 @@ def test_100_continue_is_sent_before_body_arrives(client: Connection) -> None:
     ("target", "length", "status"),
     [("/v1/kv/a", len(TOO_LARGE), 413), ("/v1/kv/a?tll=1s", 5, 400), ("/nowhere", 5, 404)],
 )
-def test_rejected_request_gets_connection_close_instead_of_100_continue(
+def test_rejected_request_gets_error_with_connection_close_header_instead_of_100_continue(
     client: Connection, target: str, length: int, status: int
 ) -> None:
     """The connection must close, because the server can't know whether the body will still be sent."""

@@ -162,7 +162,7 @@ def test_empty_query_string_and_stray_ampersands_are_accepted(client: Connection
     assert client.request("PUT", f"/v1/kv/a{query}", body=b"v").status == 201
 
 
-def test_request_is_logged_once_at_debug_level(
+def test_request_for_missing_key_is_logged_once_at_debug_level(
     client: Connection, log_lines: list[MutableMapping[str, Any]]
 ) -> None:
     client.request("GET", "/v1/kv/a%2Fb")

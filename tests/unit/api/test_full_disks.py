@@ -10,7 +10,7 @@ def report_full_disks(node: RestNode, *, is_freeing: bool) -> None:
     node.service.database.disk_budget.refill(0, 3, 0, is_freeing=is_freeing)
 
 
-def test_put_gets_507_after_disk_recheck_but_delete_succeeds(node: RestNode) -> None:
+def test_put_gets_507_if_disks_are_still_full_at_recheck_but_delete_succeeds(node: RestNode) -> None:
     report_full_disks(node, is_freeing=False)
     with Connection(node) as client:
         client.send(encode_http_request("PUT", "/v1/kv/a", body=b"v"))

@@ -50,7 +50,7 @@ def skipped_by_rollback(store: HistoryStore, **query: str) -> dict[str, str]:
     }
 
 
-def test_rollback_reports_evicted_prefix_and_restores_other_keys(store: HistoryStore) -> None:
+def test_rollback_reports_prefix_with_evicted_history_and_restores_other_keys(store: HistoryStore) -> None:
     for key in ("config", "queues/{k}/done", "z"):
         good = store.set(key, "good")
     for key in ("config", "queues/{k}/1", "queues/{k}/2", "z"):
@@ -80,7 +80,7 @@ def test_rollback_reports_evicted_prefix_and_restores_other_keys(store: HistoryS
 
 
 @pytest.mark.parametrize("store", ["single"], indirect=True)
-def test_keys_evicted_during_rollback_are_reported_as_gone(
+def test_keys_whose_history_is_evicted_during_rollback_are_skipped_as_gone(
     store: HistoryStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     keys = ["queues/{k}/1", "queues/{k}/2"]
@@ -152,7 +152,7 @@ def test_history_gaps_do_not_leak_key_names_outside_user_permissions(
 
 
 @pytest.mark.parametrize("seed", sample_cases(range(6), 6))
-def test_reads_and_rollback_after_eviction_match_model_or_report_gap(
+def test_reads_and_rollback_after_history_eviction_match_model_or_report_missing_history(
     store: HistoryStore, monkeypatch: pytest.MonkeyPatch, seed: int
 ) -> None:
     monkeypatch.setattr(range_gaps, "_MAX_LEASED_GAPS", 1 + seed % 2)

@@ -16,7 +16,7 @@ PATH = "/v1/cluster/leader"
     ("body", "leader"),
     [(b'{"id": "n2"}', "n2"), (b"{}", "n3"), (b'{"id": null}', "n3"), (b"", "n3"), (None, "n3")],
 )
-def test_leadership_moves_to_requested_or_default_successor(
+def test_transfer_endpoint_returns_requested_or_default_target_as_new_leader(
     node: RestNode, client: Connection, body: bytes | None, leader: str
 ) -> None:
     reply = client.request("POST", PATH, body=body)

@@ -177,7 +177,9 @@ def test_unknown_lease_subpath_gets_404(client: Connection) -> None:
     assert client.request("POST", "/v1/leases/1/x").status == 404
 
 
-def test_lease_reads_require_quorum_unless_stale(node: RestNode, client: Connection) -> None:
+def test_lease_lookup_and_listing_require_quorum_unless_stale_consistency_is_requested(
+    node: RestNode, client: Connection
+) -> None:
     lease = grant(client)
     node.service.barrier_error = NoQuorum("no leader")
     for path in (f"/v1/leases/{lease}", "/v1/leases"):

@@ -100,7 +100,9 @@ def test_lock_held_error_includes_holder_value(
     assert "'x' is held by 'web-3' (lease 1)" in reply.json["detail"]
 
 
-def test_lock_with_existing_lease_is_idempotent_and_released_on_revoke(client: Connection) -> None:
+def test_acquire_with_existing_lease_is_idempotent_and_revoking_lease_releases_lock(
+    client: Connection,
+) -> None:
     assert client.request("POST", "/v1/leases", body=TTL).json["lease"] == 1
     tokens = {acquire(client, "/v1/locks/x", b'{"lease": 1}')["fencing_token"] for _ in range(2)}
     assert tokens == {1}

@@ -36,7 +36,7 @@ async def test_smaller_reservation_queues_behind_large_waiter_until_waiter_is_ca
     assert pool.reserved_bytes == 3 * MIB
 
 
-async def test_existing_reservation_grows_without_waiting_and_oversized_request_runs_alone() -> None:
+async def test_reservation_grows_despite_waiter_and_oversized_one_is_granted_once_pool_is_empty() -> None:
     budget = RequestMemoryBudget(8 * MIB)
     pool = budget.client_pool
     first = RequestMemoryTracker(budget)

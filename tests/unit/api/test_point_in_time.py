@@ -53,7 +53,7 @@ def add_second_group(store: HistoryStore) -> None:
 
 
 @pytest.mark.parametrize("seconds", [3, 20])
-def test_rollback_by_age_does_not_overshoot_after_clock_is_set_back(
+def test_rollback_to_relative_time_does_not_go_too_far_back_after_clock_is_set_back(
     store: HistoryStore, seconds: int
 ) -> None:
     store.move("g2")
@@ -148,7 +148,7 @@ def test_rejoining_group_does_not_bring_back_purged_history(apart: HistoryStore,
 
 
 @pytest.mark.parametrize("is_set_back_before", [True, False])
-def test_rollback_cannot_cross_group_removal_even_if_clock_is_set_back(
+def test_rollback_to_before_group_removal_gets_410_even_if_clock_is_set_back(
     apart: HistoryStore, is_set_back_before: bool
 ) -> None:
     assert apart.groups is not None

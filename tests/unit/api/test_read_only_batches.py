@@ -30,7 +30,7 @@ def batch(node: RestNode, operations: list[Any], headers: Headers = ()) -> Reply
         return client.request("POST", "/v1/batch", headers, json.dumps({"ops": operations}).encode())
 
 
-def test_read_only_batch_skips_log_and_returns_same_results(node: RestNode) -> None:
+def test_read_only_batch_bypasses_log_and_returns_same_results_as_logged_batch(node: RestNode) -> None:
     for key in (b"a", b"k"):
         node.store.put(key, b"v", None)
     results = batch(node, READS * 5, [("Idempotency-Key", "key")]).json["results"]

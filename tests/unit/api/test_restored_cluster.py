@@ -47,7 +47,7 @@ def _restored(node: RestNode, loop: MemoryLoop, client: Connection) -> None:
         (f"/v1/kv?prefix=&revision={LOST_REVISION}", (), START_REVISION),
     ],
 )
-def test_read_or_watch_at_pre_restore_revision_returns_410(
+def test_read_or_watch_at_revision_lost_in_restore_returns_410(
     client: Connection, target: str, headers: tuple[tuple[str, str], ...], oldest: int
 ) -> None:
     reply = client.request("GET", target, headers)

@@ -111,7 +111,7 @@ def test_unsupported_method_returns_405_with_allow_header(
 
 
 @pytest.mark.parametrize(("limit", "value"), [("MAX_INSTANCES_PER_SERVICE", 2), ("MAX_SERVICE_BYTES", 250)])
-def test_full_service_rejects_new_instance_but_allows_reregistration(
+def test_service_at_instance_or_size_limit_rejects_new_instance_but_allows_reregistration(
     client: Connection, monkeypatch: pytest.MonkeyPatch, limit: str, value: int
 ) -> None:
     def register(service: str, instance: bytes) -> Reply:

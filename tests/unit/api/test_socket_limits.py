@@ -124,7 +124,7 @@ def test_calls_started_per_loop_iteration_are_capped_across_sockets(
     assert max(Counter(start_times_s).values()) == 4 * 64
 
 
-def test_calls_over_websocket_or_node_limit_tell_client_to_fall_back_to_rest(
+def test_calls_over_per_socket_or_per_node_limit_tell_client_to_fall_back_to_rest(
     loop: MemoryLoop, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     limits = replace(LIMITS, max_connections=MAX_CALLS + 1)

@@ -71,7 +71,7 @@ def test_accepted_and_invalid_requests_are_not_counted_twice_toward_rate_limit(
         assert client.request("PUT", "/v1/kv/k", writer, b"v").status == 200
 
 
-def test_connection_counts_toward_limit_until_closed_or_used_by_another_user(
+def test_connection_counts_toward_user_limit_until_closed_or_used_by_another_user(
     node: RestNode, accounts: AccountHeaders
 ) -> None:
     set_user_limits(node, "reader", connections=2)

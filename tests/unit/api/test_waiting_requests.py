@@ -80,7 +80,7 @@ def test_pipelined_responses_do_not_overtake_waiting_request(node: RestNode, hel
     ],
     ids=["requests", "headers", "body"],
 )
-def test_read_ahead_pauses_behind_waiting_request_and_then_resumes(
+def test_socket_reading_pauses_behind_waiting_request_and_resumes_after_response(
     node: RestNode, held: HeldBarriers, ahead: bytes, statuses: list[int]
 ) -> None:
     """aiohttp alone would read all of this, and much more."""
@@ -158,7 +158,9 @@ def test_requests_sent_together_get_responses_in_order(node: RestNode, client: C
     assert [client.read_response().status for _ in targets] == [200, 200, 200, 404, 200]
 
 
-def test_later_read_waits_for_separate_read_barrier(node: RestNode, held: HeldBarriers) -> None:
+def test_later_read_uses_own_read_barrier_and_can_finish_before_earlier_read(
+    node: RestNode, held: HeldBarriers
+) -> None:
     with Connection(node) as early, Connection(node) as late:
         early.send(encode_http_request("GET", "/v1/kv/text"))
         held.wait_for(1)

@@ -74,7 +74,9 @@ def test_request_over_work_budget_gets_413_and_is_not_applied(full: RestNode, cl
     assert client.request("GET", "/v1/kv?prefix=&count=true&limit=0").json["count"] == KEY_COUNT
 
 
-def test_range_delete_has_lower_limit_for_keys_with_ttl(node: RestNode, client: Connection) -> None:
+def test_range_delete_error_states_lower_limit_for_ttl_keys_and_that_many_can_be_deleted(
+    node: RestNode, client: Connection
+) -> None:
     puts = [{"put": {"key": f"session/{number:03d}", "value": "", "ttl": "9m"}} for number in range(600)]
     assert post(client, "/v1/batch", {"ops": puts}).status == 200
     detail = client.request("DELETE", "/v1/kv?prefix=session/").json["detail"]

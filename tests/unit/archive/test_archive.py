@@ -132,7 +132,9 @@ async def test_archive_records_user_and_wall_time_of_each_change(node: ArchivedM
     ]
 
 
-async def test_compaction_blocks_reads_by_revision_but_not_by_time(node: ArchivedMachine) -> None:
+async def test_compacted_history_is_unreadable_by_revision_but_still_readable_by_time(
+    node: ArchivedMachine,
+) -> None:
     node.run(Put(b"k", b"1"), Put(b"k", b"2"), Put(b"k", b"3"), Put(b"k", b"4"), Compact(3))
     node.trim()
     assert await node.values(3) == {b"k": b"3"}
@@ -146,7 +148,7 @@ async def test_compaction_blocks_reads_by_revision_but_not_by_time(node: Archive
     assert former.records[0].old.endswith(b"1")
 
 
-async def test_changes_expire_by_cluster_time_not_wall_clock(node: ArchivedMachine) -> None:
+async def test_key_history_expires_by_cluster_time_not_wall_clock(node: ArchivedMachine) -> None:
     node.run(Put(b"k", b"1"), Put(b"k", b"2"))
     node.wall_ms += 365 * DAY_MS
     node.time_ms += 6 * DAY_MS
@@ -273,7 +275,7 @@ async def test_corrupt_archive_file_is_rebuilt_by_backfill(node: ArchivedMachine
     task.cancel()
 
 
-async def test_unwritten_changes_over_memory_limit_are_dropped(
+async def test_history_waiting_to_be_archived_is_dropped_over_memory_limit(
     node: ArchivedMachine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(archive, "_MAX_PENDING_BYTES", 10_000)
@@ -329,7 +331,7 @@ async def test_backpressure_ends_when_archive_thread_stalls(
 
 
 @pytest.mark.parametrize("are_keys_new", [False, True])
-async def test_deletion_larger_than_pending_limit_is_still_archived(
+async def test_deletion_larger_than_archive_write_buffer_limit_is_still_archived(
     node: ArchivedMachine, monkeypatch: pytest.MonkeyPatch, are_keys_new: bool
 ) -> None:
     """If it were mistaken for a slow disk's backlog, every member would drop it and all earlier history."""

@@ -110,7 +110,7 @@ def split_pages(data: bytes) -> list[bytes]:
 
 
 @pytest.mark.parametrize("flips", [20, pytest.param(1500, marks=pytest.mark.deep)])
-async def test_random_bit_flip_in_archive_is_detected_and_never_yields_wrong_result(
+async def test_random_bit_flip_never_yields_wrong_result_and_is_detected_outside_pointer_map(
     tmp_path: Path, flips: int
 ) -> None:
     """The test scale seeds the choice of bits."""

@@ -111,7 +111,7 @@ class FailedRead(apsw.IOError):
         (OSError(errno.EMFILE, "Too many open files"), "Too many open files"),
     ],
 )
-async def test_transient_error_blocks_archive_without_losing_history(
+async def test_transient_error_suspends_archive_reads_and_writes_without_losing_history(
     node: ArchivedMachine, error: Exception, cause: str
 ) -> None:
     node.run(Put(b"k", b"1"), Put(b"k", b"2"))
@@ -216,7 +216,7 @@ async def test_pending_purge_blocks_history_reads_and_backfill_responses(node: A
     assert await backfill.handle_backfill_request(node.archive, request)
 
 
-async def test_blocked_archive_bounds_memory_and_refetches_dropped_changes(
+async def test_archive_with_failing_writes_bounds_memory_and_later_refetches_dropped_history(
     node: ArchivedMachine, member: MemberFactory
 ) -> None:
     node.run(Put(b"secret", b"hunter2"), Put(b"secret", b"new"))
@@ -239,7 +239,7 @@ async def test_blocked_archive_bounds_memory_and_refetches_dropped_changes(
 
 
 @pytest.mark.parametrize("is_freed", [True, False])
-async def test_changes_waiting_for_disk_space_are_dropped_only_if_shortage_persists(
+async def test_history_waiting_for_disk_space_is_dropped_only_if_shortage_persists(
     node: ArchivedMachine, is_freed: bool
 ) -> None:
     node.run(Put(b"k", bytes(500_000)), Delete(b"k"))
@@ -277,7 +277,9 @@ async def test_unprunable_archive_is_deleted_only_if_log_needs_space(
     task.cancel()
 
 
-async def test_blocked_archive_is_logged_once_although_flushes_succeed(node: ArchivedMachine) -> None:
+async def test_repeated_pruning_failure_is_logged_once_although_flushes_succeed_in_between(
+    node: ArchivedMachine,
+) -> None:
     node.run(*[Put(b"k", bytes(1000))] * 5)
     await node.archive.flush()
     node.archive.free_disk_bytes = 0
@@ -515,7 +517,7 @@ async def test_evicted_history_of_previously_purged_key_is_refetched(
     assert (contents(short), warnings(short)) == (contents(node), {})
 
 
-async def test_history_is_reported_lost_if_all_peers_evict_previously_purged_key(
+async def test_history_of_previously_purged_key_is_reported_lost_if_all_peers_have_evicted_it(
     node: ArchivedMachine, member: MemberFactory, tmp_path: Path
 ) -> None:
     purge_and_overwrite(node)

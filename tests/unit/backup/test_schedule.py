@@ -127,7 +127,7 @@ C = snapshot("c")
         pytest.param(b"", A, "unreadable", id="empty"),
     ],
 )
-def test_rotation_deletes_superseded_backup_but_keeps_and_warns_about_others(
+def test_rotation_deletes_superseded_backup_but_warns_and_keeps_foreign_newer_or_corrupt_one(
     old: bytes | dict[str, bytes],
     new: bytes | dict[str, bytes],
     warning: str,

@@ -37,7 +37,7 @@ def test_cert_issues_valid_host_certificates_with_owner_only_keys(tmp_path: Path
     load_tls_contexts(files(certs / "10.0.0.3"), "10.0.0.3")
 
 
-def test_cert_reports_invalid_names_and_missing_extra(
+def test_cert_reports_invalid_names_and_missing_optional_dependency(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     assert cert(str(tmp_path), "../up")[0] == 2

@@ -67,7 +67,7 @@ def test_raft_and_paxos_replace_killed_leader_in_same_steps() -> None:
     ]
 
 
-def test_lagging_successor_becomes_leader_only_with_paxos() -> None:
+def test_lagging_candidate_becomes_leader_only_with_paxos() -> None:
     raft, paxos = recordings("lagging-successor").values()
     assert (raft.leader, paxos.leader) == ("n3", "n2")
 

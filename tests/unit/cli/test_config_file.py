@@ -59,7 +59,7 @@ def test_config_path_is_accepted_before_or_after_command_or_in_environment(
     assert "if_absent=true" in node.requests[-1]
 
 
-def test_nested_table_configures_subcommand(
+def test_nested_toml_table_configures_subcommand(
     start_node: StartNode, file: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     node = start_node()

@@ -138,7 +138,7 @@ def test_all_size_and_duration_options_accept_units() -> None:
     assert values("DURATION", "2m") == values("DURATION", "120000ms")
 
 
-def test_plain_number_means_seconds_except_for_retention() -> None:
+def test_unitless_duration_means_seconds_but_is_rejected_by_retention_options() -> None:
     rejecting = set()
     for context, option in OPTIONS:
         if option.metavar == "DURATION":

@@ -88,7 +88,7 @@ def test_no_quorum_exits_with_4_and_unknown_outcome_with_3(node: RestNode) -> No
     assert run(node, "election", "resign", "cron", "--lease", lease).exit_code == 3
 
 
-def test_candidate_leaves_queue_when_wait_expires(node: RestNode) -> None:
+def test_candidate_leaves_election_when_wait_times_out(node: RestNode) -> None:
     node.run(acquire_as_other_client(node, CRON, b"other"))
     run(node, "lease", "grant", "1h", "--id", "7")
     assert run(node, "election", "campaign", "cron", "--lease", "7", "--wait", "20ms").exit_code == 1

@@ -11,7 +11,7 @@ from click.testing import CliRunner
 from raftkv.cli import main
 
 
-def test_missing_backup_extra_fails_with_install_command(
+def test_missing_optional_backup_dependency_fails_and_suggests_pip_install(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for name in [name for name in sys.modules if name.startswith("raftkv.backup.continuous")]:

@@ -101,7 +101,7 @@ def test_put_stores_dict_or_list_as_json_with_content_type(client: Client, docum
 
 
 @pytest.mark.parametrize("days", [1, 30])
-def test_rest_client_and_cli_accept_durations_in_days(
+def test_rest_api_python_client_and_cli_accept_durations_in_days(
     node: RestNode, client: Client, shell: Shell, days: int
 ) -> None:
     """Thirty days in milliseconds exceed the nine digits that a node parses."""
@@ -297,7 +297,7 @@ def test_bad_requests_raise_typed_errors_and_unknown_option_exits_with_2(
 @pytest.mark.parametrize(
     ("name", "level"), [("strong", "linearizable"), ("eventual", "stale"), ("EVENTUAL", "stale")]
 )
-def test_consistency_error_names_equivalent_level(
+def test_error_for_strong_or_eventual_consistency_names_equivalent_level(
     client: Client, shell: Shell, name: Any, level: str
 ) -> None:
     hint = f"For {name.lower()} consistency, use '{level}'"

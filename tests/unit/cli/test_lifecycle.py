@@ -124,7 +124,7 @@ def test_lock_is_held_until_whole_process_group_exits(
 
 
 @pytest.mark.parametrize("name", COMMANDS)
-def test_shutdown_during_outage_is_bounded_by_release_timeout(
+def test_shutdown_during_outage_is_bounded_by_lease_release_timeout(
     node: RestNode, children: FakeChildren, name: str
 ) -> None:
     stopped = []
@@ -331,7 +331,7 @@ def test_failed_cron_run_is_retried_with_backoff_up_to_max_attempts(
 
 @OUTAGES
 @pytest.mark.parametrize("name", QUEUES)
-def test_waiter_rejoins_queue_after_losing_lease_during_outage(
+def test_waiter_rejoins_lock_or_election_after_losing_lease_during_outage(
     loop: MemoryLoop, node: RestNode, children: FakeChildren, name: str, error: RaftkvError
 ) -> None:
     async def disturb() -> None:
@@ -471,7 +471,7 @@ def test_later_exec_prefix_overrides_earlier_prefix(node: RestNode, children: Fa
     assert result.stderr == "Warning: there are no keys below 'shpo/'\n"
 
 
-def test_exec_restarts_child_once_after_burst_of_changes(
+def test_exec_restarts_child_once_after_burst_of_key_changes(
     loop: MemoryLoop, node: RestNode, children: FakeChildren
 ) -> None:
     async def change() -> None:

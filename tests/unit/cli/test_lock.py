@@ -99,7 +99,7 @@ def test_command_running_longer_than_ttl_succeeds(node: RestNode, children: Fake
 
 
 @pytest.mark.parametrize(("command", "calls"), [("lock", "locks"), ("election campaign", "elections")])
-def test_forced_release_stops_command(
+def test_forced_release_of_lock_or_leadership_stops_command(
     node: RestNode, children: FakeChildren, command: str, calls: str
 ) -> None:
     async def program() -> None:

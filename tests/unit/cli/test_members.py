@@ -82,7 +82,7 @@ def members_with_replacement(**fields: Any) -> dict[str, Any]:
     )
 
 
-def test_replace_waits_while_new_member_fetches_history(
+def test_replace_waits_for_promotion_of_new_member_and_prints_reason_once(
     node: FaultyNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     lists = [
@@ -94,7 +94,7 @@ def test_replace_waits_while_new_member_fetches_history(
     assert (result.exit_code, lists, result.stderr.count("Waiting: n4 is fetching")) == (0, [], 1)
 
 
-def test_replace_exits_1_with_reason_if_new_member_is_blocked(
+def test_replace_exits_1_with_reason_if_new_member_cannot_be_promoted(
     node: FaultyNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(node.service, "members", lambda: members_with_replacement(blocked="no room"))

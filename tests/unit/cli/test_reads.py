@@ -97,7 +97,7 @@ def test_get_json_output_contains_base64_value_and_metadata(node: RestNode) -> N
     }
 
 
-def test_delete_prints_revision_and_exits_0_for_missing_key(node: RestNode) -> None:
+def test_delete_prints_revision_for_existing_key_and_exits_0_for_missing_key(node: RestNode) -> None:
     node.store.put(b"k", b"v", None)
     assert run(node, "delete", "k").stdout == "deleted k (revision 2)\n"
     again = run(node, "delete", "k")

@@ -61,7 +61,7 @@ def test_table_has_row_per_node_including_unreachable_nodes(
 
 
 @pytest.mark.parametrize(("link", "name"), [({"url": DEAD_URL}, "n3"), ({}, DEAD_URL)], ids=["url", "none"])
-def test_piped_output_names_unreachable_node_and_warns_no_more_may_fail(
+def test_piped_output_names_unreachable_node_and_warns_that_no_more_nodes_may_fail(
     reporting: Reporting, link: dict[str, str], name: str
 ) -> None:
     links = {"n2": {"connected": True}, "n3": {"connected": False, **link}}

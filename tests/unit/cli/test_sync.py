@@ -136,7 +136,7 @@ def test_sync_writes_nothing_without_confirmation(shell: CliShell, monkeypatch: 
     assert values(shell) == NEW
 
 
-def test_bad_source_bad_prefix_or_prune_environment_variable_changes_nothing(
+def test_sync_rejects_bad_source_or_prefix_and_ignores_prune_environment_variable(
     shell: CliShell, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     sync(shell, OLD)
@@ -212,7 +212,7 @@ def test_concurrent_write_outside_prefix_does_not_abort_sync(
     assert values(shell) == NEW
 
 
-def test_small_change_to_large_prefix_applies_unless_key_is_deleted_concurrently(
+def test_sync_of_few_changes_among_many_keys_applies_unless_key_is_deleted_concurrently(
     shell: CliShell, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with shell.client() as client:

@@ -15,7 +15,7 @@ STORY = encode_traces([RecordedTrace("title", ["a"], [StoryEvent(1, "a", "a star
 
 @pytest.mark.deep
 @pytest.mark.parametrize("command", ["compare killed-leader", "simulate --seeds 1 --from 3"])
-def test_trace_with_no_messages_prints_recorded_events_but_not_rpcs(tmp_path: Path, command: str) -> None:
+def test_no_messages_option_prints_recorded_events_but_not_rpcs(tmp_path: Path, command: str) -> None:
     file = str(tmp_path / "run.json")
     assert CliRunner().invoke(main, [*command.split(), "--record", file]).exit_code == 0
     assert "RequestVote" in Path(file).read_text()

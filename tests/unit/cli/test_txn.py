@@ -152,7 +152,7 @@ def test_prefix_delete_removes_matching_keys_and_rejects_empty_prefix(node: Rest
     [(30, (), 6), (29, (), 8), (30, ("--ttl", "1h"), 8)],
     ids=["at once", "too many", "too many with leases"],
 )
-def test_prefix_delete_over_work_limit_runs_in_idempotent_batches(
+def test_prefix_delete_is_idempotent_and_uses_batches_only_over_work_limit(
     node: RestNode, monkeypatch: pytest.MonkeyPatch, steps: int, options: tuple[str, ...], revision: int
 ) -> None:
     monkeypatch.setattr("raftkv.cli.data.kv.DELETE_BATCH_KEYS", 2)

@@ -122,7 +122,9 @@ def test_write_with_unknown_outcome_exits_3_and_is_not_retried(
     [build_proxy_response(200, b"hello"), build_proxy_response(404, b"?"), BAD_GATEWAY, GARBAGE, HANG],
     ids=str,
 )
-def test_write_skips_endpoint_that_fails_cluster_probe(start_node: StartNode, fault: Fault) -> None:
+def test_write_skips_endpoint_without_valid_response_to_cluster_request(
+    start_node: StartNode, fault: Fault
+) -> None:
     non_node = start_node(fault)
     without_leader = start_node(NO_LEADER)
     node = start_node()

@@ -132,7 +132,7 @@ async def test_blocking_and_async_types_have_same_attributes_and_parameters(loop
 
 
 @pytest.mark.parametrize("name", sorted(set(calls()) - WITHOUT_TIMEOUT))
-async def test_stalled_call_honors_per_call_timeout(loop: MemoryLoop, name: str) -> None:
+async def test_stalled_call_ends_within_about_twice_per_call_timeout(loop: MemoryLoop, name: str) -> None:
     kind, method = name.split(".")
     async with RestNode(loop) as node, AsyncClient(node.url, timeout=100) as client:
         objects = create_api_objects(client)

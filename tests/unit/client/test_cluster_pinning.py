@@ -139,7 +139,7 @@ async def test_switch_to_restored_cluster_interrupts_critical_section_with_lock_
             await critical_section()
 
 
-async def test_lease_is_granted_again_if_client_switches_during_grant() -> None:
+async def test_lease_is_granted_again_if_client_switches_clusters_during_grant() -> None:
     second_grant = StubResponse({"lease": 8, "ttl_ms": 6000, "revision": 1}, 201)
     async with node(PUT, GRANTED, second_grant) as server, AsyncClient(server.url) as client:
         await client.put("k", "v")
@@ -168,7 +168,7 @@ async def test_watch_raises_revision_compacted_after_cluster_switch() -> None:
         assert server.requests[-1].headers["Last-Event-ID"] == "0"
 
 
-async def test_watch_raises_revision_compacted_if_cluster_switches_during_reconnect() -> None:
+async def test_watch_raises_revision_compacted_if_client_switches_clusters_during_reconnect() -> None:
     stream = StubStream('id: 7\nevent: progress\ndata: {"revision":7}\n\n')
     async with node(stream, HANGS) as old_node, AsyncClient(old_node.url, learn=False) as client:
         batches = client.watch("k").together()

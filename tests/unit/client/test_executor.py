@@ -300,7 +300,7 @@ async def test_zero_or_negative_timeout_raises_value_error() -> None:
                 await client.get("k", timeout=timeout)
 
 
-async def test_never_reached_endpoints_fail_early_with_reason_for_each(
+async def test_call_fails_early_with_reason_per_endpoint_if_cluster_was_never_reached(
     loop: MemoryLoop, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def connect(protocol: object, host: str, port: int) -> NoReturn:

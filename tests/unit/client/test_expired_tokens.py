@@ -34,7 +34,7 @@ async def test_view_and_watch_resume_after_expired_token_is_replaced(
     ]
 
 
-async def test_watch_with_expired_token_raises_unauthenticated_within_reconnect_timeout(
+async def test_watch_with_expired_token_gives_up_reconnecting_and_raises_unauthenticated(
     account: Account,
 ) -> None:
     async with account.client() as client, client.watch(prefix="k", patience=5) as watch:
@@ -44,7 +44,7 @@ async def test_watch_with_expired_token_raises_unauthenticated_within_reconnect_
                 await anext(aiter(watch))
 
 
-async def test_lease_based_recipes_are_lost_on_token_expiry_and_recover_with_new_token(
+async def test_leadership_registration_and_partitions_are_lost_until_expired_token_is_replaced(
     account: Account,
 ) -> None:
     terms: list[AsyncLeadership] = []

@@ -53,7 +53,7 @@ def test_client_id_rotates_when_hung_write_exhausts_sequence_window() -> None:
         assert parse_key(key).low_watermark == parse_key(key).seq
 
 
-def test_forked_process_gets_new_client_id() -> None:
+def test_after_fork_hook_changes_client_id() -> None:
     keys = IdempotencyKeyGenerator()
     with keys.allocate_key() as parents:
         keys.after_fork()
@@ -153,7 +153,7 @@ async def test_write_retries_stop_at_max_retry_time_despite_longer_timeout(
         assert 20 <= loop.time() - began_s < 30
 
 
-async def test_too_many_idempotency_keys_is_not_retried_for_user_supplied_key() -> None:
+async def test_too_many_idempotency_keys_error_is_not_retried_for_user_supplied_key() -> None:
     async with (
         StubNode([make_problem(429, "too_many_idempotency_keys")]) as node,
         AsyncClient(node.url) as client,

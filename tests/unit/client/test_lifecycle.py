@@ -182,7 +182,7 @@ async def has_no_leased_keys(client: AsyncClient) -> bool:
 
 @for_activities()
 @pytest.mark.parametrize("closes", [False, True], ids=["stop", "close"])
-async def test_graceful_shutdown_finishes_current_work_and_releases_keys(
+async def test_graceful_shutdown_finishes_current_work_and_leaves_no_leased_keys(
     kind: ActivityType, node: RestNode, client: AsyncClient, closes: bool, caplog: pytest.LogCaptureFixture
 ) -> None:
     async def behave() -> None:
@@ -466,7 +466,7 @@ async def test_work_loop_resumes_after_expired_token_is_renewed(
 
 @for_activities()
 @pytest.mark.parametrize("for_s", [TTL_S / 2, 10 * TTL_S], ids=["briefly", "long"])
-async def test_work_loop_reports_lost_permission_and_resumes_when_it_is_restored(
+async def test_work_loop_reports_permission_denied_and_resumes_when_permission_is_restored(
     kind: ActivityType, for_s: float, account: Account, caplog: pytest.LogCaptureFixture
 ) -> None:
     async with running(kind, account.node, work_for(0), account.client()) as process:
@@ -536,7 +536,7 @@ async def test_repeated_work_does_not_leak_client_objects(
     assert min(later - earlier for earlier, later in pairwise(sizes)) < calls / 2
 
 
-async def test_lock_waiter_acquires_lock_after_outage_longer_than_its_ttl(
+async def test_lock_waiter_acquires_lock_after_outage_longer_than_waiter_lease_ttl(
     loop: MemoryLoop, node: RestNode, client: AsyncClient
 ) -> None:
     async with client.lock("l", ttl=60):

@@ -69,7 +69,7 @@ async def test_non_idempotent_write_raises_on_non_node_response_and_next_write_f
 
 
 @pytest.mark.parametrize(("others", "checks"), [([], 0), ([UNREACHABLE_URL], 1)])
-async def test_non_idempotent_writes_probe_node_once_only_with_multiple_endpoints(
+async def test_non_idempotent_writes_check_node_once_with_two_endpoints_and_never_with_one(
     others: list[str], checks: int
 ) -> None:
     async with (
@@ -101,7 +101,7 @@ async def test_non_idempotent_write_is_retried_after_definite_proxy_rejection(st
     ],
     ids=["wrong endpoints", "a proxy without nodes", "a node was there", "too large for a proxy"],
 )
-async def test_non_node_response_fails_early_unless_possibly_transient(
+async def test_write_fails_early_on_non_node_response_unless_response_may_be_transient(
     steps: list[ScriptStep], gives_up_early: bool
 ) -> None:
     time = asyncio.get_running_loop().time

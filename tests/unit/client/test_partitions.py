@@ -215,7 +215,7 @@ def test_zero_stall_timeout_is_rejected() -> None:
         AsyncClient("http://127.0.0.1:1").partitions("jobs", COUNT, stall_timeout=0)
 
 
-async def test_partitions_move_only_after_owner_finishes_handling_loss() -> None:
+async def test_partitions_move_only_after_old_owner_finishes_working_on_them() -> None:
     async with running_workers(1) as crew:
         (slow,) = crew.tasks
         slow.slow_ms = 10 * TTL_S * 1000

@@ -124,7 +124,7 @@ async def test_second_acquire_on_same_semaphore_object_raises(client: AsyncClien
         assert (await client.lock_info(NAME)).waiters == 0
 
 
-async def test_higher_semaphore_limit_admits_more_holders_despite_old_limit_requests(
+async def test_semaphore_applies_limit_of_each_request_when_limits_differ(
     client: AsyncClient,
 ) -> None:
     async with client.semaphore(NAME, 1), client.semaphore(NAME, 3, wait=0):
@@ -182,7 +182,7 @@ async def test_reader_lease_cannot_acquire_exclusive_lock_while_shared(client: A
 # -- barriers ------------------------------------------------------------------------------------------------
 
 
-async def test_late_barrier_party_does_not_pass_with_completed_round(client: AsyncClient) -> None:
+async def test_late_barrier_party_times_out_instead_of_joining_completed_round(client: AsyncClient) -> None:
     """In kazoo 2.11.0, a third client walks through a barrier for two."""
     assert await asyncio.gather(*(client.barrier(NAME, 2).wait() for _ in range(2))) == [1, 1]
     with pytest.raises(BarrierBroken, match="timeout"):
@@ -294,7 +294,7 @@ async def test_producer_clock_skew_does_not_delay_jobs(
 
 @pytest.mark.parametrize("workers", [1, 32])
 @pytest.mark.parametrize("are_idle", [False, True])
-async def test_job_costs_three_writes_regardless_of_worker_count(
+async def test_job_costs_three_writes_with_one_or_many_workers(
     node: RestNode, client: AsyncClient, workers: int, are_idle: bool
 ) -> None:
     queue = client.queue(NAME, ttl=600)
@@ -369,7 +369,7 @@ async def test_client_close_ends_pending_watch_iteration(node: RestNode, client:
             await asyncio.wait_for(waiting, 20)  # less than the failover timeout for a silent node
 
 
-async def test_unused_queue_does_not_retain_lease(client: AsyncClient) -> None:
+async def test_idle_queue_eventually_holds_no_lease(client: AsyncClient) -> None:
     before = {each.lease for each in await client.leases()}
     assert await client.queue(NAME, ttl=4).get(wait=0) is None
 

@@ -23,7 +23,7 @@ EMPTY = StubResponse({"items": [], "cursor": None, "revision": 9})
 TTL_S = 3
 
 
-async def test_view_reports_lost_permission_and_catches_up_when_restored(
+async def test_view_reports_lost_permission_and_catches_up_when_permission_is_restored(
     account: Account, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.INFO, "raftkv.client")
@@ -72,7 +72,7 @@ async def test_view_changed_raises_wrong_cluster_after_cluster_id_changes(
 
 
 @pytest.mark.parametrize("for_s", [0.5, 10 * TTL_S], ids=["briefly", "long"])
-async def test_permission_loss_keeps_lock_waiter_waiting_and_expires_holder_after_ttl(
+async def test_permission_loss_keeps_waiter_waiting_and_holder_loses_lock_only_after_ttl(
     account: Account, for_s: float
 ) -> None:
     async with account.client() as client:
@@ -123,7 +123,9 @@ async def test_lock_acquire_without_permission_raises_immediately(account: Accou
             await client.lock("wanted").acquire()
 
 
-async def test_registration_reports_permission_loss_and_is_relisted_when_restored(account: Account) -> None:
+async def test_registration_reports_lost_permission_and_is_relisted_when_permission_is_restored(
+    account: Account,
+) -> None:
     async with account.client() as client, client.register("web", "h:80", id="a", ttl=TTL_S) as instance:
         await account.allow(prefix="elsewhere/")
         await asyncio.sleep(60)
@@ -163,7 +165,7 @@ async def test_null_byte_in_error_detail_is_escaped() -> None:
 
 
 @pytest.mark.parametrize("status", [200, 401, 403, 404, 502])
-async def test_running_watch_recovers_from_non_node_responses(status: int) -> None:
+async def test_running_watch_reports_and_recovers_from_responses_generated_by_proxy(status: int) -> None:
     script = [StubStream(format_progress_event(9)), make_proxy_response(status)]
     async with StubNode(script) as node, AsyncClient(node.url) as client, client.watch("k") as watch:
         event = asyncio.ensure_future(anext(aiter(watch)))

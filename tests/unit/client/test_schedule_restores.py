@@ -83,7 +83,7 @@ async def test_late_scheduler_catches_up_on_run_due_after_restore(
 
 @pytest.mark.parametrize("missed", ["once", "all"])
 @pytest.mark.parametrize(("resumed_s", "warnings"), [(6, 0), (12, 1)])
-async def test_only_overdue_first_run_after_restore_logs_repeat_warning(
+async def test_first_run_after_restore_logs_repeat_warning_only_if_overdue(
     *,
     node: RestNode,
     client: AsyncClient,

@@ -73,7 +73,7 @@ async def test_client_waits_for_slow_node_if_retry_response_lacks_results(call: 
 
 
 @with_results
-async def test_hung_node_delays_transaction_results_by_at_most_two_seconds(call: Call) -> None:
+async def test_hung_node_delays_batch_or_transaction_results_by_about_two_seconds_at_most(call: Call) -> None:
     async with nodes(HANGS, RESULTS) as (client, _):
         began_s = now_s()
         await call(client)

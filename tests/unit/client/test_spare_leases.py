@@ -40,7 +40,7 @@ async def test_delayed_duplicate_acquire_cannot_reacquire_released_lock(client: 
             await client.locks.acquire("late", lease)
 
 
-async def test_revoked_spare_lease_is_replaced(client: AsyncClient) -> None:
+async def test_lock_uses_new_lease_if_spare_lease_was_revoked(client: AsyncClient) -> None:
     for _ in range(2):
         await use_lock(client, "cleared")
     (spare,) = await client.leases()
@@ -48,7 +48,7 @@ async def test_revoked_spare_lease_is_replaced(client: AsyncClient) -> None:
     assert await use_lock(client, "cleared") != spare.lease
 
 
-async def test_spare_lease_ttl_counts_from_grant_request(client: AsyncClient) -> None:
+async def test_lock_validity_accounts_for_age_of_spare_lease(client: AsyncClient) -> None:
     for _ in range(2):
         await use_lock(client, "aged")
     released_s = asyncio.get_running_loop().time()
@@ -65,7 +65,9 @@ def stopped_clock(clock: SimpleNamespace) -> SimpleNamespace:
     return clock
 
 
-def test_spare_lease_is_requested_only_for_rapidly_reused_lock(stopped_clock: SimpleNamespace) -> None:
+def test_spare_lease_is_requested_only_for_rapidly_reused_lock_with_short_ttl(
+    stopped_clock: SimpleNamespace,
+) -> None:
     spares = SpareLeasePool()
     assert [spares.record_release(name, 60) for name in "aba"] == [False, False, True]
     stopped_clock.now_s += 1

@@ -32,7 +32,7 @@ async def test_lock_is_lost_immediately_after_suspend_of_full_ttl(
         await hold()
 
 
-async def test_short_suspend_triggers_early_lease_renewal(
+async def test_suspend_shorter_than_ttl_reduces_lease_validity_without_losing_lease(
     client: AsyncClient, clock: SimpleNamespace
 ) -> None:
     async with client.kept_lease(TTL_S) as lease:

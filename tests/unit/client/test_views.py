@@ -26,7 +26,7 @@ def page(value: str) -> StubResponse:
     return StubResponse({"items": [item], "cursor": None, "revision": 9})
 
 
-async def test_concurrent_view_starts_create_one_watch_and_run_async_callback_once(
+async def test_concurrent_view_starts_create_one_watch_task_and_run_async_callback_once(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     seen = []

@@ -171,7 +171,7 @@ async def test_outcome_stays_unknown_if_retry_fails_after_lost_response(
     assert (await outcomes(put))[0].outcome is Outcome.UNKNOWN
 
 
-async def test_call_is_not_blocked_by_socket_at_call_limit(
+async def test_call_completes_while_socket_is_at_its_pending_call_limit(
     node: RestNode, relay: ClientRelay, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(call_socket, "MAX_CALLS", 1)
@@ -229,7 +229,7 @@ async def test_invalid_handshake_falls_back_to_rest_until_backoff_expires(
         await relay.warm_up(lambda: client.get("n"))
 
 
-async def test_socket_is_closed_when_non_node_server_floods_messages(relay: ClientRelay) -> None:
+async def test_socket_is_closed_when_server_floods_it_with_invalid_messages(relay: ClientRelay) -> None:
     relay.handshake_response = BAD_HANDSHAKE_RESPONSES["101 and text"] + b"\x81\x02hi" * 20_000
     async with AsyncClient(relay.url, learn=False) as client:
         await client.get("k")
@@ -362,7 +362,7 @@ async def test_socket_reconnects_to_restored_cluster(
         await relay.warm_up(lambda: client.put("k", "v"))
 
 
-async def test_socket_is_reopened_with_renewed_token_after_expiry(account: Account) -> None:
+async def test_socket_is_reopened_with_new_token_after_old_token_is_revoked(account: Account) -> None:
     async with ClientRelay(account.node.port) as relay, with_socket(relay, token=account.file) as client:
         await account.revoke_token()
         with pytest.raises(Unauthenticated):

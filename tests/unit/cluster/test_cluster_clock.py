@@ -98,7 +98,7 @@ async def test_schedule_pauses_and_logs_after_clocks_are_set_back(
     assert "The schedule 'tick' pauses until 2027-01-16" in caplog.text
 
 
-async def test_schedule_stalled_by_clock_jump_is_reported_late_until_resumed(
+async def test_schedule_is_reported_late_after_backward_clock_jump_until_clock_is_restored(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     errors_s = {"n1": float(DAY_S)}

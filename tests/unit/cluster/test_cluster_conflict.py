@@ -118,7 +118,9 @@ async def test_foreign_cluster_hello_does_not_stop_recovered_or_restored_node(
         assert await survives_foreign_hello(cluster, n1)
 
 
-async def test_bootstrap_node_with_peers_warns_once_per_startup_until_join_is_set(tmp_path: Path) -> None:
+async def test_bootstrap_node_with_peers_warns_of_second_cluster_once_per_start_unless_join_is_set(
+    tmp_path: Path,
+) -> None:
     async with launch_cluster(tmp_path, size=1) as cluster:
         (n1,) = cluster.nodes
         assert not n1.events(WARNING)

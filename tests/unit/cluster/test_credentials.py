@@ -95,7 +95,7 @@ async def test_partitioned_node_accepts_known_token_and_returns_503_for_new_toke
 
 
 @pytest.mark.parametrize(("is_required", "expected"), [(True, 503), (False, 200)])
-async def test_restart_without_quorum_returns_503_only_if_log_enables_auth(
+async def test_node_without_quorum_returns_503_for_invalid_token_only_if_its_log_enables_auth(
     tmp_path: Path, is_required: bool, expected: int
 ) -> None:
     """Without a root token, the node can't tell from its options."""

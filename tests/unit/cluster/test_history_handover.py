@@ -193,7 +193,7 @@ async def test_replacement_does_not_wait_for_history_of_dead_member(tmp_path: Pa
         ([MemberArchiveCoverage()], "lasts"),
     ],
 )
-def test_removal_is_blocked_temporarily_by_backfill_and_permanently_by_low_capacity(
+def test_member_removal_is_blocked_temporarily_by_backfill_and_permanently_by_small_archives(
     others: list[MemberArchiveCoverage | None], expected: str | None
 ) -> None:
     staying = {NodeId(f"s{number}"): coverage for number, coverage in enumerate(others)}

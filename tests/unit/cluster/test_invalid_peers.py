@@ -44,7 +44,9 @@ async def send(node: HarnessNode, data: bytes) -> None:
         writer.close()
 
 
-async def test_garbage_on_peer_port_does_not_disrupt_cluster(tmp_path: Path) -> None:
+async def test_garbage_on_peer_port_leaves_cluster_connected_writable_and_in_same_term(
+    tmp_path: Path,
+) -> None:
     async with launch_cluster(tmp_path) as cluster:
         status = await cluster.require_status(await cluster.leader())
         term = status["term"]

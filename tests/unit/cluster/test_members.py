@@ -196,7 +196,7 @@ async def test_removed_node_exits_again_after_restart(tmp_path: Path) -> None:
         assert await removed.wait_for_exit() == 0
 
 
-async def test_node_told_of_its_removal_by_peer_rejects_stale_reads_until_readded(tmp_path: Path) -> None:
+async def test_node_told_of_its_removal_by_peer_rejects_stale_reads_until_added_again(tmp_path: Path) -> None:
     """The node was partitioned, so its log lacks the removal. It is re-added just before it would exit."""
     async with running_with_relays(tmp_path) as (cluster, network):
         leader = await cluster.leader()

@@ -151,7 +151,7 @@ async def test_partition_between_leader_and_one_follower_keeps_leader_and_term(t
         pytest.param(False, id="a follower is left"),
     ],
 )
-async def test_minority_rejects_writes_and_linearizable_reads_but_serves_stale_reads(
+async def test_minority_returns_503_for_writes_and_linearizable_reads_but_serves_stale_reads(
     tmp_path: Path, leads: bool
 ) -> None:
     async with launch_cluster(tmp_path) as cluster:

@@ -135,7 +135,7 @@ async def test_survivor_advises_recovery_only_if_majority_lost_its_data(tmp_path
         assert b"no quorum. n1 can't reach n2, n3" in (await cluster.put(n1, "key", "other")).raw
 
 
-async def test_self_replacement_does_not_force_membership_changes(tmp_path: Path) -> None:
+async def test_self_replacement_changes_membership_without_force_option(tmp_path: Path) -> None:
     async with launch_cluster(tmp_path, size=3) as cluster:
         n1, _, n3 = cluster.nodes
         n3.kill()

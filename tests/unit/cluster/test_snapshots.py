@@ -118,7 +118,7 @@ async def test_follower_killed_while_receiving_snapshot_catches_up_and_deletes_t
 
 
 @pytest.mark.deep
-async def test_sending_two_snapshots_does_not_delay_heartbeats(
+async def test_sending_two_snapshots_from_slow_disk_causes_no_election_timeout(
     loop: MemoryLoop, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A follower would start an election if a heartbeat came more than 50 ms late."""

@@ -92,7 +92,9 @@ async def test_ready_notification_waits_for_restore_without_timeout(
         assert ready_count(notify) == 1
 
 
-async def test_full_socket_is_retried_and_missing_socket_is_logged(notify: Mock, tmp_path: Path) -> None:
+async def test_notification_is_retried_if_socket_is_full_and_failure_is_logged_if_socket_is_missing(
+    notify: Mock, tmp_path: Path
+) -> None:
     notify.side_effect = [BlockingIOError(), FileNotFoundError("missing")]
     async with launch_cluster(tmp_path, 1) as cluster:
         (event,) = await cluster.until_logged(cluster.nodes[0], "Can't notify systemd")

@@ -93,7 +93,7 @@ def test_pre_vote_leaves_term_vote_role_and_timer_unchanged(
 @pytest.mark.parametrize("voted_for", [None, "n1", "n2", "n3"])
 @pytest.mark.parametrize("last", range(4))
 @pytest.mark.parametrize("last_term", range(1, 4))
-def test_pre_vote_is_granted_for_up_to_date_log_regardless_of_current_vote(
+def test_pre_vote_is_granted_only_for_up_to_date_log_regardless_of_current_vote(
     voted_for: str | None, last: int, last_term: int
 ) -> None:
     single = NodeHarness(log=[1, 2], term=4, vote=voted_for)

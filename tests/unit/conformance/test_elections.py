@@ -38,7 +38,7 @@ ROUNDS = 600
         (5, 0, 3, Follower, 2),
     ],
 )
-def test_election_is_won_only_with_majority_of_live_nodes_without_newer_log(
+def test_candidate_wins_only_if_majority_is_alive_and_has_no_newer_log_than_candidate(
     size: int, dead: int, better: int, role: type, term: int
 ) -> None:
     """n1 campaigns. The last ``dead`` peers are down; the first ``better`` have an entry of term 2.
@@ -130,7 +130,7 @@ def make_star_topology(behind: tuple[str, ...], seed: int, paxos: Collection[str
 
 
 @pytest.mark.parametrize("seed", range(scaled(5)))
-def test_only_node_reaching_majority_is_elected_if_its_log_is_up_to_date(seed: int) -> None:
+def test_node_that_alone_reaches_majority_is_elected_if_its_log_is_up_to_date(seed: int) -> None:
     """E10, constrained election: only n1 reaches a majority, and it has all committed entries."""
     cluster = make_star_topology(("n4", "n5"), seed)
     assert cluster.run(10_000, lambda: cluster.leaders == ["n1"])

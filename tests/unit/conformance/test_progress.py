@@ -59,7 +59,7 @@ def test_only_reply_to_outstanding_probe_updates_progress(
     assert sent_to_n2(filter_messages(sent, AppendEntries, "n2")) == probes
 
 
-def test_follower_with_empty_log_is_replicated_to_from_index_zero() -> None:
+def test_leader_sends_whole_log_to_follower_with_empty_log() -> None:
     single, progress = make_leader(log=[1, 1])
     sent = single.receive("n2", AppendEntriesRejection(Index(2), Index(0), Term(0)))
     assert sent_to_n2(filter_messages(sent, AppendEntries, "n2")) == [(0, 3)]

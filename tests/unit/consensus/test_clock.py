@@ -45,7 +45,7 @@ def test_cluster_time_advance_is_capped_since_leader_was_last_known_available() 
     assert clock.cluster_time_at(9001) == 1301
 
 
-def test_fractions_of_milliseconds_are_not_lost() -> None:
+def test_cluster_time_accumulates_fractions_of_milliseconds() -> None:
     clock = LeaderClusterClock(0, max_unconfirmed_advance_ms=300)
     for tenths in range(10_000):
         clock.record_availability(tenths / 10)

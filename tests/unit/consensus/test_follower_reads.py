@@ -128,7 +128,7 @@ def test_follower_read_does_not_confirm_other_pending_reads() -> None:
     assert not leader.ready.read_grants
 
 
-def test_follower_read_does_not_extend_leader_lease_or_freshness() -> None:
+def test_follower_read_leaves_lease_expiry_and_confirmation_times_of_leader_unchanged() -> None:
     leader = established_leader(timing=RaftTiming(lease_ms=100))
     node = leader.node
     before = (node.leader_lease_expires_at_ms, node.leadership_confirmed_at_ms, node.up_to_date_at_ms)

@@ -34,7 +34,7 @@ def test_leader_is_elected_soon_after_split_vote_with_hung_disk_and_dead_voter(b
     assert cluster.run(HANG_MS / 10, until=lambda: bool(cluster.leaders))
 
 
-def test_leader_is_elected_soon_after_hung_candidates_vote_requests_are_lost() -> None:
+def test_leader_is_elected_soon_after_vote_requests_of_hung_candidate_are_lost() -> None:
     """Regression: the candidate blocked all elections for twice as long as its disk had hung."""
     cluster = ConsensusCluster(["n1", "n2", "n3"])
     cluster.elect("n1")

@@ -96,7 +96,7 @@ def test_membership_encoding_preserves_incarnations_and_cluster_ids() -> None:
     assert decode_membership(encode_membership(MEMBERS)) == MEMBERS
 
 
-def test_registration_updates_members_incarnation_and_address() -> None:
+def test_registration_updates_incarnation_and_address_of_member() -> None:
     after = apply_change(MEMBERS, RegisterIncarnation(N2, "b:2", Incarnation("disk", 8, "h")))
     assert (after.get_incarnation(N2), after.get_address(N2), after.get_incarnation(N1)) == (
         Incarnation("disk", 8, "h"),

@@ -54,7 +54,7 @@ def test_splice_truncates_at_first_conflict_then_appends(
 
 
 @given(logs(), st.integers(0, 14), st.integers(0, 8))
-def test_find_last_possible_match_returns_highest_entry_within_index_and_term(
+def test_find_last_possible_match_returns_last_entry_not_above_given_index_or_term(
     mine: list[Entry], index: int, term: int
 ) -> None:
     below = [each.index for each in mine if each.index <= index and each.term <= term]

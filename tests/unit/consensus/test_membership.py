@@ -183,7 +183,7 @@ def test_apply_change_yields_expected_members_each_with_address(
     assert set(dict(result.addresses)) == set(result.members), "addresses come and go with their nodes"
 
 
-def test_update_address_changes_only_that_members_address() -> None:
+def test_update_address_changes_only_address_of_given_member() -> None:
     assert dict(apply_change(THREE, UpdateAddress(N2, "x:9")).addresses) == {
         "n1": "a:1",
         "n2": "x:9",

@@ -144,7 +144,7 @@ def test_vote_is_sent_only_after_being_persisted() -> None:
     assert single.ready.write is None
 
 
-def test_candidates_own_vote_counts_only_after_being_persisted() -> None:
+def test_candidate_counts_own_vote_only_after_persisting_it() -> None:
     single = NodeHarness(1, instant_disk=False)
     single.time_out()
     single.wait(10)

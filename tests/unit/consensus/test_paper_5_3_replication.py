@@ -313,7 +313,7 @@ def test_lost_connection_resets_progress_to_probing_after_match_index(
     assert (progress.mode.value, progress.next_index) == (mode, next_index)
 
 
-def test_follower_forwards_proposals_to_leader_or_rejects_them_if_none_is_known() -> None:
+def test_follower_forwards_proposals_to_leader_or_rejects_them_if_leader_is_unknown() -> None:
     """If a client contacts a follower, the follower redirects it: here, it forwards the batches."""
     single = NodeHarness()
     assert not single.node.propose([b"a"])

@@ -72,7 +72,7 @@ def test_vote_requires_up_to_date_log_and_no_vote_for_another_candidate(
     assert extract_votes(sent) == [granted]
 
 
-def test_vote_request_carries_candidates_last_index_and_term() -> None:
+def test_vote_request_carries_index_and_term_of_last_log_entry() -> None:
     """5.4.1: the RPC includes information about the candidate's log."""
     sent = NodeHarness(log=[1, 1, 3]).become_candidate()
     assert set(filter_messages(sent, RequestVote)) == {RequestVote(Index(3), Term(3))}

@@ -91,7 +91,7 @@ def test_leader_accepts_no_proposals_during_transfer() -> None:
 
 
 def test_leader_grants_reads_during_transfer() -> None:
-    """Their rounds prove that nobody else leads yet."""
+    """Their heartbeat rounds prove that no other node leads yet."""
     single = make_leader(up_to_date=("n3",))
     transfer(single, N2)
     single.receive("n3", ReadIndex(7))
@@ -249,7 +249,7 @@ def test_leader_votes_for_transfer_target_and_steps_down() -> None:
     assert isinstance(single.node.role, Follower)
 
 
-def test_transfer_vote_is_denied_for_stale_log_or_if_already_cast() -> None:
+def test_transfer_vote_is_denied_if_candidate_log_is_stale_or_voter_already_voted() -> None:
     single = make_leader()
     single.node.propose([b"a"])
     single.end_turn()

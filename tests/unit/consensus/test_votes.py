@@ -31,7 +31,7 @@ VOTER = (1, 2, 2, 4, 4)
         ((0, 0), (5, 4), 0, None),  # a faulty candidate: it has committed more than it has
     ],
 )
-def test_paxos_voter_sends_missing_entries_or_rejects_candidate_if_unable_to(
+def test_paxos_voter_sends_missing_entries_or_rejects_candidate_if_they_are_unavailable(
     last: tuple[int, int], commit: tuple[int, int], begins: int, sent: list[int] | None
 ) -> None:
     log = Log(entries(*VOTER))
@@ -44,7 +44,7 @@ def test_paxos_voter_sends_missing_entries_or_rejects_candidate_if_unable_to(
 @pytest.mark.parametrize(
     ("last", "votes"), [((5, 4), True), ((6, 4), True), ((4, 4), False), ((9, 3), False)]
 )
-def test_raft_candidate_needs_log_at_least_as_up_to_date_as_voters(
+def test_raft_voter_rejects_candidate_only_if_candidate_log_is_less_up_to_date(
     last: tuple[int, int], votes: bool
 ) -> None:
     result = evaluate_candidate_log(

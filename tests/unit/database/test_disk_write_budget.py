@@ -16,7 +16,7 @@ def test_budget_is_unlimited_before_first_refill() -> None:
 
 
 @pytest.mark.parametrize("nodes", [1, 3, 5])
-def test_write_burst_on_all_nodes_uses_free_space_with_bounded_overshoot(nodes: int) -> None:
+def test_write_burst_on_all_nodes_fills_free_disk_space_with_bounded_overshoot(nodes: int) -> None:
     """Each round offers far more than fits. Each byte is stored three times, and free space data is stale."""
     free_bytes = before_bytes = 20_000_000
     spaces = [DiskWriteBudget() for _ in range(nodes)]

@@ -12,7 +12,7 @@ from raftkv.errors import ConditionFailed, NoSuchLease
 from tests.support.api.node import FakeService
 
 
-async def test_writes_honor_revision_conditions_and_idempotency_keys() -> None:
+async def test_put_honors_idempotency_key_and_delete_honors_revision_condition() -> None:
     database = EmbeddedDatabase(FakeService().database)
     first, again = [
         await database.put(

@@ -55,7 +55,7 @@ async def test_failed_non_blocking_acquire_reports_holder_and_changes_nothing() 
     assert table.list_queued_leases() == [first.lease]
 
 
-async def test_acquire_with_holders_implicit_lease_returns_existing_entry() -> None:
+async def test_acquire_with_implicit_lease_of_holder_returns_existing_entry() -> None:
     table = FakeLockNode()
     first = await table.acquire(ttl_ms=1000)
     for wait_ms in (0, 500):
@@ -84,7 +84,7 @@ async def test_next_waiter_acquires_lock_when_holder_lease_expires() -> None:
     assert (await second).fencing_token > first.fencing_token
 
 
-async def test_expiry_of_middle_waiter_does_not_grant_held_lock_to_next_waiter() -> None:
+async def test_lease_expiry_of_middle_waiter_does_not_grant_held_lock_to_next_waiter() -> None:
     table = FakeLockNode()
     first = await table.acquire(ttl_ms=10**6)
     middle = table.acquire(lease=table.grant(500))

@@ -58,7 +58,9 @@ async def test_number_of_tracked_failed_login_sources_is_bounded(monkeypatch: py
     assert len(checks._failure_windows) == 5
 
 
-async def test_cancelled_logins_count_as_failures(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_cancelled_logins_with_wrong_password_count_toward_throttling(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(passwords, "verify_password", lambda password, hashed: False)
     checks = passwords.PasswordVerifier()
     source = ("1.2.3.4", "ada")

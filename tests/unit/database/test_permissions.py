@@ -35,7 +35,7 @@ RANGES = st.tuples(st.sampled_from(KEYS), st.none() | st.sampled_from(KEYS))
 
 @given(ranges=st.lists(RANGES, max_size=4), asked=RANGES)
 @examples(300)
-def test_key_range_set_covers_range_exactly_when_all_keys_are_members(
+def test_key_range_set_covers_nonempty_range_exactly_when_all_keys_are_members(
     ranges: Sequence[Range], asked: Range
 ) -> None:
     """``a`` to ``e`` represent all keys, because no range boundary lies between them."""
@@ -105,7 +105,7 @@ def test_admin_may_write_all_keys_and_read_reserved_keys() -> None:
     assert access.permits_key(READ, b"\0auth/user/a")
 
 
-def test_format_permission_shows_actions_with_key_prefix_or_range() -> None:
+def test_format_permission_shows_actions_with_single_key_or_prefix_or_range() -> None:
     assert format_permission([Action.ADMIN]) == "admin"
     assert format_permission([WRITE, READ], b"app/", b"app0") == "read,write:app/*"
     assert format_permission([READ], FIRST_CLIENT_KEY, None) == "read:*"

@@ -130,7 +130,7 @@ async def test_confirming_store_copy_rejects_group_that_belongs_to_live_store() 
         await store.admins[COPY].confirm_restore(store.deadline, addresses=COPIES | {"g2": ["g2"]})
 
 
-async def test_confirm_is_rejected_with_wrong_addresses_or_outside_home_cluster() -> None:
+async def test_confirm_restore_is_rejected_with_wrong_addresses_or_outside_home_cluster() -> None:
     store = await start_sharded_store()
     for name, backup in backups(store).items():
         store.restore(f"copy of {name}", backup)
@@ -459,7 +459,7 @@ async def test_home_cluster_restore_during_move_leaves_single_owner_and_all_keys
 
 @pytest.mark.parametrize("replace", [True, False])
 @pytest.mark.parametrize("seed", sample_cases(range(4), 4))
-async def test_confirm_succeeds_on_retry_after_connection_failures(seed: int, replace: bool) -> None:
+async def test_confirm_restore_succeeds_on_retry_after_connection_failures(seed: int, replace: bool) -> None:
     rng = Random(seed)
     store = await start_sharded_store()
     for name, backup in backups(store).items():
@@ -500,7 +500,7 @@ async def put_user(store: ShardedStore, name: str) -> None:
     await accounts.put_user(name, roles=[], password_hash="", deadline=store.deadline)
 
 
-async def test_confirm_resets_accounts_of_all_groups_to_home_backup() -> None:
+async def test_confirm_restore_resets_accounts_of_all_groups_to_home_cluster_backup() -> None:
     store = await start_sharded_store()
     await store.services[HOME_GROUP_NAME].database.accounts.set_auth_required(store.deadline)
     await put_user(store, "early")

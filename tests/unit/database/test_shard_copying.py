@@ -102,7 +102,7 @@ async def test_large_values_written_during_move_are_copied_in_bounded_chunks(
 
 
 @pytest.mark.usefixtures("small_pieces")
-async def test_shard_move_copies_deletes_and_cleans_up_long_keys_in_bounded_chunks() -> None:
+async def test_shard_move_uses_bounded_chunks_for_long_keys_and_their_deletion() -> None:
     store = await start_sharded_store()
     keys = [b"{job}%02d" % number + bytes(1_000) for number in range(40)]
     for key in keys:

@@ -142,7 +142,7 @@ async def test_pre_sharding_idempotency_keys_survive_rebalance_with_bounded_rpc_
         assert again.revision == item.mod_revision
 
 
-async def test_shard_move_keeps_idempotency_results_based_on_clients_latest_write_in_any_group() -> None:
+async def test_moved_idempotency_result_outlives_retention_of_clients_older_write_in_target() -> None:
     store = ShardedStore()
     await store.add_groups()
     other = store.services["g2"]
@@ -287,7 +287,7 @@ async def test_restarted_shard_import_keeps_shard_marked_as_having_leftover_keys
     assert shards.local_shards[SHARD].may_have_keys
 
 
-async def test_retry_is_deduplicated_when_first_shard_of_move_batch_is_aborted() -> None:
+async def test_retry_is_deduplicated_when_move_of_first_shard_in_batch_is_aborted() -> None:
     """A client's results are copied with the first shard of a batch, whose move another mover aborts."""
     store = ShardedStore()
     first = SHARD - 1

@@ -1,4 +1,4 @@
-"""Tests that each alert in ``deploy/alerts.yml`` is documented and has a ``promtool`` test case."""
+"""Tests that each alert in ``deploy/alerts.yml`` is documented and is named in the ``promtool`` tests."""
 
 from __future__ import annotations
 

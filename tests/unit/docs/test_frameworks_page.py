@@ -10,7 +10,7 @@ PAGES = [EXAMPLES.parent / f"docs/guide/{name}.md" for name in ("django", "frame
 BLOCK = re.compile(r'(```\w+ title="examples/(.+?)"\n).*?```', re.DOTALL)
 
 
-def test_framework_guides_quote_every_example_file_verbatim(rewrite: bool) -> None:
+def test_framework_guides_quote_every_py_and_conf_example_verbatim(rewrite: bool) -> None:
     shown = {name for page in PAGES for _, name in BLOCK.findall(page.read_text())}
     assert shown >= {path.name for path in EXAMPLES.iterdir() if path.suffix in (".py", ".conf")}
     for page in PAGES:

@@ -13,7 +13,7 @@ PAGE = read_doc_page("docs/raft.md")
 EXCERPTS = re.findall(r'```text title="(.*?)"\n(.*?)```', PAGE, re.DOTALL)
 
 
-def test_every_code_block_has_title_naming_source_script() -> None:
+def test_every_code_block_is_text_block_with_title() -> None:
     assert len(EXCERPTS) == PAGE.count("```") / 2 > 0
 
 

@@ -9,7 +9,7 @@ TESTS = Path(__file__).parents[2]
 # The names of each row's tests, keyed by the row's first cell.
 ROWS = {
     "history": [
-        "test_changes_expire_by_cluster_time_not_wall_clock",
+        "test_key_history_expires_by_cluster_time_not_wall_clock",
         "test_imported_history_may_exceed_change_limit_until_later_writes_trim_it",
         "test_watch_replays_oversized_deletion_only_without_previous_values",
     ],

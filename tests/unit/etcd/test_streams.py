@@ -343,7 +343,7 @@ OLD_VERSIONS = {"create_request": {"key": b"k", "start_revision": 1}}
 
 
 @pytest.mark.parametrize(("hasleader", "blocked_s"), [("false", 600), ("true", 20)])
-def test_watch_delivers_old_events_once_archive_is_unblocked(
+def test_watch_delivers_old_events_once_locked_archive_becomes_readable(
     loop: MemoryLoop, blocked: RestNode, hasleader: str, blocked_s: int
 ) -> None:
     assert blocked.service.archive is not None
@@ -355,7 +355,7 @@ def test_watch_delivers_old_events_once_archive_is_unblocked(
         assert [event.kv.value for event in stream.next().events] == [b"old", b"new"]
 
 
-def test_watch_requiring_leader_fails_as_unavailable_if_archive_stays_blocked(
+def test_watch_requiring_leader_fails_as_unavailable_if_archive_stays_locked(
     loop: MemoryLoop, blocked: RestNode
 ) -> None:
     with loop.connect(blocked.port) as socket:
@@ -381,7 +381,7 @@ def test_watch_waiting_for_archive_does_not_block_new_watch_on_same_stream(
 
 
 @pytest.mark.parametrize("has_begun", [False, True])
-def test_rest_watch_reports_blocked_archive_instead_of_compaction(
+def test_rest_watch_reports_locked_archive_instead_of_compaction(
     blocked: RestNode, monkeypatch: pytest.MonkeyPatch, has_begun: bool
 ) -> None:
     if has_begun:
@@ -493,7 +493,7 @@ def test_password_change_closes_paused_watcher_and_frees_memory(
 
 @pytest.mark.parametrize("name", ["Lock", "Campaign"])
 @pytest.mark.parametrize("is_repeated", [False, True])
-def test_lock_call_losing_permission_fails_and_deletes_key_unless_preexisting(
+def test_lock_call_losing_permission_fails_and_deletes_queue_key_unless_key_preexisted(
     *,
     node: RestNode,
     gateway: GatewayClient,

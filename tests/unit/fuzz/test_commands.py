@@ -132,7 +132,9 @@ def test_wal_commands_on_mutated_segment_succeed_or_fail_with_one_line(
 
 
 @pytest.mark.parametrize("content", [b"", b"\xff\xfe\n" * 100, b"12\n34\n", bytes(1 << 20)], ids=len)
-def test_locking_overwrites_arbitrary_lock_file_content_with_pid(tmp_path: Path, content: bytes) -> None:
+def test_locking_overwrites_arbitrary_lock_file_content_with_single_number(
+    tmp_path: Path, content: bytes
+) -> None:
     files = OsFileSystem()
     (tmp_path / "LOCK").write_bytes(content)
     lock = files.lock(tmp_path / "LOCK")

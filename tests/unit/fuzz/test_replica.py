@@ -243,7 +243,7 @@ def run_random_step(player: ReplicaHarness, data: st.DataObject) -> None:
     st.data(),
 )
 @examples(150)
-def test_replica_given_arbitrary_messages_raises_known_violation_or_completes_all_requests(
+def test_fuzzed_replica_raises_known_invariant_violation_or_completes_all_requests(
     prepare: Callable[[ReplicaHarness], None] | None, data: st.DataObject
 ) -> None:
     player = ReplicaHarness()

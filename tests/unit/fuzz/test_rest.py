@@ -200,7 +200,7 @@ def test_arbitrary_rest_request_gets_success_or_well_formed_client_error(
 
 @given(CURSORS, st.booleans(), st.integers(1, 40))
 @examples(40)
-def test_listing_with_forged_cursor_still_honors_prefix_and_limit_and_order(
+def test_listing_with_forged_cursor_is_rejected_or_honors_prefix_and_limit_and_order(
     node: RestNode, cursor: str, reverse: bool, limit: int
 ) -> None:
     with Connection(node) as client:

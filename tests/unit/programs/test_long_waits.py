@@ -294,7 +294,7 @@ def test_simulate_injects_proxy_that_returns_504_on_idle_connection() -> None:
 
 
 @pytest.mark.parametrize("kind", ["balancer", "foreign_server"])
-def test_counter_stays_exact_with_load_balancer_or_non_node_server(
+def test_counter_stays_exact_when_load_balancer_or_non_raftkv_server_is_injected(
     monkeypatch: pytest.MonkeyPatch, kind: str
 ) -> None:
     inject_single_fault(monkeypatch, "commit", "kill_leader")

@@ -155,7 +155,7 @@ def test_simulation_detects_double_increment_after_outage_loses_response(
 @pytest.mark.parametrize(
     "kind", sorted({*faults._FAULTS_BY_TRIGGER["step"], *faults._FAULTS_BY_TRIGGER["commit"]})
 )
-def test_each_fault_type_triggered_by_client_call_or_commit_can_delay_write(
+def test_each_client_call_or_commit_fault_type_can_delay_write_when_injected_at_client_call(
     monkeypatch: pytest.MonkeyPatch, kind: str
 ) -> None:
     inject_single_fault(monkeypatch, "step", kind)
@@ -260,7 +260,7 @@ def test_simulation_warns_of_crash_loop_long_sleep_deadlock_or_unused_faults(
         run()
 
 
-def test_default_duration_reaches_error_after_200_second_sleep() -> None:
+def test_default_simulation_duration_suffices_to_detect_error_after_200_second_sleep() -> None:
     async def worker(client: AsyncClient) -> None:
         await asyncio.sleep(200)
         await divide()
@@ -274,7 +274,7 @@ def test_default_duration_reaches_error_after_200_second_sleep() -> None:
 
 
 @without_faults
-async def test_processes_share_events_and_see_only_their_own_tasks(sim: Sim) -> None:
+async def test_processes_can_share_asyncio_event_and_see_only_their_own_tasks(sim: Sim) -> None:
     ready = asyncio.Event()
     tasks = []
 

@@ -40,7 +40,7 @@ def test_injected_auth_rejection_is_transient_and_retried_write_succeeds(
     run()
 
 
-def test_long_running_operations_recover_from_rejections_and_other_faults(
+def test_long_running_operations_recover_from_auth_rejections_and_other_faults(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(faults, "_REFUSAL_PROBABILITY", 1)

@@ -41,7 +41,7 @@ def test_next_due_time_from_repeated_dst_hour_is_not_in_past() -> None:
     assert next_due_times("30 2 * * *", "2026-10-25T02:10+01:00", 1) == ["26 02:30+0100"]
 
 
-def test_interval_schedule_continues_during_repeated_dst_hour() -> None:
+def test_half_hourly_schedule_continues_during_repeated_dst_hour() -> None:
     """Celery 5.7.0 skips that hour."""
     assert next_due_times("*/30 * * * *", "2026-10-25T02:00+02:00", 3) == [
         "25 02:30+0200",
@@ -160,7 +160,7 @@ async def test_overdue_schedule_is_listed_as_late_until_scheduler_restarts(
 
 
 @without_faults
-async def test_schedule_advanced_by_0_2_0_scheduler_is_not_listed_as_late(sim: Sim) -> None:
+async def test_schedule_advanced_by_scheduler_of_version_0_2_0_is_not_listed_as_late(sim: Sim) -> None:
     """A 0.2.0 scheduler advances ``last``, and leaves unknown fields unchanged."""
     client = sim.client()
     key = "schedules/{report}/state"

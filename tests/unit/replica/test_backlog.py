@@ -143,7 +143,7 @@ def test_follower_forwards_no_more_than_send_queue_holds(
     assert value_bytes < sum(sizes) < LinkLimits().max_queue_bytes
 
 
-def test_large_write_covered_by_snapshot_fails_early_with_unknown_outcome() -> None:
+def test_large_write_covered_by_snapshot_fails_before_deadline_with_unknown_outcome() -> None:
     cluster = ReplicaCluster()
     leader = cluster.elect()
     follower = cluster.followers[0]

@@ -110,7 +110,7 @@ def test_node_requesting_its_own_removal_receives_result(self_asked: bool) -> No
     assert cluster.leader is not gone
 
 
-def test_reported_removal_is_not_cleared_by_applying_earlier_membership() -> None:
+def test_node_reported_as_removed_stays_stale_after_applying_earlier_membership() -> None:
     cluster = cluster_with_leader()
     behind = cluster.followers[0].replica
     assert behind.up_to_date_at_ms > -inf
@@ -361,7 +361,7 @@ def test_change_beyond_pending_limit_raises_too_many_requests() -> None:
     assert cluster.leader.replica.pending_counts["changes"] == MAX_PENDING_CHANGES
 
 
-def test_node_joined_by_snapshot_has_leader_membership_also_after_restart() -> None:
+def test_node_joined_by_snapshot_has_same_membership_as_leader_before_and_after_restart() -> None:
     cluster = cluster_with_leader()
     leader = cluster.leader
     leader.put(b"k")

@@ -50,7 +50,7 @@ def test_large_values_cause_election_without_separate_bulk_connection() -> None:
 
 
 @pytest.mark.parametrize("asked", ["leader", "follower"])
-def test_large_value_crosses_each_link_once(asked: str) -> None:
+def test_large_value_crosses_each_link_at_most_once(asked: str) -> None:
     cluster = SlowLinkCluster(5)
     leader = cluster.elect()
     server = leader if asked == "leader" else cluster.followers[0]

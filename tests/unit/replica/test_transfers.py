@@ -209,7 +209,7 @@ def test_transfer_requested_without_leader_completes_after_election() -> None:
     assert other.alive
 
 
-def test_untargeted_transfer_before_election_replaces_first_leader() -> None:
+def test_transfer_without_target_requested_before_first_election_completes_in_second_term() -> None:
     cluster = ReplicaCluster()
     request(cluster, cluster["n1"], None)
     cluster.advance(1500)

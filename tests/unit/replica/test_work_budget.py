@@ -104,7 +104,7 @@ def test_plain_puts_still_share_one_entry_after_expensive_command() -> None:
     assert entries == [1, 1]
 
 
-def test_postponed_command_fails_with_unknown_outcome_when_leader_is_lost(
+def test_command_postponed_by_work_budget_fails_with_unknown_outcome_when_leader_is_lost(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     cluster = make_upgraded_cluster()

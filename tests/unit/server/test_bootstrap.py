@@ -125,7 +125,7 @@ async def test_initial_member_that_missed_cluster_creation_is_admitted_after_res
     assert (n3.identity.cluster_id, n3.identity.directory) == (n2.identity.cluster_id, directory)
 
 
-async def test_cancellation_while_receiving_initial_state_stops_bootstrap(
+async def test_bootstrap_task_can_be_cancelled_while_receiving_initial_state(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     n1, n2, n3 = make_initial_members()

@@ -82,7 +82,7 @@ async def check_join_requires_root_token(url: str, token_file: Path, directory: 
         assert b'"members"' in await discovery.fetch_cluster_info(url)
 
 
-async def test_bootstrapping_node_accepts_only_root_token_but_serves_readyz(
+async def test_bootstrapping_node_accepts_only_root_token_but_serves_readyz_anonymously(
     tmp_path: Path, token_file: Path
 ) -> None:
     config, _ = make_configs(tmp_path, 2)

@@ -53,7 +53,7 @@ async def test_restored_members_have_custom_state_and_keys(tmp_path: Path, words
 
 
 @pytest.mark.parametrize("has_custom_state", [True, False])
-async def test_restored_node_fails_to_start_on_custom_state_machine_mismatch(
+async def test_restored_node_fails_to_start_if_only_backup_or_only_node_has_custom_state_machine(
     tmp_path: Path, has_custom_state: bool
 ) -> None:
     words = ["one"] if has_custom_state else []

@@ -32,11 +32,13 @@ async def address() -> AsyncIterator[str]:
     await runner.cleanup()
 
 
-async def test_split_cluster_response_is_read_completely(address: str, tmp_path: Path) -> None:
+async def test_cluster_info_response_sent_in_two_parts_is_read_completely(
+    address: str, tmp_path: Path
+) -> None:
     async with open_http_discovery(*make_configs(tmp_path, 1)) as discovery:
         assert await discovery.fetch_cluster_info(f"http://{address}") == b"first second"
 
 
-async def test_split_bootstrap_response_is_read_completely(address: str, tmp_path: Path) -> None:
+async def test_bootstrap_response_sent_in_two_parts_is_read_completely(address: str, tmp_path: Path) -> None:
     async with open_http_discovery(*make_configs(tmp_path, 1)) as discovery:
         assert await discovery.query_initial_member(address, b"") == b"first second"

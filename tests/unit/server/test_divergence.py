@@ -95,7 +95,7 @@ def test_node_does_not_stop_if_differing_peers_also_disagree_with_each_other() -
     assert not compared.stops
 
 
-def test_checksum_mismatch_in_two_node_cluster_raises_alarm_without_stopping() -> None:
+def test_checksum_mismatch_in_two_node_cluster_raises_alarm_without_stopping_node() -> None:
     compared = MonitoredMachine("n1", "n2")
     compared.put(b"v")
     assert compared.look(n2=with_wrong_checksum(compared.point)) is not None
@@ -138,7 +138,7 @@ def test_malformed_checksum_report_is_ignored(status: dict[str, Any]) -> None:
     assert compared.look(n2=status) is None
 
 
-def test_checksum_checkpoint_reveals_divergence_between_different_revisions(
+def test_checksum_checkpoint_reveals_divergence_of_nodes_at_different_revisions(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Busy nodes rarely report the same revision, but their last full history blocks end at the same one."""

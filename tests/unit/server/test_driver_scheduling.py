@@ -58,7 +58,7 @@ async def test_queued_write_is_appended_as_soon_as_earlier_batch_is_applied() ->
     assert rig.replica.node.log.last_index == 4
 
 
-async def test_small_batch_waits_one_heartbeat_for_larger_inflight_batch() -> None:
+async def test_small_batch_waits_one_heartbeat_interval_for_larger_inflight_batch() -> None:
     rig = await start_follower()
     rig.put(b"a")
     rig.put(b"b")
@@ -70,7 +70,7 @@ async def test_small_batch_waits_one_heartbeat_for_larger_inflight_batch() -> No
     assert len(rig.get_sent_messages(Propose)) == 2
 
 
-async def test_blocked_write_is_replicated_as_soon_as_leader_disk_catches_up() -> None:
+async def test_write_held_by_pending_bytes_limit_is_replicated_as_soon_as_leader_disk_catches_up() -> None:
     rig = DriverHarness("n1", "n2", "n3", limits=RaftLimits(max_pending_bytes=1))
     await rig.become_leader()
     first = rig.put(b"a")

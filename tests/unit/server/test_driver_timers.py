@@ -110,7 +110,7 @@ async def test_immediate_membership_change_retry_leaves_timers_running() -> None
     change.exception()
 
 
-async def test_pause_during_disk_write_adds_at_most_election_timeout_to_cluster_time() -> None:
+async def test_process_pause_during_disk_write_adds_at_most_election_timeout_to_cluster_time() -> None:
     """The driver must use the time at which the write completes, not the time of its last turn."""
     rig = DriverHarness("n1")
     await settle()

@@ -37,7 +37,7 @@ def test_loopback_address_logs_no_warning() -> None:
     assert warnings("127.0.0.1") == warnings("localhost") == []
 
 
-def test_exposed_grpc_port_alone_logs_warning() -> None:
+def test_warning_is_logged_even_if_only_grpc_port_is_exposed() -> None:
     local = Address("127.0.0.1", 8001)
     me = NodeId("n1")
     config = Config(me, Path("data"), local, local, {me: local}, grpc_listen=Address("10.0.0.1", 2379))

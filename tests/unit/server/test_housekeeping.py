@@ -133,7 +133,7 @@ async def test_periodic_clock_tick_command_is_due_only_while_leases_exist(
 
 
 @pytest.mark.parametrize(("others_disk", "forgotten_after_ms"), [("there", 0), ("away", 30_000)])
-async def test_low_disk_space_trims_history_after_grace_period_if_peer_is_down(
+async def test_low_disk_space_trims_history_immediately_or_after_grace_period_if_peer_is_down(
     others_disk: str, forgotten_after_ms: int
 ) -> None:
     table = FakeLockNode()

@@ -63,7 +63,7 @@ async def test_apply_error_is_printed_and_set_as_cause_during_proposal_and_log_r
     assert await words_after_restart(config) == ["one"]
 
 
-async def test_snapshot_returning_str_fails_startup_before_bootstrap(
+async def test_startup_fails_before_bootstrap_if_custom_snapshot_method_returns_str(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     machine: Any = WordListMachine()
@@ -74,7 +74,7 @@ async def test_snapshot_returning_str_fails_startup_before_bootstrap(
 
 
 @pytest.mark.parametrize("error", [None, RuntimeError("bug")], ids=["text", "exception"])
-async def test_snapshot_error_stops_node_and_keeps_log(
+async def test_error_in_custom_snapshot_method_stops_node_without_data_loss(
     tmp_path: Path, error: Exception | None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (config,) = make_configs(tmp_path, 1)
@@ -147,7 +147,7 @@ async def test_snapshot_error_during_backup_fails_only_backup(
         assert await node.propose(b"one") == 1
 
 
-async def test_node_without_state_machine_reports_skipped_commands(
+async def test_node_without_custom_state_machine_reports_skipped_commands_once(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(logging.getLogger("raftkv.server"), "propagate", False)

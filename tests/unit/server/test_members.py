@@ -182,7 +182,7 @@ async def test_joining_node_connects_to_known_members_and_logs_member_add_comman
     assert not process.members.is_member
 
 
-async def test_removed_node_exits_once_after_removal_is_applied_and_log_is_quiet() -> None:
+async def test_removed_node_exits_only_after_removal_is_applied_and_delay_has_passed() -> None:
     process = MonitorHarness(THREE)
     process.members.start()
     process.turn(WITHOUT_ME, 7)
@@ -232,7 +232,7 @@ async def test_removed_node_also_exits_after_restart() -> None:
     assert process.ended == 1
 
 
-async def test_incarnation_and_address_registration_is_retried_until_in_membership() -> None:
+async def test_incarnation_and_address_registration_is_retried_until_membership_contains_them() -> None:
     process = MonitorHarness(THREE, at="new:1")
     process.members.start()
     process.node.leader = None

@@ -218,7 +218,7 @@ NEEDED = "needed for a majority"
         (JOINT, "room room room full full", {"n4": NEEDED, "n5": NEEDED}),
     ],
 )
-def test_full_log_blocks_writes_only_on_leader_or_member_needed_for_quorum(
+def test_only_full_log_of_leader_or_of_member_needed_for_quorum_blocks_writes(
     membership: Membership, states: str, awaited: dict[str, str]
 ) -> None:
     numbered = enumerate(states.split(), start=1)

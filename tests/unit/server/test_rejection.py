@@ -70,7 +70,7 @@ async def test_node_stops_only_when_majority_rejects_its_data_directory() -> Non
     assert "raftkv member replace n1" in str(failure)
 
 
-async def test_rejections_from_other_cluster_or_non_member_do_not_stop_node() -> None:
+async def test_wrong_cluster_and_non_member_rejections_do_not_count_toward_stopping_node() -> None:
     process = MonitorHarness("n1", "n2", "n3")
     process.rejecting = {
         N2: (CloseCode.WRONG_CLUSTER, "of cluster c2"),
@@ -132,7 +132,7 @@ async def test_peer_reported_removal_counts_only_if_newer_than_nodes_own_join(
     assert process.removed == removed
 
 
-async def test_index_acknowledged_by_peer_survives_step_down_and_resets_with_its_data_directory() -> None:
+async def test_peer_acknowledged_index_survives_step_down_and_resets_if_peer_data_directory_changes() -> None:
     process = MonitorHarness("n1", "n2", "n3")
     progress = {
         N2: Progress(Index(1), last_contact_at_ms=0.0),

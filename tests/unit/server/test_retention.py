@@ -99,7 +99,7 @@ def test_log_is_retained_only_for_connected_members_making_progress() -> None:
     assert retention.refresh_retention_indexes(Follower(None, 0.0), Index(0)) == {}
 
 
-def test_log_retention_for_sent_snapshot_ends_once_installed_stalled_or_send_fails() -> None:
+def test_log_retention_ends_when_snapshot_is_installed_receiver_stalls_or_send_fails() -> None:
     now_s = 0.0
     retention = LogRetention(lambda: now_s)
     role = leader()

@@ -124,7 +124,7 @@ async def test_snapshots_are_sent_to_two_peers_concurrently(tmp_path: Path) -> N
         await until(lambda: sorted(ended) == [N2, N3])
 
 
-async def test_failed_transfers_are_reported_with_exponential_backoff(tmp_path: Path) -> None:
+async def test_sender_backs_off_exponentially_before_reporting_failed_transfers(tmp_path: Path) -> None:
     loop = asyncio.get_running_loop()
     async with leader(tmp_path) as (_, sender, wire, ended):
         wire.failures = 3

@@ -96,7 +96,7 @@ def test_injected_read_error_fails_only_next_read() -> None:
     assert files.read(NAME) == b"durable"
 
 
-def test_power_cut_countdown_fires_after_given_calls_and_disarms() -> None:
+def test_power_cut_fires_after_given_number_of_calls_and_clears_countdown() -> None:
     files = SimFileSystem(Random(0))
     file = create_synced_file(files)
     files.calls_until_power_cut = 1

@@ -57,7 +57,7 @@ def test_fault_free_simulation_serves_history_without_compacted_errors() -> None
 
 
 @pytest.mark.deep
-def test_history_simulations_match_model_and_hit_every_coverage_probe() -> None:
+def test_history_simulations_match_model_and_hit_every_history_coverage_probe() -> None:
     probes = Counter[str]()
     for seed in range(100):
         if seed >= scaled(8) and all(probes[name] for name in HISTORY_PROBES):
@@ -175,7 +175,7 @@ class GroupRemoved(HistorySimulation):
 
 
 @pytest.mark.parametrize("is_set_back_first", [True, False])
-def test_shard_group_removal_compacts_only_earlier_history_despite_clock_rewind(
+def test_diff_from_before_group_removal_raises_revision_compacted_despite_clock_rewind(
     is_set_back_first: bool,
 ) -> None:
     report = run_and_report(GroupRemoved(is_set_back_first=is_set_back_first))

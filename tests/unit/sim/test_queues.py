@@ -22,7 +22,7 @@ def test_job_enqueue_and_claim_share_one_log_entry_and_jobs_stay_in_order(seed: 
 
 
 @pytest.mark.deep
-def test_queue_simulations_match_model_and_hit_every_coverage_probe() -> None:
+def test_queue_simulations_match_model_and_hit_every_queue_coverage_probe() -> None:
     probes = Counter[str]()
     for run_count in count():
         if run_count >= scaled(4) and all(probes[name] for name in PROBES):

@@ -41,7 +41,7 @@ def test_leadership_transfer_check_fails_if_target_lacks_last_entry() -> None:
         check_transfer_target(TIMEOUT_NOW, LAST, disk(1, 1))
 
 
-def test_leadership_transfer_check_allows_target_truncated_in_later_term() -> None:
+def test_leadership_transfer_check_allows_target_whose_log_was_overwritten_in_later_term() -> None:
     """Seed 90251 of the simulator's first driver: the leader of term 3 had replaced the entry meanwhile."""
     check_transfer_target(TIMEOUT_NOW, LAST, disk(3, 1, 3))
 

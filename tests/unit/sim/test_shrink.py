@@ -95,6 +95,6 @@ def test_simulate_command_prints_failing_seed_and_reproducing_fault_subset() -> 
         assert CliRunner().invoke(main, [*arguments, "--only", numbers]).exit_code == 1
 
 
-def test_simulate_command_rejects_fault_subset_if_non_numeric_or_without_single_seed() -> None:
+def test_simulate_only_option_requires_single_seed_and_numeric_fault_list() -> None:
     assert CliRunner().invoke(main, ["simulate", "--only", "1"]).exit_code == 2
     assert CliRunner().invoke(main, ["simulate", "--seeds", "1", "--only", "one"]).exit_code == 2

@@ -77,8 +77,8 @@ def test_snapshot_matches_reference_model_after_each_batch(batches: int) -> None
 
 
 @pytest.mark.parametrize("batches", range(len(BATCHES)))
-def test_model_detects_snapshot_that_is_one_batch_behind(batches: int) -> None:
-    """The exception is the duplicate batch, which changes nothing."""
+def test_model_detects_snapshot_that_lacks_one_batch_unless_batch_is_duplicate(batches: int) -> None:
+    """A duplicate batch changes nothing."""
     reference, machine = make_reference_and_machine(batches)
     if batches == 2:
         reference.check_snapshot("n1", batches + 1, machine.export())

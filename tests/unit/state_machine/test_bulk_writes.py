@@ -116,7 +116,7 @@ def test_bulk_write_is_split_where_user_changes(is_numbered: bool, monkeypatch: 
     assert runs == [("ada", 2), ("bob", 1), ("", 1)]
 
 
-def test_write_following_another_clients_write_is_deduplicated_on_retry() -> None:
+def test_write_batched_after_write_of_another_client_is_deduplicated_on_retry() -> None:
     driven = StateMachineHarness()
     driven.execute(put_of(b"a", 1))
     other_client_put = encode_idempotent(
@@ -127,7 +127,7 @@ def test_write_following_another_clients_write_is_deduplicated_on_retry() -> Non
 
 
 @pytest.mark.parametrize("is_numbered", [False, True])
-def test_bulk_write_rejects_only_key_in_frozen_shard(is_numbered: bool) -> None:
+def test_bulk_write_rejects_key_in_frozen_shard_and_applies_other_puts(is_numbered: bool) -> None:
     driven = StateMachineHarness()
     driven.execute(encode_step("home", steps.BeginSharding, "g1", []))
     driven.execute(encode_step("home", steps.FreezeShard, shard_of_key(b"b"), 9))

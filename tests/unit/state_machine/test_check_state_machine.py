@@ -95,7 +95,7 @@ def test_check_reports_nondeterminism_and_faulty_snapshot_restore(factory: Any, 
 
 
 @pytest.mark.parametrize("method", ["apply", "snapshot", "restore"])
-def test_sys_exit_is_reported_as_failure(method: str) -> None:
+def test_sys_exit_in_state_machine_method_raises_custom_machine_error(method: str) -> None:
     exiting = type("Exiting", (WordListMachine,), {method: lambda *args: sys.exit(0)})
     with pytest.raises(CustomMachineError, match=rf"{method}\(\) failed with SystemExit"):
         check_state_machine(exiting, [b"one"])

@@ -108,7 +108,7 @@ def test_generated_lease_ids_skip_ids_granted_through_etcd_api() -> None:
     assert driven.execute(encode_grant(500)).lease == MAX_CLIENT_CHOSEN_ID + 2
 
 
-def test_put_in_same_batch_as_import_start_and_premature_import_finish_are_rejected() -> None:
+def test_started_import_rejects_put_in_same_batch_and_premature_finish() -> None:
     driven = StateMachineHarness()
     commands = [encoded(next_import_part(driven, BeginImport())), encode_put(b"k", b"")]
     applied = driven.machine.apply(0, driven.machine.encode_batch(BatchId("n2", 1, 1, 1), commands))

@@ -126,7 +126,7 @@ def test_lease_granted_without_user_is_not_charged_to_previous_user() -> None:
     assert (shares["ada"], shares.total_usage) == (1, 2)
 
 
-def test_lease_is_charged_to_its_creator_until_removed() -> None:
+def test_lease_counts_toward_quota_of_creating_user_until_lease_is_removed() -> None:
     driven = StateMachineHarness()
     lease = do(driven, "ada", encode_grant(1000)).lease
     do(driven, "ada", encode_put(b"k", b"", ttl_ms=1000))

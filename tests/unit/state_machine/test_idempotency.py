@@ -1,4 +1,4 @@
-"""Tests for idempotency keys: plain keys last an hour, and numbered keys until their client releases them."""
+"""Tests for idempotency keys: plain keys last an hour, sequenced keys until their client releases them."""
 
 from __future__ import annotations
 

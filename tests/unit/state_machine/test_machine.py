@@ -196,14 +196,14 @@ def test_deeply_nested_transaction_is_rejected_as_malformed(txn: bytes) -> None:
         assert "nested" in result.reason
 
 
-def test_deeply_nested_msgpack_is_applied_deterministically_without_raising() -> None:
+def test_state_machine_handles_deeply_nested_msgpack_deterministically_without_raising() -> None:
     for depth in (500, 5_000, 100_000):
         check_agreement(b"\x91" * depth + b"\xc0")
         check_agreement(BEFORE_COMMANDS + b"\x91" * depth + b"\xc0")
         check_agreement(as_batch(b"\x91" * depth + b"\xc0"))
 
 
-def test_msgpack_with_huge_declared_length_is_applied_without_raising() -> None:
+def test_state_machine_handles_msgpack_with_huge_declared_length_without_raising() -> None:
     for head in (b"\xdd", b"\xdf", b"\xc6", b"\xdb", b"\xc9"):
         check_agreement(head + b"\xff\xff\xff\xff")
         check_agreement(BEFORE_COMMANDS + head + b"\xff\xff\xff\xff")

@@ -228,7 +228,7 @@ def test_generated_lease_ids_continue_after_highest_client_chosen_id() -> None:
     ]
 
 
-def test_client_chosen_lease_id_is_capped_to_leave_range_for_generated_ids() -> None:
+def test_client_chosen_lease_id_above_limit_is_rejected_to_leave_range_for_generated_ids() -> None:
     driven = StateMachineHarness()
     assert isinstance(driven.execute(encode_grant(500, MAX_CLIENT_CHOSEN_ID + 1)), MalformedResult)
     assert driven.execute(encode_grant(500, MAX_CLIENT_CHOSEN_ID)).lease == MAX_CLIENT_CHOSEN_ID
@@ -236,7 +236,7 @@ def test_client_chosen_lease_id_is_capped_to_leave_range_for_generated_ids() -> 
     assert MAX_ID - MAX_CLIENT_CHOSEN_ID > 1 << 51
 
 
-def test_idempotency_key_replays_result_and_rejects_reuse_until_it_expires() -> None:
+def test_unexpired_idempotency_key_replays_result_and_rejects_different_fingerprint() -> None:
     driven = StateMachineHarness()
     command = encode_batch_command([encode_increment(b"n", 2), encode_put(b"k", b"v")])
     first = driven.execute(encode_idempotent("payment", b"print", command))

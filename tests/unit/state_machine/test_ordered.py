@@ -83,7 +83,7 @@ def sizes_of(rows: OrderedRows) -> list[int]:
 
 
 @pytest.mark.parametrize("order", ["ascending", "descending", "random", "appended"])
-def test_bucket_size_and_count_stay_bounded_for_any_insertion_order(order: str) -> None:
+def test_bucket_size_and_count_stay_bounded_for_sorted_reversed_random_and_bulk_inserts(order: str) -> None:
     keys = [b"%06d" % number for number in range(20 * MAX_BUCKET_KEYS)]
     if order == "descending":
         keys.reverse()

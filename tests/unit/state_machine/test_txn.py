@@ -184,7 +184,7 @@ def test_claimed_job_cannot_be_claimed_again_until_lease_is_revoked() -> None:
     assert claim(8) == (b"a", 3)
 
 
-def test_job_claim_writes_nothing_outside_its_key_range() -> None:
+def test_job_is_not_claimed_if_claim_key_would_lie_outside_requested_range() -> None:
     """Permissions are checked for the range."""
     driven = StateMachineHarness()
     driven.execute(encode_grant(1000, 7))
@@ -201,7 +201,7 @@ def with_waiters(*leases: int) -> StateMachineHarness:
     return driven
 
 
-def test_new_job_is_claimed_for_first_waiting_worker_and_copied_to_its_handoff_key() -> None:
+def test_new_job_is_claimed_for_first_waiting_worker_and_copied_to_workers_handoff_key() -> None:
     driven = with_waiters(8, 7)
     for key, lease in ((b"q/a", 8), (b"q/z", 7), (b"q/b", None)):
         _, claim = driven.execute(

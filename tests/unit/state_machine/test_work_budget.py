@@ -271,7 +271,7 @@ def apply_all(machine: KvMachine, commands: list[bytes], seq: int) -> list[objec
     return list(applied.results)
 
 
-def test_batch_postpones_all_but_one_expensive_command_and_never_postpones_puts(
+def test_batch_postpones_all_but_one_expensive_command_but_not_plain_puts(
     large: MeteredMachine,
 ) -> None:
     expensive_txn = encode_txn(
@@ -302,7 +302,7 @@ def test_batch_is_applied_with_work_limit_it_was_encoded_with(large: MeteredMach
     ]
 
 
-def test_write_costs_match_pinned_values() -> None:
+def test_cost_of_leased_puts_in_txn_matches_pinned_value() -> None:
     """Other releases apply the same entries, so changing a cost needs a new feature level."""
     driven = MeteredMachine()
     driven.execute(encode_grant(1_000, 7))

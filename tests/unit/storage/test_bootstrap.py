@@ -160,7 +160,7 @@ def test_compacted_log_without_entries_does_not_count_as_empty() -> None:
 
 
 @pytest.mark.parametrize("tear", list(TornWriteMode))
-def test_directory_with_empty_log_finishes_switching_cluster_after_power_loss(tear: TornWriteMode) -> None:
+def test_switching_clusters_with_empty_log_can_be_retried_after_power_loss(tear: TornWriteMode) -> None:
     def prepared(seed: int) -> SimFileSystem:
         files = new_files(seed)
         initialize_log(

@@ -37,7 +37,7 @@ def test_identity_reads_back_unchanged_and_leaves_no_temporary_file(tmp_path: Pa
     assert files.list_directory(tmp_path) == [IDENTITY_NAME]
 
 
-def test_each_incarnation_is_recorded_with_unique_id(tmp_path: Path) -> None:
+def test_incarnations_get_unique_ids_and_those_before_registered_one_are_dropped(tmp_path: Path) -> None:
     files = OsFileSystem()
     identity = replace(IDENTITY, runs={})
     for number in range(1, 6):

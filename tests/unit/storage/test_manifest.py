@@ -229,7 +229,7 @@ def test_log_with_missing_or_truncated_segments_is_repaired(is_stopped: bool) ->
         assert damaged.was_repaired
 
 
-def test_repair_after_graceful_shutdown_uses_exact_term_and_log_end() -> None:
+def test_repair_after_graceful_shutdown_advances_term_by_one_and_records_exact_log_end() -> None:
     node = populated_node(is_stopped=True)
     log = node.on(next(truncated_logs(node))).start(repairs=True).recovery.log
     assert (log.hard_state.current_term, log.log_end_before_repair) == (
@@ -238,7 +238,7 @@ def test_repair_after_graceful_shutdown_uses_exact_term_and_log_end() -> None:
     )
 
 
-def test_graceful_shutdown_during_repair_preserves_original_log_end() -> None:
+def test_truncation_after_graceful_shutdown_mid_repair_never_silently_drops_term_or_entries() -> None:
     node = populated_node(is_stopped=True)
     node = node.on(next(truncated_logs(node)))
     node.start(repairs=True).wal.close_cleanly()
@@ -517,7 +517,9 @@ def test_truncation_after_crash_never_silently_drops_term_or_entries(
 
 
 @pytest.mark.parametrize("tear", TornWriteMode)
-def test_crash_during_repair_preserves_term_and_original_log_end(tear: TornWriteMode) -> None:
+def test_crash_during_repair_still_advances_term_and_never_silently_drops_entries(
+    tear: TornWriteMode,
+) -> None:
     whole = populated_node(is_stopped=tear is TornWriteMode.LOST)
     for contents in truncated_logs(whole):
         for node in interrupted(lambda node: node.start(repairs=True), lambda seed: whole.on(contents, seed)):  # noqa: B023

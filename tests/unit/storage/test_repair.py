@@ -119,7 +119,7 @@ def check_repaired(opened: OpenedStorage) -> None:
     assert entries == ENTRIES or (log.is_repairing and log.log_end_before_repair >= END)
 
 
-def test_flipped_bit_is_repairable_except_in_last_header_or_last_batch() -> None:
+def test_flipped_bit_before_last_batch_is_repaired_unless_in_last_segments_header() -> None:
     """Corruption in those places may hide a vote."""
     last = max(intact())
     last_batch = intact()[last].index(b"<9@3>") // 32 * 32 - 64  # with the COMMIT before it
@@ -151,7 +151,7 @@ def test_corrupt_entry_covered_by_snapshot_is_repaired_without_peers(needle: byt
     assert not opened.recovery.log.is_repairing
 
 
-def test_repair_without_other_voters_fails_and_changes_no_files() -> None:
+def test_repair_of_lost_entry_without_other_voters_fails_and_changes_no_files() -> None:
     files = corrupt(disk(intact()), b"<3@1>")
     before = files.copy_durable_files()
     with pytest.raises(UnrepairableLogError, match="no other voter"):

@@ -205,7 +205,7 @@ def test_replayed_snapshot_boundary_at_matching_entry_keeps_later_entries() -> N
 
 
 @pytest.mark.parametrize("gone", range(7))
-def test_conflicting_snapshot_boundary_is_recovered_however_many_old_segments_remain(gone: int) -> None:
+def test_conflicting_snapshot_boundary_is_recovered_with_any_number_of_old_segments_left(gone: int) -> None:
     """The boundary discards all entries, even if it lies before the first remaining segment's position."""
     files, wal = log(5)
     wal.append_and_sync([make_write(boundary=make_snapshot_meta(3, 2))])

@@ -59,7 +59,7 @@ def test_invalid_tls_files_fail_to_load_with_single_line_error(tmp_path: Path) -
         assert "\n" not in str(raised.value)
 
 
-def test_outgoing_tls_context_always_checks_hostname() -> None:
+def test_outgoing_tls_context_checks_hostname_whether_or_not_own_host_is_given() -> None:
     for host in ("", HOST):
         assert load_tls_contexts(to_tls_files(ca().issue_node_cert(["some"])), host).outgoing.check_hostname
 
@@ -188,7 +188,7 @@ async def test_reloader_keeps_old_certificate_until_all_files_are_fully_replaced
 
 
 @pytest.mark.parametrize(("left_s", "is_used"), [(DAY_S, False), (1, True)])
-async def test_reload_of_just_issued_certificate_is_delayed_unless_current_is_about_to_expire(
+async def test_reloader_delays_just_issued_certificate_unless_current_one_is_about_to_expire(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, left_s: int, is_used: bool
 ) -> None:
     """The delay allows for peers whose clocks are behind."""

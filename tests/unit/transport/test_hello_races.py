@@ -96,7 +96,9 @@ async def test_late_hello_from_old_incarnation_does_not_block_new_incarnation() 
 
 
 @pytest.mark.parametrize("is_peer", [True, False])
-async def test_old_incarnation_conflicts_only_if_connecting_after_successor_is_known(is_peer: bool) -> None:
+async def test_old_incarnation_gets_data_dir_conflict_only_if_connecting_after_successor_is_known(
+    is_peer: bool,
+) -> None:
     async with leader() as one, raw_link(one) as late:
         one.network.set_peers(
             {N2: UNREACHABLE_ADDRESS} if is_peer else {}, incarnations={N2: Incarnation("d1", 8, "h")}

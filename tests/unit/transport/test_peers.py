@@ -146,7 +146,7 @@ async def test_non_member_of_same_cluster_can_exchange_messages() -> None:
         assert one.lost_peers == []
 
 
-async def test_non_member_is_rejected_without_address_or_above_limit() -> None:
+async def test_non_member_is_rejected_without_address_or_if_too_many_non_members_are_connected() -> None:
     one = RecordingPeer("n1", {"n2": UNREACHABLE_ADDRESS})
     async with running_peers(one):
         async with raw_link(one) as socket:
@@ -244,7 +244,7 @@ async def try_hello(node: RecordingPeer, **fields: Any) -> CloseCode | None:
         ({**DIRECTORY_FIELDS, "incarnation_number": 8, "recent_incarnations": {7: "x", 8: "h"}}, True),
     ],
 )
-async def test_hello_is_accepted_only_from_registered_data_directory(
+async def test_hello_is_accepted_only_from_registered_incarnation_or_its_successor(
     fields: dict[str, Any], is_rejected: bool
 ) -> None:
     """No earlier connection is needed, because the incarnation is registered in the log."""

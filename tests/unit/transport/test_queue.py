@@ -132,7 +132,7 @@ def test_frame_holds_at_most_4096_messages() -> None:
     assert [len(frame) for frame in drain_frames(queue)] == [4096, 4096, 1808]
 
 
-def test_only_latest_status_is_sent_after_queued_messages() -> None:
+def test_status_replaces_pending_status_and_is_sent_after_queued_messages() -> None:
     queue = open_queue()
     queue.push_status(encode_status({"n": 1}))
     queue.push(make_envelope("n1", "n2"))

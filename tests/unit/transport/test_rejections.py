@@ -213,7 +213,7 @@ BAD_FRAMES = {
 
 
 @pytest.mark.parametrize("name", BAD_FRAMES)
-async def test_bad_frame_closes_link_and_logs_single_line(name: str) -> None:
+async def test_bad_frame_closes_link_and_disconnect_is_logged_once(name: str) -> None:
     frame, code = BAD_FRAMES[name]
     one = RecordingPeer("n1", {"n2": UNREACHABLE_ADDRESS})
     with capture_logs() as lines:

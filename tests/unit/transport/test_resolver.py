@@ -58,7 +58,9 @@ async def test_retries_share_hanging_dns_lookup(dns: FakeDns) -> None:
     assert dns.queries == ["dead", "fast"]
 
 
-async def test_retry_uses_result_of_abandoned_lookup(dns: FakeDns, caplog: pytest.LogCaptureFixture) -> None:
+async def test_retry_uses_result_of_dns_lookup_that_finished_after_caller_timed_out(
+    dns: FakeDns, caplog: pytest.LogCaptureFixture
+) -> None:
     assert await resolve("slow") is None
     await asyncio.sleep(60)
     assert await resolve("slow") == dns.ip
@@ -100,7 +102,9 @@ async def test_dns_cache_warmup_waits_only_for_first_resolved_address(dns: FakeD
     await asyncio.sleep(60)
 
 
-async def test_restore_discovery_waits_until_another_member_is_resolved(dns: FakeDns, tmp_path: Path) -> None:
+async def test_restore_discovery_waits_until_hostname_of_another_member_is_resolved(
+    dns: FakeDns, tmp_path: Path
+) -> None:
     cluster = {NodeId(host): Address(host, 80) for host in ("fast", "dead", "slow")}
     local_id = NodeId("fast")
     config = Config(

@@ -148,7 +148,7 @@ def fits_model(model: Model) -> Callable[[tuple[Operation, ...]], bool]:
     st.sampled_from((0, 0.1, 0.4)),
     st.floats(0, 12),
 )
-def test_generated_valid_histories_pass_with_and_without_revisions(
+def test_checkers_accept_generated_valid_histories_with_and_without_revisions(
     seed: int, size: int, keys: int, lost: float, overlap: float
 ) -> None:
     operations = generate_history(Random(seed), size, keys=keys, lost=lost, overlap=overlap)
@@ -172,7 +172,7 @@ def test_checkers_agree_with_brute_force_on_mutated_history(
 
 @MANY_EXAMPLES
 @given(st.integers(0, 2**32), st.integers(1, 5), st.floats(0, 4))
-def test_history_with_lost_responses_passes_if_brute_force_accepts(
+def test_checkers_accept_history_with_lost_responses_if_brute_force_finds_valid_order(
     seed: int, size: int, overlap: float
 ) -> None:
     random = Random(seed)

@@ -29,7 +29,7 @@ def test_text_report_shows_reason_and_timeline_with_offenders_marked() -> None:
     ]
 
 
-def test_documented_history_passes_and_documented_report_matches_output() -> None:
+def test_documented_history_is_linearizable_and_documented_report_matches_output() -> None:
     blocks = DOCUMENT.split("```")[1::2]
     lines = next(block.removeprefix("json") for block in blocks if block.startswith("json"))
     assert check(read_history(lines.splitlines()))

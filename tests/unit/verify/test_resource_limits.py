@@ -77,7 +77,9 @@ def test_low_concurrency_history_without_revisions_is_checked_within_cpu_budget(
 
 @pytest.mark.parametrize("seed", sample_cases([1, 2, 3], 3))
 @pytest.mark.parametrize("lost", [0.0, 0.3])
-def test_register_history_with_distinct_values_passes_without_state_cache(lost: float, seed: int) -> None:
+def test_register_history_with_distinct_values_is_found_linearizable_without_state_cache(
+    lost: float, seed: int
+) -> None:
     operations = concurrent_history(50, 2000, 1, lost=lost, seed=seed, deletes=False)
     operations = [replace(o, result=without_revisions(o.result)) for o in operations]
     assert linearizability.check(operations, Register(), cache_bytes=1)

@@ -97,7 +97,7 @@ def test_waiter_that_disconnects_before_acquire_commits_leaves_lock_queue(groups
 
 
 @pytest.mark.parametrize("kind", QUEUES)
-def test_waiter_keeps_fencing_token_when_shard_moves_after_request_timeout(
+def test_waiter_keeps_fencing_token_if_shard_moves_after_wait_outlasts_request_timeout(
     groups: GroupPair, loop: MemoryLoop, kind: str
 ) -> None:
     """``timeout`` limits each step, while ``wait`` limits the time in the queue."""

@@ -190,7 +190,7 @@ def test_client_certificate_named_root_gets_401_when_forwarded(
     ("certificate", "status"),
     [({"subjectAltName": (("URI", NODE_URI),)}, 200), ({"subject": ((("commonName", "admin"),),)}, 503)],
 )
-def test_only_node_certificate_authenticates_without_quorum_at_startup(
+def test_node_certificate_authenticates_without_quorum_at_startup_but_user_gets_503(
     groups: GroupPair,
     accounts: AccountHeaders,
     monkeypatch: pytest.MonkeyPatch,

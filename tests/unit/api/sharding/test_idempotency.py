@@ -103,7 +103,7 @@ def test_retry_completes_partially_applied_batch_after_shard_move(
     assert [get_value(groups, counter) for counter in (KEY, "0")] == [b"1", b"1"]
 
 
-def test_lock_and_election_waits_succeed_when_idempotency_table_is_full(
+def test_lock_and_election_requests_with_wait_succeed_when_idempotency_table_is_full(
     groups: GroupPair, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     groups.move("g2")

@@ -76,7 +76,7 @@ def test_new_credentials_get_503_until_accounts_are_replicated(groups: GroupPair
     assert waiting.read_response().json["code"] == "key_not_found"
 
 
-def test_unknown_credentials_get_401_with_home_quorum_and_503_without(groups: GroupPair) -> None:
+def test_unknown_credentials_get_401_if_home_cluster_has_quorum_and_503_otherwise(groups: GroupPair) -> None:
     def statuses(*credentials: Headers) -> list[int]:
         results = []
         for groups.headers in credentials:

@@ -98,7 +98,7 @@ def test_dequeue_request_claims_only_one_job_if_shard_moves_before_response(grou
     assert (sent.read_response().json["job"]["id"], curl.counts()) == ("a", {"waiting": 1, "running": 1})
 
 
-def test_writes_and_leases_outside_queue_shard_are_rejected(groups: GroupPair) -> None:
+def test_queue_request_with_write_or_lease_in_another_shard_fails_with_cross_shard(groups: GroupPair) -> None:
     curl = RestQueueClient(groups.other)
     elsewhere = [{"put": {"key": "elsewhere", "value": ""}}]
     curl.put("a", "b")

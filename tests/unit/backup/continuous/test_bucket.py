@@ -24,7 +24,7 @@ A = "a" * 16
 B = "b" * 16
 
 
-def test_store_that_ignores_if_none_match_is_rejected() -> None:
+def test_object_store_that_ignores_if_none_match_header_is_rejected() -> None:
     class Careless(MemoryStore):
         def put(self, path: str, file: Any, **_: Any) -> Any:
             return super().put(path, file)

@@ -80,7 +80,7 @@ def world(monkeypatch: pytest.MonkeyPatch) -> MaintainedBackup:
 
 @pytest.mark.parametrize("how", ["missing", "corrupt"])
 @pytest.mark.parametrize("what", ["segment", "first piece", "last piece"])
-def test_lost_object_reduces_restorable_time_until_new_snapshot(
+def test_lost_object_shortens_restore_window_until_new_snapshot_is_taken(
     world: MaintainedBackup, what: str, how: str
 ) -> None:
     times = write_segments(world, 5)

@@ -99,7 +99,7 @@ def test_restore_has_leased_key_only_before_lease_expired(world: BackupWorld) ->
     assert [world.value_at(world.now_ms - 1000), world.value_at(None)] == [1, None]
 
 
-def test_restore_to_same_time_is_identical_after_later_writes_and_merges(world: BackupWorld) -> None:
+def test_restore_to_same_time_is_identical_after_later_writes_and_segment_merges(world: BackupWorld) -> None:
     def chunks() -> list[bytes]:
         return list(filter(None, world.restore_machines(moment)[""].export()))
 

@@ -64,7 +64,9 @@ def groups_with_shard(parts: dict[str, KvMachine]) -> list[str]:
 
 
 @pytest.mark.parametrize("skew_ms", [-9, 0, 9])
-async def test_restore_to_any_time_during_move_has_complete_shard(store: ShardedWorld, skew_ms: int) -> None:
+async def test_restore_to_any_time_during_shard_move_has_complete_copy_of_shard(
+    store: ShardedWorld, skew_ms: int
+) -> None:
     store.other.skew_ms = skew_ms
     copiers = await store.begin()
     store.now_ms = begin_ms = store.now_ms + 100

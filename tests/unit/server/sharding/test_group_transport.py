@@ -65,7 +65,7 @@ async def group() -> AsyncIterator[Group]:
         await others.close()
 
 
-async def test_requests_name_sender_and_receiver_groups_and_only_internal_calls_use_root_token(
+async def test_requests_name_both_groups_and_only_internal_calls_use_root_token_as_bearer(
     group: Group,
 ) -> None:
     assert await group.status_of(PUT) == 200

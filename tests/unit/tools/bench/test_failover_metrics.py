@@ -44,7 +44,7 @@ def test_longest_gap_counts_only_gaps_ending_after_fault() -> None:
     assert longest_gap_s([1.0, 5.0], since=5.0) == 0.0
 
 
-def test_baseline_latency_and_gap_come_from_window_before_fault() -> None:
+def test_baseline_latency_and_gap_use_writes_acknowledged_shortly_before_fault() -> None:
     before = [ack(-0.9, -0.8), ack(-0.31, -0.3), ack(-0.28, -0.25), ack(-0.2, -0.1)]
     result = round_of([*before, ack(0.0, 0.5)])
     assert result.before_ms == pytest.approx(30)  # median of 10, 30 and 100

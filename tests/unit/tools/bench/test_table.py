@@ -20,7 +20,7 @@ class FakeStore:
         return self.figures.pop()
 
 
-async def test_result_table_marks_failed_store_and_keeps_medians_of_other_stores() -> None:
+async def test_result_table_marks_failed_store_and_shows_medians_of_other_stores() -> None:
     row = WorkloadRow("work", FakeStore.measure)
     figures = await row.measure_stores(
         [FakeStore(NEW, 1, 9, 2), FakeStore(OLD, 1), FakeStore(ETCD, 5, 4, 6)], 3

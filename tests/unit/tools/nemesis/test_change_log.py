@@ -86,7 +86,7 @@ def test_revision_seen_before_its_write_was_requested_is_violation() -> None:
     assert "revision 4 was seen before" in violation
 
 
-def test_revision_times_give_highest_revision_so_far_and_first_seen_time() -> None:
+def test_revision_times_give_highest_revision_before_given_time_and_first_seen_time() -> None:
     times = make_revision_times(
         make_request("a", 0, 1.0, response={"revision": 3}),
         make_request("b", 0, 2.0, response={"revision": 2}),

@@ -84,7 +84,7 @@ async def test_definite_response_is_recorded_as_ok_with_parsed_result(
 @pytest.mark.parametrize(
     ("result", "outcome"), [("not_applied", RecordedOutcome.FAIL), ("unknown", RecordedOutcome.UNKNOWN)]
 )
-async def test_unavailable_response_is_recorded_as_fail_or_unknown_per_its_body(
+async def test_unavailable_response_is_recorded_as_fail_or_unknown_by_outcome_field(
     status: int, result: str, outcome: RecordedOutcome
 ) -> None:
     async with serve_fake_node(respond_with(status, {"outcome": result})) as connection:

@@ -72,7 +72,7 @@ def test_lease_checker_accepts_key_deletion_after_ttl_or_revocation(requests: li
     ],
     ids=["early", "later revision", "error", "revoked later", "TTL", "not deleted", "lost", "other lease"],
 )
-def test_lease_checker_reports_early_expiry_and_lost_or_leftover_keys(
+def test_lease_checker_reports_early_expiry_wrong_lease_and_lost_or_leftover_keys(
     requests: list[LoggedRequest], log: ChangeLog, message: str
 ) -> None:
     (violation,) = find_all_violations(leases, requests, log)

@@ -77,7 +77,7 @@ def test_initial_nodes_get_cluster_list_and_new_node_gets_join_urls(membership: 
         membership.new_node()
 
 
-def test_new_node_reuses_discarded_host_but_gets_fresh_id(membership: ClusterMembers) -> None:
+def test_new_node_reuses_host_of_discarded_node_but_gets_fresh_id(membership: ClusterMembers) -> None:
     changes: list[list[str]] = []
     membership.on_change = lambda: changes.append(names(membership.members))
     _, n2, _ = membership.members

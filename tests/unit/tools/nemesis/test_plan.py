@@ -130,7 +130,7 @@ def test_round_lasts_requested_duration_plus_at_most_final_quiet_period() -> Non
     assert 60.0 <= total_s < 60.0 + windows[-1].quiet_period_s + 1e-6
 
 
-def test_three_node_plan_has_at_most_one_full_disk_or_member_removal_at_a_time() -> None:
+def test_three_node_plan_has_at_most_one_full_disk_or_member_removal_per_window() -> None:
     """A majority must always have disk space."""
 
     def most_in_a_window(nodes: int) -> int:

@@ -12,7 +12,7 @@ BARRIER_BUGS = ("reads-without-readindex", "reads-without-vote", "lease-reads-wi
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_only_injected_read_barrier_bugs_patch_read_barrier_and_patch_is_reverted(name: str) -> None:
+def test_read_barrier_is_patched_only_while_read_barrier_bug_is_planted(name: str) -> None:
     before = Driver.__dict__["read_barrier"]
     with plant_bug(name):
         assert (Driver.__dict__["read_barrier"] is not before) == (name in BARRIER_BUGS)

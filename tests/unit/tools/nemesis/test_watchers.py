@@ -102,7 +102,7 @@ def test_watch_checker_accepts_complete_ordered_events_across_resumes(
         ([[BEGIN, ("2", 1), *REVISION_2[1:], *REST]], "has the id 2, not 2.1"),
     ],
 )
-def test_watch_checker_reports_lost_duplicated_or_misordered_events(
+def test_watch_checker_reports_lost_duplicated_or_misordered_events_and_wrong_ids(
     streams: Sequence[Sequence[Any]], message: str
 ) -> None:
     (violation,) = watchers.check(watch_requests(streams), LOG, EMPTY)
