@@ -150,7 +150,7 @@ def test_changing_member_count_leaves_pod_template_unchanged() -> None:
     assert pod("members=5") == pod(DEFAULTS)
 
 
-def test_backup_deployment_keeps_old_pod_until_new_pod_is_ready() -> None:
+def test_backup_deployment_has_readiness_probe_and_zero_max_unavailable() -> None:
     (container,) = pod(ALL_FEATURES, "Deployment kv-backup")["spec"]["containers"]
     assert container["readinessProbe"]["httpGet"] == {"path": "/readyz", "port": "metrics"}
     strategy = render_chart(ALL_FEATURES)["Deployment kv-backup"]["spec"]["strategy"]

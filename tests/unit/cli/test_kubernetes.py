@@ -153,7 +153,7 @@ def test_scale_up_keeps_members_whose_pods_were_stopped_manually() -> None:
 @pytest.mark.parametrize(
     "change", [HelmReleaseChange(3), HelmReleaseChange(7), HelmReleaseChange(3, is_rollback=True)]
 )
-def test_member_count_change_is_rejected_unless_scaling_is_allowed(change: HelmReleaseChange) -> None:
+def test_member_count_change_is_rejected_by_default(change: HelmReleaseChange) -> None:
     world = FakeRelease(5)
     with pytest.raises(CliError, match="would change the number of members from 5"):
         world.prepare(change)

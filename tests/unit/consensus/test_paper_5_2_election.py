@@ -166,7 +166,7 @@ def test_completed_disk_write_of_older_term_does_not_count_as_own_vote() -> None
     assert single.node.role.votes == {}
 
 
-def test_candidate_starts_no_new_election_until_its_term_is_persisted() -> None:
+def test_candidate_starts_no_new_election_while_its_term_is_being_persisted() -> None:
     """Another term would only queue behind it: a disk slower than the election timeout would elect nobody."""
     single = NodeHarness(3, instant_disk=False)
     single.time_out()

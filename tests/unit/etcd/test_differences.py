@@ -39,7 +39,7 @@ ROWS = {
     ],
     "names of users and roles": ["test_account_name_that_is_too_long_or_has_control_characters_is_rejected"],
     "permissions": [
-        "test_user_without_role_is_denied_every_method_except_authenticate",
+        "test_user_without_role_is_denied_every_method_that_requires_login",
         "test_open_watch_is_closed_when_auth_is_enabled_or_role_is_revoked",
     ],
     "a permission that is granted again, or for a range of one key": [

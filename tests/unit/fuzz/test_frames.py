@@ -74,7 +74,7 @@ def test_peer_frame_decoders_round_trip_mutated_frame_or_raise_one_line_wire_err
     )
 )
 @examples(200)
-def test_append_entries_decodes_only_with_consecutive_indexes_and_ordered_terms(drawn: Any) -> None:
+def test_decoded_append_entries_has_consecutive_indexes_and_ordered_terms(drawn: Any) -> None:
     prev, prev_term, entries, term = drawn
     items = [[index, entry_term, 1, 0, b""] for index, entry_term in entries]
     frame = msgpack.packb([1, [["n1", "n2", term, [4, prev, prev_term, items, 0]]]])

@@ -41,7 +41,7 @@ def test_large_values_cause_no_election(mbit_per_s: float, size: int, asked: str
         assert done >= 5
 
 
-def test_large_values_cause_election_without_separate_bulk_connection() -> None:
+def test_large_values_cause_election_if_they_share_connection_with_heartbeats() -> None:
     """Control for the test above: this is why the second connection exists."""
     cluster = SlowLinkCluster(10, connections=1)
     term = cluster.elect().replica.node.current_term
@@ -85,7 +85,7 @@ def test_batch_resent_during_congestion_is_appended_once() -> None:
     assert leader.replica.node.log.last_index == before + 10
 
 
-def test_small_writes_overflowing_to_bulk_connection_cause_few_resends() -> None:
+def test_small_writes_overflowing_to_connection_for_large_messages_cause_few_resends() -> None:
     """An entry that arrived out of order would be rejected, and resent with all later entries."""
     cluster = SlowLinkCluster(10)
     leader = cluster.elect()
@@ -128,7 +128,7 @@ def test_small_writes_queued_behind_large_write_succeed() -> None:
         assert isinstance(server.get_result(f"small {server.name}"), PutResult)
 
 
-def test_lost_large_write_is_resent_when_bulk_connection_reconnects() -> None:
+def test_lost_large_write_is_resent_when_connection_for_large_messages_reconnects() -> None:
     """Both the leader's entries and a follower's proposal."""
     cluster = SlowLinkCluster(10)
     leader = cluster.elect()

@@ -39,7 +39,7 @@ async def boundary_after_snapshot(node: StandaloneNode, entries: int = 50) -> in
     return node.replica.node.log.boundary.index
 
 
-async def test_log_after_sent_snapshot_is_retained_until_receiver_catches_up(tmp_path: Path) -> None:
+async def test_log_after_sent_snapshot_is_retained_while_receiver_still_needs_it(tmp_path: Path) -> None:
     """Otherwise a member on a slow link would receive one snapshot after another."""
     async with standalone_node(tmp_path) as node:
         sent = await boundary_after_snapshot(node)

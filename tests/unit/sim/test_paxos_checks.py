@@ -41,7 +41,9 @@ def test_checker_accepts_commit_of_older_entries_through_current_term_entry(chec
     checks.check_and_record_commit(A, Term(4), 2, [OF_TERM_2, OF_TERM_4], VOTERS)
 
 
-def test_checker_counts_leader_toward_majority_only_for_durable_entries(checks: PaxosChecker) -> None:
+def test_checker_does_not_count_leader_toward_majority_for_entry_missing_from_its_disk(
+    checks: PaxosChecker,
+) -> None:
     checks.record_ack(B, Term(4), 2)
     with pytest.raises(InvariantViolation, match="wasn't chosen"):
         checks.check_and_record_commit(A, Term(4), 2, [OF_TERM_2], VOTERS)

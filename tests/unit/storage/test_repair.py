@@ -119,7 +119,7 @@ def check_repaired(opened: OpenedStorage) -> None:
     assert entries == ENTRIES or (log.is_repairing and log.log_end_before_repair >= END)
 
 
-def test_flipped_bit_before_last_batch_is_repaired_unless_in_last_segments_header() -> None:
+def test_flipped_bit_outside_last_batch_and_header_of_last_segment_is_repaired() -> None:
     """Corruption in those places may hide a vote."""
     last = max(intact())
     last_batch = intact()[last].index(b"<9@3>") // 32 * 32 - 64  # with the COMMIT before it

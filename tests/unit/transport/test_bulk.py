@@ -81,7 +81,7 @@ async def relayed(node: RecordingPeer) -> AsyncIterator[Relay]:
         server.close()
 
 
-async def test_small_messages_are_not_blocked_by_stalled_bulk_message() -> None:
+async def test_small_messages_are_not_blocked_by_stalled_large_message() -> None:
     sender = RecordingPeer("n1", {})
     receiver = RecordingPeer("n2", {"n1": UNREACHABLE_ADDRESS})
     async with running_peers(receiver, sender), relayed(receiver) as relay:
@@ -96,7 +96,7 @@ async def test_small_messages_are_not_blocked_by_stalled_bulk_message() -> None:
         await until(lambda: received_sizes(receiver) == [4 << 20])
 
 
-async def test_bulk_messages_arrive_in_order() -> None:
+async def test_large_messages_arrive_in_order() -> None:
     sender, receiver = make_peer_pair()
     async with running_peers(sender, receiver):
         await until(lambda: sender.bulk_up)
@@ -106,7 +106,7 @@ async def test_bulk_messages_arrive_in_order() -> None:
         assert received_sizes(receiver) == sizes
 
 
-async def test_broken_bulk_connection_reconnects_without_reporting_peer_lost() -> None:
+async def test_broken_connection_for_large_messages_reconnects_without_reporting_peer_lost() -> None:
     sender = RecordingPeer("n1", {})
     receiver = RecordingPeer("n2", {"n1": UNREACHABLE_ADDRESS})
     async with running_peers(receiver, sender), relayed(receiver) as relay:
@@ -120,7 +120,7 @@ async def test_broken_bulk_connection_reconnects_without_reporting_peer_lost() -
         assert (sender.lost_peers, receiver.lost_peers) == ([], [])
 
 
-async def test_bulk_connection_is_reopened_when_main_link_breaks() -> None:
+async def test_connection_for_large_messages_is_reopened_when_main_connection_breaks() -> None:
     """The receiver must also drop the old connection, because a dead peer never closes it."""
     sender, receiver = make_peer_pair()
     async with running_peers(sender, receiver):
