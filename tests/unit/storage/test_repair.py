@@ -164,7 +164,7 @@ def test_log_older_than_identity_file_is_unrepairable() -> None:
         start(corrupt(disk(intact()), b"<3@1>"), replace(IDENTITY, runs={2: "c" * 16}))
 
 
-def test_repair_with_corrupt_last_entry_assumes_maximal_log_end_and_bumps_term() -> None:
+def test_repair_of_corrupt_last_entry_records_unbounded_last_index_and_bumps_term() -> None:
     log = start(corrupt(disk(intact()), b"<10@3>")).recovery.log
     assert log.log_end_before_repair > (TERM, 1 << 60)
     assert log.hard_state == HardState(Term(TERM + 1), None)

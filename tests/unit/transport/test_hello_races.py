@@ -96,7 +96,7 @@ async def test_late_hello_from_old_incarnation_does_not_block_new_incarnation() 
 
 
 @pytest.mark.parametrize("is_peer", [True, False])
-async def test_old_incarnation_gets_data_dir_conflict_only_if_connecting_after_successor_is_known(
+async def test_close_code_for_old_incarnation_depends_on_whether_newer_one_was_already_known(
     is_peer: bool,
 ) -> None:
     async with leader() as one, raw_link(one) as late:

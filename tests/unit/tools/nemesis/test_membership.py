@@ -180,7 +180,7 @@ async def test_check_members_reports_node_with_different_member_list(membership:
         ((3, 0), None, ["n1", "n2"]),
     ],
 )
-def test_select_nodes_maps_ranks_to_distinct_nodes(
+def test_select_nodes_maps_indices_to_distinct_nodes(
     membership: ClusterMembers, ranks: tuple[int, ...], count: int | None, expected: list[str]
 ) -> None:
     assert names(select_nodes(membership.members, ranks, count)) == expected
