@@ -63,7 +63,7 @@ def test_slowly_committing_log_is_not_reported_as_stuck() -> None:
         cluster.advance(500)
 
 
-def test_follower_trusts_stuck_report_only_from_leader_in_current_term() -> None:
+def test_follower_trusts_log_stuck_flag_only_from_leader_in_current_term() -> None:
     cluster = ReplicaCluster()
     leader = cluster.elect()
     follower, other = cluster.followers

@@ -73,6 +73,7 @@ def test_run_with_fault_subset_injects_only_those_faults_unchanged() -> None:
     kept = whole.faults[::3]
     assert 0 < len(kept) < len(whole.faults)
     fewer = simulate_seed(2, frozenset(fault.number for fault in kept))
+    assert fewer.faults
     assert set(fewer.faults) <= set(kept)
 
 
