@@ -427,7 +427,7 @@ class SafetyChecker:
         term = envelope.term
         hard_state = disk.hard_state
         if hard_state.current_term < term:
-            raise InvariantViolation(f"{sender} promises in term {term}, but its disk has {hard_state}")
+            raise InvariantViolation(f"{sender} votes or acks in term {term}, but its disk has {hard_state}")
         # Disk writes are batched, so the disk may be ahead of the message, even in a later term.
         is_same_term = hard_state.current_term == term
         match message:

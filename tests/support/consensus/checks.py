@@ -160,7 +160,7 @@ class InvariantChecker:
         sender = promise.sender
         term = promise.term
         if hard_state.current_term < term:
-            raise InvariantViolation(f"{sender} promises in term {term}, its disk is at {hard_state}")
+            raise InvariantViolation(f"{sender} votes or acks in term {term}, its disk is at {hard_state}")
         match message:
             case AppendEntriesReply():
                 if message.match_index > len(durable):

@@ -303,7 +303,7 @@ def test_calls_do_not_import_websocket_modules_lazily(node: RestNode) -> None:
 
 
 @GEVENT
-def test_many_threads_share_few_sockets_and_each_write_is_applied_once(node: RestNode, patch: str) -> None:
+def test_many_threads_share_few_websockets_and_each_write_is_applied_once(node: RestNode, patch: str) -> None:
     program = """
         from raftkv.client.http import limits
         from raftkv.client.http.websocket import blocking_websockets

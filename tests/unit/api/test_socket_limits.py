@@ -40,7 +40,7 @@ INVALID = {
 
 
 @pytest.mark.parametrize("name", INVALID)
-def test_invalid_message_closes_socket_with_1003_and_reason(node: RestNode, name: str) -> None:
+def test_invalid_message_closes_websocket_with_1003_and_reason(node: RestNode, name: str) -> None:
     message, expected = INVALID[name]
     with RawCallSocket(node) as socket:
         socket.send_message(message)
@@ -50,7 +50,7 @@ def test_invalid_message_closes_socket_with_1003_and_reason(node: RestNode, name
     assert "internal" not in node.service.metrics.errors
 
 
-def test_text_message_closes_socket_with_1003(node: RestNode) -> None:
+def test_text_message_closes_websocket_with_1003(node: RestNode) -> None:
     with RawCallSocket(node) as socket:
         socket.protocol.send_text(b"[]")
         socket.flush()
@@ -103,7 +103,7 @@ def test_flood_of_pings_or_cancellations_does_not_starve_event_loop(
     assert longest <= (64 if kind == "pings" else 4)
 
 
-def test_calls_started_per_loop_iteration_are_capped_across_sockets(
+def test_calls_started_per_loop_iteration_are_capped_across_websockets(
     node: RestNode, loop: MemoryLoop, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     start_times_s: list[float] = []
@@ -124,7 +124,7 @@ def test_calls_started_per_loop_iteration_are_capped_across_sockets(
     assert max(Counter(start_times_s).values()) == 4 * 64
 
 
-def test_calls_over_per_socket_or_per_node_limit_tell_client_to_fall_back_to_rest(
+def test_calls_over_per_websocket_or_per_node_limit_tell_client_to_fall_back_to_rest(
     loop: MemoryLoop, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     limits = replace(LIMITS, max_connections=MAX_CALLS + 1)
@@ -153,7 +153,7 @@ def test_call_body_counts_toward_memory_budget_until_response(node: RestNode) ->
 
 
 @pytest.mark.parametrize("call", ["get", "forwarded get", "transaction"])
-def test_unread_responses_of_single_socket_use_bounded_memory(loop: MemoryLoop, call: str) -> None:
+def test_unread_responses_of_single_websocket_use_bounded_memory(loop: MemoryLoop, call: str) -> None:
     with closing(GroupPair(loop)) as groups, RawCallSocket(groups.home) as socket:
         owner = groups.home
         if call == "forwarded get":
@@ -223,7 +223,7 @@ def test_pending_call_prevents_idle_timeout_but_ping_does_not(loop: MemoryLoop) 
         assert not node.connections
 
 
-def test_connection_limit_evicts_idle_socket_and_keeps_busy_socket(loop: MemoryLoop) -> None:
+def test_connection_limit_evicts_idle_websocket_and_keeps_busy_socket(loop: MemoryLoop) -> None:
     limits = replace(LIMITS, max_connections=2)
     with closing(RestNode(loop, limits)) as node, RawCallSocket(node) as in_use, RawCallSocket(node) as idle:
         with PausedCall(node, node.service, "propose"):
@@ -247,7 +247,7 @@ def test_call_racing_with_idle_close_still_succeeds(node: RestNode) -> None:
 # -- stopping ------------------------------------------------------------------------------------------------
 
 
-def test_drain_waits_for_calls_but_not_for_idle_sockets(node: RestNode, loop: MemoryLoop) -> None:
+def test_drain_waits_for_calls_but_not_for_idle_websockets(node: RestNode, loop: MemoryLoop) -> None:
     with RawCallSocket(node) as socket, RawCallSocket(node) as idle:
         with PausedCall(node, node.service, "propose") as held:
             number = socket.start_call("PUT", "/v1/kv/k")

@@ -58,7 +58,7 @@ def test_watch_prints_gained_and_lost_partitions(loop: MemoryLoop, node: RestNod
     assert json.loads(result.output) == {"workers": [], "partitions": [{"partition": 0, "owner": None}]}
 
 
-def test_invalid_name_or_key_combined_with_watch_is_usage_error(node: RestNode) -> None:
+def test_key_with_watch_and_invalid_name_are_usage_errors(node: RestNode) -> None:
     assert run(node, "partitions", "a{b}").exit_code == 2
     assert run(node, "partitions", "jobs", "x", "--watch").exit_code == 2
 

@@ -102,7 +102,7 @@ def test_register_exits_4_without_quorum_and_3_on_unknown_outcome(node: RestNode
     assert run(node, "service", "list", "--timeout", "1s").exit_code == 4
 
 
-def test_invalid_meta_or_lease_combined_with_command_is_usage_error(node: RestNode) -> None:
+def test_lease_with_command_and_invalid_meta_are_usage_errors(node: RestNode) -> None:
     assert run(node, *REGISTER, "--meta", "{").exit_code == 2
     assert run(node, *REGISTER, "--lease", "7", "--", "true").exit_code == 2
 

@@ -171,7 +171,7 @@ async def test_outcome_stays_unknown_if_retry_fails_after_lost_response(
     assert (await outcomes(put))[0].outcome is Outcome.UNKNOWN
 
 
-async def test_call_completes_while_socket_is_at_its_pending_call_limit(
+async def test_call_completes_while_websocket_is_at_its_pending_call_limit(
     node: RestNode, relay: ClientRelay, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(call_socket, "MAX_CALLS", 1)
@@ -229,7 +229,7 @@ async def test_invalid_handshake_falls_back_to_rest_until_backoff_expires(
         await relay.warm_up(lambda: client.get("n"))
 
 
-async def test_socket_is_closed_when_server_floods_it_with_invalid_messages(relay: ClientRelay) -> None:
+async def test_websocket_is_closed_when_server_floods_it_with_invalid_messages(relay: ClientRelay) -> None:
     relay.handshake_response = BAD_HANDSHAKE_RESPONSES["101 and text"] + b"\x81\x02hi" * 20_000
     async with AsyncClient(relay.url, learn=False) as client:
         await client.get("k")
@@ -270,7 +270,7 @@ async def test_client_copies_preserve_websocket_setting(relay: ClientRelay, webs
     assert relay.handshakes == 2 * websocket
 
 
-async def test_open_socket_does_not_bypass_endpoint_allowlist(
+async def test_open_websocket_does_not_bypass_endpoint_allowlist(
     node: RestNode, client: AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(allowed_endpoints, "allowlist", "http://127.0.0.1:1")
@@ -283,7 +283,7 @@ async def test_open_socket_does_not_bypass_endpoint_allowlist(
 
 
 @pytest.mark.parametrize("fault", ["closed", "dropped", "answers lost"])
-async def test_calls_on_broken_socket_are_retried_and_applied_once(
+async def test_calls_on_broken_websocket_are_retried_and_applied_once(
     relay: ClientRelay, client: AsyncClient, fault: str
 ) -> None:
     (socket,) = relay.sockets
@@ -299,7 +299,7 @@ async def test_calls_on_broken_socket_are_retried_and_applied_once(
     assert socket not in relay.sockets
 
 
-async def test_new_call_bypasses_stalled_socket(relay: ClientRelay, client: AsyncClient) -> None:
+async def test_new_call_bypasses_stalled_websocket(relay: ClientRelay, client: AsyncClient) -> None:
     relay.sockets[0].drop()
     first = asyncio.create_task(client.get("k"))
     await advance(1000 * STALL_TIMEOUT_S + 10)
@@ -308,7 +308,7 @@ async def test_new_call_bypasses_stalled_socket(relay: ClientRelay, client: Asyn
     await first
 
 
-async def test_long_idle_socket_is_not_reused(relay: ClientRelay, client: AsyncClient) -> None:
+async def test_long_idle_websocket_is_not_reused(relay: ClientRelay, client: AsyncClient) -> None:
     relay.sockets[0].drop()
     await advance(20_000)
     await client.get("k", timeout=0.1)
@@ -333,7 +333,7 @@ async def test_writes_without_idempotency_key_use_rest(relay: ClientRelay) -> No
     assert relay.requests == ["PUT /v1/kv/plain", "POST /v1/txn"]
 
 
-async def test_socket_to_node_without_quorum_is_replaced(loop: MemoryLoop, relay: ClientRelay) -> None:
+async def test_websocket_to_node_without_quorum_is_replaced(loop: MemoryLoop, relay: ClientRelay) -> None:
     """A load balancer would send new connections to a healthy node."""
     async with RestNode(loop) as partitioned:
         healthy = relay.port
@@ -350,7 +350,7 @@ async def test_socket_to_node_without_quorum_is_replaced(loop: MemoryLoop, relay
             assert len(partitioned.service.by_lease) == read_count
 
 
-async def test_socket_reconnects_to_restored_cluster(
+async def test_websocket_reconnects_to_restored_cluster(
     node: RestNode, relay: ClientRelay, client: AsyncClient
 ) -> None:
     former = node.service.cluster_id
@@ -362,7 +362,7 @@ async def test_socket_reconnects_to_restored_cluster(
         await relay.warm_up(lambda: client.put("k", "v"))
 
 
-async def test_socket_is_reopened_with_new_token_after_old_token_is_revoked(account: Account) -> None:
+async def test_websocket_is_reopened_with_new_token_after_old_token_is_revoked(account: Account) -> None:
     async with ClientRelay(account.node.port) as relay, with_socket(relay, token=account.file) as client:
         await account.revoke_token()
         with pytest.raises(Unauthenticated):
@@ -375,7 +375,7 @@ async def test_socket_is_reopened_with_new_token_after_old_token_is_revoked(acco
 # -- limits and closing --------------------------------------------------------------------------------------
 
 
-async def test_lease_renewal_and_lock_acquire_bypass_full_socket(
+async def test_lease_renewal_and_lock_acquire_bypass_full_websocket(
     node: RestNode, relay: ClientRelay, client: AsyncClient
 ) -> None:
     # This burst lets the client's limit of calls grow to that of the socket.
@@ -393,7 +393,7 @@ async def test_lease_renewal_and_lock_acquire_bypass_full_socket(
     assert (len(relay.requests), relay.handshakes) == (2, 1)
 
 
-async def test_stalled_calls_open_at_most_max_sockets(
+async def test_stalled_calls_open_at_most_max_websockets(
     node: RestNode, relay: ClientRelay, client: AsyncClient
 ) -> None:
     released = hold_writes(node)
@@ -425,7 +425,7 @@ async def test_close_aborts_pending_calls_and_client_can_reopen(
         await relay.warm_up(lambda: client.get("k"))
 
 
-async def test_garbage_collected_client_closes_its_socket(relay: ClientRelay) -> None:
+async def test_garbage_collected_client_closes_its_websocket(relay: ClientRelay) -> None:
     clients = [AsyncClient(relay.url, learn=False)]
     await relay.warm_up(lambda: clients[0].get("k"))
     clients.clear()
@@ -434,7 +434,7 @@ async def test_garbage_collected_client_closes_its_socket(relay: ClientRelay) ->
     assert relay.sockets == []
 
 
-async def test_initial_burst_of_calls_moves_to_socket_once_open(node: RestNode) -> None:
+async def test_initial_burst_of_calls_moves_to_websocket_once_open(node: RestNode) -> None:
     async with AsyncClient(node.url, learn=False) as client:
         carried = WebSocketCallCounter(client)
         counts = await asyncio.gather(*(client.increment("n") for _ in range(1000)))
