@@ -121,7 +121,7 @@ class PermissionDenied(RaftkvError):
 
 
 class CrossSite(RaftkvError):
-    """A browser sent the request on behalf of another site's page."""
+    """A browser sent a cross-origin request from an origin that isn't allowed."""
 
     status = 403
     code = "cross_site"
@@ -221,7 +221,7 @@ class TooLarge(RaftkvError):
 
 
 class WorkBudgetExceeded(RaftkvError):
-    """The request would keep every node busy too long. See docs/guide/transactions.md for the limits."""
+    """The request exceeds the work budget. See docs/guide/transactions.md for the limits."""
 
     status = 413
     code = "too_costly"
@@ -326,7 +326,7 @@ class ShardMoved(RaftkvError):
 
 
 class GroupNotInStore(RaftkvError):
-    """The node's group doesn't serve the sharded store. See docs/operations/sharding.md.
+    """The node's Raft group doesn't serve the sharded store. See docs/operations/sharding.md.
 
     ``extra["group_status"]``, if present, says whether the group is waiting, removed or replaced.
     """
@@ -417,14 +417,14 @@ class NotHolder(RaftkvError):
 
 
 class LeaseLost(RaftkvError):
-    """A lease has ended or may have ended, so its attached keys may be deleted."""
+    """A lease has, or may have, expired or been revoked, so its attached keys may be deleted."""
 
     code = "lease_lost"
     title = "The lease has ended"
 
 
 class JobLost(LeaseLost):
-    """This delivery of the job has ended. Another worker may have claimed the job."""
+    """The worker lost its claim, for example by lease expiry. Another worker may have claimed the job."""
 
     status = 409
     code = "job_lost"

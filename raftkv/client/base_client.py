@@ -74,7 +74,7 @@ class BaseClient:
 
     @property
     def timeout_s(self) -> float:
-        """The time limit of each call, in seconds."""
+        """The timeout of each call, in seconds."""
         return self._executor.timeout_s
 
     @property

@@ -12,7 +12,7 @@ _MAX_CLOCK_SKEW_S = 60.0
 
 @dataclass(frozen=True, slots=True)
 class RestoreInfo:
-    """A restore or recovery, which may have lost writes.
+    """A restore or quorum-loss recovery, which may have lost writes.
 
     Attributes:
         revision: The first revision of the restored cluster.

@@ -82,7 +82,7 @@ class Roles(BlockingWrapper[AsyncRoles]):
 
 
 class Tokens(BlockingWrapper[AsyncTokens]):
-    """``client.tokens``: the access tokens with which programs authenticate."""
+    """``client.tokens``: API token management."""
 
     list = make_blocking(AsyncTokens.list)
     create = make_blocking(AsyncTokens.create)

@@ -36,7 +36,7 @@ _views_with_callbacks: dict[int, View] = {}
 
 
 class View(BlockingWrapper[AsyncView], LiveMapping):
-    """A continuously updated local copy of the keys under a prefix. Create it with the client's ``view``.
+    """A watch-backed cache of a key prefix. Create it with the client's ``view``.
 
     A view is an unordered mapping of keys to items. Reads send no request and are thread-safe. They may lag
     slightly behind the cluster: to read your own write, call ``wait_for`` with its revision.

@@ -291,7 +291,7 @@ async def test_moved_idempotency_key_expires_after_remaining_retention() -> None
 # -- in-flight reads -----------------------------------------------------------------------------------------
 
 
-async def test_open_range_view_raises_shard_moved_even_after_shard_returns() -> None:
+async def test_open_range_reader_raises_shard_moved_even_after_shard_returns() -> None:
     """A range is read in several steps, and its rows may be swept between steps."""
     store = await start_sharded_store()
     await store.execute(Put(b"{job}a", b""))

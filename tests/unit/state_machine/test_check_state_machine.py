@@ -107,7 +107,7 @@ def test_commands_other_than_list_of_bytes_raise_type_error(commands: Any) -> No
         check_state_machine(WordListMachine, commands)
 
 
-def test_check_fails_if_all_commands_are_rejected() -> None:
+def test_state_machine_check_fails_if_all_commands_are_rejected() -> None:
     class Numbers(WordListMachine):
         def apply(self, time_ms: int, command: bytes) -> int:
             return int(command)

@@ -67,7 +67,7 @@ def test_lagging_node_lists_keys_and_queues_of_all_groups(groups: GroupPair, pat
         assert len(groups.request(node, "GET", path).json[field]) == 2
 
 
-def test_range_view_opened_before_sharding_raises_shard_moved(groups: GroupPair) -> None:
+def test_range_reader_opened_before_sharding_raises_shard_moved(groups: GroupPair) -> None:
     post(groups, groups.home, "/v1/batch", {"ops": INCREMENTS})
     view = groups.home.service.database.open_range(b"a", None)
     shard(groups)
