@@ -54,7 +54,7 @@ def test_not_modified_response_keeps_etag_and_is_not_packed(client: Connection) 
     ("lines", "is_packed"),
     [(["wait=5, Raftkv-Packed"], True), (["wait=5", "raftkv-packed"], True), (["return=minimal"], False)],
 )
-def test_packed_preference_is_recognized_among_other_prefer_values(
+def test_packed_headers_preference_is_recognized_among_other_prefer_values(
     client: Connection, lines: list[str], is_packed: bool
 ) -> None:
     reply = client.request("GET", "/v1/kv", [("Prefer", line) for line in lines])

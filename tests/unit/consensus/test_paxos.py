@@ -8,7 +8,7 @@ from raftkv.consensus.types import HardState, Index, NodeId, RaftLimits, Term
 from tests.support.consensus.harness import ConsensusCluster, entries
 
 
-def test_late_promise_does_not_overwrite_acknowledged_or_committed_entry() -> None:
+def test_late_paxos_promise_does_not_overwrite_acknowledged_or_committed_entry() -> None:
     """n3 campaigned in term 4, and n2's promise has an obsolete log with a higher last term.
 
     The promise arrives when n1 leads term 5, and n3 has acknowledged entry 2@2 to it.

@@ -60,6 +60,6 @@ def test_candidate_missing_more_than_max_promise_entries_is_rejected() -> None:
     assert evaluate_candidate_log(log, prepare, RaftLimits(max_promise_entries=3)) is None
 
 
-def test_largest_promise_fits_in_one_frame() -> None:
+def test_largest_paxos_promise_fits_in_one_frame() -> None:
     assert RaftLimits().max_promise_entries <= MAX_ARRAY_ITEMS
     assert RaftLimits().max_promise_bytes + 64 * RaftLimits().max_promise_entries < MAX_FRAME_BYTES

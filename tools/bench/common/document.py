@@ -58,8 +58,8 @@ def import_pyplot() -> Any:
 def describe_environment(details: str) -> str:
     """Return a wrapped paragraph with the date, machine, ``details`` and load average."""
     text = (
-        f"{time.strftime('%Y-%m-%d')}; {_read_cpu_model()}, {os.cpu_count()} cores shared by stores and "
-        f"load, {platform.system()} {platform.release()}, {describe_interpreter()}; "
+        f"{time.strftime('%Y-%m-%d')}; {_read_cpu_model()}, {os.cpu_count()} cores shared by nodes and "
+        f"clients, {platform.system()} {platform.release()}, {describe_interpreter()}; "
         f"{details}; load average at the end {load_average():.1f}."
     )
     return textwrap.fill(text, 100) + "\n"
