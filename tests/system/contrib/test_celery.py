@@ -181,7 +181,7 @@ def test_unsent_run_does_not_delay_next_run(beats: BeatHarness) -> None:
     assert len(beats.sent) == 1
 
 
-def test_only_latest_unsent_run_from_older_release_is_sent(beats: BeatHarness) -> None:
+def test_beat_sends_only_latest_of_several_runs_marked_as_unsent(beats: BeatHarness) -> None:
     beat = beats.start()
     for count in range(1, 11):
         beats.client.put(f"{PREFIX}unsent/report/{count}", {"at": START.isoformat(), "task_id": str(count)})
