@@ -115,19 +115,18 @@ async def measure_list_ms(store: StoreUnderTest, count: int, *, keys_only: bool 
 
 
 async def measure_call_rate(
-    store: StoreUnderTest, method: str, request: bytes, count: int, width: int
+    store: StoreUnderTest, method: str, request: bytes, count: int, width: int, *, at_follower: bool = False
 ) -> float:
     """Measure calls per second with ``width`` connections, each with ``width`` concurrent calls."""
     require_tools(h2load="nghttp2-client")
     await load_keys(store, store.options.keys, OBJECT_BYTES)
-    with connect(store.leader) as channel:
+    node = store.cluster.others(store.leader)[0] if at_follower else store.leader
+    with connect(node) as channel:
         response_bytes = len(frame_message(send(channel, method, request)))
     body = store.cluster.directory / "request"
     body.write_bytes(frame_message(request))
     command = ["h2load", f"-n{count}", f"-c{width}", f"-m{width}", "-d", str(body), "-Hte: trailers"]
-    output = await capture_output(
-        [*command, "-Hcontent-type: application/grpc", f"{store.leader.url}/{method}"]
-    )
+    output = await capture_output([*command, "-Hcontent-type: application/grpc", f"{node.url}/{method}"])
     match = re.search(rf"([\d.]+) req/s.* {count} succeeded.*\((\d+)\) data", output, re.DOTALL)
     assert match, output
     # h2load doesn't see the gRPC status, but an error response has no body, so check the bytes received.
@@ -182,6 +181,14 @@ def make_rows(options: argparse.Namespace) -> list[WorkloadRow]:
             partial(updates, count=3000 * options.seconds, width=8),
         ),
         WorkloadRow("gets/s, 64 at a time", partial(gets, count=5000 * options.seconds, width=8)),
+        WorkloadRow(
+            "gets/s at a follower, one at a time",
+            partial(gets, count=1000 * options.seconds, width=1, at_follower=True),
+        ),
+        WorkloadRow(
+            "gets/s at a follower, 64 at a time",
+            partial(gets, count=5000 * options.seconds, width=8, at_follower=True),
+        ),
         WorkloadRow(f"list {listed:,} values, ms", partial(measure_list_ms, count=listed)),
         WorkloadRow("list all keys, ms", partial(measure_list_ms, count=options.keys, keys_only=True)),
         WorkloadRow("follower restart, s", partial(measure_restart_s, **size)),
