@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import ssl
 from collections.abc import AsyncIterator
 from contextlib import closing
 from dataclasses import dataclass, replace
@@ -373,3 +374,12 @@ def test_client_and_group_connection_limits_fit_within_open_file_limit(
     monkeypatch.setattr("resource.getrlimit", lambda _: (open_files, open_files))
     assert max_group_connections(0) == forwarded
     assert max_client_connections(0) + forwarded <= open_files - 256
+
+
+async def test_node_with_tls_sends_nothing_to_http_urls(group: Group) -> None:
+    secure = HttpGroupTransport(ssl.create_default_context, lambda: [ROOT_TOKEN], 4)
+    secure.get_local_identity = lambda: LOCAL_GROUP
+    with pytest.raises(NoQuorum, match="must begin with https://"):
+        await secure.connect(group.urls, None).call("state", deadline=now() + 60)
+    await secure.close()
+    assert (group.first.writers, group.second.writers) == ([], [])
