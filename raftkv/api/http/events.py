@@ -29,16 +29,16 @@ class StreamEvent:
     A client sends ``id`` to resume after the event. If ``id`` is None, the stream can't be resumed there.
     """
 
-    __slots__ = ("_encoded_ndjson", "_encoded_sse", "data", "id", "name", "pending_reader_count")
+    __slots__ = ("_encoded_ndjson", "_encoded_sse", "data", "id", "name", "pending_reader_counts")
 
     def __init__(self, name: str, id: str | None, data: ApiDocument) -> None:
         self.name = name
         self.id = id
         self.data = data
 
-        # The number of streams whose clients haven't read the event yet. ``streams.py`` maintains it, to
-        # count the memory of a shared event only once.
-        self.pending_reader_count = 0
+        # For each media type, the number of streams whose clients haven't read the event yet. ``streams.py``
+        # maintains it, to count the memory of a shared encoding only once.
+        self.pending_reader_counts = {NDJSON: 0, SSE: 0}
         # Empty until ``encode`` is first called for that format.
         self._encoded_ndjson = b""
         self._encoded_sse = b""

@@ -6,10 +6,14 @@ import json
 from collections.abc import Callable, Iterator, MutableMapping
 from dataclasses import replace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
+from raftkv.api.http.budget import RequestMemoryBudget
 from raftkv.api.http.documents import KeyValueItem
+from raftkv.api.http.events import NDJSON, SSE, StreamEvent
+from raftkv.api.http.streams import ProgressEvent, _EventStreamWriter
 from raftkv.consensus.types import NodeId
 from raftkv.state_machine.store.history import ChangeHistory
 from raftkv.state_machine.store.row import Item
@@ -403,3 +407,17 @@ def test_event_is_encoded_once_for_all_watchers_with_same_options(
     for stream in streams:
         assert stream.read_event()["value"] == "1"
     assert encoded_keys == [b"a"] * 2
+
+
+def test_shared_event_is_charged_once_per_format_and_fully_refunded() -> None:
+    budget = RequestMemoryBudget(1 << 20)
+    request = Mock()
+    request.exchange.memory_tracker.budget = budget
+    event = StreamEvent("progress", "1", ProgressEvent(1))
+    writers = [_EventStreamWriter(request, Mock(), media_type) for media_type in (SSE, SSE, NDJSON)]
+    for writer in writers:
+        writer._add_to_memory_usage([event])
+    assert budget.used_bytes == len(event.encode(SSE)) + len(event.encode(NDJSON))
+    for writer in writers:
+        writer._remove_from_memory_usage([event])
+    assert budget.used_bytes == 0
