@@ -5,9 +5,12 @@ from __future__ import annotations
 import asyncio
 import json
 import time
+from itertools import count
+from unittest.mock import AsyncMock
 
 import pytest
 
+from raftkv.cli.lab.bench import LoadGenerator
 from tests.support.api.node import RestNode
 from tests.support.cli.faults import DEAD_URL
 from tests.support.cli.run_commands import run_at
@@ -45,3 +48,13 @@ def test_bench_without_reads_prints_only_put_statistics(node: RestNode) -> None:
 def test_bench_exits_with_4_if_cluster_is_unreachable() -> None:
     result = run_at(DEAD_URL, "bench", "--timeout", "200ms")
     assert (result.exit_code, result.stdout, result.stderr[:7]) == (4, "", "Error: ")
+
+
+def test_bench_reads_keys_that_it_updates(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(time, "perf_counter", count().__next__)
+    client = AsyncMock()
+    generator = LoadGenerator("k/", read_percent=50, key_count=100, value=b"x", consistency="linearizable")
+    asyncio.run(generator.send_requests_until(client, deadline_s=800))
+    read_keys = {call.args[0] for call in client.get.call_args_list}
+    written_keys = {call.args[0] for call in client.put.call_args_list}
+    assert read_keys & written_keys
