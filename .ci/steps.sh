@@ -1,7 +1,9 @@
 # Sourced by .ci/run and .ci/full: installs what their steps need, runs the steps, and reports their times.
 #
-#   step NAME NEEDS COMMAND...   provides each word of NEEDS, and runs the command once
-#   report                       lists all steps, and fails if one has failed
+#   step NAME NEEDS COMMAND...        provides each word of NEEDS, and runs the command once
+#   background_step NAME COMMAND...   starts a command at low priority; it must not depend on timing
+#   wait_for_background_steps         prints their output, and records their results
+#   report                            lists all steps, and fails if one has failed
 #
 # The caller sets $if_missing to SKIPPED or FAILED. That is the result of a step that can't get what it needs.
 # The run continues after a failure, so that it shows all failures.
@@ -12,6 +14,8 @@ readonly newest_python=python3.15
 PATH=$PATH:/usr/sbin:/sbin:$conda/bin
 results=()
 has_failed=
+background_names=() # indexed by process id
+background_logs=()
 
 is_root() { [ "$(id -u)" -eq 0 ]; }
 have() { command -v "$1" >/dev/null 2>&1; }
@@ -87,7 +91,35 @@ step() {
   record "$result" "$((SECONDS - began))" "$name"
 }
 
+background_step() {
+  local log
+  log=$(mktemp)
+  # Without this trap, Ctrl-C wouldn't stop the command: a script's background jobs ignore SIGINT.
+  (trap - INT; exec nice -n 19 "${@:2}") >"$log" 2>&1 &
+  background_names[$!]=$1
+  background_logs[$!]=$log
+}
+
+# A step's recorded time is only how long it delays the run.
+wait_for_background_steps() {
+  local pid
+  for pid in "${!background_names[@]}"; do
+    step "${background_names[pid]} (in the background)" "" wait_and_print "$pid" "${background_logs[pid]}"
+  done
+  background_names=()
+}
+
+# wait_and_print PID LOG
+wait_and_print() {
+  local status=0
+  wait "$1" || status=$?
+  cat "$2"
+  rm "$2"
+  return "$status"
+}
+
 report() {
+  wait_for_background_steps
   printf '\n==== All steps, %s s\n' "$SECONDS"
   printf '%s\n' "${results[@]}"
   [ -z "$has_failed" ]
