@@ -12,16 +12,21 @@ from typing import Any
 
 import pytest
 
+from raftkv import __version__
 from scripts.release import parse_version
+from tests.support.skips import NOT_APPLICABLE
 
 _ROOT = Path(__file__).parents[1] / "releases"
 PRE_RELEASE_DIR = _ROOT / "older"
 
 
-def parametrize_stores(*names: str) -> pytest.MarkDecorator:
-    """Run a test with ``store`` set to each of these directories of each release."""
+def parametrize_stores(*names: str, since: str = "0.1.0") -> pytest.MarkDecorator:
+    """Run a test with ``store`` set to each of these directories of release ``since`` and later ones."""
+    if parse_version(since) > parse_version(__version__):
+        return pytest.mark.skip(f"{NOT_APPLICABLE}: release {since} will write these files")
     paths = [release / name for release in sorted(_ROOT.glob("[0-9]*")) for name in names]
-    assert paths, "tests/releases has no release"
+    paths = [path for path in paths if is_release_at_least(path, since)]
+    assert paths, f"tests/releases has no release since {since}"
     return pytest.mark.parametrize("store", paths, ids=lambda path: f"{path.parent.name}-{path.name}")
 
 

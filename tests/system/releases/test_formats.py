@@ -11,21 +11,31 @@ from datetime import timedelta
 from pathlib import Path
 
 import pytest
+import urllib3
 from pydantic import BaseModel
 
-from raftkv import Client, Permission, PermissionDenied, backup
+from raftkv import Client, Node, Permission, PermissionDenied, backup
 from raftkv.archive.file import ArchiveFile
 from raftkv.archive.records import LossCause
+from raftkv.backup.continuous.bucket import BackupBucket
+from raftkv.backup.continuous.retention import RetentionPeriodTracker
+from raftkv.base.cluster_id import CLUSTER_HEADER
 from raftkv.cli.data.changes import is_sync_message
 from raftkv.client.recipes.view_cache import ViewCacheFile
+from raftkv.errors import FatalNodeError
 from raftkv.launcher import PROGRAM
 from raftkv.settings import LiveSettings
 from raftkv.state_machine.store.row import unpack_item
+from raftkv.storage.cluster_conflict import check_no_conflict_marker
+from raftkv.storage.files import OsFileSystem
 from raftkv.testing import LocalCluster
 from tests.support.releases import is_release_at_least, load_expected, parametrize_stores
+from tests.support.server.embedded import make_configs
+from tests.support.state_machine.words import WordListMachine
 from tests.support.waiting import DEADLINE_S
 from tools.release_files import (
     DJANGO_RUN,
+    RETENTION_DAYS,
     TRACEBACK,
     create_celery_beat,
     describe_keys,
@@ -209,3 +219,37 @@ def test_export_of_each_release_imports_with_same_values_and_content_types(store
 def test_view_cache_file_of_each_release_is_readable(store: Path) -> None:
     items = ViewCacheFile(store / "view.json", "config/").read().items
     assert {key: item.text for key, item in items.items()} == {"config/color": "blue", "config/text": "grüße"}
+
+
+@parametrize_stores("raft", since="0.4.0")
+def test_continuous_backup_of_each_release_keeps_its_retention(store: Path, tmp_path: Path) -> None:
+    copy = shutil.copytree(store / "continuous", tmp_path / "continuous")
+    retention = RetentionPeriodTracker(BackupBucket.from_url(str(copy)), inform=print, warn=pytest.fail)
+    retention.initialize(requested_s=None)
+    assert retention.duration_ms == RETENTION_DAYS * 86_400_000
+
+
+@parametrize_stores("custom", since="0.4.0")
+async def test_backup_of_each_release_restores_custom_state(store: Path, tmp_path: Path) -> None:
+    (config,) = make_configs(tmp_path, 1)
+    backup.restore(store / "backup.snap", config.data_dir, node_id="n1", cluster="n1=127.0.0.1:9001")
+    async with Node(config, WordListMachine()) as node:
+        await node.barrier()
+        assert node.machine.words == ["one", "two"]
+
+
+@parametrize_stores("restored", since="0.4.0")
+def test_restored_node_of_each_release_names_replaced_cluster(store: Path, tmp_path: Path) -> None:
+    shutil.copytree(store / "n1", tmp_path / "n1")
+    replaced_id = load_expected(store)["replaced_cluster_id"]
+    with LocalCluster(1, directory=tmp_path) as cluster, urllib3.PoolManager(timeout=DEADLINE_S) as http:
+        response = http.request(
+            "GET", f"{cluster.endpoints}/v1/kv/count", headers={CLUSTER_HEADER: replaced_id}
+        )
+    assert replaced_id in response.json()["error"]["previous_cluster_ids"]
+
+
+@parametrize_stores("conflict", since="0.4.0")
+def test_cluster_conflict_marker_of_each_release_is_recognized(store: Path) -> None:
+    with pytest.raises(FatalNodeError, match="a member of the original cluster"):
+        check_no_conflict_marker(OsFileSystem(), store)
