@@ -58,7 +58,7 @@ LOGGED_PROBES = frozenset(
 HISTORY_PROBES = (
     *(f"fault {kind}" for kind in (*HISTORY_FAULTS, *TRANSIENT_FAULTS)),
     "versions whole",  # a key's list of versions is complete
-    "versions cut off",  # ... or lacks those before the start of the retained history
+    "versions truncated",  # ... or lacks those before the start of the retained history
     "versions thinned",  # ... or lacks some that were evicted to save disk space
     "versions purged",  # ... or lacks some that were erased on request
     "rollback skipped a key: changed",
@@ -97,7 +97,7 @@ _FAULT_KINDS = (
     CORRUPT_SNAPSHOT_FAULT,
     MINORITY_READS_FAULT,
 )
-_OPERATOR_REQUESTS = ("change of members", "compaction", "snapshot", "transfer")
+_OPERATOR_REQUESTS = ("membership change", "compaction", "snapshot", "transfer")
 _COMMAND_REJECTIONS = ("lease_exists", "no_such_lease", "not_a_number", "too_costly")
 
 # All probes, in the order in which ``raftkv simulate`` prints them.
@@ -138,7 +138,7 @@ PROBES = (
     "fault during a snapshot",
     "initial member ended before it joined",
     "initial member lost its disk",
-    "frame cut off",  # a frame (a batch of messages between nodes) is dropped by a partition
+    "frame dropped by partition",  # a frame is a batch of messages between nodes
     "frame duplicated",
     "frame encoded",  # it passes through the real codec
     "frame lost",
@@ -154,7 +154,7 @@ PROBES = (
     "link full",  # too many frames are in flight between two nodes
     "log left room for a snapshot",  # a log write waits, to keep disk space free for a snapshot
     "log lost its end after a crash",
-    "log lost its end after an orderly stop",
+    "log lost its end after a graceful shutdown",
     "log used without its snapshot",  # a node starts from its log, because its snapshot is corrupt
     "lost disk rejected",  # a node can't join, for example because its disk was replaced
     "member outside the core recovered",  # the core is the majority of nodes that is healed first

@@ -53,7 +53,7 @@ def sample_cases(cases: Iterable[object], every: int) -> list[ParameterSet]:
 
 
 def sample_case_rows(rows: Iterable[Iterable[object]], every: int) -> list[ParameterSet]:
-    """Do the same as ``spread`` for cases with several parameters."""
+    """Do the same as ``sample_cases`` for cases with several parameters."""
     return [
         pytest.param(*row, marks=() if number % every == 0 else pytest.mark.deep)
         for number, row in enumerate(rows)

@@ -51,7 +51,7 @@ COMPONENTS: tuple[tuple[str, re.Pattern[str]], ...] = (
 
 @dataclass(frozen=True, slots=True)
 class CpuProfile:
-    """CPU time per request, in microseconds. ``parts`` breaks down the leader's event loop thread."""
+    """CPU time per request, in microseconds. ``components`` breaks down the leader's event loop thread."""
 
     per_second: float
     components: Mapping[str, float]

@@ -53,7 +53,7 @@ class FailoverTarget:
 
 @dataclass(slots=True)
 class FailoverTrial:
-    """The running stores for one type of fault. The store under load holds ``turn``."""
+    """The running stores for one type of fault. The store under load holds ``load_lock``."""
 
     stores: Sequence[FailoverTarget]
     network: PartitionableNetwork | None

@@ -90,7 +90,7 @@ def write_snapshots(nodes: Sequence[HarnessNode], machine: KvMachine, last: Snap
 
 @dataclass(slots=True)
 class Latencies:
-    """Request latencies. ``sent`` has pairs of send time (``perf_counter``) and latency, in seconds."""
+    """Request latencies. ``samples`` has pairs of send time (``perf_counter``) and latency, in seconds."""
 
     samples: list[tuple[float, float]] = field(default_factory=list)
     failures: list[str] = field(default_factory=list)

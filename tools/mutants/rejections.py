@@ -94,7 +94,7 @@ async def start_long_running_operations(sim: Sim) -> None:
         try:
             await operation(client, work)
         except (PermissionDenied, Unauthenticated):
-            assert not has_worked, "it has given up after a refusal"
+            assert not has_worked, "it has given up after a rejection"
             raise
 
     sim.process("feeder", _produce_input)
@@ -113,7 +113,7 @@ def all_processes_are_rejected(seed: int) -> SimulationReport:
         await start_long_running_operations(sim)
         await asyncio.sleep(3 * _PERIOD_S)
         for process in sim._run.processes.values():
-            sim._run.faults._inject_refusal(process)
+            sim._run.faults._inject_rejection(process)
 
     try:
         test()

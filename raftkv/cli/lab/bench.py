@@ -7,8 +7,8 @@ instead.
 from __future__ import annotations
 
 import asyncio
-import secrets
 import random
+import secrets
 import time
 from collections import Counter
 from collections.abc import Sequence
@@ -53,7 +53,7 @@ class LoadGenerator:
         """Send requests back to back until ``time.perf_counter()`` reaches the deadline. Record results."""
         while (started_at_s := time.perf_counter()) < deadline_s:
             request_number = next(self.request_counter)
-            key = f"{self.prefix}{random.randrange(self.key_count)}"
+            key = f"{self.prefix}{random.randrange(self.key_count)}"  # noqa: S311 - not used for security
             kind = "get" if request_number % 100 < self.read_percent else "put"
             try:
                 if kind == "get":

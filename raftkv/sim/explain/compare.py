@@ -87,7 +87,7 @@ SCENARIOS = {
         ComparisonScenario(
             "stale-hub",
             "Only one node reaches a majority, and it lacks two entries. Only Paxos elects a leader.",
-            "n3 was cut off while two entries were committed. Then all links broke, and now only those of "
+            "n3 was isolated while two entries were committed. Then all links broke, and now only those of "
             "n3 work again: n1, n2, n4 and n5 can talk to n3, and to no other node.",
             "n1, n2, n4 and n5 have all entries, but n3's vote is the only one that each of them can get. n3 "
             "can get all votes, but lacks entries 3 and 4, which are committed. A Raft leader never takes "

@@ -158,7 +158,7 @@ class DiskFaults:
         was_graceful = server.log_writer is not None and server.log_writer.was_closed_cleanly
         if corrupt and was_graceful and not self._injector.is_stopped and self._is_safe_to_corrupt(server):
             corrupt()
-            self._world.probes["log lost its end after an orderly stop"] += 1
+            self._world.probes["log lost its end after a graceful shutdown"] += 1
 
     def _truncate_last_segment(
         self, server: SimServer, random: Random, *, leaves_zeros: bool = False

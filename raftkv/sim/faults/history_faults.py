@@ -134,7 +134,7 @@ class HistoryFaults:
         )
         cut_links = injector.network.cut_links(injector.network.node_links(follower.name))
         duration_ms = injector.random.uniform(3_000, 8_000)
-        self._world.record_timeline_event(follower.name, "is cut off for long")
+        self._world.record_timeline_event(follower.name, "is partitioned for a long time")
         for before_healing_ms in (1_000, 500):
             injector.call_later(duration_ms - before_healing_ms, self._take_snapshots)
         injector.call_later(duration_ms, partial(injector.heal_links, cut_links))

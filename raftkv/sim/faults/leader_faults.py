@@ -117,7 +117,7 @@ class LeaderFaults:
         """
         leader = self._injector.pick_leader_for_failover()
         cut_links = self._network.cut_links(self._list_outgoing_and_incoming_links(leader))
-        self._world.trace(f"{leader.name} is cut off until another one leads")
+        self._world.trace(f"{leader.name} is partitioned until another node leads")
         until_ms = self._world.now_ms + 4 * self._plan.timing.election_timeout_max_ms
         self._return_leadership_after_election(leader, cut_links, until_ms)
 

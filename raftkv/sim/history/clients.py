@@ -366,7 +366,7 @@ class HistoryCheckingClient:
         self._model.check_listed_versions(
             server.name, key, listed, requested_at_ms, complete_after_ms=complete_after_ms
         )
-        extent = "cut off" if discarded_before else "whole"
+        extent = "truncated" if discarded_before else "whole"
         self._world.probes[f"versions {removal_reason or extent}"] += 1
 
     async def check_deleted_keys(self, server: SimServer, selector: KeySelector) -> None:

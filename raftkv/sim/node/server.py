@@ -474,7 +474,7 @@ class SimServer:
         if force and isinstance(change, PromoteLearner):
             self.context.safety_checker.force_promoted_nodes.add(change.node)
         self._spawn_request(
-            "change of members",
+            "membership change",
             timeout_ms,
             lambda service, deadline: service.change_members(change, force=force, deadline=deadline),
         )

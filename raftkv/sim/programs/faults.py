@@ -63,9 +63,9 @@ _FOREIGN_SERVER_PROBABILITY = 1 / 5
 _FOREIGN_SERVER_TRIGGERS = ("time", "step", "commit")
 _FOREIGN_STATUSES = ("200 OK", "302 Found", "403 Forbidden", "404 Not Found", "500 Internal Server Error")
 
-# In the "refusal" fault, the nodes reject a process's credentials or permissions for a while.
-_REFUSAL_PROBABILITY = 1 / 4
-_REFUSAL_TRIGGERS = ("time", "step", "holding")
+# In the "rejection" fault, the nodes reject a process's credentials or permissions for a while.
+_REJECTION_PROBABILITY = 1 / 4
+_REJECTION_TRIGGERS = ("time", "step", "holding")
 
 # A fault is due at the nth occurrence of its trigger, where n is log-uniform up to one of these limits.
 _OCCURRENCE_NUMBER_LIMITS = (10, 100, 1000)
@@ -150,7 +150,7 @@ class ProgramFaultInjector:
         # Each injection reseeds this with the fault's own seed, so that the fault's random choices stay the
         # same when other faults are omitted.
         self._random = Random(f"faults of {run.seed}")
-        faults = _draw_faults(self._random, refusal_random=Random(f"refusal of {run.seed}"))
+        faults = _draw_faults(self._random, rejection_random=Random(f"refusal of {run.seed}"))
         for number, (occurrence, fault) in enumerate(faults.items(), start=1):
             if fault_numbers is None or number in fault_numbers:
                 self._faults_by_occurrence[occurrence] = ScheduledFault(
@@ -318,7 +318,7 @@ class ProgramFaultInjector:
         loop.pause()
         self._schedule_repair(resume, duration_ms)
 
-    def _inject_refusal(self, process: SimProcess) -> None:
+    def _inject_rejection(self, process: SimProcess) -> None:
         """Temporarily deny a process access, as if its role were wrong or its token had expired."""
         access_errors = self._run.cluster.access_errors_by_process
         error_class = self._random.choice((PermissionDenied, Unauthenticated))
@@ -335,7 +335,7 @@ class ProgramFaultInjector:
         self._schedule_repair(restore_access)
 
     def _inject_isolate(self, process: SimProcess) -> None:
-        self._partition_host(process.name, "is cut off from the cluster", cut_client_traffic=True)
+        self._partition_host(process.name, "is partitioned from the cluster", cut_client_traffic=True)
 
     def _partition_host(self, host: str, description: str, *, cut_client_traffic: bool) -> None:
         """Temporarily disconnect ``host``, which is a node or a process.
@@ -439,12 +439,14 @@ class ProgramFaultInjector:
         self._pause_node_temporarily(self._run.cluster.leader or self._pick_node())
 
     def _inject_isolate_node(self, _: SimProcess) -> None:
-        self._partition_host(self._pick_node().name, "is cut off from the network", cut_client_traffic=True)
+        self._partition_host(
+            self._pick_node().name, "is partitioned from the network", cut_client_traffic=True
+        )
 
     def _inject_split_nodes(self, _: SimProcess) -> None:
         self._partition_host(
             self._pick_node().name,
-            "is cut off from the other nodes, but not from clients",
+            "is partitioned from the other nodes, but not from clients",
             cut_client_traffic=False,
         )
 
@@ -463,11 +465,11 @@ class ProgramFaultInjector:
             self._inject_kill(target)
 
 
-def _draw_faults(random: Random, refusal_random: Random) -> dict[_TriggerOccurrence, _DrawnFault]:
+def _draw_faults(random: Random, rejection_random: Random) -> dict[_TriggerOccurrence, _DrawnFault]:
     """Draw the faults of a run.
 
     An occurrence has at most one fault. Reordering the draws would change which faults a seed produces. The
-    "refusal" fault has its own generator, so that it doesn't shift the other draws.
+    "rejection" fault has its own generator, so that it doesn't shift the other draws.
     """
     faults: dict[_TriggerOccurrence, _DrawnFault] = {}
 
@@ -494,10 +496,10 @@ def _draw_faults(random: Random, refusal_random: Random) -> dict[_TriggerOccurre
         trigger = random.choice(_FOREIGN_SERVER_TRIGGERS)
         add_unless_occupied(_TriggerOccurrence(trigger, number), "foreign_server")
 
-    if refusal_random.random() < _REFUSAL_PROBABILITY:
-        number = _draw_occurrence_number(refusal_random)
-        trigger = refusal_random.choice(_REFUSAL_TRIGGERS)
-        add_unless_occupied(_TriggerOccurrence(trigger, number), "refusal", refusal_random)
+    if rejection_random.random() < _REJECTION_PROBABILITY:
+        number = _draw_occurrence_number(rejection_random)
+        trigger = rejection_random.choice(_REJECTION_TRIGGERS)
+        add_unless_occupied(_TriggerOccurrence(trigger, number), "rejection", rejection_random)
     return faults
 
 

@@ -148,7 +148,7 @@ class SimNetwork:
         random = self.world.random
         world = self.world
         if state.cut_count:
-            world.probes["frame cut off"] += 1
+            world.probes["frame dropped by partition"] += 1
             return
         # A reliable link with limited bandwidth queues any number of frames instead of dropping them.
         has_unbounded_queue = self.is_reliable and state.bytes_per_ms != 0

@@ -86,8 +86,8 @@ def patch_client_schedule(loop: MemoryLoop, patch: pytest.MonkeyPatch) -> None:
 class FakeProcessGroup:
     """A fake of a COMMAND's process group and its watchdog.
 
-    The group leader is a task whose result is the exit code. SIGTERM kills it unless ``ignores`` is set. With
-    ``has_worker``, a second process stays alive until it receives SIGKILL.
+    The group leader is a task whose result is the exit code. SIGTERM kills it unless ``ignores_sigterm`` is
+    set. With ``has_worker``, a second process stays alive until it receives SIGKILL.
     """
 
     command: tuple[str, ...]

@@ -1,7 +1,7 @@
 """A fake node for lock tests, with a real state machine that can lag behind the cluster.
 
-Commands in ``elsewhere`` were committed through other nodes, and are applied at the next proposal or read
-barrier. The loop's virtual time is also the cluster time.
+Commands in ``unapplied_commands`` were committed through other nodes, and are applied at the next proposal or
+read barrier. The loop's virtual time is also the cluster time.
 """
 
 from __future__ import annotations

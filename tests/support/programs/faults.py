@@ -16,6 +16,6 @@ def inject_single_fault(monkeypatch: pytest.MonkeyPatch, trigger: str, kind: str
     monkeypatch.setattr(faults, "_DEPLOY_TRIGGERS", ())
     monkeypatch.setattr(faults, "_BALANCER_PROBABILITY", 0)
     monkeypatch.setattr(faults, "_FOREIGN_SERVER_PROBABILITY", 0)
-    monkeypatch.setattr(faults, "_REFUSAL_PROBABILITY", 0)
+    monkeypatch.setattr(faults, "_REJECTION_PROBABILITY", 0)
     monkeypatch.setattr(faults, "_FAULT_COUNT_CHOICES", (1,))
     monkeypatch.setattr(faults, "_OCCURRENCE_NUMBER_LIMITS", (1,))

@@ -42,7 +42,7 @@ def feed_chunks(restorer: SnapshotRestorer, chunks: Iterable[bytes]) -> Snapshot
 
 
 class ReplicaServer:
-    """A replica with an in-memory disk. ``answers`` maps each ticket to its results, in order of arrival."""
+    """A replica with an in-memory disk. ``results`` maps each ticket to its results, in order of arrival."""
 
     def __init__(self, cluster: ReplicaCluster, name: str, membership: Membership) -> None:
         """Start the server with ``membership`` as its initial membership."""

@@ -37,7 +37,7 @@ def make_entry(index: int, data: bytes = b"value", term: int = 1) -> Entry:
 
 
 def make_snapshot_meta(index: int, term: int = 1) -> SnapshotMeta:
-    """Return the snapshot metadata that matches ``entry(index, term=term)``."""
+    """Return the snapshot metadata that matches ``make_entry(index, term=term)``."""
     return SnapshotMeta(Index(index), Term(term), index * 10)
 
 

@@ -57,7 +57,7 @@ def make_envelope(sender: str, receiver: str, number: int = 0, message: Message 
 
 
 class RecordingPeer:
-    """A ``PeerNetwork`` whose callbacks are recorded in order, in ``frames``, ``lost`` and ``changes``."""
+    """A ``PeerNetwork`` that records callbacks in order, in ``frames``, ``lost_peers``, ``link_changes``."""
 
     def __init__(
         self,

@@ -180,7 +180,7 @@ async def test_write_lost_on_reused_connection_is_retried_on_same_node() -> None
 
 
 @pytest.mark.parametrize(
-    ("refusal", "outcome"),
+    ("rejection", "outcome"),
     [
         (make_problem(412, "condition_failed"), Outcome.NOT_APPLIED),
         (make_problem(404, "no_such_lease"), Outcome.NOT_APPLIED),
@@ -190,10 +190,10 @@ async def test_write_lost_on_reused_connection_is_retried_on_same_node() -> None
     ],
 )
 async def test_outcome_after_lost_response_is_unknown_unless_retry_gets_recorded_result(
-    refusal: StubResponse, outcome: Outcome
+    rejection: StubResponse, outcome: Outcome
 ) -> None:
     """The other errors may come from a node with another limit, or of an earlier release."""
-    async with StubNode([CONNECTION_LOST, refusal]) as node, AsyncClient(node.url) as client:
+    async with StubNode([CONNECTION_LOST, rejection]) as node, AsyncClient(node.url) as client:
         with pytest.raises(RaftkvError) as caught:
             await client.put("k", "v")
         assert caught.value.outcome == outcome

@@ -18,8 +18,8 @@ def test_injected_auth_rejection_is_transient_and_retried_write_succeeds(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     inject_single_fault(monkeypatch, "request", "lose_request")
-    monkeypatch.setattr(faults, "_REFUSAL_PROBABILITY", 1)
-    monkeypatch.setattr(faults, "_REFUSAL_TRIGGERS", ("step",))
+    monkeypatch.setattr(faults, "_REJECTION_PROBABILITY", 1)
+    monkeypatch.setattr(faults, "_REJECTION_TRIGGERS", ("step",))
 
     @simulate(seeds=2, duration=4)
     async def run(sim: Sim) -> None:
@@ -43,5 +43,5 @@ def test_injected_auth_rejection_is_transient_and_retried_write_succeeds(
 def test_long_running_operations_recover_from_auth_rejections_and_other_faults(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(faults, "_REFUSAL_PROBABILITY", 1)
+    monkeypatch.setattr(faults, "_REJECTION_PROBABILITY", 1)
     simulate(seeds=scaled(2), duration=20)(start_long_running_operations)()

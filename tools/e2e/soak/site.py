@@ -97,7 +97,7 @@ class SoakDeployment:
     async def check_auth_required(self) -> None:
         for url in (self.url, *(node.url for node in self.cluster.nodes)):
             async with self.cluster.session.get(f"{url}/v1/kv") as response:
-                assert response.status == 401, f"{url} answers a stranger with {response.status}"
+                assert response.status == 401, f"{url} returns {response.status} without a token"
 
     async def restart(self, node: HarnessNode, build: Build) -> None:
         await node.terminate()

@@ -47,7 +47,7 @@ class MaintainedBackup(BackupWorld):
         retention = RetentionPeriodTracker(self.bucket, self.messages.append, self.warnings.append)
         retention.initialize(retain_s)
         self.running = self.create_copier(copies=copies)
-        self.keeper = BackupMaintenance(
+        self.maintenance = BackupMaintenance(
             self.bucket,
             lambda: {HOME_ID: self.running},
             self.metrics,
@@ -59,9 +59,9 @@ class MaintainedBackup(BackupWorld):
     def keep(self, rounds: int = 1) -> None:
         for _ in range(rounds):
             self.now_ms += int(MAINTENANCE_INTERVAL_S * 1000)
-            self.keeper.refresh_listing_if_due()
-            self.keeper.prune_and_merge()
-            self.keeper.scrub_objects()
+            self.maintenance.refresh_listing_if_due()
+            self.maintenance.prune_and_merge()
+            self.maintenance.scrub_objects()
 
     def count(self, name: str) -> float:
         return self.metrics.registry.get_sample_value(f"raftkv_backup_{name}_total") or 0
@@ -135,7 +135,7 @@ def test_objects_pruned_by_second_process_are_not_reported_lost(world: Maintaine
     write_segments(world, 4)
     world.now_ms += HOUR_MS
     world.start(retain_s=7200)
-    first = world.keeper
+    first = world.maintenance
     before = world.bucket.list_object_sizes()
     first.refresh_listing_if_due()
     world.start(retain_s=7200)
@@ -199,12 +199,12 @@ def test_pruning_full_bucket_keeps_newest_readable_snapshot(
         world.running.copy_new_entries()
     assert world.bucket.try_claim_ownership(HOME_ID), "the command can start"
 
-    world.keeper.is_bucket_full = True
-    world.keeper.refresh_listing_if_due()
-    world.keeper.prune_and_merge()
+    world.maintenance.is_bucket_full = True
+    world.maintenance.refresh_listing_if_due()
+    world.maintenance.prune_and_merge()
     assert world.load_chain().snapshots == chain.snapshots, "nothing has expired yet"
     world.now_ms += 20 * HOUR_MS
-    world.keeper.is_bucket_full = True
+    world.maintenance.is_bucket_full = True
     world.keep()
     assert world.load_chain().snapshots == [chain.snapshots[-2 if is_newest_damaged else -1]]
     assert world.value_at(None) == 3
@@ -217,7 +217,7 @@ def test_full_bucket_without_intact_snapshot_is_pruned_to_fit_new_snapshot(world
     world.start(retain_s=1)
     world.small.max_objects = len(world.bucket.list_object_sizes())
     world.spoil(next(iter(world.load_chain().snapshot_ids_by_chunk)), "missing")
-    world.keeper.is_bucket_full = True
+    world.maintenance.is_bucket_full = True
     world.keep()
     copy_pending(world.running)
     assert world.value_at(None) == 19
@@ -231,7 +231,7 @@ def test_full_bucket_keeps_log_segments_while_snapshot_is_in_progress(
     world.spoil(next(iter(world.load_chain().snapshot_ids_by_chunk)), "missing")
     before = world.load_chain().segments
     monkeypatch.setattr(type(world.running), "is_taking_snapshot", True)
-    world.keeper.is_bucket_full = True
+    world.maintenance.is_bucket_full = True
     world.keep()
     assert world.load_chain().segments == before
 
@@ -281,7 +281,7 @@ def test_existing_backup_without_stored_retention_warns_and_keeps_oldest_state(
     times = write_segments(world, 5, apart_ms=1000 * HOUR_MS, every_s=1)
     for _ in range(2):
         world.start(None)
-        world.keeper.is_bucket_full = is_full
+        world.maintenance.is_bucket_full = is_full
         world.keep()
         assert "no stored retention" in world.warnings.pop()
     assert world.value_at(times[0]) == 0
@@ -292,7 +292,7 @@ def test_running_backup_process_adopts_retention_period_stored_by_another_proces
 ) -> None:
     times = write_segments(world, 5, apart_ms=HOUR_MS, every_s=1)
     world.start(180)
-    first = world.keeper
+    first = world.maintenance
     world.start(DAY_S)
     assert "1 day (--retain, previously 3 minutes)" in world.messages[-1]
     first.refresh_listing_if_due()
