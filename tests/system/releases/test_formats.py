@@ -27,7 +27,7 @@ from raftkv.launcher import PROGRAM
 from raftkv.settings import LiveSettings
 from raftkv.state_machine.store.row import unpack_item
 from raftkv.storage.cluster_conflict import check_no_conflict_marker
-from raftkv.storage.files import OsFileSystem
+from raftkv.storage.disk import OsFileSystem
 from raftkv.testing import LocalCluster
 from tests.support.releases import is_release_at_least, load_expected, parametrize_stores
 from tests.support.server.embedded import make_configs
@@ -246,7 +246,7 @@ def test_restored_node_of_each_release_names_replaced_cluster(store: Path, tmp_p
         response = http.request(
             "GET", f"{cluster.endpoints}/v1/kv/count", headers={CLUSTER_HEADER: replaced_id}
         )
-    assert replaced_id in response.json()["error"]["previous_cluster_ids"]
+    assert replaced_id in response.json()["previous_cluster_ids"]
 
 
 @parametrize_stores("conflict", since="0.4.0")
