@@ -9,6 +9,7 @@ from __future__ import annotations
 import signal
 import sys
 import threading
+import warnings
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
@@ -34,9 +35,18 @@ def has_seen_sigterm(handler: object) -> bool:
     return isinstance(handler, RecordingSigtermHandler) and handler.has_run
 
 
+def _ignore_unstarted_coroutines() -> None:
+    """Hide Python's warning about a client call that a signal handler interrupted before it started.
+
+    The handler can raise right after the call's coroutine is created, where no code can close it.
+    """
+    warnings.filterwarnings("ignore", "coroutine .* was never awaited", RuntimeWarning)
+
+
 def exit_on_sigterm() -> None:
     """Make SIGTERM unwind the stack like Ctrl-C, so that the command releases everything it holds."""
     restore_gc_threshold()
+    _ignore_unstarted_coroutines()
     # By shell convention, the exit code after a signal is 128 plus its number.
     signal.signal(signal.SIGTERM, RecordingSigtermHandler(lambda: sys.exit(128 + signal.SIGTERM)))
 
@@ -59,6 +69,7 @@ def stop_quietly_on_interrupt(limit: int | None = None) -> Iterator[None]:
     mistake a successful exit for reaching the limit.
     """
     restore_gc_threshold()
+    _ignore_unstarted_coroutines()
     previous_handler = signal.getsignal(signal.SIGTERM)
     is_main_thread = threading.current_thread() is threading.main_thread()
     with suppress(KeyboardInterrupt):
