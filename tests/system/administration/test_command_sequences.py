@@ -19,10 +19,11 @@ from tests.support.scale import examples
 
 # On a busy machine, a long story takes a minute, so they are divided among tests.
 # NB: Hypothesis begins each test with the same, simplest story. Only the others depend on the seed.
+@pytest.mark.deep
 @pytest.mark.timeout(540)
 @pytest.mark.parametrize(
     ("stories", "steps", "part"),
-    [(2, 6, None), *(pytest.param(6, 20, part, marks=pytest.mark.deep) for part in range(2))],
+    [(2, 6, None), (6, 20, 0), (6, 20, 1)],
 )
 def test_random_admin_command_sequences_preserve_invariants(
     tmp_path: Path, stories: int, steps: int, part: int | None

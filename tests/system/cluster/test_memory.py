@@ -72,7 +72,8 @@ def tiny_keys(number: int) -> list[dict[str, Any]]:
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="other systems don't enforce the limit")
-@pytest.mark.parametrize("puts", [large_values, pytest.param(tiny_keys, marks=pytest.mark.deep)])
+@pytest.mark.parametrize("puts", [large_values, tiny_keys])
+@pytest.mark.deep
 async def test_nodes_at_quota_stay_within_memory_limit(
     tmp_path: Path, puts: Callable[[int], list[Any]]
 ) -> None:

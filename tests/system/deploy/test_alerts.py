@@ -149,6 +149,7 @@ def test_alerts_fire_as_specified_for_synthetic_series() -> None:
     assert result.returncode == 0, result.stdout + result.stderr
 
 
+@pytest.mark.deep
 async def test_leader_changes_alert_fires_on_frequent_transfers_but_not_rolling_restart(
     tmp_path: Path,
 ) -> None:
@@ -222,6 +223,7 @@ async def test_no_quorum_alert_fires_from_quorum_loss_until_recovery(tmp_path: P
     prometheus.check(tmp_path)
 
 
+@pytest.mark.deep
 async def test_no_quorum_alert_fires_when_scrape_targets_disappear_or_never_respond(tmp_path: Path) -> None:
     async with launch_cluster(tmp_path, start=False) as cluster:
         prometheus = FakePrometheus(dict.fromkeys(cluster.nodes, "raftkv"), interval_s=300)
@@ -235,6 +237,7 @@ async def test_no_quorum_alert_fires_when_scrape_targets_disappear_or_never_resp
     prometheus.check(tmp_path)
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("jobs", [("raftkv", "raftkv"), ("east", "west")], ids=["one job", "two jobs"])
 async def test_no_quorum_alert_fires_for_failed_group_despite_healthy_group(
     tmp_path: Path, jobs: tuple[str, str]
@@ -273,6 +276,7 @@ async def test_no_quorum_alert_fires_for_failed_group_despite_healthy_group(
     prometheus.check(tmp_path)
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("path", ["/v1/txn", "/v3/kv/range"])
 async def test_errors_alert_fires_when_requests_fail_without_quorum(tmp_path: Path, path: str) -> None:
     options = ["--request-timeout", "100ms"]
@@ -292,6 +296,7 @@ async def test_errors_alert_fires_when_requests_fail_without_quorum(tmp_path: Pa
     prometheus.check(tmp_path)
 
 
+@pytest.mark.deep
 async def test_internal_errors_fire_warning_alerts_but_client_errors_do_not(tmp_path: Path) -> None:
     async with running_with_bugs(tmp_path, 1) as cluster:
         (node,) = cluster.nodes
@@ -326,6 +331,7 @@ async def test_internal_errors_fire_warning_alerts_but_client_errors_do_not(tmp_
         prometheus.check(tmp_path)
 
 
+@pytest.mark.deep
 async def test_log_stuck_alert_fires_when_all_disks_hang(tmp_path: Path) -> None:
     async with running_with_bugs(tmp_path, 2, [*LONG_ELECTION_TIMEOUTS, "--disk-timeout", "600s"]) as cluster:
         leader = await cluster.leader()
@@ -344,6 +350,7 @@ async def test_log_stuck_alert_fires_when_all_disks_hang(tmp_path: Path) -> None
     prometheus.check(tmp_path)
 
 
+@pytest.mark.deep
 async def test_node_behind_alert_fires_while_follower_replication_is_paused(tmp_path: Path) -> None:
     """The follower has a leader and writes nothing to disk, so no other alert fires."""
     switch = tmp_path / "snapshots-hang"
@@ -382,6 +389,7 @@ async def test_node_behind_alert_fires_while_follower_replication_is_paused(tmp_
     prometheus.check(tmp_path)
 
 
+@pytest.mark.deep
 async def test_etcd_nospace_alarm_fires_critical_alert(tmp_path: Path) -> None:
     async with launch_cluster(tmp_path, 1) as cluster:
         (node,) = cluster.nodes
@@ -394,6 +402,7 @@ async def test_etcd_nospace_alarm_fires_critical_alert(tmp_path: Path) -> None:
     prometheus.check(tmp_path)
 
 
+@pytest.mark.deep
 async def test_disk_full_alert_fires_when_free_space_is_below_minimum(tmp_path: Path) -> None:
     async with launch_cluster(tmp_path, 1, options=["--min-free-disk", str(1 << 60)], start=False) as cluster:
         (node,) = cluster.nodes
@@ -407,6 +416,7 @@ async def test_disk_full_alert_fires_when_free_space_is_below_minimum(tmp_path: 
     prometheus.check(tmp_path)
 
 
+@pytest.mark.deep
 async def test_locked_archive_and_deleted_archive_fire_distinct_warnings(tmp_path: Path) -> None:
     async with launch_cluster(tmp_path, 1) as cluster:
         (node,) = cluster.nodes
@@ -444,6 +454,7 @@ async def test_locked_archive_and_deleted_archive_fire_distinct_warnings(tmp_pat
     prometheus.check(tmp_path)
 
 
+@pytest.mark.deep
 async def test_history_cut_short_alert_fires_when_archive_exceeds_size_limit(tmp_path: Path) -> None:
     async with launch_cluster(tmp_path, 1, options=["--archive-bytes", str(1 << 20)]) as cluster:
         (node,) = cluster.nodes
@@ -456,6 +467,7 @@ async def test_history_cut_short_alert_fires_when_archive_exceeds_size_limit(tmp
     prometheus.check(tmp_path)
 
 
+@pytest.mark.deep
 async def test_data_differs_alert_fires_on_peers_of_diverged_node(tmp_path: Path) -> None:
     """The diverged node exits, so the alert must come from its peers."""
     async with launch_cluster(tmp_path, options=LONG_ELECTION_TIMEOUTS, start=False) as cluster:
@@ -473,6 +485,7 @@ async def test_data_differs_alert_fires_on_peers_of_diverged_node(tmp_path: Path
     prometheus.check(tmp_path)
 
 
+@pytest.mark.deep
 async def test_repair_incomplete_alert_fires_until_peers_of_corrupt_node_return(tmp_path: Path) -> None:
     async with launch_cluster(tmp_path, options=LONG_ELECTION_TIMEOUTS) as cluster:
         corrupt, *others = cluster.nodes
@@ -503,6 +516,7 @@ async def test_repair_incomplete_alert_fires_until_peers_of_corrupt_node_return(
     prometheus.check(tmp_path)
 
 
+@pytest.mark.deep
 async def test_repair_incomplete_alert_fires_until_corrupt_file_is_replaced(tmp_path: Path) -> None:
     switch = tmp_path / "snapshots-hang"
     options = ["--scrub-interval", "100ms", "--disk-timeout", "600s"]
@@ -524,6 +538,7 @@ async def test_repair_incomplete_alert_fires_until_corrupt_file_is_replaced(tmp_
     prometheus.check(tmp_path)
 
 
+@pytest.mark.deep
 async def test_backup_alerts_fire_on_lost_files_full_destination_lag_and_downtime(tmp_path: Path) -> None:
     async with launch_cluster(tmp_path, 1) as cluster:
         (node,) = cluster.nodes
@@ -573,6 +588,7 @@ async def test_backup_alerts_fire_on_lost_files_full_destination_lag_and_downtim
     prometheus.check(tmp_path)
 
 
+@pytest.mark.deep
 async def test_late_and_failed_schedule_alerts_fire_without_running_scheduler(tmp_path: Path) -> None:
     async def fail(_: object) -> None:
         scheduler.stop()

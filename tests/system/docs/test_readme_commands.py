@@ -121,6 +121,7 @@ def test_readme_commands_succeed_in_order_in_single_shell(tmp_path: Path) -> Non
     assert not list(tmp_path.glob("data/*/*.pid"))
 
 
+@pytest.mark.deep
 def test_documented_restore_drill_recovers_quick_start_key(tmp_path: Path) -> None:
     page = read_doc_page("docs/operations/backups.md")
     steps = find_code_blocks(extract_section(page, "Back up") + extract_section(page, "Try a restore"), "sh")
