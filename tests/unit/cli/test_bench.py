@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import random
 import time
 from itertools import count
 from unittest.mock import AsyncMock
@@ -52,6 +53,7 @@ def test_bench_exits_with_4_if_cluster_is_unreachable() -> None:
 
 def test_bench_reads_keys_that_it_updates(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(time, "perf_counter", count().__next__)
+    monkeypatch.setattr("raftkv.cli.lab.bench.random", random.Random(0))
     client = AsyncMock()
     generator = LoadGenerator("k/", read_percent=50, key_count=100, value=b"x", consistency="linearizable")
     asyncio.run(generator.send_requests_until(client, deadline_s=800))
