@@ -32,5 +32,6 @@ def test_readme_etcd_comparison_matches_benchmarks_page() -> None:
         read_benchmark_row("puts/s, 50 tasks (`AsyncClient`)"),
         read_benchmark_row("puts/s, one at a time"),
         read_benchmark_row("gets/s at a follower, one at a time"),
+        read_benchmark_row("gets/s at a follower, 64 at a time"),
         read_benchmark_row("conditional updates/s, 64 at a time"),
     ]
