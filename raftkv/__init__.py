@@ -8,7 +8,7 @@ import lazy_loader
 
 from raftkv.deprecations import make_alias_getattr
 
-__version__ = "0.3.0"
+__version__ = "0.4.0"
 
 _load_export, __dir__, __all__ = lazy_loader.attach_stub(__name__, __file__)
 # Also resolve the deprecated names of renamed classes.
