@@ -65,7 +65,7 @@ from raftkv.consensus.types import Index, NodeId, Term
 
 
 class PaxosElection(RaftElection):
-    """The candidate's side of a Paxos election. The voter's side is shared with Raft (``votes.py``).
+    """The candidate's side of a Paxos election. The voter's side is in ``paxos_voter.py``.
 
     For example, with each log written as the terms of its entries::
 

@@ -5,8 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Any
 
-from raftkv.consensus import election as election_module
-from raftkv.consensus import votes
+from raftkv.consensus import paxos_voter
 from raftkv.consensus.election import RaftElection
 from raftkv.consensus.messages import Promise
 from raftkv.consensus.node import ConsensusNode
@@ -19,12 +18,12 @@ Patch = tuple[Any, str, Any]
 
 
 def omit_log_from_promises() -> tuple[Patch, ...]:
-    original = votes.evaluate_candidate_log
+    original = paxos_voter.find_missing_entries
 
-    def evaluate_candidate_log(*arguments: Any) -> tuple[Entry, ...] | None:
+    def find_missing_entries(*arguments: Any) -> tuple[Entry, ...] | None:
         return None if original(*arguments) is None else ()
 
-    return ((election_module, "evaluate_candidate_log", evaluate_candidate_log),)
+    return ((paxos_voter, "find_missing_entries", find_missing_entries),)
 
 
 def adopt_only_first_log() -> tuple[Patch, ...]:

@@ -1,13 +1,13 @@
-"""Tests for ``votes.py``: whether a voter accepts a candidate's log, and which entries it sends along."""
+"""Tests for which logs a voter accepts, and which entries it sends to a Paxos candidate."""
 
 from __future__ import annotations
 
 import pytest
 
-from raftkv.consensus import Log
+from raftkv.consensus import ConsensusNode, Envelope, Log
 from raftkv.consensus.messages import MAX_ARRAY_ITEMS, Prepare, RequestVote
-from raftkv.consensus.types import Index, RaftLimits, Term
-from raftkv.consensus.votes import evaluate_candidate_log
+from raftkv.consensus.paxos_voter import find_missing_entries
+from raftkv.consensus.types import HardState, Index, Membership, NodeId, RaftLimits, Term
 from raftkv.transport.wire.frames import MAX_FRAME_BYTES
 from tests.support.consensus.harness import entries
 
@@ -37,7 +37,7 @@ def test_paxos_voter_sends_missing_entries_or_rejects_candidate_if_they_are_unav
     log = Log(entries(*VOTER))
     log.compact(Index(begins))
     prepare = Prepare(Index(last[0]), Term(last[1]), False, Index(commit[0]), Term(commit[1]))
-    missing = evaluate_candidate_log(log, prepare, RaftLimits())
+    missing = find_missing_entries(log, prepare, RaftLimits())
     assert (None if missing is None else [entry.index for entry in missing]) == sent
 
 
@@ -47,17 +47,23 @@ def test_paxos_voter_sends_missing_entries_or_rejects_candidate_if_they_are_unav
 def test_raft_voter_rejects_candidate_only_if_candidate_log_is_less_up_to_date(
     last: tuple[int, int], votes: bool
 ) -> None:
-    result = evaluate_candidate_log(
-        Log(entries(*VOTER)), RequestVote(Index(last[0]), Term(last[1])), RaftLimits()
+    voter = ConsensusNode(
+        NodeId("n1"),
+        Membership.from_voters("n1", "n2"),
+        uniform=min,
+        now_ms=0,
+        hard_state=HardState(Term(4), None),
+        log=Log(entries(*VOTER)),
     )
-    assert result == (() if votes else None)
+    voter.step(Envelope(NodeId("n2"), voter.node_id, Term(5), RequestVote(Index(last[0]), Term(last[1]))))
+    assert (voter.voted_for == "n2") is votes
 
 
 def test_candidate_missing_more_than_max_promise_entries_is_rejected() -> None:
     prepare = Prepare(Index(1), Term(1), False, Index(0), Term(0))
     log = Log(entries(*VOTER))
-    assert len(evaluate_candidate_log(log, prepare, RaftLimits(max_promise_entries=4)) or ()) == 4
-    assert evaluate_candidate_log(log, prepare, RaftLimits(max_promise_entries=3)) is None
+    assert len(find_missing_entries(log, prepare, RaftLimits(max_promise_entries=4)) or ()) == 4
+    assert find_missing_entries(log, prepare, RaftLimits(max_promise_entries=3)) is None
 
 
 def test_largest_paxos_promise_fits_in_one_frame() -> None:
