@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from raftkv.consensus import InvariantViolation, Log
 from tests.support.consensus.script_runner import render_script
 from tools.mutants.members import ALL
 from tools.mutants.mutant import Mutant
@@ -26,8 +27,8 @@ def differs(path: Path) -> bool:
     script = path.read_text(encoding="utf-8")
     try:
         return render_script(script) != script
-    except Exception:
-        return True  # the script doesn't even run
+    except InvariantViolation:
+        return True
 
 
 @cache
@@ -42,3 +43,9 @@ def test_golden_script_fails_when_membership_rule_is_removed(rule: str) -> None:
     assert scripts == SCRIPTS
     with without(rule):
         assert any(differs(path) for path in scripts)
+
+
+def test_patch_with_stale_signature_does_not_count_as_detected() -> None:
+    stale_patch = (Log, "matches", lambda self: True)
+    with Mutant("stale signature", (stale_patch,)).applied(), pytest.raises(TypeError):
+        differs(SCRIPTS[0])
