@@ -44,7 +44,7 @@ class ProposalBacklogHandler:
             is_in_log = any(
                 # ``slice`` returns its first entry regardless of ``max_bytes``.
                 log.slice(index, max_bytes=0, stop=index)[0].data == batch
-                for index in progress.forwarded_indexes
+                for index in progress.commit_notices.forwarded_indexes
             )
             if is_in_log or (sender, batch) in leader.backlog:
                 continue
@@ -80,7 +80,7 @@ class ProposalBacklogHandler:
             index = self._replication.append(leader, EntryKind.BATCH, batch)
             if (progress := leader.progress.get(sender)) is not None:
                 # The batch is a follower's. Track it to detect duplicates, and to report its commit.
-                progress.forwarded_indexes.append(index)
+                progress.commit_notices.forwarded_indexes.append(index)
                 leader.forwarded_entries.append((index, sender))
 
     def _count_free_slots(self, leader: Leader, sender: NodeId) -> int:

@@ -70,7 +70,9 @@ def on_lease_grant(state: RaftState, leader: Leader, progress: Progress, grant: 
         if round_number == grant.round:
             started_at_ms = choose_lease_start_time(round_started_at_ms, state.now_ms)
             expires_at_ms = started_at_ms + shorten_for_clock_drift(grant.lease_ms, state.timing)
-            progress.vote_lease_expires_at_ms = max(progress.vote_lease_expires_at_ms, expires_at_ms)
+            progress.heartbeats.vote_lease_expires_at_ms = max(
+                progress.heartbeats.vote_lease_expires_at_ms, expires_at_ms
+            )
 
 
 def choose_lease_start_time(round_started_at_ms: float, received_at_ms: float) -> float:

@@ -72,7 +72,9 @@ class StepDownPolicy:
         state = self._state
 
         def is_working(progress: Progress) -> bool:
-            return progress.is_reachable(state.now_ms, state.timing) and not progress.is_disk_slow
+            return (
+                progress.health.is_reachable(state.now_ms, state.timing) and not progress.health.is_disk_slow
+            )
 
         is_leader_working = not state.health.is_disk_slow(state.now_ms)
         # With booleans, ``highest_reached_by_quorum`` returns whether a quorum has the value True.

@@ -76,13 +76,13 @@ class LeaderTransferHandler:
                 return f"{target} is a learner"
             return f"{target} is {'being removed' if target in state.membership.members else 'not a member'}"
         progress = leader.progress[target]
-        if not progress.is_reachable(state.now_ms, state.timing):
+        if not progress.health.is_reachable(state.now_ms, state.timing):
             return f"{target} is not reachable"
-        if progress.unhealthy_reason:
-            return f"{target} should not lead, as {progress.unhealthy_reason}"
+        if progress.health.unhealthy_reason:
+            return f"{target} should not lead, as {progress.health.unhealthy_reason}"
         if not self._can_catch_up_quickly(progress):
             return f"{target} is too far behind"
-        if state.now_ms < progress.transfer_backoff_until_ms:
+        if state.now_ms < progress.health.transfer_backoff_until_ms:
             return f"{target} has just failed to take over"
         return ""
 
@@ -121,20 +121,20 @@ class LeaderTransferHandler:
             progress = leader.progress[peer]
             return (
                 not self._find_rejection_reason(leader, peer),
-                not progress.is_disk_slow,
+                not progress.health.is_disk_slow,
                 progress.mode is ReplicationMode.REPLICATE,
                 progress.match_index,
-                progress.last_contact_at_ms,
+                progress.health.last_contact_at_ms,
             )
 
         def is_eligible(peer: NodeId) -> bool:
             progress = leader.progress[peer]
             return (
                 peer in state.membership.voters
-                and progress.is_reachable(state.now_ms, state.timing)
-                and state.now_ms >= progress.transfer_backoff_until_ms
-                and (allow_other_problems or not progress.unhealthy_reason)
-                and (allow_slow_disk or not progress.is_disk_slow)
+                and progress.health.is_reachable(state.now_ms, state.timing)
+                and state.now_ms >= progress.health.transfer_backoff_until_ms
+                and (allow_other_problems or not progress.health.unhealthy_reason)
+                and (allow_slow_disk or not progress.health.is_disk_slow)
             )
 
         return max(filter(is_eligible, leader.progress), key=preference, default=None)
@@ -147,7 +147,7 @@ class LeaderTransferHandler:
             leader.transfer = None
             if transfer.target in leader.progress:
                 backoff_ms = _RETRY_BACKOFF_ELECTION_TIMEOUTS * state.timing.election_timeout_min_ms
-                leader.progress[transfer.target].transfer_backoff_until_ms = state.now_ms + backoff_ms
+                leader.progress[transfer.target].health.transfer_backoff_until_ms = state.now_ms + backoff_ms
 
     def on_peer_lost(self, leader: Leader, peer: NodeId) -> None:
         if leader.transfer is not None and leader.transfer.target == peer:

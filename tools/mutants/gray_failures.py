@@ -5,11 +5,12 @@ from __future__ import annotations
 from typing import Any
 
 from raftkv.consensus.core import RaftState
+from raftkv.consensus.flow_control import SendWindow
 from raftkv.consensus.health import LocalHealthTracker
 from raftkv.consensus.messages import Message
 from raftkv.consensus.progress import Progress
 from raftkv.consensus.step_down import StepDownPolicy
-from raftkv.consensus.types import Entry, Index, NodeId
+from raftkv.consensus.types import Index, NodeId
 from raftkv.server.monitors import disk_space
 from raftkv.server.monitors.disk_space import LocalDiskSpace
 from raftkv.storage.datadir import DiskSpaceReserve
@@ -37,16 +38,16 @@ def _disable_bulk_connection() -> Patch:
 
 def _let_small_entries_overtake() -> Patch:
     """Choose the connection by size alone, so that small entries can overtake earlier bulk entries."""
-    original = Progress.route_and_record_append
+    original = SendWindow.route_and_record
 
-    def route_append(self: Progress, entries: tuple[Entry, ...], max_urgent_bytes: int) -> bool:
+    def route_append(self: SendWindow, *arguments: Any, is_probe: bool) -> bool:
         self.last_bulk_index = Index(0)
-        return original(self, entries, max_urgent_bytes)
+        return original(self, *arguments, is_probe=is_probe)
 
-    return Progress, "route_and_record_append", route_append
+    return SendWindow, "route_and_record", route_append
 
 
-def _never_defer(self: Progress, entries: object, max_urgent_bytes: int) -> bool:
+def _never_defer(self: SendWindow, entries: object, match_index: Index, max_urgent_bytes: int) -> bool:
     """Send bulk entries without waiting for entries in flight on the urgent connection."""
     self.last_urgent_index = Index(0)
     return False
@@ -54,7 +55,7 @@ def _never_defer(self: Progress, entries: object, max_urgent_bytes: int) -> bool
 
 def _clear_forwarded_indexes(self: Progress, boundary: Index) -> None:
     """Discard forwarded indexes, so that duplicates are appended while the original is still in flight."""
-    self.forwarded_indexes.clear()
+    self.commit_notices.forwarded_indexes.clear()
 
 
 def _local_free_bytes(voters: object, me: object, own: LocalDiskSpace, views: object) -> float:
@@ -67,7 +68,7 @@ ALL: dict[str, Patch] = {
     "leader steps down without a healthy quorum": (StepDownPolicy, "_has_healthy_quorum", _return_true),
     "heartbeats wait behind large entries": _disable_bulk_connection(),
     "small entries overtake large ones": _let_small_entries_overtake(),
-    "large entries overtake small ones": (Progress, "defer_to_preserve_order", _never_defer),
+    "large entries overtake small ones": (SendWindow, "defer_to_preserve_order", _never_defer),
     "leader appends duplicate forwarded batches": (
         Progress,
         "prune_forwarded_indexes",

@@ -11,8 +11,8 @@ from dataclasses import replace
 from typing import Any
 from unittest.mock import patch
 
+from raftkv.consensus.flow_control import SendPacer
 from raftkv.consensus.node import ConsensusNode
-from raftkv.consensus.progress import SendPacer
 from raftkv.consensus.types import RaftTiming
 from raftkv.database import NodeDatabase
 from raftkv.database.consistency import Consistency

@@ -288,8 +288,8 @@ class MembershipMonitor:
         if progress is None:
             return peer is not None and peer.connected and (peer.status_age_ms or 0.0) <= _MAX_REPORT_AGE_MS
         # A leader relies on replication responses instead, as it does when it validates a membership change.
-        silent_ms = now_ms - progress.last_contact_at_ms
-        return progress.has_responded and silent_ms <= self._node.timing.election_timeout_min_ms
+        silent_ms = now_ms - progress.health.last_contact_at_ms
+        return progress.health.has_responded and silent_ms <= self._node.timing.election_timeout_min_ms
 
 
 def _was_ever_member(node: ConsensusNode) -> bool:

@@ -97,7 +97,7 @@ class LogRetention:
             previous = self._last_progress.get(peer)
             if previous is None or previous.acked_index != follower.match_index:
                 self._last_progress[peer] = _AckProgress(follower.match_index, now_s)
-            if follower.has_responded and self._last_progress[peer].is_recent(now_s):
+            if follower.health.has_responded and self._last_progress[peer].is_recent(now_s):
                 needed_after[peer] = follower.match_index
         self._snapshot_holds = [
             retention for retention in self._snapshot_holds if now_s < retention.expires_at_s

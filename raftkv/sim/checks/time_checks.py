@@ -198,8 +198,8 @@ def check_leader_lease(
     servers = leader.servers
     clock_ms = leader.monotonic_ms
     for peer, progress in role.progress.items():
-        if progress.vote_lease_expires_at_ms > clock_ms:
-            _check_vote_lease(leader, servers[peer], progress.vote_lease_expires_at_ms)
+        if progress.heartbeats.vote_lease_expires_at_ms > clock_ms:
+            _check_vote_lease(leader, servers[peer], progress.heartbeats.vote_lease_expires_at_ms)
     term = node.current_term
     remaining_ms = node.leader_lease_expires_at_ms - clock_ms
     if remaining_ms <= 0:

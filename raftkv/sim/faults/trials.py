@@ -368,7 +368,7 @@ def _wait_until_healthy(sim: ClusterUnderTest, servers: Sequence[SimServer]) -> 
                 is_leader_healthy = role.unhealthy_since_ms == float("inf")  # inf means "not unhealthy"
                 keeps_leadership = is_leader_healthy and role.transfer is None
                 return keeps_leadership and not any(
-                    progress.is_disk_slow or progress.unhealthy_reason for progress in followers
+                    progress.health.is_disk_slow or progress.health.unhealthy_reason for progress in followers
                 )
         return False
 

@@ -169,7 +169,11 @@ def format_progress(node: ConsensusNode) -> list[str]:
     assert isinstance(node.role, Leader), f"{node.node_id} doesn't lead"
     return [
         f"{peer} {progress.mode.value} match={progress.match_index} next={progress.next_index}"
-        + (f" inflight={len(progress.inflight)}/{progress.inflight_bytes}B" if progress.inflight else "")
+        + (
+            f" inflight={len(progress.window.inflight)}/{progress.window.inflight_bytes}B"
+            if progress.window.inflight
+            else ""
+        )
         + (" waiting" if progress.is_probe_inflight else "")
         for peer, progress in node.role.progress.items()
     ]

@@ -102,7 +102,7 @@ def full_window() -> tuple[NodeHarness, Progress]:
     for i in range(8):
         single.node.propose([b"%d" % i])
         single.end_turn()
-    assert [last for last, _ in progress.inflight] == [2, 3, 4]
+    assert [last for last, _ in progress.window.inflight] == [2, 3, 4]
     return single, progress
 
 
@@ -119,8 +119,8 @@ def test_reply_frees_inflight_window_up_to_acknowledged_index(ack: int, left: in
     assert sent_to_n2(filter_messages(sent, AppendEntries, "n2")) == [(4, 5)], (
         "all that waited, in one message"
     )
-    assert [last for last, _ in progress.inflight] == [*[2, 3, 4][3 - left :], 9]
-    assert progress.inflight_bytes == left + 5
+    assert [last for last, _ in progress.window.inflight] == [*[2, 3, 4][3 - left :], 9]
+    assert progress.window.inflight_bytes == left + 5
 
 
 @pytest.mark.parametrize("late", [AppendEntriesReply(Index(1)), AppendEntriesReply(Index(0))])
@@ -128,7 +128,7 @@ def test_late_reply_does_not_advance_inflight_window(late: Message) -> None:
     single, progress = full_window()
     for _ in range(2):
         assert filter_messages(single.receive("n2", late), AppendEntries, "n2") == []
-    assert [last for last, _ in progress.inflight] == [2, 3, 4]
+    assert [last for last, _ in progress.window.inflight] == [2, 3, 4]
 
 
 def test_stalled_full_window_is_probed_with_empty_append_per_heartbeat() -> None:
@@ -141,7 +141,7 @@ def test_stalled_full_window_is_probed_with_empty_append_per_heartbeat() -> None
         for peer in single.peers:
             single.receive(peer, HeartbeatReply(single.leader_role.round))
     assert probes == [[], [(4, 0)], [(4, 0)], [(4, 0)]]
-    assert [last for last, _ in progress.inflight] == [2, 3, 4]
+    assert [last for last, _ in progress.window.inflight] == [2, 3, 4]
 
 
 # A leader's log, a follower's, and where the leader's probes begin until they match. The no-op is not shown.

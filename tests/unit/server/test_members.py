@@ -269,7 +269,7 @@ async def test_node_without_advertised_address_registers_its_listed_address() ->
 async def test_member_list_shows_last_reported_index_for_disconnected_member() -> None:
     process = MonitorHarness(THREE)
     process.node.role = Leader.__new__(Leader)
-    process.node.role.progress = {node: Progress(Index(10), last_contact_at_ms=0.0) for node in (N2, N3)}
+    process.node.role.progress = {node: Progress(Index(10), now_ms=0.0) for node in (N2, N3)}
     view = process.members.build_member_list(
         {"last_index": 9}, [PeerView(N2, "b:2", False, None, {"last_index": 8}, 9e3)]
     )

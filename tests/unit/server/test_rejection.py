@@ -135,8 +135,8 @@ async def test_peer_reported_removal_counts_only_if_newer_than_nodes_own_join(
 async def test_peer_acknowledged_index_survives_step_down_and_resets_if_peer_data_directory_changes() -> None:
     process = MonitorHarness("n1", "n2", "n3")
     progress = {
-        N2: Progress(Index(1), last_contact_at_ms=0.0),
-        N3: Progress(Index(1), last_contact_at_ms=0.0),
+        N2: Progress(Index(1), now_ms=0.0),
+        N3: Progress(Index(1), now_ms=0.0),
     }
     progress[N2].match_index = Index(30)
     progress[N3].match_index = Index(10)

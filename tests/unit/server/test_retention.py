@@ -21,10 +21,7 @@ N3 = NodeId("n3")
 
 def simulate_lagging_members(node: StandaloneNode, **members: int) -> None:
     """Simulate members that are making progress, with the given match indexes."""
-    progress = {
-        NodeId(name): Progress(Index(index + 1), 0.0, has_responded=True, match_index=Index(index))
-        for name, index in members.items()
-    }
+    progress = {NodeId(name): follower_at(index) for name, index in members.items()}
     role = leader(**progress)
     needed_after = node.snapshots.log_retention.refresh_retention_indexes
     pytest.MonkeyPatch().setattr(
@@ -81,6 +78,12 @@ async def test_large_store_retains_log_beyond_limit_during_snapshot_transfer(tmp
             assert await boundary_after_snapshot(node, 0) == sent
 
 
+def follower_at(match_index: int, *, has_responded: bool = True) -> Progress:
+    progress = Progress(Index(match_index + 1), Index(match_index), now_ms=0.0)
+    progress.health.has_responded = has_responded
+    return progress
+
+
 def leader(**members: Progress) -> Leader:
     progress = {NodeId(name): member_progress for name, member_progress in members.items()}
     return Leader(progress, Index(1), 0.0, 0.0, LeaderClusterClock(0.0, 0.0))
@@ -89,8 +92,9 @@ def leader(**members: Progress) -> Leader:
 def test_log_is_retained_only_for_connected_members_making_progress() -> None:
     now_s = 0.0
     retention = LogRetention(lambda: now_s)
-    advancing, stalled = (Progress(Index(6), 0.0, has_responded=True, match_index=Index(5)) for _ in range(2))
-    role = leader(n2=advancing, n3=stalled, n4=Progress(Index(6), 0.0, match_index=Index(5)))
+    advancing = follower_at(5)
+    stalled = follower_at(5)
+    role = leader(n2=advancing, n3=stalled, n4=follower_at(5, has_responded=False))
     assert retention.refresh_retention_indexes(role, Index(0)) == {N2: 5, N3: 5}, "n4 is disconnected"
     now_s = STALL_TIMEOUT_S
     advancing.record_ack(Index(7))
@@ -108,7 +112,7 @@ def test_log_retention_ends_when_snapshot_is_installed_receiver_stalls_or_send_f
         assert retention.refresh_retention_indexes(role, Index(0)) == {N2: 9}
     now_s += STALL_TIMEOUT_S / 2
     assert retention.refresh_retention_indexes(role, Index(0)) == {N2: 9}
-    installed = Progress(Index(10), 0.0, match_index=Index(9))
+    installed = follower_at(9, has_responded=False)
     assert retention.refresh_retention_indexes(leader(n2=installed), Index(0)) == {}, (
         "n2 is disconnected since"
     )
