@@ -39,7 +39,7 @@ from raftkv.state_machine.commands.operations import (
     Put,
     Txn,
 )
-from raftkv.state_machine.engine.etcd_state import ACCOUNTS_CHANGED_MARKER
+from raftkv.state_machine.engine.etcd.state import ACCOUNTS_CHANGED_MARKER
 from raftkv.state_machine.store.row import pack_row
 from raftkv.state_machine.store.store import Store
 

@@ -35,7 +35,7 @@ from raftkv.replica.excerpt import decode_entry_unix_time_ms, get_entry_position
 from raftkv.state_machine.commands.features import FEATURE_LEVEL
 from raftkv.state_machine.engine.machine import KvMachine
 from raftkv.state_machine.engine.sharding.owners import OWNER_TABLE_KEY, ShardOwnerTable
-from raftkv.state_machine.engine.shards import GROUP_STATE_KEY, LocalShardState, ShardStage
+from raftkv.state_machine.engine.sharding.state import GROUP_STATE_KEY, LocalShardState, ShardStage
 from raftkv.state_machine.store.ring import SHARDS
 from raftkv.storage.snapshot import SnapshotEncoder, SnapshotReader
 

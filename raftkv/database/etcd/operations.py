@@ -32,7 +32,7 @@ from raftkv.state_machine.commands.operations import Compare
 from raftkv.state_machine.commands.results import EtcdResult, LeaseResult, TxnResult
 from raftkv.state_machine.engine.etcd.execution import SHARDED_STORE_MESSAGE
 from raftkv.state_machine.engine.etcd.ranges import PAGE_ROWS, RangeCollector, paginate_rows
-from raftkv.state_machine.engine.etcd_state import ImportPhase
+from raftkv.state_machine.engine.etcd.state import ImportPhase
 from raftkv.state_machine.engine.machine import KvMachine
 from raftkv.state_machine.store.history import Change
 from raftkv.state_machine.store.row import Item

@@ -28,7 +28,7 @@ from raftkv.database.history.point_in_time import (
 from raftkv.database.sharding.locator import ShardLocator
 from raftkv.errors import CrossShard, RevisionCompacted
 from raftkv.state_machine.engine.machine import KvMachine
-from raftkv.state_machine.engine.shards import CrossShardError, LocalShardState, shard_of_range
+from raftkv.state_machine.engine.sharding.state import CrossShardError, LocalShardState, shard_of_range
 from raftkv.state_machine.store.row import format_stored_key
 
 MAX_PAGE_KEYS = 1_000

@@ -27,7 +27,7 @@ from raftkv.state_machine.engine.sharding.owners import (
     ShardOwnerTable,
     plan_shard_for_joining_group,
 )
-from raftkv.state_machine.engine.shards import GroupMembershipStatus, GroupShardState
+from raftkv.state_machine.engine.sharding.state import GroupMembershipStatus, GroupShardState
 
 logger = get_logger(__name__)
 

@@ -29,7 +29,7 @@ from raftkv.state_machine.engine.machine import KvMachine
 from raftkv.state_machine.engine.sharding import copying
 from raftkv.state_machine.engine.sharding.owners import OWNER_TABLE_KEY, ShardOwnerTable
 from raftkv.state_machine.engine.sharding.pins import ShardPinSummary, collect_pins
-from raftkv.state_machine.engine.shards import GroupMembershipStatus, GroupShardState
+from raftkv.state_machine.engine.sharding.state import GroupMembershipStatus, GroupShardState
 from raftkv.state_machine.store.history import CompactedError
 from raftkv.state_machine.store.lease import MIN_ID
 from raftkv.state_machine.store.row import ACCOUNTS_PREFIX, FIRST_CLIENT_KEY, Item

@@ -2,7 +2,7 @@
 
 A sharded store consists of several Raft clusters, called *groups*. One of them, the *home cluster*, maintains
 the shard table, which says which group to contact for each shard. Which shards the local group serves is
-determined by its own replicated state (``state_machine/engine/shards.py``).
+determined by its own replicated state (``state_machine/engine/sharding/state.py``).
 
 A group may only serve clients while it is a member of the store: from when the home cluster confirms that it
 has joined, until it is removed or replaced. An unsharded store has no table, and incurs no overhead.
@@ -35,7 +35,7 @@ from raftkv.state_machine.commands.commands import (
 )
 from raftkv.state_machine.engine.machine import KvMachine
 from raftkv.state_machine.engine.sharding.owners import OWNER_TABLE_KEY, GroupIdentity, ShardOwnerTable
-from raftkv.state_machine.engine.shards import (
+from raftkv.state_machine.engine.sharding.state import (
     CrossShardError,
     GroupMembershipStatus,
     GroupShardState,

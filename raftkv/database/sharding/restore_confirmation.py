@@ -39,7 +39,7 @@ from raftkv.state_machine.engine.sharding.owners import (
     ShardOwnerTable,
     recover_ownership_after_restore,
 )
-from raftkv.state_machine.engine.shards import GroupMembership, GroupMembershipStatus
+from raftkv.state_machine.engine.sharding.state import GroupMembership, GroupMembershipStatus
 
 logger = get_logger(__name__)
 

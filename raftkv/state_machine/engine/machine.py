@@ -76,7 +76,7 @@ from raftkv.state_machine.commands.results import (
     RevokeResult,
 )
 from raftkv.state_machine.engine.etcd import execution, importing
-from raftkv.state_machine.engine.etcd_state import ACCOUNTS_CHANGED_MARKER, ImportState
+from raftkv.state_machine.engine.etcd.state import ACCOUNTS_CHANGED_MARKER, ImportState
 from raftkv.state_machine.engine.idempotency import (
     as_plain_write,
     bulk_execute_sequenced_writes,
@@ -84,7 +84,7 @@ from raftkv.state_machine.engine.idempotency import (
 )
 from raftkv.state_machine.engine.revision_times import RevisionTimeIndex
 from raftkv.state_machine.engine.sharding import moves
-from raftkv.state_machine.engine.shards import GroupShardState
+from raftkv.state_machine.engine.sharding.state import GroupShardState
 from raftkv.state_machine.engine.snapshot import StateExporter, StateRestorer
 from raftkv.state_machine.engine.state import MachineState
 from raftkv.state_machine.engine.txn import TxnExecutor, TxnFailed, make_no_such_lease_result

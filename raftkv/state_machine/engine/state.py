@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from raftkv.state_machine.commands.commands import BatchDeduplicator
 from raftkv.state_machine.commands.features import OLDEST_LEVEL
-from raftkv.state_machine.engine.etcd_state import EtcdState
-from raftkv.state_machine.engine.shards import GroupShardState
+from raftkv.state_machine.engine.etcd.state import EtcdState
+from raftkv.state_machine.engine.sharding.state import GroupShardState
 from raftkv.state_machine.engine.timeline import Timeline
 from raftkv.state_machine.idempotency.keys import IdempotencyTable
 from raftkv.state_machine.idempotency.numbered_keys import NumberedKeyTable, parse_sequenced_key

@@ -13,7 +13,7 @@ import pytest
 from raftkv.backup import verify
 from raftkv.backup.parts import find_part_for_shard
 from raftkv.state_machine.engine.restore import convert_for_new_cluster
-from raftkv.state_machine.engine.shards import LocalShardState, ShardStage
+from raftkv.state_machine.engine.sharding.state import LocalShardState, ShardStage
 from raftkv.storage.segment import OwningNode
 from raftkv.storage.snapshot import SnapshotEncoder
 from tests.support.api.groups import KEY, SHARD, GroupPair

@@ -11,7 +11,7 @@ import pytest
 from raftkv.database.sharding.groups import _RPC_METHODS, GroupClient, GroupStateResponse
 from raftkv.errors import BadRequest
 from raftkv.state_machine.engine.sharding.copying import ShardMetadataPage, ShardRowChunk
-from raftkv.state_machine.engine.shards import GroupMembershipStatus
+from raftkv.state_machine.engine.sharding.state import GroupMembershipStatus
 from tests.support.database.sharded import ShardedStore
 
 # The methods of release 0.1.0, each with its arguments in the order in which they are sent.

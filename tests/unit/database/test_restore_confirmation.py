@@ -12,7 +12,7 @@ from raftkv.errors import ChangeRefused, GroupNotInStore, RaftkvError, ShardMove
 from raftkv.state_machine.commands import steps
 from raftkv.state_machine.commands.commands import GrantLease, encode
 from raftkv.state_machine.commands.operations import Delete, Put
-from raftkv.state_machine.engine.shards import GroupMembershipStatus, ShardStage
+from raftkv.state_machine.engine.sharding.state import GroupMembershipStatus, ShardStage
 from raftkv.state_machine.store.ring import SHARDS, shard_of_key
 from raftkv.state_machine.store.row import FIRST_CLIENT_KEY
 from tests.support.api.node import FakeService

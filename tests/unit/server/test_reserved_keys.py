@@ -36,7 +36,7 @@ from raftkv.client.requests import Request, encode_json
 from raftkv.database.history.reading import KeyChangesQuery, KeyStatesPageQuery
 from raftkv.state_machine.commands.commands import encode
 from raftkv.state_machine.commands.etcd import BeginImport, EtcdImport, ImportChanges
-from raftkv.state_machine.engine.shards import shard_of_range
+from raftkv.state_machine.engine.sharding.state import shard_of_range
 from raftkv.state_machine.store.locks import shard_of_stored_key
 from raftkv.state_machine.store.ring import shard_of_key
 from raftkv.state_machine.store.row import FIRST_CLIENT_KEY, to_client_key, to_stored_key

@@ -22,7 +22,7 @@ from raftkv.state_machine.engine.sharding.owners import (
     plan_next_move_action,
     plan_shard_for_joining_group,
 )
-from raftkv.state_machine.engine.shards import LocalShardState, ShardStage, compute_next_shard_state
+from raftkv.state_machine.engine.sharding.state import LocalShardState, ShardStage, compute_next_shard_state
 
 MAX_WRITES = 2
 NAMES = "abc"

@@ -19,9 +19,8 @@ from raftkv.state_machine.commands.etcd import (
 )
 from raftkv.state_machine.commands.results import EmptyResult, RejectedResult, RejectionCode, Result
 from raftkv.state_machine.engine.etcd import importing
+from raftkv.state_machine.engine.etcd.state import MAX_ALARMS, MAX_LOGINS, EtcdLoginSession, StateForEtcd
 from raftkv.state_machine.engine.etcd.txn import EtcdTxnExecutor
-from raftkv.state_machine.engine.etcd_state import MAX_ALARMS, MAX_LOGINS, EtcdLoginSession
-from raftkv.state_machine.engine.state import MachineState
 from raftkv.state_machine.engine.txn import make_malformed_error
 from raftkv.state_machine.store.slices import Sliced
 
@@ -30,7 +29,7 @@ SHARDED_STORE_MESSAGE = (
 )
 
 
-def execute(state: MachineState, command: EtcdCommand, budget: WorkBudget) -> Sliced[Result]:
+def execute(state: StateForEtcd, command: EtcdCommand, budget: WorkBudget) -> Sliced[Result]:
     """Execute ``command``, as a generator that yields periodically to keep the node responsive.
 
     If this raises ``TxnFailed`` or ``BudgetExceeded``, the state is unchanged.

@@ -26,8 +26,7 @@ from raftkv.state_machine.commands.etcd import (
     ImportLeases,
 )
 from raftkv.state_machine.commands.results import EtcdResult, RejectedResult, RejectionCode, Result
-from raftkv.state_machine.engine.etcd_state import ImportPhase, ImportState
-from raftkv.state_machine.engine.state import MachineState
+from raftkv.state_machine.engine.etcd.state import ImportPhase, ImportState, StateForEtcd
 from raftkv.state_machine.engine.txn import TxnFailed, make_malformed_error
 from raftkv.state_machine.store.history import ChangeHistory, ExtraRetention
 from raftkv.state_machine.store.lease import (
@@ -56,7 +55,7 @@ _NO_PART_APPLIED = -1
 _MAX_CLEARED_PER_CALL = 2_000
 
 
-def execute_import_command(state: MachineState, command: EtcdImport, budget: WorkBudget) -> Result:
+def execute_import_command(state: StateForEtcd, command: EtcdImport, budget: WorkBudget) -> Result:
     """Apply one part of an import. On ``TxnFailed`` or ``BudgetExceeded``, the state is unchanged."""
     last_import = state.etcd.last_import
     store = state.store
@@ -86,7 +85,7 @@ def execute_import_command(state: MachineState, command: EtcdImport, budget: Wor
 
 
 def _apply_part(
-    state: MachineState,
+    state: StateForEtcd,
     part: ImportLeases | ImportChanges | CompactImport | FollowImport | FinishImport,
     budget: WorkBudget,
 ) -> None:
@@ -116,7 +115,7 @@ def _apply_part(
             assert_never(part)
 
 
-def _record_progress(state: MachineState, part_number: int) -> None:
+def _record_progress(state: StateForEtcd, part_number: int) -> None:
     last_import = state.etcd.last_import
     store = state.store
     last_import.last_part_number = part_number
@@ -128,7 +127,7 @@ def _record_progress(state: MachineState, part_number: int) -> None:
     state.timeline.start_history_at(store.revision)
 
 
-def _infer_finish_part_number(state: MachineState) -> int:
+def _infer_finish_part_number(state: StateForEtcd) -> int:
     """Return the part number for a ``FinishImport`` that names no import. Reject an incomplete copy."""
     last_import = state.etcd.last_import
     if last_import.phase in (ImportPhase.NONE, ImportPhase.LOADING):
@@ -140,7 +139,7 @@ def _infer_finish_part_number(state: MachineState) -> int:
     return last_import.last_part_number
 
 
-def reconcile_with_import_state(state: MachineState) -> None:
+def reconcile_with_import_state(state: StateForEtcd) -> None:
     """Unpause the leases if no import is running, and exempt the imported history from the size limits.
 
     This also runs after a snapshot is installed.
@@ -155,7 +154,7 @@ def reconcile_with_import_state(state: MachineState) -> None:
     )
 
 
-def _begin_import(state: MachineState, import_id: int, part_number: int) -> Result:
+def _begin_import(state: StateForEtcd, import_id: int, part_number: int) -> Result:
     """Start an import, after clearing any data that an interrupted import left behind.
 
     Each call removes a limited number of keys or, once none remain, of leases. The importer repeats the part
@@ -190,7 +189,7 @@ def _begin_import(state: MachineState, import_id: int, part_number: int) -> Resu
     return EtcdResult(store.revision, more=has_data)
 
 
-def _remove_leftover_keys_or_leases(state: MachineState, leftover_keys: list[bytes]) -> None:
+def _remove_leftover_keys_or_leases(state: StateForEtcd, leftover_keys: list[bytes]) -> None:
     """Remove ``leftover_keys`` or, if there are none, a limited number of leases."""
     # A row of None deletes the key.
     state.store.import_rows([(key, None) for key in leftover_keys])
@@ -199,7 +198,7 @@ def _remove_leftover_keys_or_leases(state: MachineState, leftover_keys: list[byt
             state.leases.remove(lease_id)
 
 
-def _add_paused_leases(state: MachineState, ttl_ms_by_lease: dict[int, int]) -> None:
+def _add_paused_leases(state: StateForEtcd, ttl_ms_by_lease: dict[int, int]) -> None:
     """Add leases that don't count down yet. Those that have expired in etcd become placeholders."""
     leases = state.leases
     if 0 in ttl_ms_by_lease:
@@ -231,7 +230,7 @@ def _validate_changes(changes: Sequence[_Change], min_revision: int) -> int:
     return last_revision
 
 
-def _add_changes(state: MachineState, changes: Sequence[_Change]) -> None:
+def _add_changes(state: StateForEtcd, changes: Sequence[_Change]) -> None:
     """Validate the changes, and add them to the store and its history."""
     store = state.store
     leases = state.leases
@@ -258,7 +257,7 @@ def _add_changes(state: MachineState, changes: Sequence[_Change]) -> None:
     _remove_unused_placeholder_leases(state)
 
 
-def _remove_unused_placeholder_leases(state: MachineState) -> None:
+def _remove_unused_placeholder_leases(state: StateForEtcd) -> None:
     """Remove the leases that equal ``_EXPIRED_LEASE_PLACEHOLDER``, once no key refers to them.
 
     Only ``store.emptied_leases`` is checked, which lists the leases that have just lost their last key.
@@ -270,5 +269,5 @@ def _remove_unused_placeholder_leases(state: MachineState) -> None:
             leases.remove(lease_id)
 
 
-def _make_import_rejected_error(state: MachineState, detail: str) -> TxnFailed:
+def _make_import_rejected_error(state: StateForEtcd, detail: str) -> TxnFailed:
     return TxnFailed(RejectedResult(RejectionCode.IMPORTING, detail, state.store.revision))

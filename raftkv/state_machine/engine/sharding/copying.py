@@ -16,8 +16,7 @@ from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 from raftkv.state_machine.commands.steps import MAX_SWEEP_ITEMS, MovedLease, MovedRow
-from raftkv.state_machine.engine.shards import ShardStage
-from raftkv.state_machine.engine.state import MachineState
+from raftkv.state_machine.engine.sharding.state import ShardStage, StateForSharding
 from raftkv.state_machine.idempotency.keys import RETENTION_MS
 from raftkv.state_machine.idempotency.numbered_keys import ClientSessionRecord, pack_client_session
 from raftkv.state_machine.store.lease import MAX_UNPAUSED_TIME_MS, PAUSE_OFFSET_MS
@@ -117,7 +116,7 @@ class ShardPinnedByLeaseError(Exception):
     """A shard can't move, because one of its keys is attached to a lease that predates sharding."""
 
 
-def read_rows(state: MachineState, shards: Collection[int], start: bytes) -> ShardRowChunk:
+def read_rows(state: StateForSharding, shards: Collection[int], start: bytes) -> ShardRowChunk:
     """Read a chunk of the shards' rows, beginning at the key ``start``.
 
     An empty chunk doesn't imply the end of the scan: check ``is_last``.
@@ -133,7 +132,9 @@ def read_rows(state: MachineState, shards: Collection[int], start: bytes) -> Sha
     return _build_row_chunk(state, rows, next_cursor=None, is_last=True)
 
 
-def read_changed_rows(state: MachineState, shards: Collection[int], cursor: Sequence[int]) -> ShardRowChunk:
+def read_changed_rows(
+    state: StateForSharding, shards: Collection[int], cursor: Sequence[int]
+) -> ShardRowChunk:
     """Read a chunk of the keys that changed after ``cursor``, with their current rows.
 
     A revision may not fit into one chunk, so ``cursor`` can point into it. For example, ``(40, 3)`` means
@@ -163,7 +164,7 @@ def read_changed_rows(state: MachineState, shards: Collection[int], cursor: Sequ
 
 
 def read_keys_to_delete(
-    state: MachineState, shards: Collection[int], start: bytes
+    state: StateForSharding, shards: Collection[int], start: bytes
 ) -> tuple[dict[int, list[bytes]], bytes | None]:
     """Read the next batch of keys that a finished or aborted move of ``shards`` has left in this group.
 
@@ -188,7 +189,7 @@ def read_keys_to_delete(
 
 
 def read_metadata_page(
-    state: MachineState,
+    state: StateForSharding,
     epoch_by_shard: Mapping[int, int],
     copy_started_at_ms: int,
     cursor: Sequence[Any] = (),
@@ -229,7 +230,7 @@ def read_metadata_page(
 
 
 def _iter_metadata(
-    state: MachineState, shards: Sequence[int], copy_started_at_ms: int, start: _MetadataPosition
+    state: StateForSharding, shards: Sequence[int], copy_started_at_ms: int, start: _MetadataPosition
 ) -> Iterator[_MetadataItem]:
     """Yield the shards' metadata items in order, from the position ``start``.
 
@@ -241,7 +242,7 @@ def _iter_metadata(
 
 
 def _iter_renewed_or_empty_leases(
-    state: MachineState, shards: Sequence[int], copy_started_at_ms: int, start: _MetadataPosition
+    state: StateForSharding, shards: Sequence[int], copy_started_at_ms: int, start: _MetadataPosition
 ) -> Iterator[_MetadataItem]:
     """Yield the leases that were renewed during the copy, or have no keys. The others were sent with rows."""
     start_section_and_shard = start[:2]
@@ -260,7 +261,7 @@ def _iter_renewed_or_empty_leases(
 
 
 def _iter_idempotency_keys(
-    state: MachineState, shards: Sequence[int], start: _MetadataPosition
+    state: StateForSharding, shards: Sequence[int], start: _MetadataPosition
 ) -> Iterator[_MetadataItem]:
     """Yield the unexpired results of user-supplied idempotency keys."""
     moving_shards = dict.fromkeys(shards)  # an ordered set
@@ -277,7 +278,7 @@ def _iter_idempotency_keys(
 
 
 def _iter_client_sessions(
-    state: MachineState, shards: Sequence[int], start: _MetadataPosition
+    state: StateForSharding, shards: Sequence[int], start: _MetadataPosition
 ) -> Iterator[_MetadataItem]:
     """Yield the client sessions, split into one item per stored result.
 
@@ -314,7 +315,7 @@ def _make_session_item(session: ClientSessionRecord, seq: int, shard: int) -> _M
 
 
 def _build_row_chunk(
-    state: MachineState, rows: Iterable[MovedRow], next_cursor: Any, *, is_last: bool
+    state: StateForSharding, rows: Iterable[MovedRow], next_cursor: Any, *, is_last: bool
 ) -> ShardRowChunk:
     """Group rows by shard, and add their leases. Raises ``ShardPinnedByLeaseError`` if a lease can't move."""
     rows_by_shard: dict[int, list[MovedRow]] = {}
@@ -340,7 +341,7 @@ def _build_row_chunk(
     )
 
 
-def _export_lease(state: MachineState, lease_id: int) -> MovedLease:
+def _export_lease(state: StateForSharding, lease_id: int) -> MovedLease:
     """Return a lease in the form in which it is sent, as if its shard had never been frozen."""
     lease = state.leases.get(lease_id)
     assert lease is not None

@@ -18,14 +18,14 @@ from raftkv.state_machine.engine.sharding.owners import (
     ShardOwnership,
     ShardOwnerTable,
 )
-from raftkv.state_machine.engine.shards import (
+from raftkv.state_machine.engine.sharding.state import (
     GroupMembership,
     GroupMembershipStatus,
     GroupShardState,
     LocalShardState,
     ShardStage,
+    StateForSharding,
 )
-from raftkv.state_machine.engine.state import MachineState
 from raftkv.state_machine.store.lease import MAX_NATIVE_ID, MIN_ID, NO_SHARD
 from raftkv.state_machine.store.ring import SHARDS
 from raftkv.state_machine.store.row import FIRST_CLIENT_KEY
@@ -34,7 +34,7 @@ _INITIAL_HOME_SHARD_STATE = LocalShardState(ShardStage.SERVING, epoch=1, may_hav
 
 
 def execute_membership_step(
-    state: MachineState, home_cluster_id: str, step: steps.AnyMembershipStep
+    state: StateForSharding, home_cluster_id: str, step: steps.AnyMembershipStep
 ) -> str | None:
     """Apply a step that ``home_cluster_id`` has sent. Return None, or the reason for rejecting it.
 
@@ -84,7 +84,7 @@ def execute_membership_step(
 
 
 def _initialize_home_cluster(
-    state: MachineState, home_cluster_id: str, group_name: str, urls: tuple[str, ...]
+    state: StateForSharding, home_cluster_id: str, group_name: str, urls: tuple[str, ...]
 ) -> str | None:
     """Make this cluster the home cluster of a new sharded store, owning all shards."""
     # A sharded lease's id modulo SHARDS is its shard, so start these ids at a multiple of SHARDS.
@@ -113,7 +113,9 @@ def _initialize_home_cluster(
     return None
 
 
-def _join_sharded_store(state: MachineState, membership: GroupMembership, min_revision: int) -> str | None:
+def _join_sharded_store(
+    state: StateForSharding, membership: GroupMembership, min_revision: int
+) -> str | None:
     if state.shards is not None:
         return _reject_unless_retry(state.shards, membership)
     has_client_keys = next(state.store.iter_rows(FIRST_CLIENT_KEY, None), None) is not None
@@ -128,7 +130,7 @@ def _join_sharded_store(state: MachineState, membership: GroupMembership, min_re
     return None
 
 
-def _advance_revision_and_lease_ids(state: MachineState, min_revision: int) -> None:
+def _advance_revision_and_lease_ids(state: StateForSharding, min_revision: int) -> None:
     """Raise this group's revision and the next lease id to at least ``min_revision``.
 
     When a group is replaced, that number exceeds all revisions, fencing tokens and lease ids that clients may
@@ -138,7 +140,7 @@ def _advance_revision_and_lease_ids(state: MachineState, min_revision: int) -> N
     state.leases.next_id = max(state.leases.next_id, min_revision)
 
 
-def _take_over_as_home(state: MachineState, home_cluster_id: str, encoded_table: bytes) -> str | None:
+def _take_over_as_home(state: StateForSharding, home_cluster_id: str, encoded_table: bytes) -> str | None:
     """Make this cluster the home cluster, after it was restored from a backup that predates sharding."""
     try:
         table = ShardOwnerTable.decode(encoded_table)
@@ -183,7 +185,7 @@ def _reject_unless_retry(group: GroupShardState, requested: GroupMembership) -> 
 
 
 def _initialize_group_state(
-    state: MachineState, membership: GroupMembership, initial_shard: LocalShardState
+    state: StateForSharding, membership: GroupMembership, initial_shard: LocalShardState
 ) -> str | None:
     """Initialize this cluster's sharding state, with every shard set to ``initial_shard``."""
     leases = state.leases
@@ -196,7 +198,7 @@ def _initialize_group_state(
     return None
 
 
-def _has_client_chosen_lease_ids(state: MachineState) -> bool:
+def _has_client_chosen_lease_ids(state: StateForSharding) -> bool:
     """Return whether any lease id is outside the range that raftkv has assigned: 1 to ``next_id - 1``."""
     leases = state.leases
     lowest = leases.list_page(after=MIN_ID - 1, limit=1)
@@ -208,7 +210,7 @@ def _has_client_chosen_lease_ids(state: MachineState) -> bool:
 
 
 def _switch_home_cluster(
-    state: MachineState, current: GroupMembership, home_cluster_id: str, step: steps.SwitchHomeCluster
+    state: StateForSharding, current: GroupMembership, home_cluster_id: str, step: steps.SwitchHomeCluster
 ) -> str | None:
     is_retry = current.home_cluster_id == home_cluster_id and current.store_id == step.store_id
     if not is_retry:
@@ -232,7 +234,7 @@ def _is_step_current(membership: GroupMembership, sender_cluster_id: str, expect
 
 
 def _confirm_group(
-    state: MachineState, group: GroupShardState, epochs: Sequence[int], stages: bytes
+    state: StateForSharding, group: GroupShardState, epochs: Sequence[int], stages: bytes
 ) -> str | None:
     """Make the group a member, with the shard states that ``owners.plan_shard_for_joining_group`` assigned.
 
@@ -264,7 +266,7 @@ def _confirm_group(
     return None
 
 
-def _leave_sharded_store(state: MachineState, group: GroupShardState) -> str | None:
+def _leave_sharded_store(state: StateForSharding, group: GroupShardState) -> str | None:
     if group.is_member and any(local.has_complete_copy for local in group.local_shards):
         return "the group has shards"
     # Drop the history. A removed group misses purges, which erase a key's old values, and would expose those
@@ -276,7 +278,7 @@ def _leave_sharded_store(state: MachineState, group: GroupShardState) -> str | N
     return None
 
 
-def _set_store_membership(state: MachineState, membership: GroupMembership) -> None:
+def _set_store_membership(state: StateForSharding, membership: GroupMembership) -> None:
     assert state.shards is not None
     store = state.store
     state.shards.set_membership(

@@ -7,7 +7,7 @@ sequence number (``epoch``):
 2. ``FreezeShard`` stops the source before the last chunks are read, and ``ActivateShard`` starts the target.
 3. ``DropShard`` and ``SweepShard`` clean up the source.
 
-``AbortMove`` and ``UnfreezeShard`` abort a move. See ``state_machine/engine/shards.py`` for details.
+``AbortMove`` and ``UnfreezeShard`` abort a move. See ``state_machine/engine/sharding/state.py`` for details.
 """
 
 from __future__ import annotations
@@ -24,14 +24,14 @@ from raftkv.state_machine.commands.results import (
 )
 from raftkv.state_machine.commands.steps import ShardingStep
 from raftkv.state_machine.engine.sharding import group_membership
-from raftkv.state_machine.engine.shards import (
+from raftkv.state_machine.engine.sharding.state import (
     GROUP_STATE_KEY,
     GroupShardState,
     LocalShardState,
     ShardStage,
+    StateForSharding,
     compute_next_shard_state,
 )
-from raftkv.state_machine.engine.state import MachineState
 from raftkv.state_machine.idempotency.numbered_keys import ClientSessionRecord, unpack_client_session
 from raftkv.state_machine.idempotency.stored_result import StoredResult
 from raftkv.state_machine.store.lease import PAUSE_OFFSET_MS, Lease
@@ -42,7 +42,7 @@ from raftkv.state_machine.store.row import check_row, unpack_lease_id
 _CHUNK_NUMBERS_PER_COPY = 1 << 32
 
 
-def execute_sharding_step(state: MachineState, home_cluster_id: str, step: ShardingStep) -> Result:
+def execute_sharding_step(state: StateForSharding, home_cluster_id: str, step: ShardingStep) -> Result:
     """Execute a step from the home cluster and save the shard state, or reject the step if it is outdated."""
     try:
         result = _dispatch_step(state, home_cluster_id, step)
@@ -64,7 +64,7 @@ def make_chunk_number(copy_id: int, position: int) -> int:
     return copy_id * _CHUNK_NUMBERS_PER_COPY + position
 
 
-def load_shard_state(state: MachineState) -> None:
+def load_shard_state(state: StateForSharding) -> None:
     """Read ``state.shards`` from the store, after a snapshot was installed."""
     item = state.store.get(GROUP_STATE_KEY)
     state.shards = None if item is None else GroupShardState.decode(item.value, state.store.restored_revision)
@@ -75,7 +75,7 @@ def load_shard_state(state: MachineState) -> None:
             state.leases.reset_and_pause_all()
 
 
-def _dispatch_step(state: MachineState, home_cluster_id: str, step: ShardingStep) -> Result:
+def _dispatch_step(state: StateForSharding, home_cluster_id: str, step: ShardingStep) -> Result:
     if isinstance(step, steps.AnyMembershipStep):
         if rejection_reason := group_membership.execute_membership_step(state, home_cluster_id, step):
             return _make_rejection(state, rejection_reason)
@@ -85,7 +85,7 @@ def _dispatch_step(state: MachineState, home_cluster_id: str, step: ShardingStep
     return _execute_move_step(state, state.shards, step)
 
 
-def _execute_move_step(state: MachineState, group: GroupShardState, step: steps.AnyMoveStep) -> Result:
+def _execute_move_step(state: StateForSharding, group: GroupShardState, step: steps.AnyMoveStep) -> Result:
     if isinstance(step, steps.ImportShardChunk):
         return _import_chunk(state, group, step)
     if isinstance(step, steps.SweepShard):
@@ -126,7 +126,7 @@ def _execute_move_step(state: MachineState, group: GroupShardState, step: steps.
 
 
 def _activate_shard(
-    state: MachineState, shard_state: LocalShardState, step: steps.ActivateShard
+    state: StateForSharding, shard_state: LocalShardState, step: steps.ActivateShard
 ) -> LocalShardState:
     # Catch up with the source's revision, so that a key's revision never decreases.
     state.store.revision = max(state.store.revision, step.frozen_at_revision)
@@ -140,7 +140,7 @@ def _activate_shard(
     )
 
 
-def _import_chunk(state: MachineState, group: GroupShardState, chunk: steps.ImportShardChunk) -> Result:
+def _import_chunk(state: StateForSharding, group: GroupShardState, chunk: steps.ImportShardChunk) -> Result:
     """Store a chunk in the target group. All chunks must come from the same copy, and arrive in order."""
     shard = chunk.shard
     number = chunk.chunk_number
@@ -169,7 +169,7 @@ def _import_chunk(state: MachineState, group: GroupShardState, chunk: steps.Impo
     return EmptyResult(state.store.revision)
 
 
-def _import_leases_and_rows(state: MachineState, chunk: steps.ImportShardChunk) -> None:
+def _import_leases_and_rows(state: StateForSharding, chunk: steps.ImportShardChunk) -> None:
     is_end_of_rows = chunk.rows is None
     if is_end_of_rows:
         # Drop the leases without keys, which may have expired or been revoked in the source during the copy.
@@ -213,7 +213,7 @@ def _validate_chunk(group: GroupShardState, chunk: steps.ImportShardChunk) -> No
 
 
 def _delete_leftover_shard_data(
-    state: MachineState, group: GroupShardState, step: steps.SweepShard
+    state: StateForSharding, group: GroupShardState, step: steps.SweepShard
 ) -> Result:
     """Delete a batch of the rows that a finished or aborted move has left behind.
 
@@ -248,5 +248,5 @@ def _copy_session_with_timestamp(session: ClientSessionRecord, time_ms: int) -> 
     return session._replace(last_used_at_ms=time_ms, results=results)
 
 
-def _make_rejection(state: MachineState, detail: str) -> RejectedResult:
+def _make_rejection(state: StateForSharding, detail: str) -> RejectedResult:
     return RejectedResult(RejectionCode.INVALID_SHARDING_STEP, detail, state.store.revision)

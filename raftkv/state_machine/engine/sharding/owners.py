@@ -9,7 +9,7 @@ One group, the home cluster, maintains the table. A shard moves from group A to 
 5. ``DropShard`` and ``SweepShard`` in A, which release the shard and delete its leftover keys.
 
 To abort the move, B applies ``AbortMove`` (ABORTED), and then A applies ``UnfreezeShard`` (SERVING again).
-See ``state_machine/engine/shards.py`` for details.
+See ``state_machine/engine/sharding/state.py`` for details.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from typing import NamedTuple
 import msgpack
 
 from raftkv.state_machine.commands import steps
-from raftkv.state_machine.engine.shards import LocalShardState, ShardStage
+from raftkv.state_machine.engine.sharding.state import LocalShardState, ShardStage
 from raftkv.state_machine.store.ring import SHARDS
 
 # The home cluster stores its table under this key, and the other groups store their copies.

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from raftkv.state_machine.engine.state import MachineState
+from raftkv.state_machine.engine.sharding.state import StateForSharding
 from raftkv.state_machine.store.locks import ELECTION, LOCK, SERVICE, shard_of_stored_key
 from raftkv.state_machine.store.row import format_stored_key
 
@@ -25,7 +25,7 @@ class ShardPinSummary(NamedTuple):
     pins: list[tuple[str, str, int, int]]
 
 
-def collect_pins(state: MachineState, pinned_shards: dict[int, ShardPinSummary]) -> Iterator[None]:
+def collect_pins(state: StateForSharding, pinned_shards: dict[int, ShardPinSummary]) -> Iterator[None]:
     """Add all pins to ``pinned_shards``, in lease id order. In an unsharded store, every lease is included.
 
     The generator yields wherever the caller may suspend the scan. The state may change while it is suspended.

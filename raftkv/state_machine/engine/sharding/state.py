@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from enum import IntEnum
-from typing import NamedTuple
+from typing import NamedTuple, Protocol
 
 import msgpack
 
@@ -27,6 +27,10 @@ from raftkv.state_machine.commands.commands import (
 )
 from raftkv.state_machine.commands.operations import Put
 from raftkv.state_machine.commands.results import RejectionCode, RejectionReason
+from raftkv.state_machine.engine.timeline import Timeline
+from raftkv.state_machine.idempotency.keys import IdempotencyTable
+from raftkv.state_machine.idempotency.numbered_keys import NumberedKeyTable
+from raftkv.state_machine.store.lease import LeaseTable
 from raftkv.state_machine.store.locks import (
     ELECTION,
     LOCK,
@@ -36,7 +40,7 @@ from raftkv.state_machine.store.locks import (
 )
 from raftkv.state_machine.store.ring import SHARDS, extract_hash_tag, shard_of_key
 from raftkv.state_machine.store.row import FIRST_CLIENT_KEY, format_stored_key, to_client_key
-from raftkv.state_machine.store.store import prefix_end
+from raftkv.state_machine.store.store import Store, prefix_end
 
 # The shard state is stored under this reserved key, so that snapshots and backups include it.
 GROUP_STATE_KEY = b"\x00shards/held"
@@ -350,6 +354,18 @@ class GroupShardState:
             f"group {self.group_name} was restored, and serves nothing until you run raftkv shards "
             "confirm at the home cluster"
         )
+
+
+class StateForSharding(Protocol):
+    """The fields of ``MachineState`` that this package may use."""
+
+    store: Store
+    leases: LeaseTable
+    idempotency_keys: IdempotencyTable
+    client_sessions: NumberedKeyTable
+    time_ms: int
+    timeline: Timeline
+    shards: GroupShardState | None
 
 
 class CrossShardError(Exception):

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections import OrderedDict
 from dataclasses import astuple, dataclass, fields
 from enum import IntEnum
-from typing import Any
+from typing import Any, Protocol
 
 from raftkv.state_machine.commands.commands import (
     Command,
@@ -23,7 +23,11 @@ from raftkv.state_machine.commands.commands import (
 from raftkv.state_machine.commands.etcd import EtcdAlarm, EtcdImport, EtcdLogin
 from raftkv.state_machine.commands.operations import Operation, Put, Txn
 from raftkv.state_machine.commands.results import RejectionCode, RejectionReason
+from raftkv.state_machine.engine.sharding.state import GroupShardState
+from raftkv.state_machine.engine.timeline import Timeline
+from raftkv.state_machine.store.lease import LeaseTable
 from raftkv.state_machine.store.row import ACCOUNTS_PREFIX
+from raftkv.state_machine.store.store import Store
 
 MAX_ALARMS = 100
 MAX_LOGINS = 100_000
@@ -152,3 +156,15 @@ class EtcdState:
         member_ids = values[alarms_start::2]
         alarm_types = values[alarms_start + 1 :: 2]
         self.alarms = list(zip(member_ids, alarm_types, strict=True))
+
+
+class StateForEtcd(Protocol):
+    """The fields of ``MachineState`` that this package may use."""
+
+    store: Store
+    leases: LeaseTable
+    time_ms: int
+    current_user: str
+    timeline: Timeline
+    shards: GroupShardState | None
+    etcd: EtcdState
