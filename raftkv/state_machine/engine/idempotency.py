@@ -8,10 +8,9 @@ has a separate namespace of keys. The tables of results are in ``state_machine/i
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from typing import Any, cast
+from typing import Any
 
 from raftkv.state_machine.commands.commands import BatchCommand, RequestCommand, SequencedCommand
-from raftkv.state_machine.commands.operations import Delete, Put
 from raftkv.state_machine.commands.results import (
     BatchResult,
     RejectedResult,
@@ -21,6 +20,7 @@ from raftkv.state_machine.commands.results import (
     pack_for_idempotency_cache,
     pack_result,
 )
+from raftkv.state_machine.engine.plain_writes import as_plain_write
 from raftkv.state_machine.engine.state import MachineState
 from raftkv.state_machine.idempotency.numbered_keys import SequencedKey
 from raftkv.state_machine.idempotency.stored_result import StoredResult
@@ -51,7 +51,7 @@ def bulk_execute_sequenced_writes(
     new_writes = table.admit_writes_in_bulk(scoped_client_id, writes, time_ms)
     if not new_writes:
         return []
-    results = apply_writes([cast(PlainWrite, as_plain_write(write.command)) for write in new_writes])
+    results = apply_writes([plain for write in new_writes if (plain := as_plain_write(write.command))])
     stored_results = {}
     for write, result in zip(new_writes, results, strict=True):
         shard = None if shards is None else shards.shard_of_command(write.command)
@@ -60,18 +60,6 @@ def bulk_execute_sequenced_writes(
         )
     table.add_results_in_bulk(scoped_client_id, stored_results)
     return results
-
-
-def as_plain_write(command: object) -> PlainWrite | None:
-    """Return ``(key, value, content_type)`` for a put or delete without a condition, lease or TTL.
-
-    The value is None for a delete. For any other command, return None.
-    """
-    if type(command) is Put and command.condition is None and not (command.lease or command.ttl_ms):
-        return command.key, command.value, command.content_type
-    if type(command) is Delete and command.condition is None:
-        return command.key, None, None
-    return None
 
 
 def execute_once(

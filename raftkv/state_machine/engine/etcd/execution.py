@@ -17,9 +17,16 @@ from raftkv.state_machine.commands.etcd import (
     EtcdStart,
     EtcdTxn,
 )
+from raftkv.state_machine.commands.operations import Operation, Txn
 from raftkv.state_machine.commands.results import EmptyResult, RejectedResult, RejectionCode, Result
 from raftkv.state_machine.engine.etcd import importing
-from raftkv.state_machine.engine.etcd.state import MAX_ALARMS, MAX_LOGINS, EtcdLoginSession, StateForEtcd
+from raftkv.state_machine.engine.etcd.state import (
+    ACCOUNTS_CHANGED_MARKER,
+    MAX_ALARMS,
+    MAX_LOGINS,
+    EtcdLoginSession,
+    StateForEtcd,
+)
 from raftkv.state_machine.engine.etcd.txn import EtcdTxnExecutor
 from raftkv.state_machine.engine.txn import make_malformed_error
 from raftkv.state_machine.store.slices import Sliced
@@ -70,3 +77,20 @@ def execute(state: StateForEtcd, command: EtcdCommand, budget: WorkBudget) -> Sl
         case _:
             assert_never(command)
     return EmptyResult(store.revision)
+
+
+def should_commit_without_revision(state: StateForEtcd, command: Operation) -> bool:
+    """Return whether ``command`` should be committed without consuming a revision.
+
+    As in etcd, this applies to account changes. However, they do consume a revision:
+
+    - in a sharded store, where groups compare revisions to find the newer copy of the accounts;
+    - at revision 0, because the first row needs revision 1, which is etcd's initial revision.
+    """
+    # The only transactions allowed during an import are account changes (users, roles, tokens).
+    if state.etcd.last_import.is_running:
+        return True
+    if type(command) is not Txn or not command.then:
+        return False
+    changes_accounts = command.then[-1] == ACCOUNTS_CHANGED_MARKER
+    return changes_accounts and state.shards is None and state.store.revision > 0

@@ -1,0 +1,91 @@
+"""Finds adjacent plain writes among a log entry's commands, so that the store can apply them in bulk.
+
+A *plain write* is a put or delete without a condition, lease or TTL. Writes are only grouped if they have the
+same user and pass the command filter, so the effect is the same as executing them one by one.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from typing import Protocol, cast
+
+from raftkv.state_machine.commands.commands import Command, SequencedCommand, UserCommand
+from raftkv.state_machine.commands.operations import Delete, Put
+from raftkv.state_machine.commands.results import MalformedResult, RejectionReason
+from raftkv.state_machine.store.fair_share import NO_USER
+from raftkv.state_machine.store.store import PlainWrite
+
+# A command that can't be decoded is represented by its error result.
+DecodedCommands = Sequence[Command | MalformedResult]
+
+
+class CommandFilter(Protocol):
+    """Lets an optional feature reject commands before they are executed."""
+
+    def get_rejection_reason(self, command: Command) -> RejectionReason | None: ...
+
+
+def as_plain_write(command: object) -> PlainWrite | None:
+    """Return ``(key, value, content_type)`` for a put or delete without a condition, lease or TTL.
+
+    The value is None for a delete. For any other command, return None.
+    """
+    if type(command) is Put and command.condition is None and not (command.lease or command.ttl_ms):
+        return command.key, command.value, command.content_type
+    if type(command) is Delete and command.condition is None:
+        return command.key, None, None
+    return None
+
+
+def collect_plain_writes(
+    commands: DecodedCommands, start: int, default_user: str, command_filter: CommandFilter | None
+) -> tuple[str, list[PlainWrite]]:
+    """Return the user of ``commands[start]``, and that user's adjacent plain writes from there on, if any.
+
+    A command that isn't wrapped in a ``UserCommand`` belongs to ``default_user``.
+    """
+    writes: list[PlainWrite] = []
+    first_user = default_user
+    for position in range(start, len(commands)):
+        command = commands[position]
+        user = default_user
+        if type(command) is UserCommand:
+            user = command.user
+            command = command.command
+            if position == start:
+                first_user = user
+        write = as_plain_write(command)
+        if write is None or user != first_user:
+            break
+        if (
+            command_filter is not None
+            and command_filter.get_rejection_reason(cast(Command, command)) is not None
+        ):
+            break
+        writes.append(write)
+    return first_user, writes
+
+
+def iter_sequenced_writes(
+    first: SequencedCommand,
+    commands: DecodedCommands,
+    start: int,
+    first_user: str,
+    command_filter: CommandFilter | None,
+) -> Iterator[SequencedCommand]:
+    """Yield ``first`` and its client's following writes. Lazy, because the caller stops at a retry."""
+    yield first
+    for position in range(start + 1, len(commands)):
+        command = commands[position]
+        # A ``SequencedCommand`` is never inside a ``BatchCommand``, so it has no user to inherit.
+        user = NO_USER
+        if type(command) is UserCommand:
+            user = command.user
+            command = command.command
+        if type(command) is not SequencedCommand or as_plain_write(command.command) is None:
+            return
+        if command.client != first.client or user != first_user:
+            return
+        if command_filter is not None and command_filter.get_rejection_reason(command) is not None:
+            return
+        yield command
