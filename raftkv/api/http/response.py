@@ -201,3 +201,12 @@ def error_response(error: RaftkvError) -> Response:
     return Response(
         headers=headers, body=msgspec.json.encode(_build_problem_details(error)) + b"\n", status=error.status
     )
+
+
+def disable_keepalive_if_body_may_follow(http_request: web.BaseRequest, response: Response) -> Response:
+    """Return ``response``, set to close the connection if the request has an ``Expect`` header."""
+    if "Expect" in http_request.headers:
+        # The client may or may not send the body after this response, so the next bytes on the connection
+        # would be ambiguous.
+        response.force_close()
+    return response

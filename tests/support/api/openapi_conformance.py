@@ -15,9 +15,9 @@ from schemathesis.checks import load_all_checks
 from schemathesis.core import NOT_SET
 from schemathesis.specs.openapi import checks
 
-from raftkv.api.app import ROUTES
 from raftkv.api.http.events import NDJSON, SSE
 from raftkv.api.http.openapi import build_openapi_document
+from raftkv.api.route_list import ROUTES
 from raftkv.base.durations import DURATION_PATTERN
 from tests.support.waiting import DEADLINE_S
 

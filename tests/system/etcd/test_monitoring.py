@@ -11,7 +11,7 @@ import pytest
 from click.testing import CliRunner
 
 from raftkv import Node
-from raftkv.api.app import ROUTES
+from raftkv.api.route_list import ROUTES
 from raftkv.cli import main
 from raftkv.config import Address
 from raftkv.errors import FatalNodeError, NoQuorum

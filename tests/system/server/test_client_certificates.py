@@ -15,7 +15,7 @@ import grpc
 import pytest
 
 from raftkv import AsyncClient, Node, PermissionDenied, Unauthenticated
-from raftkv.api.app import ROUTES
+from raftkv.api.route_list import ROUTES
 from raftkv.errors import FatalNodeError
 from raftkv.etcd.api.calls import GRPC_METHODS, JSON_METHODS
 from raftkv.etcd.api.server import HANDLER_MODULES

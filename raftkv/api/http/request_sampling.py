@@ -1,0 +1,84 @@
+"""Describes sampled REST requests to ``RequestStats``, which finds the busiest clients and keys."""
+
+from __future__ import annotations
+
+import re
+from http import HTTPStatus
+from urllib.parse import unquote_to_bytes
+
+from raftkv.api.http.authenticator import RequestAuthenticator
+from raftkv.api.http.exchange import HttpExchange
+from raftkv.api.http.parameters import (
+    ELECTION_NAME,
+    KEY,
+    LOCK_NAME,
+    QUEUE_NAME,
+    SERVICE_NAME,
+)
+from raftkv.api.http.request_stats import RequestStats
+from raftkv.api.http.routes import Route, RouteMatch
+from raftkv.base.cluster_id import FORWARDED_HEADER, SENDER_HEADER
+from raftkv.database import NodeDatabase
+
+# The path parameters that identify a request's key in the request statistics.
+_KEY_PATH_PARAMETERS = (KEY, LOCK_NAME, ELECTION_NAME, SERVICE_NAME)
+_KEY_IN_QUERY = re.compile(r"(?:^|&)(?:key|prefix|start)=([^&]*)")
+
+
+class RequestSampleRecorder:
+    """Records the requests that ``RequestStats.sample_request`` has selected."""
+
+    def __init__(
+        self, database: NodeDatabase, authenticator: RequestAuthenticator, stats: RequestStats
+    ) -> None:
+        self._accounts = database.accounts
+        self._authenticator = authenticator
+        self._stats = stats
+
+    def record(self, exchange: HttpExchange, match: RouteMatch, weight: int, status: int | None) -> None:
+        """Record a sampled request in ``RequestStats``, unless it is internal or another node counted it.
+
+        ``weight`` is the number of requests that the sample represents.
+        """
+        route = match.routes_by_method.get(exchange.method)
+        http_request = exchange.aiohttp_request
+
+        # Health checks (``is_public``) and RPCs (``allows_unconfirmed_group``) aren't client traffic if a
+        # node sent them. Nodes identify their group in ``SENDER_HEADER``.
+        is_probe_or_rpc_route = route is not None and (route.is_public or route.allows_unconfirmed_group)
+        if is_probe_or_rpc_route and SENDER_HEADER in http_request.headers and status == HTTPStatus.OK:
+            return
+
+        # A forwarded request was counted by the node that forwarded it. If authentication is disabled, that
+        # node can't prove its identity, so the header is trusted.
+        is_auth_disabled = not self._accounts.auth_required
+        if FORWARDED_HEADER in http_request.headers and (
+            is_auth_disabled or self._authenticator.is_forwarded_by_node(http_request)
+        ):
+            return
+        self._stats.record_request(
+            exchange.audit_record,
+            weight,
+            address=exchange.connection.client_address,
+            forwarded_for=exchange.forwarded_for,
+            request="other" if route is None else route.name,
+            key=None if route is None else _extract_key_or_prefix(exchange, route, match),
+            status=status,
+            is_read=exchange.method in ("GET", "HEAD"),
+            is_long_running=exchange.is_long_running,
+        )
+
+
+def _extract_key_or_prefix(exchange: HttpExchange, route: Route, match: RouteMatch) -> bytes | None:
+    """Return the key or prefix that a request names in its path or its query, if any."""
+    first_param = next(iter(route.signature.path_params), None)
+    if first_param is QUEUE_NAME:
+        # The prefix of the queue's keys, with literal braces: "queues/{emails}/".
+        text = f"queues/{{{match.path_arguments[0]}}}/"
+    elif first_param in _KEY_PATH_PARAMETERS:
+        text = match.path_arguments[0]
+    elif (query_match := _KEY_IN_QUERY.search(exchange.audit_record.query)) is not None:
+        text = query_match[1].replace("+", " ")
+    else:
+        return None
+    return unquote_to_bytes(text.encode("utf-8", "surrogateescape"))
