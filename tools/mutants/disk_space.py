@@ -199,7 +199,7 @@ def power_fails_while_the_log_is_discarded(cluster: ScriptedCluster) -> None:
     _restart_behind_the_leaders_log(cluster, small)
     _wait_for_recovery(cluster)
     assert small.node is not None
-    assert not small.node._corruption_monitor.status()["found"], f"{small.name} reports damage"
+    assert not small.node._monitors.corruption.status()["found"], f"{small.name} reports damage"
 
 
 @checked_scenario(limits=_SMALL_INFLIGHT_LIMITS, repairs_corruption=True)

@@ -1,1 +1,1 @@
-"""A node's connections to the other groups of a sharded store."""
+"""A node in a sharded store: its background work, and its connections to the other groups."""

@@ -16,7 +16,7 @@ async def test_check_after_unexpected_error_counts_corruption_only_if_archive_is
     tmp_path: Path, is_damaged: bool
 ) -> None:
     async with running_node(make_configs(tmp_path, 1)[0]) as node, node.client(learn=False) as client:
-        archive = node._started_runtime._history_monitor.archive
+        archive = node._started_runtime._history.archive
         assert archive is not None
         await client.put("k", "v")
         await archive.flush()

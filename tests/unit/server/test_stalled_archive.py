@@ -17,13 +17,13 @@ from tests.support.server.in_memory import FakeIoThread, FakeWalWriter
 
 
 def archive_of(node: Node) -> Archive:
-    archive = node._started_runtime._history_monitor.archive
+    archive = node._started_runtime._history.archive
     assert archive is not None
     return archive
 
 
 def thread_of(node: Node) -> FakeIoThread:
-    thread = node._started_runtime._history_monitor._io_thread
+    thread = node._started_runtime._history._io_thread
     assert isinstance(thread, FakeIoThread)
     return thread
 
