@@ -35,7 +35,7 @@ import re
 from typing import NamedTuple
 
 from raftkv.base.queues import MAX_ATTEMPTS, MAX_PRIORITY
-from raftkv.state_machine.store.store import prefix_end
+from raftkv.database.recipes import prefix_range_end
 
 QUEUES_PREFIX = b"queues/{"
 
@@ -169,9 +169,3 @@ class QueueKeyLayout:
     def due_delayed_priority_range(self, now_us: int) -> KeyRange:
         """Return the ``later/`` range of the jobs that are now due and must be promoted to their bands."""
         return self.delayed_priority_prefix, b"%b%017d" % (self.delayed_priority_prefix, now_us)
-
-
-def prefix_range_end(prefix: bytes) -> bytes:
-    """Return the exclusive end of the key range for ``prefix``, which must end with a slash."""
-    # ``prefix_end`` never returns None for such a prefix. The fallback is for the type checker.
-    return prefix_end(prefix) or b""

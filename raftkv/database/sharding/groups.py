@@ -21,6 +21,7 @@ from raftkv.database.large_requests import TimeSlicer
 from raftkv.database.node_interface import NodeInterface
 from raftkv.database.sharding.locator import GroupTransport, ShardLocator
 from raftkv.database.types import GroupRpcChannel
+from raftkv.database.write_admission import WriteAdmission
 from raftkv.errors import BadRequest, InvalidMoveStep
 from raftkv.state_machine.commands.commands import ShardingCommand, decode_sharding_step, encode
 from raftkv.state_machine.commands.operations import Compare, CompareOperator, CompareTarget, Delete, Put, Txn
@@ -96,7 +97,8 @@ class ShardAdminDatabaseProtocol(Protocol):
     @property
     def group_transport(self) -> GroupTransport | None: ...
 
-    async def admit_shard_import(self, adds_bytes: int, deadline: float) -> None: ...
+    @property
+    def admission(self) -> WriteAdmission: ...
 
 
 class GroupRpcHandler:
@@ -162,7 +164,7 @@ class GroupRpcHandler:
         """
         steps = [decode_sharding_step(data) for data in encoded_steps]
         if import_bytes := sum(step.added_bytes for step in steps if isinstance(step, ImportShardChunk)):
-            await self._host.admit_shard_import(import_bytes, deadline)
+            await self._host.admission.admit_shard_import(import_bytes, deadline)
         proposals = [
             self._host.node_interface.propose(encode(ShardingCommand(home_cluster_id, step)), deadline)
             for step in steps

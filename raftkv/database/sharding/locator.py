@@ -151,7 +151,7 @@ class ShardLocator:
         # The row (the stored value and metadata) from which ``_cached_table`` was decoded.
         self._cached_table_row: bytes | None = None
         self._cached_table: ShardOwnerTable | None = None
-        self.load_tracker = ShardLoadTracker(machine.store)
+        self.load_tracker = ShardLoadTracker(machine)
 
     @property
     def local_shard_state(self) -> GroupShardState | None:
@@ -338,6 +338,14 @@ class ShardLocator:
         except ShardMoved as error:
             error.extra["since"] = since
             raise
+
+    def serves_lease(self, lease: int) -> bool:
+        """Return whether this group serves ``lease``. During a shard move, two groups store it."""
+        shards = self._machine.shards
+        if shards is None:
+            return True
+        shard = shards.shard_of_lease(lease)
+        return shard is None or bool(shards.served_shard_flags[shard])
 
     def require_local_lease(self, lease: int) -> None:
         if self.local_shard_state is not None:

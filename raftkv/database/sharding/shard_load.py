@@ -12,10 +12,10 @@ from itertools import islice
 from typing import NamedTuple
 
 from raftkv.database.large_requests import yield_to_event_loop
+from raftkv.state_machine.engine.machine import KvMachine
 from raftkv.state_machine.store.locks import shard_of_stored_key
 from raftkv.state_machine.store.ring import SHARDS
 from raftkv.state_machine.store.row import FIRST_CLIENT_KEY
-from raftkv.state_machine.store.store import Store
 
 # Keys to scan before yielding to the event loop. This takes about a millisecond.
 _SCAN_BATCH_KEYS = 1_000
@@ -48,8 +48,8 @@ def combine_shard_stats(stats_per_node: Iterable[Sequence[int]]) -> ShardStats:
 class ShardLoadTracker:
     """Holds this node's per-shard request counters, and a cache of the shard sizes."""
 
-    def __init__(self, store: Store) -> None:
-        self._store = store
+    def __init__(self, machine: KvMachine) -> None:
+        self._machine = machine
         self.request_counts = [0] * SHARDS
         self._keys_and_bytes_by_shard = [(0, 0)] * SHARDS
         self._size_scan_task: asyncio.Task[None] | None = None
@@ -68,6 +68,15 @@ class ShardLoadTracker:
             for requests, size in zip(self.request_counts, self._keys_and_bytes_by_shard, strict=True)
         ]
 
+    async def get_served_stats(self) -> list[ShardStats]:
+        """Return each shard's load and size as measured on this node. Other groups' shards report zero."""
+        all_stats = await self.get_stats()
+        shards = self._machine.shards
+        return [
+            stats if shards is None or shards.served_shard_flags[shard] else EMPTY_SHARD_STATS
+            for shard, stats in enumerate(all_stats)
+        ]
+
     async def _scan_shard_sizes(self) -> None:
         key_counts = [0] * SHARDS
         sizes_bytes = [0] * SHARDS
@@ -75,7 +84,7 @@ class ShardLoadTracker:
         while next_start is not None:
             # ``next_start`` stays None if the batch is empty, which ends the scan.
             start, next_start = next_start, None
-            for key, row in islice(self._store.iter_rows(start, None), _SCAN_BATCH_KEYS):
+            for key, row in islice(self._machine.store.iter_rows(start, None), _SCAN_BATCH_KEYS):
                 # ``row`` is the stored value and metadata.
                 shard = shard_of_stored_key(key)
                 if shard is not None:

@@ -349,7 +349,7 @@ def _has_duplicate_batches(leader: SimServer) -> bool:
 
 def _try_consume_disk_budget(server: SimServer) -> bool:
     """Return whether the server's disk space budget admits a write, by consuming one byte of it."""
-    return server.node is not None and server.node.database.disk_budget.try_consume(1)
+    return server.node is not None and server.node.database.admission.disk_budget.try_consume(1)
 
 
 def _wait_until_healthy(sim: ClusterUnderTest, servers: Sequence[SimServer]) -> None:

@@ -36,6 +36,6 @@ def find_health_problems(server: SimServer, allowed_warnings: Collection[str] = 
         problems.append(service.disk_full_reason)
     if service.is_log_stuck:
         problems.append("it says that the log is stuck")
-    if not server.node.database.disk_budget.may_grow:
+    if not server.node.database.admission.disk_budget.may_grow:
         problems.append("it rejects writes for lack of space")
     return problems

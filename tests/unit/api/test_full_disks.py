@@ -7,7 +7,7 @@ from tests.support.api.node import RestNode
 
 
 def report_full_disks(node: RestNode, *, is_freeing: bool) -> None:
-    node.service.database.disk_budget.refill(0, 3, 0, is_freeing=is_freeing)
+    node.service.database.admission.disk_budget.refill(0, 3, 0, is_freeing=is_freeing)
 
 
 def test_put_gets_507_if_disks_are_still_full_at_recheck_but_delete_succeeds(node: RestNode) -> None:
@@ -26,7 +26,7 @@ def test_put_gets_507_if_disks_are_still_full_at_recheck_but_delete_succeeds(nod
 
 def test_disk_full_error_names_node_that_lacks_space(node: RestNode, client: Connection) -> None:
     report_full_disks(node, is_freeing=False)
-    node.service.database.disk_budget.shortage_reason = "there is no free disk space on n2"
+    node.service.database.admission.disk_budget.shortage_reason = "there is no free disk space on n2"
     reply = client.request("PUT", "/v1/kv/a?timeout=1s", body=b"v")
     assert reply.json["detail"].startswith("there is no free disk space on n2: delete keys")
 
@@ -39,7 +39,7 @@ def test_write_waits_for_disk_space_and_succeeds_once_freed(node: RestNode) -> N
         node.wait(lambda: len(node.service.timeouts_ms) == 1)
         assert not node.service.commands
         report_full_disks(node, is_freeing=True)
-        node.service.database.disk_budget.refill(1 << 20, 3, 0, is_freeing=False)
+        node.service.database.admission.disk_budget.refill(1 << 20, 3, 0, is_freeing=False)
         assert client.read_response().status == 201
 
 

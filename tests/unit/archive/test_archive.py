@@ -293,7 +293,7 @@ async def test_backpressure_delays_puts_until_archive_catches_up_or_stalls(
     """Otherwise, a bulk load would lose all earlier history. But a hung disk must not block writes."""
     monkeypatch.setattr(archive, "_BACKPRESSURE_BYTES", 10_000)
     database = FakeService().database
-    database.archive = node.archive
+    database.admission._archive = node.archive
     await node.archive.flush()
     node.run(*[Put(b"k", bytes(1000))] * 20)
     for _ in range(3):  # so far, the load has come through another node

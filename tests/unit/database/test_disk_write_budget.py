@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftkv.database.database import DiskWriteBudget
+from raftkv.database.write_admission import DiskWriteBudget
 
 
 def consume_repeatedly(space: DiskWriteBudget, size_bytes: int, tries: int) -> int:

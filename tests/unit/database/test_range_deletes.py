@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftkv.database.database import find_unconditional_range_deletes
+from raftkv.database.write_admission import find_unconditional_range_deletes
 from raftkv.state_machine.commands.commands import BatchCommand, RequestCommand
 from raftkv.state_machine.commands.operations import Compare, CompareOperator, CompareTarget, DeleteRange, Txn
 

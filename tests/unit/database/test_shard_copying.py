@@ -204,7 +204,7 @@ async def test_move_is_rejected_before_target_reaches_quota(before: str) -> None
 async def test_move_to_group_with_full_disks_is_rejected() -> None:
     store = await start_sharded_store()
     await store.execute(Put(KEY, b""))
-    store.services["g2"].database.disk_budget.refill(0, 1, 0, is_freeing=False)
+    store.services["g2"].database.admission.disk_budget.refill(0, 1, 0, is_freeing=False)
     await store.admins[HOME_GROUP_NAME].move_shard(SHARD, "g2", store.deadline)
     await store.settle()
     assert store.owners(SHARD) == [HOME_GROUP_NAME]

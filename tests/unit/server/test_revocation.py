@@ -40,7 +40,7 @@ async def block_key_writes(state: str, node: Node, monkeypatch: pytest.MonkeyPat
         monkeypatch.setattr(database.quota, "limit_bytes", 1)
     elif state == "disk":
         monkeypatch.setattr("raftkv.server.monitors.disk_space.majority_free_bytes", lambda *_: 0)
-        database.disk_budget.refill(0, 1, 0, is_freeing=False)
+        database.admission.disk_budget.refill(0, 1, 0, is_freeing=False)
     else:
         await database.etcd.ensure_initialized(deadline())
         await database.etcd.set_alarm(1, ALARMS[state], deadline(), is_raised=True)
