@@ -10,10 +10,10 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from ipaddress import ip_address
 
+from raftkv.base.exit_codes import EXIT_CONFIG
 from raftkv.consensus.types import NodeId
 from raftkv.errors import FatalNodeError
 
-EXIT_CONFIG = 78  # sysexits EX_CONFIG
 _URL = re.compile(r"https?://[^\s/,]+")
 # "*", "*.example.com" or "kv.example.com".
 _HOST_NAME = re.compile(r"\*|(\*\.)?[^\s:/*\[\]]+")

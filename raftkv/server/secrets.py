@@ -10,10 +10,11 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Self
 
+from raftkv.base.exit_codes import EXIT_CONFIG
 from raftkv.base.logs import get_logger
 from raftkv.base.secret_files import ReloadableSecret
 from raftkv.base.tokens import read_tokens
-from raftkv.config import EXIT_CONFIG, Config
+from raftkv.config import Config
 from raftkv.errors import FatalNodeError
 from raftkv.transport.tls.certificates import CertificateNotYetValid, TlsFiles
 from raftkv.transport.tls.reloading import CertificateReloader

@@ -11,12 +11,13 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
+from raftkv.base.exit_codes import EXIT_CORRUPT
 from raftkv.consensus.membership import decode_membership
 from raftkv.consensus.types import SnapshotMeta
 from raftkv.errors import FatalNodeError
 from raftkv.state_machine.engine.snapshot import UnknownSnapshotVersion
 from raftkv.storage.files import ReadableFile
-from raftkv.storage.segment import EXIT_CORRUPT, OwningNode, make_newer_format_error
+from raftkv.storage.segment import OwningNode, make_newer_format_error
 from raftkv.storage.snapshot import MAGIC, CorruptSnapshotError, SnapshotReader
 
 _COMPRESSION_MAGICS = (b"\x1f\x8b", b"\x28\xb5\x2f\xfd", b"\xfd7zXZ", b"BZh")  # gzip, zstd, xz, bzip2

@@ -20,6 +20,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path
 
+from raftkv.base.exit_codes import EXIT_CONFIG, EXIT_CORRUPT, EXIT_UNUSABLE
 from raftkv.consensus.membership import encode_membership
 from raftkv.consensus.types import (
     NO_MEMBERS,
@@ -49,9 +50,6 @@ from raftkv.storage.identity import (
 from raftkv.storage.manifest import MANIFEST_NAME, try_read_manifest
 from raftkv.storage.recovery import NO_HARD_STATE, WalRecoveryState
 from raftkv.storage.segment import (
-    EXIT_CONFIG,
-    EXIT_CORRUPT,
-    EXIT_UNUSABLE,
     CorruptionError,
     OwningNode,
     parse_segment_names,

@@ -8,9 +8,10 @@ from __future__ import annotations
 from contextlib import closing, suppress
 from pathlib import Path
 
+from raftkv.base.exit_codes import EXIT_CORRUPT
 from raftkv.errors import FatalNodeError
 from raftkv.storage.files import FileSystem
-from raftkv.storage.segment import EXIT_CORRUPT, translate_disk_errors
+from raftkv.storage.segment import translate_disk_errors
 
 CONFLICT_MARKER_NAME = "CLUSTER_CONFLICT"
 

@@ -12,9 +12,10 @@ import re
 from contextlib import suppress
 from pathlib import Path
 
+from raftkv.base.exit_codes import EXIT_UNUSABLE
 from raftkv.errors import FatalNodeError
 from raftkv.storage.files import FileLock, FileSystem, LockHeldError, is_out_of_space
-from raftkv.storage.segment import EXIT_UNUSABLE, make_disk_failure_error
+from raftkv.storage.segment import make_disk_failure_error
 
 _RESERVE_NAME = re.compile(r"RESERVE\.\d+")
 # The reserve takes at most 1/32 of the disk.

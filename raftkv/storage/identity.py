@@ -19,14 +19,13 @@ from typing import Any
 
 import google_crc32c
 
+from raftkv.base.exit_codes import EXIT_CORRUPT, EXIT_UNUSABLE
 from raftkv.consensus.incarnations import prune_incarnations
 from raftkv.consensus.types import Incarnation, NodeId, SnapshotMeta
 from raftkv.errors import FatalNodeError
 from raftkv.storage.datadir import DiskSpaceReserve
 from raftkv.storage.files import FileSystem, is_out_of_space
 from raftkv.storage.segment import (
-    EXIT_CORRUPT,
-    EXIT_UNUSABLE,
     TEMPORARY_SUFFIX,
     OwningNode,
     make_corruption_error,

@@ -29,6 +29,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import NamedTuple
 
+from raftkv.base.exit_codes import EXIT_UNUSABLE
 from raftkv.base.text import format_size
 from raftkv.consensus.membership import decode_membership
 from raftkv.consensus.types import (
@@ -51,13 +52,7 @@ from raftkv.storage.identity import NodeIdentity
 from raftkv.storage.manifest import TruncatedLogError, WalManifest, check_log_not_truncated, try_read_manifest
 from raftkv.storage.recovery import WalRecoveryState
 from raftkv.storage.salvage import LogFragment, UnrepairableLogError, read_log_fragments
-from raftkv.storage.segment import (
-    EXIT_UNUSABLE,
-    NO_SPACE_ADVICE,
-    OwningNode,
-    parse_segment_names,
-    translate_disk_errors,
-)
+from raftkv.storage.segment import NO_SPACE_ADVICE, OwningNode, parse_segment_names, translate_disk_errors
 from raftkv.storage.snapshot import CorruptSnapshotError
 from raftkv.storage.snapshot_files import QUARANTINE_SUFFIX, SnapshotStore
 from raftkv.storage.wal import SEGMENT_BYTES, Wal, batch_size_upper_bound

@@ -22,6 +22,7 @@ from pathlib import Path
 
 import google_crc32c
 
+from raftkv.base.exit_codes import EXIT_CONFIG, EXIT_CORRUPT, EXIT_DISK, EXIT_UNUSABLE
 from raftkv.consensus.types import NodeId
 from raftkv.errors import FatalNodeError
 from raftkv.storage.files import is_out_of_space
@@ -29,12 +30,6 @@ from raftkv.storage.files import is_out_of_space
 FILE_HEADER_BYTES = 512
 TEMPORARY_SUFFIX = ".tmp"
 
-# Process exit codes for ``FatalNodeError``.
-EXIT_CORRUPT = 65  # data is corrupt, missing or outdated
-EXIT_INVARIANT = 70  # an internal invariant is broken
-EXIT_UNUSABLE = 73  # the directory can't be used right now, e.g. it is locked or full
-EXIT_DISK = 74  # the disk has failed
-EXIT_CONFIG = 78  # wrong configuration, e.g. files of another node, cluster or release
 
 _MAGIC = b"raftkvWL"
 # The format version of segments, snapshots and the manifest.

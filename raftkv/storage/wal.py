@@ -46,6 +46,7 @@ from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
+from raftkv.base.exit_codes import EXIT_CORRUPT, EXIT_INTERNAL_ERROR
 from raftkv.consensus.types import MAX_NUMBER, NOTHING_LOST, Index, LogEnd, StorageWrite, Term
 from raftkv.errors import FatalNodeError
 from raftkv.storage.files import AppendFile, FileSystem, is_out_of_space
@@ -66,8 +67,6 @@ from raftkv.storage.record import (
 from raftkv.storage.recovery import NO_HARD_STATE, SegmentInfo, WalRecoveryState
 from raftkv.storage.scan import SegmentScanner
 from raftkv.storage.segment import (
-    EXIT_CORRUPT,
-    EXIT_INVARIANT,
     FILE_HEADER_BYTES,
     TEMPORARY_SUFFIX,
     OwningNode,
@@ -247,7 +246,7 @@ class Wal:
         Raises ``FatalNodeError`` with one of these exit codes:
 
         - ``EXIT_CORRUPT`` if ``check_files_not_replaced`` fails during segment rotation.
-        - ``EXIT_INVARIANT`` if the entries would leave a gap, or replace entries that are final because a
+        - ``EXIT_INTERNAL_ERROR`` if the entries would leave a gap, or replace entries that are final because a
           snapshot covers them (``compact_through``). No part of the batch is written.
         - ``EXIT_UNUSABLE`` or ``EXIT_DISK`` if the disk is full or fails.
         """
@@ -362,7 +361,7 @@ class Wal:
 
     def _require_open_file(self) -> AppendFile:
         if self._file is None:
-            raise FatalNodeError(f"{self._active_path}: the log is closed or has failed", EXIT_INVARIANT)
+            raise FatalNodeError(f"{self._active_path}: the log is closed or has failed", EXIT_INTERNAL_ERROR)
         return self._file
 
     def _validate_and_track_writes(self, writes: Sequence[StorageWrite]) -> list[StorageWrite]:
@@ -397,7 +396,7 @@ class Wal:
         return FatalNodeError(
             f"{self._active_path}: broken invariant: {description} would follow entry "
             f"{self._term_tracker.last_position.index}; no part of its batch was written",
-            EXIT_INVARIANT,
+            EXIT_INTERNAL_ERROR,
         )
 
     def _update_hard_state_and_build_batch(self, writes: Sequence[StorageWrite]) -> bytes:

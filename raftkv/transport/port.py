@@ -20,6 +20,7 @@ import aiohttp
 from aiohttp import web
 
 from raftkv.base.certificate_names import NODE_URI, get_common_name, is_node_certificate
+from raftkv.base.exit_codes import EXIT_UNUSABLE
 from raftkv.base.logs import SILENT_LOGGER, get_logger
 from raftkv.errors import FatalNodeError
 from raftkv.transport.acceptor import TcpAcceptor
@@ -42,8 +43,6 @@ MAX_UNIDENTIFIED_CONNECTIONS = 64
 _KEEPALIVE_S = 5.0
 _ARCHIVE_REQUEST_TIMEOUT_S = 60
 _ARCHIVE_CONNECT_TIMEOUT_S = 2
-# The process exit code for a port that can't be bound.
-_EXIT_PORT_UNUSABLE = 73
 
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 _BodyHandler = Callable[[bytes], Awaitable[bytes | None]]
@@ -156,9 +155,7 @@ class PeerHttpServer:
         except OSError as exc:
             await runner.cleanup()
             reason = exc.strerror or str(exc)
-            raise FatalNodeError(
-                f"can't listen for peers on {host}:{port}: {reason}", _EXIT_PORT_UNUSABLE
-            ) from exc
+            raise FatalNodeError(f"can't listen for peers on {host}:{port}: {reason}", EXIT_UNUSABLE) from exc
         self._runner = runner
         return self._acceptor.port
 

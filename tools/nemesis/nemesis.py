@@ -20,6 +20,7 @@ from contextlib import asynccontextmanager, nullcontext, suppress
 
 import aiohttp
 
+from raftkv.base.exit_codes import EXIT_CORRUPT, EXIT_DISK
 from tests.support.cluster.harness import HarnessNode, ProcessCluster
 from tests.support.waiting import until
 from tools.nemesis.bad_clients import leak_connections, send_over_budget_commands
@@ -31,8 +32,6 @@ from tools.nemesis.network import HostPair, Network, bidirectional_pairs
 from tools.nemesis.pause import pause
 from tools.nemesis.plan import CLIENT_FAULTS, MEMBERSHIP_FAULTS, NETWORK_FAULTS, Fault, FaultKind
 
-EXIT_DISK = 74
-EXIT_DATA = 65  # the data directory doesn't match the member
 POLL_S = 0.05
 MAX_FSYNC_S = 0.4
 HUNG_FSYNC_S = 60.0  # unless the disk recovers earlier
@@ -328,7 +327,7 @@ class Nemesis:
         if node.alive:  # it exits only if a majority rejects it
             await self._kill([node], 0.0)
         else:
-            await self._expect_exit(node, EXIT_DATA)
+            await self._expect_exit(node, EXIT_CORRUPT)
         await self.membership.add(self._cluster, self._start_new_node(), replaces=node)
         self.membership.discard(node)
 

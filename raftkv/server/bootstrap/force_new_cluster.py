@@ -11,6 +11,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
+from raftkv.base.exit_codes import EXIT_CONFIG, EXIT_CORRUPT
 from raftkv.consensus.membership import decode_membership
 from raftkv.consensus.types import NO_SNAPSHOT, Entry, EntryKind, SnapshotMeta, Term
 from raftkv.errors import FatalNodeError
@@ -20,7 +21,7 @@ from raftkv.state_machine.engine.machine import KvMachine
 from raftkv.storage.files import FileSystem
 from raftkv.storage.identity import IDENTITY_NAME, read_identity
 from raftkv.storage.recovery import RecoveredLog, recover_wal
-from raftkv.storage.segment import EXIT_CONFIG, EXIT_CORRUPT, OwningNode
+from raftkv.storage.segment import OwningNode
 from raftkv.storage.snapshot_files import SnapshotStore
 from raftkv.storage.startup import choose_snapshot, recover_log_and_check_truncation
 

@@ -19,6 +19,7 @@ import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Any, Protocol
 
+from raftkv.base.exit_codes import EXIT_CORRUPT
 from raftkv.base.logs import get_logger
 from raftkv.config import Config
 from raftkv.consensus.types import NodeId
@@ -40,7 +41,6 @@ from raftkv.server.bootstrap.rules import (
 from raftkv.state_machine.engine.restore import choose_unused_revision
 from raftkv.storage.bootstrap import InitialClusterState
 from raftkv.storage.identity import NodeIdentity
-from raftkv.storage.segment import EXIT_CORRUPT
 
 logger = get_logger(__name__)
 

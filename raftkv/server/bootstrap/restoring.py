@@ -20,6 +20,7 @@ from zlib import crc32
 
 import msgspec
 
+from raftkv.base.exit_codes import EXIT_NO_BACKUP, EXIT_UNUSABLE
 from raftkv.base.logs import get_logger
 from raftkv.config import Config
 from raftkv.consensus.lineage import MAX_REPLACED_IDS
@@ -43,7 +44,7 @@ from raftkv.server.bootstrap.rules import (
 from raftkv.storage.bootstrap import load_or_create_identity
 from raftkv.storage.files import FileSystem
 from raftkv.storage.identity import NodeIdentity, generate_hex_id, read_identity
-from raftkv.storage.segment import EXIT_UNUSABLE, translate_disk_errors
+from raftkv.storage.segment import translate_disk_errors
 from raftkv.storage.staging import (
     STAGING_NAME,
     discard_staged_data,
@@ -54,7 +55,6 @@ from raftkv.storage.staging import (
 
 logger = get_logger(__name__)
 
-EXIT_NO_BACKUP = 66  # sysexits EX_NOINPUT
 
 _STAGING_MARKER_NAME = "RESTORE"
 _RECEIPT_TIMEOUT_S = 20.0

@@ -15,6 +15,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
+from raftkv.base.exit_codes import EXIT_DIVERGED
 from raftkv.base.logs import get_logger
 from raftkv.consensus.quorum import majority_size
 from raftkv.consensus.types import NodeId
@@ -25,8 +26,6 @@ from raftkv.server.environment import NodeContext
 
 logger = get_logger(__name__)
 
-# The exit code of a node whose data differs from the majority's (EX_PROTOCOL in sysexits.h).
-EXIT_DIVERGED = 76
 
 # The number of checksums retained per node.
 _RETAINED_CHECKSUMS = 64

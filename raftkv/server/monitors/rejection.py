@@ -10,6 +10,7 @@ import asyncio
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
+from raftkv.base.exit_codes import EXIT_CORRUPT
 from raftkv.base.logs import get_logger
 from raftkv.consensus.node import ConsensusNode
 from raftkv.consensus.quorum import majority_size
@@ -20,7 +21,6 @@ from raftkv.errors import FatalNodeError
 from raftkv.replica.interfaces import PeerView
 from raftkv.server.environment import NodeContext
 from raftkv.storage.identity import format_member_replacement_advice
-from raftkv.storage.segment import EXIT_CORRUPT
 from raftkv.transport.hello import CloseCode
 
 logger = get_logger(__name__)

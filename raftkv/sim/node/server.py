@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any, Protocol
 
 from raftkv.archive.file import ArchiveFile
+from raftkv.base.exit_codes import EXIT_CORRUPT
 from raftkv.config import Address, Config
 from raftkv.consensus.messages import Envelope
 from raftkv.consensus.node import ConsensusNode
@@ -51,7 +52,6 @@ from raftkv.state_machine.engine.machine import KvMachine
 from raftkv.storage.datadir import LOCK_NAME
 from raftkv.storage.files import FileLock
 from raftkv.storage.identity import NodeIdentity
-from raftkv.storage.segment import EXIT_CORRUPT
 from raftkv.storage.snapshot import SnapshotReader
 from raftkv.storage.wal import Wal
 from raftkv.transport.events import PeerCallbacks

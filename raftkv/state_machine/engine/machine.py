@@ -27,7 +27,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import assert_never
 
-from raftkv.base.addresses import EXIT_CONFIG
+from raftkv.base.exit_codes import EXIT_CONFIG
 from raftkv.errors import FatalNodeError, UpgradeUnfinished
 from raftkv.state_machine.commands.commands import (
     BatchableCommand,

@@ -6,7 +6,7 @@ import sys
 from pathlib import Path
 from typing import Any
 
-from raftkv.server.monitors.divergence import EXIT_DIVERGED
+from raftkv.base.exit_codes import EXIT_DIVERGED
 from tests.support.cluster.harness import HarnessNode, launch_cluster
 
 

@@ -8,7 +8,8 @@ from pathlib import Path
 import pytest
 
 from raftkv import Node, backup
-from raftkv.config import EXIT_CONFIG, Config
+from raftkv.base.exit_codes import EXIT_CONFIG
+from raftkv.config import Config
 from raftkv.errors import BadRequest, FatalNodeError
 from raftkv.state_machine.engine.custom_chunks import encode_custom_state_chunks
 from raftkv.state_machine.engine.machine import KvMachine

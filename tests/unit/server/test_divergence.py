@@ -7,11 +7,12 @@ from typing import Any
 
 import pytest
 
+from raftkv.base.exit_codes import EXIT_DIVERGED
 from raftkv.consensus import ConsensusNode
 from raftkv.consensus.types import Membership, NodeId
 from raftkv.errors import FatalNodeError
 from raftkv.replica.interfaces import PeerView
-from raftkv.server.monitors.divergence import EXIT_DIVERGED, DivergenceMonitor
+from raftkv.server.monitors.divergence import DivergenceMonitor
 from raftkv.state_machine.commands.commands import BatchId
 from raftkv.state_machine.engine.machine import KvMachine
 from raftkv.state_machine.store import history
