@@ -15,6 +15,7 @@ Durability and replication are tracked elsewhere.
 
 from __future__ import annotations
 
+import sys
 from bisect import bisect_right
 from collections.abc import Iterable, Sequence
 
@@ -83,7 +84,9 @@ class Log:
         """
         return self.term_at(index) == term
 
-    def slice(self, start: Index, max_bytes: int, stop: Index | None = None) -> tuple[Entry, ...]:
+    def slice(
+        self, start: Index, max_bytes: int = sys.maxsize, stop: Index | None = None
+    ) -> tuple[Entry, ...]:
         """Return the entries from ``start`` to ``stop`` inclusive, limited to ``max_bytes`` of data.
 
         ``stop`` defaults to the last index. The first entry is included even if it exceeds the limit, so that

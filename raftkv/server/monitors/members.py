@@ -32,8 +32,6 @@ _REGISTER_RETRY_S = 1.0
 # A healthy member's last status report is at most this old. Reports are sent four times a second.
 _MAX_REPORT_AGE_MS = 2_000.0
 
-_UNLIMITED_BYTES = 1 << 62
-
 
 class _PendingRemoval(NamedTuple):
     """The start of a removed node's grace period: its last applied index, and the event loop time."""
@@ -298,7 +296,7 @@ def _was_ever_member(node: ConsensusNode) -> bool:
     if any(local_id in membership.members for membership in node.committed_and_pending_memberships):
         return True
     log = node.log
-    entries = log.slice(Index(log.boundary.index + 1), max_bytes=_UNLIMITED_BYTES)
+    entries = log.slice(Index(log.boundary.index + 1))
     changes = (entry for entry in entries if entry.kind is EntryKind.CONFIG)
     return any(local_id in decode_membership(entry.data).members for entry in changes)
 

@@ -37,7 +37,6 @@ _FOLLOWER_HANG_PROBABILITY = 0.2
 
 # The number of the simulated client that sends the trials' requests.
 _CLIENT_NUMBER = 0
-_NO_BYTE_LIMIT = 1 << 62
 _NO_BANDWIDTH_LIMIT = 0.0
 # The ``is_read_flags`` with which ``check_availability`` sends one read and no write.
 _READS_ONLY = (True,)
@@ -312,7 +311,7 @@ def _measure_log_bytes(server: SimServer) -> int:
     if server.consensus is None:
         return 0
     log = server.consensus.log
-    return sum(len(entry.data) for entry in log.slice(Index(log.boundary.index + 1), _NO_BYTE_LIMIT))
+    return sum(len(entry.data) for entry in log.slice(Index(log.boundary.index + 1)))
 
 
 def _reports_no_full_logs(server: SimServer) -> bool:
@@ -342,7 +341,7 @@ def _has_duplicate_batches(leader: SimServer) -> bool:
     """Return whether a batch of commands occurs more than once in the uncommitted part of the log."""
     node = leader.consensus
     assert node is not None
-    uncommitted = node.log.slice(Index(node.commit_index + 1), _NO_BYTE_LIMIT)
+    uncommitted = node.log.slice(Index(node.commit_index + 1))
     batches = [entry.data for entry in uncommitted if entry.data]
     return len(set(batches)) < len(batches)
 

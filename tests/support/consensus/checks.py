@@ -97,7 +97,7 @@ class InvariantChecker:
         self._check_commit_index(node, disks)
         self._active_memberships[node.node_id] = node.membership
         if tail_changed:
-            entries = node.log.slice(Index(node.log.boundary.index + 1), 1 << 62)
+            entries = node.log.slice(Index(node.log.boundary.index + 1))
             check_single_pending_change(node.node_id, entries, len(self.committed))
 
     def check_leases(self, nodes: Collection[ConsensusNode], remaining_ms: Mapping[NodeId, float]) -> None:
@@ -121,7 +121,7 @@ class InvariantChecker:
             return
         self._commits[node.node_id] = new_commit
         first = max(old_commit, node.log.boundary.index) + 1  # a restart may begin after a snapshot
-        entries = node.log.slice(Index(first), 1 << 62, new_commit)
+        entries = node.log.slice(Index(first), stop=new_commit)
         for entry in entries:
             if entry.index > len(self.committed):
                 self.committed.append(entry)

@@ -334,7 +334,7 @@ class ScriptRunner:
                 self._lines.append(f"{server.node_id} is down")
                 continue
             log = server.node.log
-            texts = [format_entry(entry) for entry in log.slice(Index(log.boundary.index + 1), 1 << 62)]
+            texts = [format_entry(entry) for entry in log.slice(Index(log.boundary.index + 1))]
             texts.insert(server.node.commit_index - log.boundary.index, "|")
             if log.boundary.index:
                 texts.insert(0, f"({log.boundary.index}@{log.boundary.term})")

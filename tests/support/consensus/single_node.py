@@ -140,7 +140,7 @@ class NodeHarness:
 
     @property
     def terms(self) -> list[int]:
-        return [entry.term for entry in self.node.log.slice(Index(1), 1 << 62)]
+        return [entry.term for entry in self.node.log.slice(Index(1))]
 
 
 def make_append_entries(

@@ -24,7 +24,7 @@ def logs(draw: st.DrawFn) -> list[Entry]:
 
 
 def all_entries(log: Log) -> list[Entry]:
-    return list(log.slice(Index(1), 1 << 62))
+    return list(log.slice(Index(1)))
 
 
 @given(logs(), logs_of_terms, st.integers(0, 12), st.integers(0, 12))

@@ -335,7 +335,7 @@ def test_transferring_leadership_through_all_nodes_keeps_every_entry(size: int) 
         assert cluster.leaders == [new]
         cluster.advance(3)
         cluster.settle()
-    logs = {tuple(cluster.node(name).log.slice(Index(1), 1 << 62)) for name in names}
+    logs = {tuple(cluster.node(name).log.slice(Index(1))) for name in names}
     assert len(logs) == 1
     assert [each.data for each in logs.pop() if each.data] == [name.encode() for name in names]
 
