@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-import os
 
+from raftkv.base.exit_codes import EXIT_INTERNAL_ERROR
 from raftkv.errors import FatalNodeError
 from raftkv.state_machine.engine.custom_machine import CustomMachineError
 from raftkv.state_machine.engine.machine import KvMachine
@@ -24,7 +24,7 @@ def report_fatal_state_machine_error(node_id: str, error: CustomMachineError) ->
     """Log that ``error`` stops the node. Return the error to raise, chained to the original exception."""
     message = f"node {node_id} stopped: {error}. The stored data is intact: fix the code and restart"
     log_state_machine_error(message, error)
-    failure = FatalNodeError(message, os.EX_SOFTWARE)
+    failure = FatalNodeError(message, EXIT_INTERNAL_ERROR)
     failure.__cause__ = error.__cause__
     return failure
 

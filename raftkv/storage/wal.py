@@ -246,8 +246,8 @@ class Wal:
         Raises ``FatalNodeError`` with one of these exit codes:
 
         - ``EXIT_CORRUPT`` if ``check_files_not_replaced`` fails during segment rotation.
-        - ``EXIT_INTERNAL_ERROR`` if the entries would leave a gap, or replace entries that are final because a
-          snapshot covers them (``compact_through``). No part of the batch is written.
+        - ``EXIT_INTERNAL_ERROR`` if the entries would leave a gap, or replace entries that are final because
+          a snapshot covers them (``compact_through``). No part of the batch is written.
         - ``EXIT_UNUSABLE`` or ``EXIT_DISK`` if the disk is full or fails.
         """
         self._require_open_file()
