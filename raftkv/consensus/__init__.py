@@ -15,8 +15,8 @@ Driving a node
 --------------
 A ``ConsensusNode`` works in *turns*. In each turn, the caller passes in the time, messages and client
 requests, and then takes one ``Ready``, which lists the messages to send, the state to persist and the
-committed entries to apply. Most messages are sent immediately. A *promise* is a message, such as a vote, that
-must not be sent until the state that it reports is durable.
+committed entries to apply. Most messages are sent immediately. A vote or an acknowledgement must not be sent
+until the state that it reports is durable.
 
 Where to start reading
 ----------------------

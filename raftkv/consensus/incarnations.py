@@ -3,8 +3,8 @@
 An *incarnation* is one start of a node from its data directory. The directory has a random id, and each
 incarnation has a sequence number and a random id of its own. Knowing a member's last incarnation is enough to
 detect three kinds of impostor: a new disk under the old node id, an outdated copy of the right directory, and
-a second process started from a copy of it. All three are unsafe, because they don't know which votes and
-entries the member has promised.
+a second process started from a copy of it. All three are unsafe, because they don't know which votes the
+member has cast and which entries it has acknowledged.
 """
 
 from __future__ import annotations

@@ -139,7 +139,7 @@ def writes_continue_beside_a_full_member(cluster: ScriptedCluster) -> None:
 
 @checked_scenario(limits=_SMALL_INFLIGHT_LIMITS, repairs_corruption=True)
 def power_fails_after_the_log_was_discarded(cluster: ScriptedCluster) -> None:
-    """Check that the member restarts with its promises intact, and recovers."""
+    """Check that the member restarts with its acknowledged state intact, and recovers."""
     small, _ = _run_until_log_discarded(cluster)
     cluster.wait(cluster.world.random.uniform(300, 3_000))
     small.cut_power(cluster.world.random.choice(list(TornWriteMode)))

@@ -25,7 +25,7 @@ EXCERPT_BYTES = 4 << 20
 EXCERPT_ENTRIES = 10_000
 
 _RETRY_AFTER_MS = 1000
-# An excerpt's ``until_ms`` if it can't promise to be complete up to any time.
+# An excerpt's ``until_ms`` if it isn't known to be complete up to any time.
 _UNKNOWN_TIME_MS = 0
 
 # Each backup may use this share of the event loop's time.
@@ -124,10 +124,10 @@ def read_log_excerpt(
     entries = log.slice(Index(after_index + 1), EXCERPT_BYTES, stop_index)
     has_more = after_index + len(entries) < applied_index
 
-    # The excerpt promises that no write acknowledged before ``until_ms`` is missing.
+    # The excerpt guarantees that no write acknowledged before ``until_ms`` is missing.
     until_ms = confirmed_at_ms
     if has_more:
-        # The first omitted entry may share the last timestamp, so the promise ends 1 ms before that.
+        # The first omitted entry may share the last timestamp, so the guarantee ends 1 ms before that.
         wall_times_newest_first = map(decode_entry_unix_time_ms, reversed(entries))
         last_wall_ms = next((wall_ms for wall_ms in wall_times_newest_first if wall_ms), None)
         until_ms = _UNKNOWN_TIME_MS if last_wall_ms is None else last_wall_ms - 1

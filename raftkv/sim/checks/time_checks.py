@@ -10,8 +10,8 @@ The invariants of cluster time are explained in ``consensus/clock.py``:
   an entry or, if it is idle, by having a quorum confirm a heartbeat.
 - A new leader continues from the latest cluster time known to itself or to a node that voted for it.
 
-A *vote lease* is a voter's promise not to elect another leader for a while. Vote leases from a majority form
-the *leader lease*, during which the leader serves reads without contacting the voters.
+A *vote lease* keeps a voter from electing another leader for a while. Vote leases from a majority form the
+*leader lease*, during which the leader serves reads without contacting the voters.
 
 The main invariant of leader leases is that no node leads a later term while another node holds a lease. A
 violation shows only if an election happens at exactly the wrong time, so the preconditions are checked too:

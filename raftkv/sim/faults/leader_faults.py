@@ -196,7 +196,7 @@ class LeaderFaults:
             self._network.disconnect(leader.name, other.name, notified=[other.name])
 
     def _restart_followers_during_lease(self, leader: SimServer) -> None:
-        """Test that restarted followers still honor their vote leases: promises to elect no other leader.
+        """Test that restarted followers still honor their vote leases, and elect no other leader.
 
         1. Some followers are partitioned from the leader until their vote leases expire. The leader lease now
            depends on the remaining followers.

@@ -1,6 +1,6 @@
 """A model of what each node's disk must contain, tracked independently of the simulated files.
 
-The safety checks compare this model with what a node promises to its peers, and with what it recovers at
+The safety checks compare this model with what a node reports to its peers, and with what it recovers at
 startup. The methods that record an event raise ``InvariantViolation`` if that event is unsafe.
 """
 

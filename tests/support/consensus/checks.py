@@ -147,18 +147,18 @@ class InvariantChecker:
             check_durability(self.committed[-1], [disks[voter] for voter in voters])
 
     def message_sent(self, envelope: Envelope, hard_state: HardState, durable: list[Entry]) -> None:
-        """Check that a message sent without waiting for the disk promises only durable state."""
+        """Check that a message sent without waiting for the disk reports only durable state."""
         match envelope.message:
             case AppendEntriesReply() | RequestVote() | RequestVoteReply(granted=True):
-                self.promise_sent(envelope, hard_state, durable)
+                self.vote_or_ack_sent(envelope, hard_state, durable)
             case _:
                 pass
 
-    def promise_sent(self, promise: Envelope, hard_state: HardState, durable: list[Entry]) -> None:
-        """Check that a promise is backed by its sender's durable state at the time it is sent."""
-        message = promise.message
-        sender = promise.sender
-        term = promise.term
+    def vote_or_ack_sent(self, envelope: Envelope, hard_state: HardState, durable: list[Entry]) -> None:
+        """Check that a vote or ack is backed by its sender's durable state at the time it is sent."""
+        message = envelope.message
+        sender = envelope.sender
+        term = envelope.term
         if hard_state.current_term < term:
             raise InvariantViolation(f"{sender} votes or acks in term {term}, its disk is at {hard_state}")
         match message:
@@ -171,9 +171,9 @@ class InvariantChecker:
                 if (log.last_index, log.last_term) != (message.last_log_index, message.last_log_term):
                     raise InvariantViolation(f"{sender} stands with a log that its disk doesn't have")
             case RequestVoteReply():
-                self._check_vote(term, sender, promise.receiver, hard_state)
+                self._check_vote(term, sender, envelope.receiver, hard_state)
             case _:
-                raise InvariantViolation(f"{message} is not a promise")
+                raise InvariantViolation(f"{message} is not a vote or ack")
 
     def _check_vote(self, term: Term, voter: NodeId, candidate: NodeId, hard_state: HardState) -> None:
         if hard_state != HardState(term, candidate):

@@ -35,7 +35,7 @@ from tests.system.contract import front_ends, program
 from tests.system.contract.configurations import Api, Configuration, Security, Topology
 from tests.system.contract.front_ends import LONG_TTL_S, Endpoint, Failure, FrontEnd, Rest, User
 
-TAG = "{contract}"  # common prefix that puts all promises' keys in one shard
+TAG = "{contract}"  # common prefix that puts all checks' keys in one shard
 SHARD = zlib.crc32(TAG[1:-1].encode()) >> 24
 GROUP_SIZES = {Topology.ONE: [1], Topology.THREE: [3], Topology.THROUGH: [1, 1, 3], Topology.MOVING: [1, 3]}
 FRONT_ENDS: dict[Api, type[FrontEnd]] = {
@@ -82,8 +82,8 @@ class Deployment:
         self.directory = directory
         self.groups: dict[str, list[Node]] = {}
         self.anonymous = self.root = self.admin = self.app = User()
-        """``root`` has the root token, ``admin`` may do everything, ``app`` may use the promises' keys."""
-        self.prefix = TAG  # for the keys of the current promise
+        """``root`` has the root token, ``admin`` may do everything, ``app`` may use the checks' keys."""
+        self.prefix = TAG  # for the keys of the current check
         self._clients = AsyncExitStack()
         self._all_nodes: list[Node] = []
         self._moving: asyncio.Task[None] | None = None
@@ -203,10 +203,10 @@ class Deployment:
             raise error from results[0]
         return results[0]
 
-    # -- clients, which are closed after each promise --------------------------------------------------------
+    # -- clients, which are closed after each check --------------------------------------------------------
 
     def key(self, name: str = "") -> str:
-        """Return a key, prefix or lock name that no other promise uses."""
+        """Return a key, prefix or lock name that no other check uses."""
         return self.prefix + name
 
     def connect(self, user: User | None = None, *nodes: Node, timeout_s: float = DEADLINE_S) -> FrontEnd:
@@ -303,7 +303,7 @@ class Deployment:
         created = await self.rest(self.admin).request("POST", "/v1/tokens", json={"user": name})
         return User(name, token=created["token"])
 
-    # -- the shard of the promises' keys ---------------------------------------------------------------------
+    # -- the shard of the checks' keys ---------------------------------------------------------------------
 
     async def move_to(self, group: str) -> None:
         """Move the shard to ``group``, and wait for the move to complete."""

@@ -35,7 +35,7 @@ from tests.support.client.websocket_counter import WebSocketCallCounter
 from tests.support.etcd.grpc_client import get_message_types
 from tests.support.waiting import DEADLINE_S
 
-LONG_TTL_S = 3600  # longer than any promise runs
+LONG_TTL_S = 3600  # longer than any check runs
 APPLIED = "applied"
 NOT_APPLIED = "not_applied"
 UNKNOWN = "unknown"
@@ -337,7 +337,7 @@ class AsyncClient(FrontEnd):
     ) -> None:
         """With ``opening_key``, the client reads that key before its first call, until it has a WebSocket.
 
-        Most promises make so few calls that they would otherwise use only REST.
+        Most checks make so few calls that they would otherwise use only REST.
         """
         super().__init__(endpoints, user, timeout_s)
         login = {"user": user.name, "password": user.password} if user.password else {"token": user.token}
@@ -354,7 +354,7 @@ class AsyncClient(FrontEnd):
         return self._carried.count
 
     async def _open_socket(self) -> None:
-        """Read until a WebSocket is open. Stop if a read fails, as some promises use rejected clients."""
+        """Read until a WebSocket is open. Stop if a read fails, as some checks use rejected clients."""
         async with self._opening:
             key, self._opening_key = self._opening_key, None
             deadline_s = time.monotonic() + DEADLINE_S

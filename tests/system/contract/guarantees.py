@@ -23,11 +23,11 @@ from tests.system.contract.front_ends import (
     FrontEnd,
 )
 from tests.system.contract.origins import EARLIER, EARLIER_LOCK, LEASED_KEY, Store
-from tests.system.contract.promises import Page, expect_rejection
+from tests.system.contract.pages import Page, expect_rejection
 from tests.system.contract.workloads import Register, Writers
 
 PAGE = Page("docs/reference/guarantees.md")
-promise = PAGE.promise
+guarantee = PAGE.guarantee
 
 RESTORE = "the cluster is restored from a backup, or recovered"
 
@@ -65,7 +65,7 @@ TESTED_ELSEWHERE = {
 # -- origins -----------------------------------------------------------------------------------------------
 
 
-@promise("durability", RESTORE)
+@guarantee("durability", RESTORE)
 async def keys_and_leases_survive_restart_restore_or_import(store: Store) -> None:
     client = store.connect()
     assert len(store.earlier.entries) == 2
@@ -76,7 +76,7 @@ async def keys_and_leases_survive_restart_restore_or_import(store: Store) -> Non
     assert await client.get(LEASED_KEY) is None
 
 
-@promise(RESTORE)
+@guarantee(RESTORE)
 async def revisions_lease_ids_and_fencing_tokens_are_not_reused(store: Store) -> None:
     client = store.connect()
     earlier = store.earlier
@@ -86,7 +86,7 @@ async def revisions_lease_ids_and_fencing_tokens_are_not_reused(store: Store) ->
         assert fencing_token > earlier.last_fencing_token
 
 
-@promise(RESTORE, when=lambda c: c.origin == Origin.RESTORED)
+@guarantee(RESTORE, when=lambda c: c.origin == Origin.RESTORED)
 async def read_at_revision_before_restore_fails_as_compacted(store: Store) -> None:
     with expect_rejection("compacted"):
         await store.connect().get(f"{EARLIER}a", revision=store.earlier.last_revision)
@@ -95,7 +95,7 @@ async def read_at_revision_before_restore_fails_as_compacted(store: Store) -> No
 # -- without faults ----------------------------------------------------------------------------------------
 
 
-@promise("2xx", "linearizability")
+@guarantee("2xx", "linearizability")
 async def acknowledged_write_is_visible_on_every_node(store: Store) -> None:
     key = store.key()
     clients = [store.connect(None, node) for node in store.nodes]
@@ -106,7 +106,7 @@ async def acknowledged_write_is_visible_on_every_node(store: Store) -> None:
     assert [await reader.get(key) for reader in clients] == [None] * len(clients)
 
 
-@promise('error with `"outcome": "not_applied"`')
+@guarantee('error with `"outcome": "not_applied"`')
 async def rejected_write_changes_nothing(store: Store) -> None:
     client = store.connect()
     key = store.key()
@@ -122,7 +122,7 @@ async def rejected_write_changes_nothing(store: Store) -> None:
     assert await client.get(key) == Entry("second", second, version=2)
 
 
-@promise("linearizability")
+@guarantee("linearizability")
 async def exactly_one_concurrent_conditional_write_succeeds(store: Store) -> None:
     key = store.key()
     clients = [store.connect(None, node) for node in store.nodes * 2]
@@ -134,7 +134,7 @@ async def exactly_one_concurrent_conditional_write_succeeds(store: Store) -> Non
     assert {(failure.code, failure.outcome) for failure in results} == {("condition_failed", NOT_APPLIED)}
 
 
-@promise("2xx", 'error with `"outcome": "not_applied"`', when=lambda c: c.has_python_client)
+@guarantee("2xx", 'error with `"outcome": "not_applied"`', when=lambda c: c.has_python_client)
 async def concurrent_calls_keep_their_own_results(store: Store) -> None:
     client = store.connect()
     old = store.key("old")
@@ -188,7 +188,7 @@ async def concurrent_calls_keep_their_own_results(store: Store) -> None:
         assert (await call_together(), await store.carried_calls()) == (0, 0)
 
 
-@promise("read your writes")
+@guarantee("read your writes")
 async def stale_read_sees_writes_made_through_same_node(store: Store) -> None:
     for node in store.nodes:
         client = store.connect(None, node)
@@ -197,7 +197,7 @@ async def stale_read_sees_writes_made_through_same_node(store: Store) -> None:
             assert (await client.get(store.key(), stale=True) or ())[:2] == (str(number), revision)
 
 
-@promise("safe retries", when=lambda c: c.api != Api.ETCD)  # etcd's API has no idempotency keys
+@guarantee("safe retries", when=lambda c: c.api != Api.ETCD)  # etcd's API has no idempotency keys
 async def write_retried_with_idempotency_key_is_applied_once(store: Store) -> None:
     key = store.key()
     idempotency_key = "a write that is repeated"
@@ -213,7 +213,7 @@ async def write_retried_with_idempotency_key_is_applied_once(store: Store) -> No
     assert await client.get(key) == Entry("v", revision, version=1)
 
 
-@promise("bounded work")
+@guarantee("bounded work")
 async def txn_over_work_budget_is_rejected(store: Store) -> None:
     client = store.connect()
     values = {store.key(str(number)): "v" for number in range(450)}
@@ -225,7 +225,7 @@ async def txn_over_work_budget_is_rejected(store: Store) -> None:
     assert await client.scan(store.key()) == dict.fromkeys(small_batch, Entry("v", revision, version=1))
 
 
-@promise("exclusive locks")
+@guarantee("exclusive locks")
 async def lock_is_exclusive_and_fencing_tokens_increase(store: Store) -> None:
     name = store.key("lock")
     counter = store.key("counter")
@@ -245,7 +245,7 @@ async def lock_is_exclusive_and_fencing_tokens_increase(store: Store) -> None:
     assert fencing_tokens == sorted(set(fencing_tokens))
 
 
-@promise("exclusive locks")
+@guarantee("exclusive locks")
 async def released_lock_skips_cancelled_waiter(store: Store) -> None:
     name = store.key("lock")
     holder = store.connect()
@@ -272,7 +272,7 @@ async def released_lock_skips_cancelled_waiter(store: Store) -> None:
     assert staying.result() > first
 
 
-@promise("no early lease expiry")
+@guarantee("no early lease expiry")
 async def lease_expires_only_after_full_ttl(store: Store) -> None:
     client = store.connect()
     key = store.key()
@@ -296,7 +296,7 @@ async def lease_expires_only_after_full_ttl(store: Store) -> None:
 # -- with faults -------------------------------------------------------------------------------------------
 
 
-@promise("complete watches")
+@guarantee("complete watches")
 async def watch_delivers_each_change_once_and_in_order(store: Store) -> None:
     """The guarantee holds even if the shard moves away and back, and the watcher's node crashes."""
     prefix = store.key()
@@ -318,7 +318,7 @@ async def watch_delivers_each_change_once_and_in_order(store: Store) -> None:
             assert [await anext(changes) for _ in range(5)] == [*puts, Change(f"{prefix}0", None)]
 
 
-@promise(
+@guarantee(
     "a minority of the nodes crashes, hangs or is partitioned",
     "exactly once",
     'error with `"outcome": "unknown"`, or no response',
@@ -338,7 +338,7 @@ async def cluster_stays_available_when_leader_crashes(store: Store) -> None:
         assert not patient.failures
 
 
-@promise("a minority of the nodes crashes, hangs or is partitioned", when=lambda c: c.is_replicated)
+@guarantee("a minority of the nodes crashes, hangs or is partitioned", when=lambda c: c.is_replicated)
 async def cluster_stays_available_when_any_node_hangs(store: Store) -> None:
     async with Writers(store) as writers:
         for node in store.owners:
@@ -351,7 +351,7 @@ def _has_replicated_writes(configuration: Configuration) -> bool:
     return configuration.api not in (Api.ETCD, Api.EMBEDDED)
 
 
-@promise("writes that all members confirm", when=_has_replicated_writes)
+@guarantee("writes that all members confirm", when=_has_replicated_writes)
 async def stale_reads_see_write_replicated_to_all(store: Store) -> None:
     key = store.key()
     writers = [store.connect(None, node) for node in store.entries]
@@ -363,7 +363,7 @@ async def stale_reads_see_write_replicated_to_all(store: Store) -> None:
         )
 
 
-@promise(
+@guarantee(
     'error with `"outcome": "applied"`',
     "writes that all members confirm",
     when=lambda c: c.is_replicated and _has_replicated_writes(c),
@@ -393,7 +393,7 @@ async def not_replicated_error_names_member_that_is_down(store: Store) -> None:
         assert await store.connect(None, missing).get(key, stale=True) == Entry("v", revision, version=1)
 
 
-@promise("a process is paused", when=lambda c: c.is_replicated)
+@guarantee("a process is paused", when=lambda c: c.is_replicated)
 async def paused_leader_returns_no_stale_value_after_resume(store: Store) -> None:
     """Requests queue in the old leader's sockets, so it may read them before learning of its successor."""
     key = store.key()
@@ -413,7 +413,7 @@ async def paused_leader_returns_no_stale_value_after_resume(store: Store) -> Non
         assert Entry("v", await late, version=1) == await writer.get(store.key("late"))
 
 
-@promise("a node is stopped with SIGTERM", when=lambda c: c.is_replicated)
+@guarantee("a node is stopped with SIGTERM", when=lambda c: c.is_replicated)
 async def graceful_leader_shutdown_fails_no_write_on_other_nodes(store: Store) -> None:
     leader = await store.leader()
     others = [node for node in store.entries if node is not leader]
@@ -424,7 +424,7 @@ async def graceful_leader_shutdown_fails_no_write_on_other_nodes(store: Store) -
     assert not patient.failures
 
 
-@promise("durability", "all nodes crash simultaneously")
+@guarantee("durability", "all nodes crash simultaneously")
 async def acknowledged_writes_survive_a_crash_of_all_nodes(store: Store) -> None:
     async with Writers(store) as writers, Register(store) as register:
         await writers.progress()
@@ -434,7 +434,7 @@ async def acknowledged_writes_survive_a_crash_of_all_nodes(store: Store) -> None
         await register.progress()
 
 
-@promise("no split brain", "consistent stale reads", "bounded waiting", when=lambda c: c.is_replicated)
+@guarantee("no split brain", "consistent stale reads", "bounded waiting", when=lambda c: c.is_replicated)
 async def minority_serves_only_stale_reads(store: Store) -> None:
     key = store.key()
     async with store.shard_at_rest():
@@ -458,7 +458,7 @@ async def minority_serves_only_stale_reads(store: Store) -> None:
         assert await patient.get(key) == committed
 
 
-@promise("there is no leader for a while")
+@guarantee("there is no leader for a while")
 async def lease_ttl_excludes_time_without_leader(store: Store) -> None:
     outage_s = 1.5
     operator = store.rest(store.admin)

@@ -12,10 +12,10 @@ from tests.system.contract.configurations import Api, Origin, Topology
 from tests.system.contract.deployment import make_permission
 from tests.system.contract.front_ends import LONG_TTL_S, Change, User
 from tests.system.contract.origins import EARLIER, Store
-from tests.system.contract.promises import Page, expect_rejection
+from tests.system.contract.pages import Page, expect_rejection
 
 PAGE = Page("docs/guide/history.md")
-promise = PAGE.promise
+guarantee = PAGE.guarantee
 
 
 class History:
@@ -81,7 +81,7 @@ async def get_modification_time(store: Store, key: str) -> str:
     return time
 
 
-@promise("Query the history")
+@guarantee("Query the history")
 async def every_node_lists_all_versions_of_key(store: Store) -> None:
     client = store.connect()
     key = store.key("k")
@@ -110,18 +110,18 @@ async def every_node_lists_all_versions_of_key(store: Store) -> None:
         assert [item["revision"] for item in page["versions"]] == [item["revision"] for item in versions]
 
 
-@promise("Retention", when=lambda c: c.origin in (Origin.NEW, Origin.RESTARTED))
+@guarantee("Retention", when=lambda c: c.origin in (Origin.NEW, Origin.RESTARTED))
 async def history_of_deleted_key_survives_restart(store: Store) -> None:
     assert await History(store).values(f"{EARLIER}deleted") == [None, "4"]
 
 
-@promise("Retention", when=lambda c: c.origin == Origin.RESTORED)
+@guarantee("Retention", when=lambda c: c.origin == Origin.RESTORED)
 async def read_at_time_before_restore_fails_as_compacted(store: Store) -> None:
     with expect_rejection("compacted"):
         await History(store).at(EARLIER, "1d")
 
 
-@promise("Roll back")
+@guarantee("Roll back")
 async def rollback_skips_leased_keys_and_keys_changed_after_preview(store: Store) -> None:
     client = store.connect()
     history = History(store)
@@ -145,7 +145,7 @@ async def rollback_skips_leased_keys_and_keys_changed_after_preview(store: Store
     assert entries[deleted].version == 1
 
 
-@promise("Erase a leaked secret")
+@guarantee("Erase a leaked secret")
 async def purged_version_is_unreadable_on_every_node(store: Store) -> None:
     client = store.connect()
     key = store.key("k")
@@ -160,7 +160,7 @@ async def purged_version_is_unreadable_on_every_node(store: Store) -> None:
             await store.rest(store.app, node).request("GET", "/v1/kv", {"prefix": key, "at": leaked})
 
 
-@promise("Permissions", when=lambda c: c.is_secured)
+@guarantee("Permissions", when=lambda c: c.is_secured)
 async def history_operations_enforce_current_permissions(store: Store) -> None:
     await store.connect().put(key := store.key("own/k"), "v")
     timestamp = await get_modification_time(store, key)

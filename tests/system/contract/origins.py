@@ -51,7 +51,7 @@ class EarlierState:
 
 
 class Store(Deployment):
-    """A deployment and its earlier state. Every promise receives a ``Store``."""
+    """A deployment and its earlier state. Every check receives a ``Store``."""
 
     earlier: EarlierState
 

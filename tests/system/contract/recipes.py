@@ -17,11 +17,11 @@ from tests.system.contract.configurations import Api, Configuration
 from tests.system.contract.deployment import TAG, make_permission
 from tests.system.contract.front_ends import LONG_TTL_S, User
 from tests.system.contract.origins import Store
-from tests.system.contract.promises import Page, expect_rejection
+from tests.system.contract.pages import Page, expect_rejection
 
 PAGE = Page("docs/guide/coordination.md")
 QUEUES_PAGE = Page("docs/guide/queues.md")
-promise = PAGE.promise
+guarantee = PAGE.guarantee
 NAME = TAG[1:-1]
 QUEUE = f"/v1/queues/{NAME}"
 
@@ -50,7 +50,7 @@ async def connect(store: Store, kind: str = "") -> tuple[Any, Any]:
     return front_end._client, front_end._call
 
 
-@promise("Semaphores", when=has_python)
+@guarantee("Semaphores", when=has_python)
 async def semaphore_admits_holders_up_to_limit(store: Store) -> None:
     client, call = await connect(store)
     first, second, third = (client.semaphore(store.key(), 2, ttl=LONG_TTL_S) for _ in range(3))
@@ -68,7 +68,7 @@ async def semaphore_admits_holders_up_to_limit(store: Store) -> None:
     await call(third.release)
 
 
-@promise("Read-write locks", when=has_python)
+@guarantee("Read-write locks", when=has_python)
 async def readers_exclude_writers(store: Store) -> None:
     client, call = await connect(store)
     shared = client.read_write_lock(store.key(), ttl=LONG_TTL_S, wait=0)
@@ -81,7 +81,7 @@ async def readers_exclude_writers(store: Store) -> None:
         await call(reader.release)
 
 
-@promise("Barriers", when=has_python)
+@guarantee("Barriers", when=has_python)
 async def barrier_releases_parties_together_and_breaks_on_timeout(store: Store) -> None:
     client, call = await connect(store, "barriers")
     rounds = await asyncio.gather(*(call(client.barrier(NAME, 2, ttl=LONG_TTL_S).wait) for _ in range(2)))
@@ -91,7 +91,7 @@ async def barrier_releases_parties_together_and_breaks_on_timeout(store: Store) 
         await call(client.barrier(NAME, 2, ttl=LONG_TTL_S).wait, 0.1)
 
 
-@QUEUES_PAGE.promise("When a job fails", when=has_python)
+@QUEUES_PAGE.guarantee("When a job fails", when=has_python)
 async def job_is_redelivered_until_acknowledged(store: Store) -> None:
     client, call = await connect(store, "queues")
     queue = client.queue(NAME, ttl=LONG_TTL_S)
@@ -110,7 +110,7 @@ async def job_is_redelivered_until_acknowledged(store: Store) -> None:
 
 
 async def queue_user(store: Store, name: str, actions: str) -> User:
-    """Return a user with ``actions`` on the queue ``NAME``, and access to the promises' keys."""
+    """Return a user with ``actions`` on the queue ``NAME``, and access to the checks' keys."""
     if not store.configuration.is_secured:
         return store.app
     return await store.add_user(
@@ -118,7 +118,7 @@ async def queue_user(store: Store, name: str, actions: str) -> User:
     )
 
 
-@QUEUES_PAGE.promise("Priorities and delays", when=has_python)
+@QUEUES_PAGE.guarantee("Priorities and delays", when=has_python)
 async def paused_queue_delivers_by_priority_after_resume(store: Store) -> None:
     client, call = await connect(store, "queues")
     queue = client.queue(NAME, ttl=LONG_TTL_S)
@@ -138,7 +138,7 @@ async def paused_queue_delivers_by_priority_after_resume(store: Store) -> None:
         await call(job.ack)
 
 
-@QUEUES_PAGE.promise("With curl", when=has_rest)
+@QUEUES_PAGE.guarantee("With curl", when=has_rest)
 async def jobs_can_be_processed_over_plain_http(store: Store) -> None:
     request = store.rest(await queue_user(store, "http-worker", "read,write")).request
 
@@ -172,7 +172,7 @@ async def jobs_can_be_processed_over_plain_http(store: Store) -> None:
     await request("DELETE", f"/v1/leases/{first['lease']}")
 
 
-@QUEUES_PAGE.promise("With curl", when=has_rest)
+@QUEUES_PAGE.guarantee("With curl", when=has_rest)
 async def queue_can_be_paused_listed_and_cleared_over_http(store: Store) -> None:
     request = store.rest(await queue_user(store, "http-operator", "read,write")).request
     jobs = [{"id": job_id, "value": "", "priority": number} for number, job_id in enumerate("aba")]
@@ -188,7 +188,7 @@ async def queue_can_be_paused_listed_and_cleared_over_http(store: Store) -> None
     assert (stats["waiting"], stats["paused"]) == (0, False)
 
 
-@QUEUES_PAGE.promise("Permissions", when=lambda c: has_rest(c) and c.is_secured)
+@QUEUES_PAGE.guarantee("Permissions", when=lambda c: has_rest(c) and c.is_secured)
 async def write_only_producer_can_enqueue_but_not_read_jobs(store: Store) -> None:
     request = store.rest(await queue_user(store, "http-producer", "write")).request
     await request("POST", f"{QUEUE}/jobs", json={"id": "a", "value": "secret"})
@@ -204,7 +204,7 @@ async def write_only_producer_can_enqueue_but_not_read_jobs(store: Store) -> Non
     assert (await request("DELETE", f"{QUEUE}/jobs"))["deleted"] == 1
 
 
-@promise("Rate limiters", when=has_python)
+@guarantee("Rate limiters", when=has_python)
 async def rate_limiter_rejects_acquire_over_limit(store: Store) -> None:
     client, call = await connect(store, "rate-limiters")
     limiter = client.rate_limiter(NAME, 2, per=LONG_TTL_S)
@@ -216,7 +216,7 @@ async def rate_limiter_rejects_acquire_over_limit(store: Store) -> None:
     assert await call(client.rate_limiter(NAME, 3, per=LONG_TTL_S).try_acquire)
 
 
-@promise("Schedules", when=has_python)
+@guarantee("Schedules", when=has_python)
 async def schedule_fires_repeatedly_and_records_latest_run(store: Store) -> None:
     client, call = await connect(store, "schedules")
     runs: list[Any] = []

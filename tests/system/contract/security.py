@@ -24,10 +24,10 @@ from tests.system.contract.front_ends import (
     User,
 )
 from tests.system.contract.origins import EARLIER, PASSWORD, Store
-from tests.system.contract.promises import Page, expect_rejection
+from tests.system.contract.pages import Page, expect_rejection
 
 PAGE = Page("docs/operations/security.md")
-promise = partial(PAGE.promise, when=lambda c: c.is_secured)
+guarantee = partial(PAGE.guarantee, when=lambda c: c.is_secured)
 
 DENIED = "unauthenticated", "permission_denied"
 
@@ -60,7 +60,7 @@ async def assert_all_requests_rejected(store: Store, client: FrontEnd, *codes: s
 # -- credentials -------------------------------------------------------------------------------------------
 
 
-@promise("Threat model")
+@guarantee("Threat model")
 async def every_node_rejects_clients_without_credentials(store: Store) -> None:
     stranger = store.stranger("stranger")
     for node in store.nodes:
@@ -75,7 +75,7 @@ async def every_node_rejects_clients_without_credentials(store: Store) -> None:
             await store.eventually(partial(anonymous.request, "GET", path))
 
 
-@promise("Users and roles")
+@guarantee("Users and roles")
 async def password_authenticates_with_user_permissions(store: Store) -> None:
     user = replace(store.app, token=None, password=PASSWORD)
     client = store.connect(user)
@@ -87,7 +87,7 @@ async def password_authenticates_with_user_permissions(store: Store) -> None:
         await store.connect(replace(user, password="not the password")).get(store.key())
 
 
-@promise("Users and roles", when=lambda c: c.security == Security.TOKENS)
+@guarantee("Users and roles", when=lambda c: c.security == Security.TOKENS)
 async def expired_token_is_rejected(store: Store) -> None:
     created = await store.rest(store.admin).request("POST", "/v1/tokens", json={"user": "app", "ttl": "1s"})
     client = store.connect(User("app", token=created["token"]))
@@ -105,7 +105,7 @@ async def expired_token_is_rejected(store: Store) -> None:
 # -- permissions -------------------------------------------------------------------------------------------
 
 
-@promise("Users and roles")
+@guarantee("Users and roles")
 async def permission_allows_only_its_action_on_its_prefix(store: Store) -> None:
     readable, writable, watchable = (store.key(f"{name}/") for name in ("read", "write", "watch"))
     user = await store.add_user(
@@ -135,7 +135,7 @@ async def permission_allows_only_its_action_on_its_prefix(store: Store) -> None:
     assert len(await app.scan(store.key())) == 3
 
 
-@promise("Threat model", "Users and roles")
+@guarantee("Threat model", "Users and roles")
 async def user_cannot_access_keys_outside_permitted_prefix(store: Store) -> None:
     user = await store.add_user("neighbour", make_permission("read,write,watch", store.key("own/")))
     client = store.connect(user)
@@ -147,7 +147,7 @@ async def user_cannot_access_keys_outside_permitted_prefix(store: Store) -> None
     assert await client.get(store.key("own/k")) is None
 
 
-@promise("Users and roles")
+@guarantee("Users and roles")
 async def monitoring_sees_the_status_but_no_keys(store: Store) -> None:
     user = await store.add_user("monitoring")
     await assert_all_requests_rejected(store, store.connect(user), "permission_denied")
@@ -163,7 +163,7 @@ async def monitoring_sees_the_status_but_no_keys(store: Store) -> None:
         await store.rest(user).request("GET", "/v1/status")
 
 
-@promise("Users and roles")
+@guarantee("Users and roles")
 async def only_administrators_manage_the_store(store: Store) -> None:
     for node in (group[0] for group in store.groups.values()):
         app = store.rest(store.app, node)
@@ -182,7 +182,7 @@ async def only_administrators_manage_the_store(store: Store) -> None:
         assert {user["name"]: user["roles"] for user in users["users"]}["app"] == ["app"]
 
 
-@promise("Users and roles")
+@guarantee("Users and roles")
 async def requests_over_user_rate_limit_are_rejected(store: Store) -> None:
     user = await store.add_user("limited", make_permission("read", TAG), limits={"requests_per_s": 1})
     client = store.rest(user, store.entries[0])  # the Python clients would back off and retry
@@ -194,7 +194,7 @@ async def requests_over_user_rate_limit_are_rejected(store: Store) -> None:
 # -- changes -----------------------------------------------------------------------------------------------
 
 
-@promise("When a change takes effect")
+@guarantee("When a change takes effect")
 async def deleted_user_is_rejected_on_every_node(store: Store) -> None:
     user = await store.add_user("leaver", make_permission("read", TAG))
     clients = [store.connect(user, node) for node in store.nodes]
@@ -206,7 +206,7 @@ async def deleted_user_is_rejected_on_every_node(store: Store) -> None:
             await client.get(store.key())
 
 
-@promise("When a change takes effect")
+@guarantee("When a change takes effect")
 async def watch_fails_when_permission_is_revoked(store: Store) -> None:
     user = await store.add_user("watcher", make_permission("watch", TAG))
     app = store.connect()
@@ -220,7 +220,7 @@ async def watch_fails_when_permission_is_revoked(store: Store) -> None:
             await anext(changes)
 
 
-@promise("When a change takes effect", when=lambda c: c.is_secured and c.is_sharded)
+@guarantee("When a change takes effect", when=lambda c: c.is_secured and c.is_sharded)
 async def removed_group_rejects_deleted_user(store: Store) -> None:
     user = await store.add_user("former", make_permission("read,write,watch", ""))
     async with store.spare_cluster() as node, store.shard_at_rest():
@@ -231,7 +231,7 @@ async def removed_group_rejects_deleted_user(store: Store) -> None:
         await assert_all_requests_rejected(store, store.opened(Rest, user, [node], timeout_s=0.2))
 
 
-@promise("Threat model", when=lambda c: c.is_secured and c.origin == Origin.RESTORED)
+@guarantee("Threat model", when=lambda c: c.is_secured and c.origin == Origin.RESTORED)
 async def restore_reverts_users_to_backup(store: Store) -> None:
     for node in store.nodes:
         assert await store.connect(store.earlier.deleted_user, node).scan(EARLIER) == store.earlier.entries
@@ -242,7 +242,7 @@ async def restore_reverts_users_to_backup(store: Store) -> None:
 # -- logs and files ------------------------------------------------------------------------------------------
 
 
-@promise("Audit log")
+@guarantee("Audit log")
 async def audit_log_records_user_and_key_but_not_value(store: Store) -> None:
     user = await store.add_user("audited", make_permission("read,write", TAG))
     node = store.entries[0]
@@ -258,7 +258,7 @@ async def audit_log_records_user_and_key_but_not_value(store: Store) -> None:
     assert "audited-value" not in path.read_text()
 
 
-@promise("Threat model", "Audit log")
+@guarantee("Threat model", "Audit log")
 async def node_files_and_backup_contain_no_token_or_password(store: Store) -> None:
     secrets = [
         text.encode() for text in (store.root.token, store.admin.token, store.app.token, PASSWORD) if text
@@ -273,7 +273,7 @@ async def node_files_and_backup_contain_no_token_or_password(store: Store) -> No
 # -- connections ---------------------------------------------------------------------------------------------
 
 
-@promise("Encryption", "Clients", when=lambda c: c.has_tls)
+@guarantee("Encryption", "Clients", when=lambda c: c.has_tls)
 async def requests_require_tls_and_trusted_client_certificate(store: Store) -> None:
     await store.run("cert", other := store.directory / "other-ca", "--user", "app")
     foreign = replace(store.app, cert=other / "app" / "tls.crt", key=other / "app" / "tls.key")
@@ -291,7 +291,7 @@ async def requests_require_tls_and_trusted_client_certificate(store: Store) -> N
     assert await store.connect().get(store.key()) is None
 
 
-@promise("Threat model", when=lambda c: c.api == Api.REST)
+@guarantee("Threat model", when=lambda c: c.api == Api.REST)
 async def cross_site_request_is_rejected(store: Store) -> None:
     headers = {"Origin": "https://example.com"}
     client = store.rest(store.app)

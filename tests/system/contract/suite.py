@@ -1,14 +1,14 @@
-"""All promises, in the order in which they run."""
+"""All guarantees, in the order in which they are checked."""
 
 from __future__ import annotations
 
 from tests.system.contract import guarantees, history, recipes, security, unsupported
 
-PROMISES = [
-    *unsupported.PAGE.promises,
-    *security.PAGE.promises,
-    *recipes.PAGE.promises,
-    *recipes.QUEUES_PAGE.promises,
-    *history.PAGE.promises,
-    *guarantees.PAGE.promises,
+GUARANTEES = [
+    *unsupported.PAGE.guarantees,
+    *security.PAGE.guarantees,
+    *recipes.PAGE.guarantees,
+    *recipes.QUEUES_PAGE.guarantees,
+    *history.PAGE.guarantees,
+    *guarantees.PAGE.guarantees,
 ]

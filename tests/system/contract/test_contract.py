@@ -1,6 +1,6 @@
-"""Tests for the documented guarantees: run all promises in each configuration.
+"""Tests for the documented guarantees: check them all in each configuration.
 
-Each configuration is one test with a subtest per promise, so it is deployed only once, on a single worker.
+Each configuration is one test with a subtest per guarantee, so it is deployed only once, on a single worker.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from tests.support.waiting import DEADLINE_S
 from tests.system.contract.configurations import BEFORE_EACH_COMMIT, IN_DEPTH, SUPPORTED, Configuration
 from tests.system.contract.deployment import TAG
 from tests.system.contract.origins import deployed
-from tests.system.contract.suite import PROMISES
+from tests.system.contract.suite import GUARANTEES
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
@@ -31,20 +31,20 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
     metafunc.parametrize("configuration", parameters)
 
 
-# This timeout covers about fifty promises. Each promise also has a separate timeout.
+# This timeout covers about fifty guarantees. Each guarantee also has a separate timeout.
 @pytest.mark.timeout(10 * DEADLINE_S)
 async def test_documented_guarantees_hold_and_no_node_logs_traceback(
     configuration: Configuration, tmp_path: Path, subtests: pytest.Subtests, pytestconfig: pytest.Config
 ) -> None:
-    name_filter = pytestconfig.getoption("--promises")
+    name_filter = pytestconfig.getoption("--guarantees")
     async with deployed(configuration, tmp_path) as store:
-        for promise in PROMISES:
-            if promise.applies(configuration) and name_filter in promise.name:
-                store.prefix = f"{TAG}/{promise.name}/"
+        for guarantee in GUARANTEES:
+            if guarantee.applies(configuration) and name_filter in guarantee.name:
+                store.prefix = f"{TAG}/{guarantee.name}/"
                 passed = False
-                with subtests.test(promise.name):
+                with subtests.test(guarantee.name):
                     async with asyncio.timeout(2 * DEADLINE_S):
-                        await promise.check(store)
+                        await guarantee.check(store)
                     passed = True
                 if not passed or not all(node.alive for node in store.nodes):
                     await store.heal()

@@ -11,14 +11,14 @@ from tests.support.etcd.servers import run_etcd
 from tests.system.contract.configurations import Api, Origin, Topology
 from tests.system.contract.front_ends import LONG_TTL_S, AsyncClient, Embedded, Etcd
 from tests.system.contract.origins import Store
+from tests.system.contract.pages import Page, expect_rejection
 from tests.system.contract.program import NoOpStateMachine
-from tests.system.contract.promises import Page, expect_rejection
 
 PAGE = Page("docs/reference/guarantees.md")
-promise = PAGE.promise
+guarantee = PAGE.guarantee
 
 
-@promise("etcd's API in a sharded store", when=lambda c: c.is_sharded)
+@guarantee("etcd's API in a sharded store", when=lambda c: c.is_sharded)
 async def sharded_store_rejects_etcd_api(store: Store) -> None:
     key = store.key()
     for group in store.groups.values():
@@ -29,7 +29,7 @@ async def sharded_store_rejects_etcd_api(store: Store) -> None:
     assert await store.connect().get(key) is None
 
 
-@promise(
+@guarantee(
     "adding a group while etcd API leases exist",
     when=lambda c: c.origin == Origin.IMPORTED and not c.is_sharded,
 )
@@ -41,7 +41,7 @@ async def etcd_leases_prevent_adding_group(store: Store) -> None:
     await store.opened(Etcd, store.app, store.entries).renew(store.earlier.lease)
 
 
-@promise(
+@guarantee(
     "an import from etcd into a sharded store", when=lambda c: c.origin == Origin.IMPORTED and c.is_sharded
 )
 async def sharded_store_rejects_etcd_import(store: Store) -> None:
@@ -57,7 +57,7 @@ async def sharded_store_rejects_etcd_import(store: Store) -> None:
         assert list(await client.scan("")) == ["written"]
 
 
-@promise("a transaction, watch or range deletion across shards", when=lambda c: c.is_sharded)
+@guarantee("a transaction, watch or range deletion across shards", when=lambda c: c.is_sharded)
 async def transactions_and_watches_need_a_single_shard(store: Store) -> None:
     client = store.connect(store.admin)
     with expect_rejection("cross_shard"):
@@ -71,7 +71,7 @@ async def transactions_and_watches_need_a_single_shard(store: Store) -> None:
     assert before.keys().isdisjoint([store.key(), "elsewhere"])
 
 
-@promise(
+@guarantee(
     "a revision from before a key's shard moved, also for the next page of a list",
     when=lambda c: c.topology == Topology.MOVING,
 )
@@ -89,7 +89,7 @@ async def read_at_revision_before_shard_move_fails_as_compacted(store: Store) ->
         await rest.request("GET", "/v1/kv", query | {"cursor": page["cursor"]})
 
 
-@promise(
+@guarantee(
     "`node.database` with a key of another group",
     when=lambda c: c.api == Api.EMBEDDED and c.topology == Topology.THROUGH,
 )
@@ -100,13 +100,13 @@ async def embedded_database_rejects_key_of_other_group(store: Store) -> None:
     assert await client.get(store.key()) is None
 
 
-@promise("`Client.backup()` in a sharded store", when=lambda c: c.is_sharded)
+@guarantee("`Client.backup()` in a sharded store", when=lambda c: c.is_sharded)
 async def sharded_store_rejects_client_backup(store: Store) -> None:
     with expect_rejection("cross_shard", saying="raftkv backup"):
         await store.opened(AsyncClient, store.admin, store.entries).backup()
 
 
-@promise(
+@guarantee(
     "a continuous backup or recovery of a [custom state machine](../guide/embedding.md)",
     when=lambda c: c.api == Api.EMBEDDED,
 )

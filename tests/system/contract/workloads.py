@@ -1,4 +1,4 @@
-"""Background workloads that run while a promise injects faults, and verify their results afterwards."""
+"""Background workloads that run while a check injects faults, and verify their results afterwards."""
 
 from __future__ import annotations
 

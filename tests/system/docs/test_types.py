@@ -105,7 +105,7 @@ def test_strict_mypy_accepts_doc_examples_and_rejects_api_misuse(tmp_path: Path)
 
     # The embedding guide says to save its first example under this name.
     modules["accounts"] = modules.pop("page_guide_embedding")
-    for name, text in (modules | {"promises": TYPE_ASSERTIONS}).items():
+    for name, text in (modules | {"type_assertions": TYPE_ASSERTIONS}).items():
         (tmp_path / f"{name}.py").write_text(text, encoding="utf-8")
     (tmp_path / "mypy.ini").write_text(SETTINGS)
     files = [*tmp_path.glob("*.py"), *(ROOT / "examples").glob("*.py")]

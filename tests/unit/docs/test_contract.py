@@ -10,7 +10,7 @@ import pytest
 from tests.support.pages import ROOT, find_headings, read_doc_page
 from tests.system.contract import guarantees, unsupported
 from tests.system.contract.configurations import BEFORE_EACH_COMMIT, IN_DEPTH, SUPPORTED, Configuration
-from tests.system.contract.suite import PROMISES
+from tests.system.contract.suite import GUARANTEES
 
 
 def test_contract_suite_covers_every_supported_pair_of_options() -> None:
@@ -29,9 +29,9 @@ def test_in_depth_suite_covers_every_supported_api_and_transport_pair() -> None:
 
 def test_every_contract_check_applies_to_some_tested_configuration() -> None:
     assert not [
-        promise.name
-        for promise in PROMISES
-        if not any(map(promise.applies, [*BEFORE_EACH_COMMIT, *IN_DEPTH]))
+        guarantee.name
+        for guarantee in GUARANTEES
+        if not any(map(guarantee.applies, [*BEFORE_EACH_COMMIT, *IN_DEPTH]))
     ]
 
 
@@ -40,15 +40,15 @@ def rows(text: str) -> set[str]:
     return set(re.findall(r"^\| (.+?) \|.*\n(?!\|-)", text, re.MULTILINE))
 
 
-@pytest.mark.parametrize("page", sorted({promise.page for promise in PROMISES}))
+@pytest.mark.parametrize("page", sorted({guarantee.page for guarantee in GUARANTEES}))
 def test_doc_headings_and_table_rows_cited_by_contract_checks_exist(page: str) -> None:
-    cited = {heading for promise in PROMISES if promise.page == page for heading in promise.headings}
+    cited = {heading for guarantee in GUARANTEES if guarantee.page == page for heading in guarantee.headings}
     assert cited - {*find_headings(read_doc_page(page)), *rows(read_doc_page(page))} == set()
 
 
 def test_every_table_row_of_guarantees_page_is_mapped_to_test() -> None:
     text, _, rest = read_doc_page(guarantees.PAGE.name).partition("## Unsupported combinations")
-    cited = {row for promise in guarantees.PAGE.promises for row in promise.headings}
+    cited = {row for guarantee in guarantees.PAGE.guarantees for row in guarantee.headings}
     assert rows(text) - cited == guarantees.TESTED_ELSEWHERE.keys()
     assert not [path for path in guarantees.TESTED_ELSEWHERE.values() if not (ROOT / path).exists()]
-    assert rows(rest) == {row for promise in unsupported.PAGE.promises for row in promise.headings}
+    assert rows(rest) == {row for guarantee in unsupported.PAGE.guarantees for row in guarantee.headings}

@@ -149,7 +149,7 @@ def test_bootstrap_interrupted_by_power_loss_is_complete_or_can_be_retried(
 
 
 def test_compacted_log_without_entries_does_not_count_as_empty() -> None:
-    """Otherwise, a node with ``--add-self`` could leave its cluster, and forget its promises."""
+    """Otherwise, a node with ``--add-self`` could leave its cluster, and forget its votes and acks."""
     files = new_files(0)
     identity = initialize_log(files, DIRECTORY, load_or_create_identity(files, DIRECTORY, N1), INITIAL_STATE)
     wal = open_storage(files, DIRECTORY, CLUSTER_ID, N1).wal

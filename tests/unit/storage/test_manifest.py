@@ -128,7 +128,7 @@ class Node:
         assert opened.recovery.log.hard_state.current_term >= self.term
         assert recover_all_entries(opened)[: len(self.entries)] == self.entries
 
-    def check_keeps_promises(self) -> None:
+    def check_keeps_acknowledged_state(self) -> None:
         """Assert that nothing acknowledged is lost, unless a repair has recorded the old log end."""
         opened = self.start(repairs=True)
         log = opened.recovery.log
@@ -186,7 +186,7 @@ def test_last_segment_truncated_at_any_offset_is_repaired(is_stopped: bool) -> N
     last, size_bytes = node.opened.wal.synced_path_and_offset
     for offset in sample_offsets(size_bytes):
         damaged = node.on({**contents, last: contents[last][:offset]})
-        damaged.check_keeps_promises()
+        damaged.check_keeps_acknowledged_state()
         assert damaged.was_repaired, offset
 
 
@@ -196,7 +196,7 @@ def test_zeroed_log_tail_is_repaired_after_graceful_shutdown() -> None:
     last, size_bytes = node.opened.wal.synced_path_and_offset
     for offset in sample_offsets(len(contents[last].rstrip(b"\0"))):
         damaged = node.on({**contents, last: contents[last][:offset] + bytes(size_bytes - offset)})
-        damaged.check_keeps_promises()
+        damaged.check_keeps_acknowledged_state()
         assert damaged.was_repaired, offset
 
 
@@ -216,7 +216,7 @@ def test_flipped_bit_that_hides_last_vote_is_repaired() -> None:
     for offset in (10, size_bytes - 40, size_bytes - 10):
         damaged = node.on(node.contents)
         damaged.disk.flip_bit_at(last, offset, 0)
-        damaged.check_keeps_promises()
+        damaged.check_keeps_acknowledged_state()
         assert damaged.was_repaired
 
 
@@ -225,7 +225,7 @@ def test_log_with_missing_or_truncated_segments_is_repaired(is_stopped: bool) ->
     node = populated_node(is_stopped=is_stopped)
     for contents in truncated_logs(node):
         damaged = node.on(contents)
-        damaged.check_keeps_promises()
+        damaged.check_keeps_acknowledged_state()
         assert damaged.was_repaired
 
 
@@ -243,7 +243,7 @@ def test_truncation_after_graceful_shutdown_mid_repair_never_silently_drops_term
     node = node.on(next(truncated_logs(node)))
     node.start(repairs=True).wal.close_cleanly()
     for contents in truncated_logs(node):
-        node.on(contents).check_keeps_promises()
+        node.on(contents).check_keeps_acknowledged_state()
 
 
 @pytest.mark.parametrize("is_stopped", [False, True])
@@ -259,7 +259,7 @@ def test_stale_segment_from_before_last_startup_or_shutdown_is_repaired(is_stopp
         node.opened.wal.close_cleanly()
     assert node.opened.wal.active_segment_path == last
     damaged = node.on({**node.contents, last: older})
-    damaged.check_keeps_promises()
+    damaged.check_keeps_acknowledged_state()
     assert damaged.was_repaired
 
 
@@ -296,7 +296,7 @@ def test_losing_any_single_file_never_silently_drops_term_or_entries(is_stopped:
         for damaged in (without(contents, path), *changed):
             other = node.on(damaged)
             try:
-                other.check_keeps_promises()
+                other.check_keeps_acknowledged_state()
             except FatalNodeError:
                 assert path == IDENTITY
                 assert other.contents == damaged
@@ -513,7 +513,7 @@ def test_truncation_after_crash_never_silently_drops_term_or_entries(
         node.end(tear)
         if node.entries:
             for contents in truncated_logs(node):
-                node.on(contents).check_keeps_promises()
+                node.on(contents).check_keeps_acknowledged_state()
 
 
 @pytest.mark.parametrize("tear", TornWriteMode)
@@ -524,7 +524,7 @@ def test_crash_during_repair_still_advances_term_and_never_silently_drops_entrie
     for contents in truncated_logs(whole):
         for node in interrupted(lambda node: node.start(repairs=True), lambda seed: whole.on(contents, seed)):  # noqa: B023
             node.end(tear)
-            node.check_keeps_promises()
+            node.check_keeps_acknowledged_state()
             assert node.opened.recovery.log.hard_state.current_term > LATE_TERM
 
 

@@ -194,7 +194,7 @@ BAD: dict[str, tuple[History, bool, bool]] = {
         True,
         True,
     ),
-    "a page that promises more": (
+    "a page that announces more": (
         [put("c1", "a=1", 0, 1, 1), list_page("c2", "a=1", 4, 5, 1, limit=1, more=True)],
         True,
         False,

@@ -1,4 +1,4 @@
-"""Registration of promises (checks of documented guarantees), and their shared assertion helper."""
+"""Registration of the checks for documented guarantees, and their shared assertion helper."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.system.contract.origins import Store
 Check = Callable[[Store], Awaitable[None]]
 
 
-class Promise(NamedTuple):
+class Guarantee(NamedTuple):
     page: str
     headings: tuple[str, ...]
     applies: Callable[[Configuration], bool]
@@ -27,23 +27,23 @@ class Promise(NamedTuple):
 
 
 class Page:
-    """The promises of one page of the documentation. ``name`` is its path in the repository."""
+    """The guarantees of one page of the documentation. ``name`` is its path in the repository."""
 
     def __init__(self, name: str) -> None:
         self.name = name
-        self.promises: list[Promise] = []
+        self.guarantees: list[Guarantee] = []
 
-    def promise(
+    def guarantee(
         self, *headings: str, when: Callable[[Configuration], bool] = lambda _: True
     ) -> Callable[[Check], Check]:
-        """Register a function as the check for a promise.
+        """Register a function as the check for a guarantee.
 
-        ``headings`` locate the promise on the page: each is a section heading, or the first cell of a table
-        row. ``when`` selects the configurations to which the promise applies. Never use it to skip failures.
+        ``headings`` locate the guarantee on the page: each is a section heading, or the first cell of a table
+        row. ``when`` selects the configurations to which the guarantee applies. Never use it to skip failures.
         """
 
         def declare(check: Check) -> Check:
-            self.promises.append(Promise(self.name, headings, when, check))
+            self.guarantees.append(Guarantee(self.name, headings, when, check))
             return check
 
         return declare
