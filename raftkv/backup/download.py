@@ -1,7 +1,7 @@
 """``save``: downloads a cluster's snapshot, or one snapshot (*part*) per group of a sharded store.
 
-A *group* is a cluster that owns some of the shards. One group, the *home cluster*, has the authoritative
-table of groups and shards.
+A *group* is a cluster that owns some of the shards. The home cluster has the authoritative table of groups
+and shards.
 
 Backups never block shard moves, so a backup can miss a shard if the target group is read before the move and
 the source group after it. To make that unlikely, all snapshots are requested concurrently. If a shard is

@@ -1,9 +1,8 @@
 """A node's histograms and counters, exported at ``/metrics``. Callers do their own timing.
 
 ``Histogram`` is used on the hot path. It works like the histogram of the Prometheus client library, but an
-observation takes a tenth of the time. Most values are observed once per batch, fsync or *turn*: an iteration
-of the node's main loop, which sends messages, starts disk writes and applies entries. Only requests whose
-responses aren't batched are observed individually.
+observation takes a tenth of the time. Most values are observed once per command batch, fsync or turn. Only
+requests whose responses aren't batched are observed individually.
 """
 
 from __future__ import annotations

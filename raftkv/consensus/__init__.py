@@ -13,10 +13,10 @@ entries in log order, and all nodes reach the same state.
 
 Driving a node
 --------------
-A ``ConsensusNode`` works in *turns*. In each turn, the caller passes in the time, messages and client
-requests, and then takes one ``Ready``, which lists the messages to send, the state to persist and the
-committed entries to apply. Most messages are sent immediately. A vote or an acknowledgement must not be sent
-until the state that it reports is durable.
+A ``ConsensusNode`` works in turns (``server/driver.py``). In each turn, the caller passes in the time,
+messages and client requests, and then takes one ``Ready``, which lists the messages to send, the state to
+persist and the committed entries to apply. Most messages are sent immediately. A vote or an acknowledgement
+must not be sent until the state that it reports is durable.
 
 Where to start reading
 ----------------------

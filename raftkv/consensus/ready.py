@@ -1,8 +1,4 @@
-"""``Ready``: the output of one turn of a ``ConsensusNode``, listing the I/O that the caller must perform.
-
-In a *turn*, the caller passes the node the time, received messages and client requests, and then calls
-``take_ready``.
-"""
+"""``Ready``: the output of one turn of a ``ConsensusNode``, listing the I/O that the caller must perform."""
 
 from __future__ import annotations
 

@@ -54,8 +54,8 @@ class ReplicaLimits:
     # Total size of the command queue.
     max_waiting_bytes: int = 64 << 20
 
-    # Limit on the cost of the entries applied in one *turn* (iteration of the replica's loop), in the steps
-    # of ``state_machine/commands/cost.py``. The turn ends after the entry that reaches this limit.
+    # Limit on the cost of the entries applied in one turn, in the steps of
+    # ``state_machine/commands/cost.py``. The turn ends after the entry that reaches this limit.
     max_turn_work: int = 2_500
 
     # Cap on the exponential backoff between resends of a batch.

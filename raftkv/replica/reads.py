@@ -62,8 +62,7 @@ class ReadIndexBatch:
 class PendingReads:
     """The ``RequestTracker`` for either ReadIndex reads or lease reads.
 
-    In each *turn* (iteration of the replica's loop), the replica calls ``before_ready``, applies committed
-    entries, and calls ``after_apply``.
+    In each turn, the replica calls ``before_ready``, applies committed entries, and calls ``after_apply``.
 
     ``next_read_id`` must be greater than any read id used before a restart, and must differ between the two
     instances modulo ``READ_ID_STRIDE``.

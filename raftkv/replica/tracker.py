@@ -1,8 +1,7 @@
 """The interface between a replica and its request trackers, one for each kind of request.
 
-A *turn* is one iteration of the replica's loop. After the turn's input has arrived, the replica calls
-``before_ready``, takes the consensus node's output (a ``Ready``), applies committed entries, and calls
-``after_apply``.
+After a turn's input has arrived, the replica calls ``before_ready``, takes the consensus node's output (a
+``Ready``), applies committed entries, and calls ``after_apply``.
 
 Only active trackers are called, so an unused kind of request costs nothing (decision 128). A tracker
 registers as active when it receives a request. The replica unregisters it after the turn in which it becomes

@@ -48,8 +48,8 @@ class _TransferRequest:
 class PendingTransfers:
     """The ``RequestTracker`` for leadership transfers.
 
-    In each *turn* (iteration of the replica's loop), the replica calls ``before_ready``, takes the consensus
-    node's output (a ``Ready``), applies committed entries, and calls ``after_apply``.
+    In each turn, the replica calls ``before_ready``, takes the consensus node's output (a ``Ready``), applies
+    committed entries, and calls ``after_apply``.
 
     Request ids count up from ``last_request_id + 1``. They must be unique across restarts of this node.
     """

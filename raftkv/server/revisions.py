@@ -1,6 +1,6 @@
 """Support for ``min_revision``: delays a read until this node has applied the requested revision.
 
-Waiting reads are checked after each *turn* (iteration of the driver) that may have changed the state machine.
+Waiting reads are checked after each turn that may have changed the state machine.
 The revision advances at no other time.
 """
 

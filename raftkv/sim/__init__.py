@@ -5,7 +5,7 @@ all time comes from ``SimWorld``, and no iteration order varies between processe
 seed, and ``raftkv simulate`` runs many.
 
 A *plan* is the configuration of a run, drawn from its seed (``world/plan.py``). A *probe* counts how often a
-run reaches a rare situation (``probes.py``). A *turn* is one iteration of a node's driver loop.
+run reaches a rare situation (``probes.py``).
 """
 
 import raftkv.server  # noqa: F401 - imported first, because its error says how to install missing packages

@@ -3,8 +3,7 @@
 Passwords are never returned. The role and token routes share this module's helpers for *accounts*, the
 collective term for users, roles and tokens. See docs/operations/security.md.
 
-A sharded store consists of several clusters, called *groups*. The first one, the *home cluster*, handles
-account changes and copies them to the others.
+In a sharded store, the home cluster handles account changes and copies them to the other groups.
 """
 
 from __future__ import annotations

@@ -12,7 +12,7 @@ A request goes through these steps (decision 1 in docs/decisions):
 For the messages of an admitted etcd stream, ``enforce_user_limits`` replaces the first step.
 
 *Accounts* are the replicated users, roles and tokens. A node's copy may be stale, so admission sometimes has
-to catch up with the log first. In a sharded store, accounts are changed in the *home cluster*, so the other
+to catch up with the log first. In a sharded store, accounts are changed in the home cluster, so the other
 clusters may also have to catch up with that one.
 """
 

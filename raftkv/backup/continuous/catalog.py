@@ -7,7 +7,7 @@ The catalog is encoded in the object names, so a single listing is enough to bui
     HOME-CLUSTER-INDEX-TIME-NUMBER.snap         a snapshot's final chunk, which is written last
 
 CLUSTER is the id of the object's source cluster. HOME identifies the store: it is the id of a sharded store's
-first (*home*) cluster, and otherwise equals CLUSTER. Numbers are zero-padded so that names sort numerically:
+home cluster, and otherwise equals CLUSTER. Numbers are zero-padded so that names sort numerically:
 log indexes to 19 digits, timestamps to 15, and chunk numbers to 6.
 
 Segments may overlap. That is safe because committed entries are identical, whichever process copied them.

@@ -1,7 +1,6 @@
 """Support for ``raftkv local --groups``: lay out the group directories, and form a sharded store.
 
-Each *group* is a cluster that owns some of the shards. The first group, the *home cluster*, also holds the
-table that assigns shards to groups.
+Each *group* is a cluster that owns some of the shards.
 """
 
 from __future__ import annotations

@@ -39,7 +39,7 @@ _PAGE_WITHOUT_CHANGES = HistoricalRangePage(records=[], unavailable_keys=[], nex
 
 
 class _GroupRemovalPosition(NamedTuple):
-    """The point in the home (coordinating) group's history at which a group was removed or replaced."""
+    """The point in the home cluster's history at which a group was removed or replaced."""
 
     revision: int
     history_time_ms: int

@@ -1,9 +1,8 @@
 """A barrier that brings a sharded node's accounts up to date before the node rejects credentials.
 
-A sharded store consists of several Raft clusters, called *groups*. One of them, the *home cluster*, manages
-the *accounts* (users, roles and tokens), and copies them to the others. It acknowledges a new token even if a
-group hasn't received it yet. A node therefore queries the home cluster for the accounts version, and waits
-until its own group's copy reaches that version (docs/decisions/119-monitoring.md).
+The home cluster copies the *accounts* (users, roles and tokens) to the other groups. It acknowledges a new
+token even if a group hasn't received it yet. A node therefore queries the home cluster for the accounts
+version, and waits until its own group's copy reaches that version (docs/decisions/119-monitoring.md).
 
 Any client can trigger this query by guessing credentials. To bound the load, a node sends one query at a
 time, at a limited rate, and all requests that waited for a query share its result.

@@ -1,7 +1,7 @@
 """The RPCs between the groups (Raft clusters) of a sharded store, for shard moves and administration.
 
-The home cluster, which coordinates the groups, uses them to move shards, and to distribute the table of shard
-owners and the accounts. ``GroupClient`` makes the calls, and ``GroupRpcHandler`` serves them.
+The home cluster uses them to move shards, and to distribute the table of shard owners and the accounts.
+``GroupClient`` makes the calls, and ``GroupRpcHandler`` serves them.
 
 The other group may run an earlier release, so the order of arguments and result fields must not change.
 """

@@ -176,7 +176,7 @@ class ShardLocator:
 
     @property
     def is_home_cluster(self) -> bool:
-        """Whether the local group is the home cluster, which maintains the shard table."""
+        """Whether the local group is the home cluster."""
         table = self.table
         shard_state = self.local_shard_state
         return (

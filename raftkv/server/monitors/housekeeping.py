@@ -1,7 +1,7 @@
 """Housekeeping commands that the leader proposes periodically.
 
 - ``RaiseFeatureLevel`` enables a newer version of the command set once all members support it.
-- ``Tick`` advances the state machine's replicated clock (the cluster time), so that leases expire.
+- ``Tick`` advances the state machine's cluster time, so that leases expire.
 - ``TrimHistory`` compacts the in-memory history of recent changes.
 
 The loop runs on followers too, because every node must free the memory of compacted changes.

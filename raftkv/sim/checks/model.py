@@ -134,7 +134,7 @@ _COMPARISON_FUNCTIONS: dict[int, Callable[[Any, Any], bool]] = {
 
 class ModelLease(NamedTuple):
     ttl_ms: int
-    expires_at_ms: int  # a point in cluster time, the clock that log entries carry
+    expires_at_ms: int  # a point in cluster time
 
     # Whether a put with a TTL created the lease. An implicit lease is removed as soon as no key uses it.
     is_implicit: bool

@@ -40,7 +40,7 @@ from raftkv.state_machine.store.history import CompactedError
 from raftkv.state_machine.store.range_reader import RangeReader
 
 # Tolerance for a lease that appears to expire early. Cluster time is rounded to whole milliseconds, and a
-# response may be sent one iteration of the node's loop late.
+# response may be sent one turn late.
 LEASE_EXPIRY_TOLERANCE_MS = 3.0
 
 # Historical reads go back by at most this many revisions.

@@ -1,7 +1,7 @@
 """Invariant checks for cluster time and leader leases.
 
 Three kinds of time occur here. *World time* is the simulation's true time. Each node has its own *clock*,
-which drifts from world time. *Cluster time* is replicated, and advances only while there is a working leader.
+which drifts from world time. The third is cluster time.
 
 The invariants of cluster time are explained in ``consensus/clock.py``:
 

@@ -30,7 +30,7 @@ class HistoryPlan:
     """The plan of a history simulation. The default is a healthy cluster that retains its entire history."""
 
     duration_ms: float = 20_000.0
-    # The number of nodes in the first (home) group.
+    # The number of nodes in the home cluster.
     node_count: int = 3
 
     # Archive size limits, assigned to the servers round-robin. 0 means no archive.

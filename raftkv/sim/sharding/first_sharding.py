@@ -1,6 +1,6 @@
 """Simulates list requests to nodes that don't yet know that the store has become sharded.
 
-A second Raft group joins the original (home) group and takes over a shard, while one node in each group is
+A second Raft group joins the home cluster and takes over a shard, while one node in each group is
 partitioned. These lagging nodes then serve list requests while they catch up. The keys never change, so every
 successful list must contain all of them.
 """

@@ -1,7 +1,6 @@
 """Simulated operators who restore Raft groups from backups, clone the sharded store, and relocate groups.
 
-A restored group rejoins the store once an operator confirms the restore at the home cluster, the group that
-maintains the shard table.
+A restored group rejoins the store once an operator confirms the restore at the home cluster.
 
 The operators are as careless as the commands allow: each group's backup is from a different point in time,
 replaced clusters may keep running, and an attempt to confirm a restore may omit some of the groups.

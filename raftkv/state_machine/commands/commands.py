@@ -88,7 +88,7 @@ class PurgeKeyHistory(KeylessCommand, frozen=True, tag=22):
 
 
 class Tick(KeylessCommand, frozen=True, tag=4):
-    """Do nothing but advance the cluster time, the replicated clock by which leases expire."""
+    """Do nothing but advance the cluster time, so that leases expire."""
 
 
 class CustomCommand(KeylessCommand, frozen=True, tag=64):
@@ -179,7 +179,7 @@ class RaiseFeatureLevel(KeylessCommand, frozen=True, tag=3):
 
 
 class ShardingCommand(KeylessCommand, frozen=True, tag=17):
-    """Wrapper for a sharding step sent by the home cluster, which coordinates the shards."""
+    """Wrapper for a sharding step sent by the home cluster."""
 
     home_cluster_id: str = msgspec.field(name="home")
     step: ShardingStep

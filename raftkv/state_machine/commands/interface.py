@@ -67,7 +67,7 @@ class StateMachine(Protocol):
     def apply_in_slices(self, time_ms: int, data: bytes) -> Sliced[ApplyResult | None]:
         """Apply an encoded batch, yielding after each *slice* of a few milliseconds of work.
 
-        ``time_ms`` is the entry's cluster time, a replicated clock that is the same on all nodes.
+        ``time_ms`` is the entry's cluster time, which is the same on all nodes.
 
         Return None if ``data`` isn't a batch. The caller must not start an export between slices, and must
         discard the generator if a snapshot is restored between slices.

@@ -150,7 +150,7 @@ class LeaseResult(_ResultStruct, frozen=True, tag=11):
 
     lease: int
     ttl_ms: int
-    # When the lease expires, in cluster time (the replicated clock, not Unix time).
+    # When the lease expires, in cluster time.
     expires_ms: int
 
 

@@ -34,7 +34,7 @@ class MachineState:
         self.timeline = Timeline()
         # Identifies the commands that all members support.
         self.feature_level = OLDEST_LEVEL
-        # The *cluster time* of the last batch: a replicated clock that only runs while there is a leader.
+        # The cluster time of the last command batch.
         self.time_ms = 0
         # The user of the command that is being executed. Not stored in snapshots.
         self.current_user = NO_USER

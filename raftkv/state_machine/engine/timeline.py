@@ -84,8 +84,8 @@ class Timeline:
     def advance(self, wall_ms: int, cluster_time_ms: int) -> None:
         """Advance the history time for a log entry with the timestamp ``wall_ms`` (0 if it has none).
 
-        The wall time (``archive/clock.py``) should advance as much as the cluster time, a monotonic clock
-        that runs while there is a leader. If it keeps lagging behind, a rewind is recorded.
+        The wall time (``archive/clock.py``) should advance as much as the cluster time. If it keeps lagging
+        behind, a rewind is recorded.
         """
         if not wall_ms:
             return

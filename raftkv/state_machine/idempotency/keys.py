@@ -1,9 +1,9 @@
 """The table of user-supplied idempotency keys, which make a command safe to retry through any node.
 
-A key's result is retained for ``RETENTION_MS`` of cluster time, the replicated clock that all ``time_ms``
-values come from. When the table is full, new keys are rejected; keys are never evicted early. A *fingerprint*
-of the command is stored with the result, to detect a key that is reused for a different command. Keys that
-clients generate automatically are in ``numbered_keys.py``.
+A key's result is retained for ``RETENTION_MS``. All times are in cluster time. When the table is full, new
+keys are rejected; keys are never evicted early. A *fingerprint* of the command is stored with the result, to
+detect a key that is reused for a different command. Keys that clients generate automatically are in
+``numbered_keys.py``.
 
 Each user has a separate key namespace and a share of the capacity (``FairShareQuota``), so the tables of both
 modules are indexed by *scoped keys*: keys prefixed with the user's name.

@@ -12,7 +12,7 @@ For example, ``client:ID:7:5`` is write 7 of a client that may still retry write
 the results of writes 1 to 4, and rejects delayed duplicates of them for as long as the session exists.
 
 A client is evicted after ``RETENTION_MS`` without a write, so it must not retry a write for longer than that.
-``MAX_RETRY_MS`` leaves a margin for requests in flight. All times come from the cluster's replicated clock.
+``MAX_RETRY_MS`` leaves a margin for requests in flight. All times are in cluster time.
 """
 
 from __future__ import annotations

@@ -33,7 +33,7 @@ _PER_SHARD_OVERHEAD_BYTES = len(pack_result(()))
 class StoredResult(NamedTuple):
     """The encoded result of an applied command, retained so that a retry can return it."""
 
-    # The time at which the command was applied, on the cluster's replicated clock.
+    # The cluster time at which the command was applied.
     time_ms: int
     # The request's 16-byte hash, followed by a suffix whose length determines its meaning:
     #

@@ -93,7 +93,7 @@ class ChangeHistory:
         # The changes at ``compacted_revision``, where etcd watches may still start. As in etcd, they omit the
         # old rows. None if they are unknown or too numerous. Not stored in snapshots.
         self.last_compacted_changes: list[Change] | None = None
-        # The current cluster time (the replicated clock), which the state machine keeps up to date.
+        # The current cluster time, which the state machine keeps up to date.
         self.time_ms = 0
 
         # The blocks, oldest first, with their metadata in parallel lists.

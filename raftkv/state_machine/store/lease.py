@@ -1,8 +1,8 @@
 """The lease table, which tracks when leases expire. The store tracks which keys are attached to them.
 
 Unless a lease is renewed, it expires, and its keys are deleted. That must not happen while its client is
-unable to renew it. Leases therefore run on cluster time, a replicated clock that stops while there is no
-leader. They are also paused while their shard moves to another cluster, and resume with their remaining time.
+unable to renew it. Leases therefore run on cluster time. They are also paused while their shard moves to
+another cluster, and resume with their remaining time.
 If they were paused by an import or a restore, they resume with their full TTL.
 """
 

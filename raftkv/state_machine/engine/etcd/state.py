@@ -1,7 +1,7 @@
 """State that is specific to the etcd API: alarms, logins, and the progress of an import from etcd.
 
-As in etcd, changes to this state don't consume a revision, so it isn't stored as keys. Times are in *cluster
-time*, the replicated clock.
+As in etcd, changes to this state don't consume a revision, so it isn't stored as keys. Times are in cluster
+time.
 """
 
 from __future__ import annotations

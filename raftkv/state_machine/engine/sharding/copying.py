@@ -6,7 +6,7 @@
    sessions.
 4. After the move, ``read_keys_to_delete`` finds the keys that the source must delete.
 
-All times are on the source's replicated clock.
+All times are in the source's cluster time.
 """
 
 from __future__ import annotations

@@ -1,9 +1,8 @@
 """Applies the commands (*steps*) by which a Raft cluster joins or leaves a sharded store as a group.
 
-The home cluster, which coordinates the groups, sends these steps (``state_machine/commands/steps.py``). They
-may be delayed, duplicated, or come from a home cluster that has since been restored under a new cluster id,
-so all but ``FenceGroup`` are checked against the group's current membership. See
-docs/decisions/48-identity-of-groups.md.
+The home cluster sends these steps (``state_machine/commands/steps.py``). They may be delayed, duplicated, or
+come from a home cluster that has since been restored under a new cluster id, so all but ``FenceGroup`` are
+checked against the group's current membership. See docs/decisions/48-identity-of-groups.md.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Finding the keys that pin their shards to the home cluster: the cluster that existed before sharding.
+"""Finding the keys that pin their shards to the home cluster.
 
 A key *pins* its shard, which prevents it from moving, if the key is attached to a lease that predates
 sharding. Such a lease may have keys in many shards, so it can't move with any of them.

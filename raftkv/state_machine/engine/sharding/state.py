@@ -96,7 +96,7 @@ class LocalShardState(NamedTuple):
     last_chunk_number: int = 0
     # The revision at which this group stopped serving the shard; 0 if still serving, or unknown.
     frozen_revision: int = 0
-    # The cluster time (the group's replicated clock) at ``frozen_revision``.
+    # The group's cluster time at ``frozen_revision``.
     frozen_at_ms: int = 0
 
     @property
