@@ -73,7 +73,7 @@ class NodeMetrics:
     )
     """Request latency by method and route, including the wait time of long polls and lock requests.
 
-    Plain reads that are served as a batch all record the same latency: from the first arrival to the last
+    Plain reads that are served together all record the same latency: from the first arrival to the last
     response.
     """
     errors: defaultdict[str, int] = field(default_factory=lambda: defaultdict(int))
@@ -87,9 +87,9 @@ class NodeMetrics:
     etcd_failed_writes: int = 0
     """Writes through etcd's API that weren't committed in time."""
     batch_size: Histogram = field(default_factory=new_batch_size_histogram)
-    """Commands per batch created on this node."""
+    """The size of each command batch created on this node."""
     commit_latency: Histogram = field(default_factory=new_latency_histogram)
-    """Time from creating a batch until it is applied locally, which is when its clients get responses."""
+    """Time from creating a command batch until it is applied locally, and its clients get responses."""
     apply_duration: Histogram = field(default_factory=new_latency_histogram)
     """Time to apply the committed entries of a turn."""
     turn_duration: Histogram = field(default_factory=new_latency_histogram)

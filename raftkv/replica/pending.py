@@ -21,8 +21,8 @@ LeaderAndTerm = tuple[NodeId | None, int]
 class ReplicaLimits:
     """Limits on batching, queueing and retries. All values must be positive.
 
-    A *batch* is the list of commands in one log entry. It is *in flight* from its submission until it is
-    applied or abandoned.
+    A *command batch* is the list of commands in one log entry. It is *in flight* from its submission until it
+    is applied or abandoned.
     """
 
     max_batch_commands: int = 1_000

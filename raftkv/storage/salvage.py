@@ -1,6 +1,6 @@
 """Salvaging the intact records of a corrupt write-ahead log. Read-only; ``repair.py`` acts on the result.
 
-The log's files (*segments*) hold consecutively numbered *batches*: groups of records that each end with a
+The log's files (*segments*) hold consecutively numbered WAL batches: groups of records that each end with a
 COMMIT record.
 
 Corruption splits the log into *fragments*: runs of consecutive intact records. Each fragment shows part of

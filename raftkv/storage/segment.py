@@ -1,6 +1,6 @@
 """Names and headers of segments, the files of the write-ahead log. Also the shared storage errors.
 
-A segment is a header followed by *batches*: groups of records that are written and synced together.
+A segment is a header followed by WAL batches: groups of records that are written and synced together.
 
 - A segment gets its final name, ``wal-<segment>-<first index>.log``, only once its header and first batch are
   durable (write a temporary file, fsync, rename, fsync the directory), so neither can be torn by a crash.

@@ -1,7 +1,7 @@
 """The write-ahead log (WAL), which stores a node's Raft log entries, current term and vote on disk.
 
 The log is a sequence of files called *segments*. Only the last, *active* segment is appended to; the others
-are *sealed*. ``Wal.append`` writes one *batch* (a group of records followed by a COMMIT record), and
+are *sealed*. ``Wal.append`` writes one *WAL batch* (a group of records followed by a COMMIT record), and
 ``Wal.sync`` makes the batch durable. The COMMIT record only marks the batch as complete, and is unrelated to
 Raft's commit index. This module is the write path. See ``recovery.py`` for the read path, and
 ``docs/internals/wal.md`` for the file format.

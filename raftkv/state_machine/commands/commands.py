@@ -102,7 +102,7 @@ BatchableCommand = Operation | GrantLease | KeepAlive | RevokeLease | Compact | 
 
 
 class BatchCommand(CommandStruct, frozen=True, tag=10):
-    """Independent commands from one client request, executed in order with a shared work budget."""
+    """Independent commands from one batch request, executed in order with a shared work budget."""
 
     commands: Sequence[BatchableCommand]
 
@@ -269,7 +269,7 @@ def _decode_or_raise_value_error(decoder: Decoder[T], data: bytes | memoryview) 
 
 
 class BatchId(NamedTuple):
-    """A batch's unique id (docs/decisions/02-exactly-once.md)."""
+    """A command batch's unique id (docs/decisions/02-exactly-once.md)."""
 
     # The id of the proposer's data directory, or its node id if the replica wasn't given a directory id.
     node: str
@@ -310,7 +310,7 @@ _batch_decoder = Decoder(LogEntryPayload)
 def encode_batch(
     batch_id: BatchId, commands: Sequence[bytes], work_limit: int = DEFAULT_WORK_LIMIT, wall_ms: int = 0
 ) -> bytes:
-    """Encode a batch as a MessagePack array with the fields of ``LogEntryPayload``.
+    """Encode a command batch as a MessagePack array with the fields of ``LogEntryPayload``.
 
     ``wall_ms`` is omitted if it is 0 or out of range.
     """
@@ -319,7 +319,7 @@ def encode_batch(
 
 
 def decode_batch(data: bytes) -> LogEntryPayload:
-    """Decode a batch. Raises ``ValueError`` if ``data`` is malformed."""
+    """Decode a command batch. Raises ``ValueError`` if ``data`` is malformed."""
     try:
         return _decode_or_raise_value_error(_batch_decoder, data)
     except ValueError as error:
@@ -328,7 +328,7 @@ def decode_batch(data: bytes) -> LogEntryPayload:
 
 @dataclass(slots=True)
 class _BatchDedupSession:
-    """Deduplication state for the batches from one node's latest incarnation."""
+    """Deduplication state for the command batches from one node's latest incarnation."""
 
     incarnation: int
     low_watermark: int = 1
@@ -337,7 +337,7 @@ class _BatchDedupSession:
 
 
 class BatchDeduplicator:
-    """Detects duplicate batches in the log, so that none is applied twice.
+    """Detects duplicate command batches in the log, so that none is applied twice.
 
     A node may have to submit a batch to several leaders, because it can't know whether an earlier leader
     committed it.

@@ -1,6 +1,6 @@
 """The interface of a replicated state machine.
 
-The state machine applies *batches*: each batch is one log entry, and contains a list of commands.
+The state machine applies command batches: each is one log entry, and contains a list of commands.
 """
 
 from __future__ import annotations

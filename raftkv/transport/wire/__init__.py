@@ -4,5 +4,5 @@ A frame carries envelopes (addressed consensus messages), a hello (which opens a
 report.
 
 This package only converts values to bytes and back. It uses no sockets, clocks or disks, and treats the
-commands in entries and proposed batches as opaque bytes. See ``docs/internals/protocol.md``.
+commands in entries and command batches as opaque bytes. See ``docs/internals/protocol.md``.
 """

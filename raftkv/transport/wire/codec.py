@@ -4,7 +4,7 @@ An *envelope* is a consensus message with its sender, receiver and term. A *fram
 
 The structs in ``consensus/messages.py`` define the format, and msgspec checks each field against its type.
 This module adds the checks that types can't express, mainly the ordering of log entries. The payloads of
-entries and proposed batches are opaque, except that membership entries are validated.
+entries and command batches are opaque, except that membership entries are validated.
 """
 
 from __future__ import annotations

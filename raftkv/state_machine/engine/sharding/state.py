@@ -254,7 +254,7 @@ class GroupShardState:
                 return None
         match command:
             case BatchCommand() if not has_idempotency_key:
-                # Each command of the batch is checked separately.
+                # Each command of the batch request is checked separately.
                 return None
             case UserCommand():
                 return self.get_rejection_reason(command.command)
