@@ -1,6 +1,6 @@
 """The ``MANIFEST`` file, which records where the write-ahead log (WAL) ends, to detect truncation.
 
-The WAL is a series of *segment* files, to which records are appended in atomic WAL batches.
+The WAL is a series of *segment* files, to which records are appended in atomic batches.
 
 A truncated log can look perfectly valid, so its extent must be stored elsewhere. The manifest holds lower
 bounds, which let startup detect that the end of the log is missing, and upper bounds, which tell a repair

@@ -39,7 +39,7 @@ class Page:
         """Register a function as the check for a guarantee.
 
         ``headings`` locate the guarantee on the page: each is a section heading, or the first cell of a table
-        row. ``when`` selects the configurations to which the guarantee applies. Never use it to skip failures.
+        row. ``when`` selects the configurations where the guarantee applies. Never use it to skip failures.
         """
 
         def declare(check: Check) -> Check:
