@@ -25,8 +25,8 @@ Where to start reading
 - ``election.py``: leader election, as a PreVote that changes no terms, followed by the real vote.
   ``paxos.py`` is an alternative in which voters send the candidate the entries that it lacks.
 - ``replication.py``: how the leader sends and commits entries. It probes for the point where the logs match,
-  and then pipelines. ``follower.py`` is the receiving side, and ``backlog.py`` queues batches that the leader
-  can't append yet. ``flow_control.py`` limits how much is sent, and how often.
+  and then pipelines. ``follower.py`` is the receiving side, and ``backlog.py`` queues command batches that
+  the leader can't append yet. ``flow_control.py`` limits how much is sent, and how often.
 - ``reads.py``: linearizable reads, confirmed by a heartbeat round (``heartbeats.py``) instead of a log entry.
   A leader lease (``lease.py``) avoids even the heartbeat round.
 - ``changes.py``: membership changes by joint consensus. ``membership.py`` encodes memberships, tracks their

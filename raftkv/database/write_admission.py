@@ -298,7 +298,7 @@ class WriteAdmission:
 def find_unconditional_range_deletes(command: RequestCommand) -> list[tuple[bytes, bytes | None]]:
     """Return the ranges that a command deletes entirely and unconditionally. An end of None is unbounded.
 
-    The operations of a batch aren't inspected.
+    The operations of a batch request aren't inspected.
     """
     if isinstance(command, DeleteRange) and not command.limit:
         return [(command.start, command.end)]

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import sys
 from collections.abc import Awaitable, Callable
 
 from raftkv.consensus.types import Index
@@ -29,7 +28,7 @@ class AccessControlServices:
         self._retry_interval_s = retry_interval_s
 
         # An entry that isn't applied yet may enable authentication.
-        unapplied = context.replica.node.log.slice(Index(context.replica.last_applied + 1), sys.maxsize)
+        unapplied = context.replica.node.log.slice(Index(context.replica.last_applied + 1))
         self._accounts.scan_log_for_auth_requirement(entry.data for entry in unapplied)
         self._secrets.on_new_root_tokens = self._accounts.set_root_tokens
 

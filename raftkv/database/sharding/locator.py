@@ -1,8 +1,7 @@
 """Decides whether this node may serve a request, and defines the interface for forwarding it otherwise.
 
-A sharded store consists of several Raft clusters, called *groups*. One of them, the *home cluster*, maintains
-the shard table, which says which group to contact for each shard. Which shards the local group serves is
-determined by its own replicated state (``state_machine/engine/sharding/state.py``).
+The shard table says which group to contact for each shard. Which shards the local group serves is determined
+by its own replicated state (``state_machine/engine/sharding/state.py``).
 
 A group may only serve clients while it is a member of the store: from when the home cluster confirms that it
 has joined, until it is removed or replaced. An unsharded store has no table, and incurs no overhead.

@@ -1,8 +1,7 @@
 """The commands ("steps") that add Raft groups to a sharded store, and move shards between groups.
 
-The home cluster, which is the group that stores the table of shard owners, sends each step wrapped in a
-``commands.ShardingCommand`` that identifies the sender. See ``state_machine/engine/sharding/state.py`` for
-the protocol.
+The home cluster sends each step wrapped in a ``commands.ShardingCommand`` that identifies the sender. See
+``state_machine/engine/sharding/state.py`` for the protocol.
 """
 
 from __future__ import annotations

@@ -149,8 +149,8 @@ class KvMachine(MachineState):
     def apply_in_slices(self, time_ms: int, data: bytes) -> Sliced[ApplyResult | None]:
         """Apply a log entry, or return None if it is malformed.
 
-        ``time_ms`` is the entry's cluster time: the replicated clock by which leases expire. A duplicate
-        entry only advances the clocks and expires leases. Its ``ApplyResult.results`` is None.
+        ``time_ms`` is the entry's cluster time. A duplicate entry only advances the clocks and expires
+        leases. Its ``ApplyResult.results`` is None.
         """
         try:
             entry = decode_batch(data)
