@@ -11,7 +11,10 @@ from tests.support.pages import extract_section, read_doc_page
 def test_package_table_lists_all_packages_in_import_layer_order() -> None:
     layers = tomllib.loads(read_doc_page("pyproject.toml"))["tool"]["importlinter"]["contracts"][0]["layers"]
     depths = {name: depth for depth, layer in enumerate(layers) for name in layer.split(" | ")}
-    table = extract_section(read_doc_page("docs/internals/architecture.md"), "Packages")
-    listed = re.findall(r"^\| `(\w+)", table, re.MULTILINE)
-    assert set(listed) == depths.keys() - {"__main__"}
-    assert listed == sorted(listed, key=depths.__getitem__)
+    section = extract_section(read_doc_page("docs/internals/architecture.md"), "Packages")
+    all_listed = []
+    for table in section.split("\n### "):
+        listed = re.findall(r"^\| `(\w+)", table, re.MULTILINE)
+        assert listed == sorted(listed, key=depths.__getitem__)
+        all_listed += listed
+    assert sorted(all_listed) == sorted(depths.keys() - {"__main__"})

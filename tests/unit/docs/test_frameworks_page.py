@@ -7,12 +7,16 @@ import re
 from tests.support.examples.programs import EXAMPLES
 
 PAGES = [EXAMPLES.parent / f"docs/guide/{name}.md" for name in ("django", "frameworks")]
+# These use no framework. The pages on consensus link to them.
+CONSENSUS_EXAMPLES = {"minimal_node.py"}
 BLOCK = re.compile(r'(```\w+ title="examples/(.+?)"\n).*?```', re.DOTALL)
 
 
 def test_framework_guides_quote_every_py_and_conf_example_verbatim(rewrite: bool) -> None:
     shown = {name for page in PAGES for _, name in BLOCK.findall(page.read_text())}
-    assert shown >= {path.name for path in EXAMPLES.iterdir() if path.suffix in (".py", ".conf")}
+    assert shown | CONSENSUS_EXAMPLES >= {
+        path.name for path in EXAMPLES.iterdir() if path.suffix in (".py", ".conf")
+    }
     for page in PAGES:
         current = BLOCK.sub(
             lambda block: f"{block[1]}{(EXAMPLES / block[2]).read_text()}```", page.read_text()
