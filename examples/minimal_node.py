@@ -1,15 +1,17 @@
 """A whole key-value node in one file: raftkv's Raft core, WAL and wire format, with a dict and aiohttp.
 
-With raftkv installed, start three nodes, each in its own terminal, and watch them elect a leader::
+With raftkv installed, start three nodes in three terminals, from the same directory, and watch them elect a
+leader. (A ``PreCandidate`` asks whether it could win, before it starts an election.) ::
 
     python examples/minimal_node.py n1      # and n2, and n3
 
 Write to any node, and read from any other. Then kill the leader, or all three, and start them again::
 
-    curl -X PUT -d world http://127.0.0.1:7001/kv/hello
+    curl -i -X PUT -d world http://127.0.0.1:7001/kv/hello
     curl http://127.0.0.1:7002/kv/hello
 
-Writes are durable, and reads are linearizable. The logs are in ``data/minimal``: delete all of them or none.
+Writes are durable, and reads are linearizable. During an election, requests get 503 or 504: try again. The
+logs are in ``data/minimal``. Delete all or none of them, because a node must not forget its vote or entries.
 
 ``raftkv serve`` runs the same loop (``raftkv/server/driver.py``), and adds what this file leaves out:
 snapshots (this log grows forever), membership changes, resending requests after a leader change, a thread for
@@ -22,6 +24,7 @@ import argparse
 import asyncio
 import itertools
 import random
+import socket
 import sys
 import time
 from collections.abc import Iterable
@@ -36,7 +39,6 @@ from raftkv.consensus import ConsensusNode, Envelope, Log
 from raftkv.consensus.ready import ReadGrant
 from raftkv.consensus.types import Entry, EntryKind, Membership, NodeId
 from raftkv.errors import FatalNodeError
-from raftkv.storage.datadir import lock_data_dir
 from raftkv.storage.disk import OsFileSystem
 from raftkv.storage.recovery import recover_wal
 from raftkv.storage.segment import OwningNode
@@ -67,7 +69,7 @@ class Node:
         # The write-ahead log (WAL) has all that must survive a restart: the term, the vote and the entries.
         files = OsFileSystem()
         owner = OwningNode(CLUSTER_ID, node_id)
-        self.directory_lock = lock_data_dir(files, directory)
+        files.make_directory(directory)
         recovered = recover_wal(files, directory, owner)
         self.wal = Wal.open_for_append(files, directory, owner, recovered, SEGMENT_BYTES)
         self.raft = ConsensusNode(
@@ -122,7 +124,7 @@ class Node:
             async with asyncio.timeout(TIMEOUT_S):
                 await self.waiting_requests[request_id].wait()
         except TimeoutError:
-            raise web.HTTPGatewayTimeout(text="timed out; a write may or may not take effect\n") from None
+            raise web.HTTPGatewayTimeout(text="timed out; if it was a write, it may yet apply\n") from None
         finally:
             del self.waiting_requests[request_id]
 
@@ -213,14 +215,17 @@ def now_ms() -> float:
     return time.monotonic() * 1000
 
 
-async def serve(node: Node) -> None:
+async def serve(node_id: NodeId) -> None:
+    # Bind first, so that a second process with this id fails before it touches the log.
+    listener = socket.create_server(("127.0.0.1", PORTS[node_id]))
+    node = Node(node_id, Path("data", "minimal", node_id))
     app = web.Application()
-    app.router.add_put("/kv/{key}", node.put)
-    app.router.add_get("/kv/{key}", node.get)
+    app.router.add_put("/kv/{key:.+}", node.put)
+    app.router.add_get("/kv/{key:.+}", node.get)
     app.router.add_post("/raft", node.receive)
     runner = web.AppRunner(app)
     await runner.setup()
-    await web.TCPSite(runner, "127.0.0.1", PORTS[node.raft.node_id]).start()
+    await web.SockSite(runner, listener).start()
     await asyncio.gather(node.run(), *(node.deliver_to(peer) for peer in node.outboxes))
 
 
@@ -229,7 +234,7 @@ def main() -> None:
     parser.add_argument("node", choices=PORTS)
     node_id = NodeId(parser.parse_args().node)
     try:
-        asyncio.run(serve(Node(node_id, Path("data", "minimal", node_id))))
+        asyncio.run(serve(node_id))
     except (FatalNodeError, OSError) as error:
         sys.exit(f"{node_id}: {error}")
     except KeyboardInterrupt:

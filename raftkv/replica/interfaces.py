@@ -14,7 +14,7 @@ from raftkv.consensus.types import NodeId, StorageWrite
 
 
 class Storage(Protocol):
-    """A write queue for the node's durable state. Writes complete in order."""
+    """A write queue for the node's durable state. Writes complete in order. See ``WalWriterThread``."""
 
     def write(self, write: StorageWrite, on_durable: Callable[[], None]) -> None:
         """Queue ``write`` without blocking.
@@ -26,7 +26,7 @@ class Storage(Protocol):
 
 
 class Transport(Protocol):
-    """Best-effort message delivery to peers. Raft's retries make message loss safe."""
+    """Best-effort message delivery to peers. Raft's retries make loss safe. See ``PeerNetwork``."""
 
     def send(self, envelopes: Sequence[Envelope]) -> None:
         """Queue each envelope (an addressed message) for its receiver without blocking.

@@ -105,7 +105,7 @@ class ReplicaHarness:
 
     def put(self, timeout_ms: float = 5000) -> int:
         self.last_ticket += 1
-        self.replica.writes.propose(encode_put(b"ours", b"v"), self.last_ticket, self.now_ms + timeout_ms)
+        self.replica.writes.enqueue(encode_put(b"ours", b"v"), self.last_ticket, self.now_ms + timeout_ms)
         self.run_until_idle()
         return self.last_ticket
 

@@ -17,7 +17,7 @@ def make_upgraded_cluster(size: int = 3) -> ReplicaCluster:
 
 
 def propose(server: ReplicaServer, ticket: object, command: bytes, timeout_ms: float = 5_000) -> None:
-    server.replica.writes.propose(command, ticket, server.cluster.now_ms + timeout_ms)
+    server.replica.writes.enqueue(command, ticket, server.cluster.now_ms + timeout_ms)
 
 
 def encode_expensive_command() -> bytes:

@@ -131,7 +131,7 @@ class ReplicaServer:
 
     def put(self, key: bytes, value: bytes = b"v", *, ticket: Any = None, timeout_ms: float = 5000) -> None:
         deadline_ms = self.cluster.now_ms + timeout_ms
-        self.replica.writes.propose(encode_put(key, value), key if ticket is None else ticket, deadline_ms)
+        self.replica.writes.enqueue(encode_put(key, value), key if ticket is None else ticket, deadline_ms)
 
     def add_read_barrier(self, ticket: Any, timeout_ms: float = 5000) -> None:
         self.replica.add_read_barrier(ticket, self.cluster.now_ms + timeout_ms)

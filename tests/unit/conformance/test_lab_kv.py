@@ -239,7 +239,7 @@ def test_snapshot_is_small_after_history_compaction() -> None:
     for number in range(200):
         leader.put(b"k", b"%d" % number, ticket=number)
         cluster.settle()
-    leader.replica.writes.propose(encode_compact(200), "compact", cluster.now_ms + 5000)
+    leader.replica.writes.enqueue(encode_compact(200), "compact", cluster.now_ms + 5000)
     cluster.settle()
     leader.take_snapshot()
     assert leader.machine.store.revision == 200

@@ -23,7 +23,7 @@ KEY = b"attached"
 
 
 def propose_and_wait(cluster: ReplicaCluster, server: ReplicaServer, command: bytes, ticket: str) -> object:
-    server.replica.writes.propose(command, ticket, cluster.now_ms + 5000)
+    server.replica.writes.enqueue(command, ticket, cluster.now_ms + 5000)
     cluster.advance(100, STEP_MS)
     return server.get_result(ticket)
 
@@ -33,7 +33,7 @@ def propose_due_ticks(cluster: ReplicaCluster) -> None:
     for server in cluster.live_servers:
         now_ms = server.replica.node.cluster_time_ms
         if now_ms is not None and server.machine.next_expiry_ms <= now_ms:
-            server.replica.writes.propose(encode_tick(), f"tick {cluster.now_ms}", cluster.now_ms + 5000)
+            server.replica.writes.enqueue(encode_tick(), f"tick {cluster.now_ms}", cluster.now_ms + 5000)
 
 
 def has_key(server: ReplicaServer) -> bool:
