@@ -15,11 +15,12 @@ Durability and replication are tracked elsewhere.
 
 from __future__ import annotations
 
-import sys
 from bisect import bisect_right
 from collections.abc import Iterable, Sequence
 
 from raftkv.consensus.types import NO_SNAPSHOT, Entry, Index, InvariantViolation, SnapshotMeta, Term
+
+_NO_BYTE_LIMIT = 1 << 62
 
 
 class Log:
@@ -85,7 +86,7 @@ class Log:
         return self.term_at(index) == term
 
     def slice(
-        self, start: Index, max_bytes: int = sys.maxsize, stop: Index | None = None
+        self, start: Index, max_bytes: int = _NO_BYTE_LIMIT, stop: Index | None = None
     ) -> tuple[Entry, ...]:
         """Return the entries from ``start`` to ``stop`` inclusive, limited to ``max_bytes`` of data.
 
