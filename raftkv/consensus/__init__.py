@@ -23,7 +23,8 @@ Where to start reading
 - ``node.py``: the entry point. ``ConsensusNode.step`` dispatches each message (``messages.py``) to its
   handler, and ``take_ready`` ends the turn (``ready.py``).
 - ``election.py``: leader election, as a PreVote that changes no terms, followed by the real vote.
-  ``paxos.py`` is an alternative in which voters send the candidate the entries that it lacks.
+  ``paxos.py`` is an alternative in which voters send the candidate the entries that it lacks, and ``zab.py``
+  is ZooKeeper's election.
 - ``replication.py``: how the leader sends and commits entries. It probes for the point where the logs match,
   and then pipelines. ``follower.py`` is the receiving side, and ``backlog.py`` queues command batches that
   the leader can't append yet. ``flow_control.py`` limits how much is sent, and how often.
