@@ -16,7 +16,7 @@ has been chosen, and no other value can be chosen in a later ballot.
 
 raftkv nodes don't run this module. They agree on a whole log, with one ballot (a term) for all of it. The
 simulator treats each slot of that log as an instance of this algorithm, and checks that only chosen values
-are committed (``sim/checks/paxos_checks.py``).
+are committed (``sim/checks/paxos_checks.py``). ``examples/single_decree_paxos.py`` runs all three roles.
 """
 
 from __future__ import annotations
@@ -65,6 +65,45 @@ class Acceptor(Generic[Value]):
         return True
 
 
+@dataclass(slots=True)
+class Proposer(Generic[Value]):
+    """The state of a proposer. ``ballot`` must be durable before it is sent, so that it is never reused."""
+
+    # The value to propose if no acceptor of a majority has accepted one.
+    own_value: Value
+    acceptor_count: int
+
+    # The current ballot, or 0 before the first.
+    ballot: int = 0
+
+    # The acceptors that have promised ``ballot``, each with the proposal that it had accepted, if any.
+    promises: dict[str, AcceptedProposal[Value] | None] = field(default_factory=dict)
+
+    # The proposal to send to the acceptors in phase 2. None until a majority has promised.
+    proposal: AcceptedProposal[Value] | None = None
+
+    def start_ballot(self, ballot: int) -> None:
+        """Start phase 1 with a ``ballot`` that no other proposer uses. A restarted proposer begins here, too.
+
+        Raises ValueError unless it is higher than this proposer's previous ballot.
+        """
+        if ballot <= self.ballot:
+            raise ValueError(f"the ballot must be higher than {self.ballot}, but is {ballot}")
+        self.ballot = ballot
+        self.promises = {}
+        self.proposal = None
+
+    def record_promise(self, acceptor: str, ballot: int, accepted: AcceptedProposal[Value] | None) -> None:
+        """Count a promise for the current ballot, and set ``proposal`` once a majority has promised."""
+        # A ballot has only one value, so a late promise must not change the proposal.
+        if ballot != self.ballot or self.proposal is not None:
+            return
+        self.promises[acceptor] = accepted
+        if len(self.promises) >= majority_size(self.acceptor_count):
+            value = select_value_to_propose(self.promises.values(), self.own_value)
+            self.proposal = AcceptedProposal(self.ballot, value)
+
+
 def select_value_to_propose(promises: Iterable[AcceptedProposal[Value] | None], own_value: Value) -> Value:
     """Return the value for phase 2: the accepted value with the highest ballot, or else ``own_value``.
 
@@ -83,14 +122,17 @@ class PaxosLearner(Generic[Value]):
     def record_acceptance(self, acceptor: str, accepted: AcceptedProposal[Value]) -> None:
         self._acceptors_by_proposal.setdefault(accepted, set()).add(acceptor)
 
-    def find_chosen_value(self, voter_sets: Collection[Collection[str]]) -> Value | None:
-        """Return the value that a majority of every voter set has accepted in one ballot, if any.
+    def is_chosen(self, proposal: AcceptedProposal[Value], voter_sets: Collection[Collection[str]]) -> bool:
+        """Return whether a majority of every voter set has accepted ``proposal``.
 
         There are two voter sets during a membership change, and otherwise one.
         """
-        for accepted, acceptors in self._acceptors_by_proposal.items():
-            if all(
-                len(acceptors.intersection(voters)) >= majority_size(len(voters)) for voters in voter_sets
-            ):
-                return accepted.value
+        acceptors = self._acceptors_by_proposal.get(proposal, set())
+        return all(len(acceptors.intersection(voters)) >= majority_size(len(voters)) for voters in voter_sets)
+
+    def find_chosen_value(self, voter_sets: Collection[Collection[str]]) -> Value | None:
+        """Return the value of a chosen proposal, if there is one."""
+        for proposal in self._acceptors_by_proposal:
+            if self.is_chosen(proposal, voter_sets):
+                return proposal.value
         return None
