@@ -1,1 +1,1 @@
-"""Short simulations that teach the consensus protocols, with sequence diagrams of Raft and Paxos."""
+"""Short simulations that teach the consensus protocols, with sequence diagrams of Raft, Paxos and Zab."""

@@ -105,7 +105,10 @@ class SequenceDiagramRenderer:
         if logs != story.last_logs:
             self._add_row("log", self._render_logs(story.last_logs))
         if story.omitted_steps:
-            self._add_row("", caption=Text(f"{story.omitted_steps} repeated steps are omitted.", style="dim"))
+            steps_are = "step is" if story.omitted_steps == 1 else "steps are"
+            self._add_row(
+                "", caption=Text(f"{story.omitted_steps} repeated {steps_are} omitted.", style="dim")
+            )
         if story.failure:
             self._add_row(self._format_time(story.end_ms), caption=Text(story.failure, style="bold red"))
         return self._grid

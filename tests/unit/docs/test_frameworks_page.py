@@ -8,7 +8,7 @@ from tests.support.examples.programs import EXAMPLES
 
 PAGES = [EXAMPLES.parent / f"docs/guide/{name}.md" for name in ("django", "frameworks")]
 # These use no framework. The pages on consensus link to them.
-CONSENSUS_EXAMPLES = {"minimal_node.py"}
+CONSENSUS_EXAMPLES = {"minimal_node.py", "single_decree_paxos.py"}
 BLOCK = re.compile(r'(```\w+ title="examples/(.+?)"\n).*?```', re.DOTALL)
 
 
