@@ -19,6 +19,7 @@ from raftkv.server.monitors.log_monitor import StuckLogMonitor
 from raftkv.server.monitors.lost_majority import LostMajorityMonitor
 from raftkv.server.monitors.memory import MemoryMonitor
 from raftkv.server.monitors.rejection import NodeRejectionMonitor
+from raftkv.server.monitors.zab import ZabMonitor
 from raftkv.server.snapshots.jobs import SnapshotSubsystem
 
 
@@ -43,6 +44,7 @@ class HealthMonitors:
 
         # The node's place in the cluster.
         self._lost_majority = LostMajorityMonitor(context)
+        self.zab = ZabMonitor(context)
         self.rejection = NodeRejectionMonitor(context, on_fatal, on_removed)
         self.cluster_conflict = ClusterConflictMonitor(
             context, startup_state.files, on_fatal, is_first_start=is_first_start
@@ -69,6 +71,7 @@ class HealthMonitors:
 
     def start(self) -> None:
         """Run the initial checks, before the network starts."""
+        self.zab.warn_at_startup()
         self.cluster_conflict.on_membership_changed()
         self.memory.update_limits()
 
@@ -86,6 +89,7 @@ class HealthMonitors:
         self.memory.update_limits()
         self.rejection.check()
         self._lost_majority.check()
+        self.zab.check()
         self.divergence.compare_checksums(self._network.get_peer_views())
 
     def close(self) -> None:

@@ -18,8 +18,10 @@ from msgspec.msgpack import Decoder, Encoder
 from raftkv.errors import format_error_line
 
 # The newest and oldest supported protocol versions.
-PROTOCOL_VERSION = 7
+PROTOCOL_VERSION = 8
 OLDEST_VERSION = 7
+# The version that added Zab's messages.
+ZAB_VERSION = 8
 
 MAX_FRAME_BYTES = 64 << 20
 # A ``WireError`` quotes at most this much of the underlying error.
