@@ -152,7 +152,7 @@ class HealthIndicators(DiskSpaceReport, MemoryStatus):
 class DashboardStatus(StatusReportForPeers, HealthIndicators):
     """The part of the status that the dashboard shows."""
 
-    # "raft" or "paxos".
+    # "raft", "paxos" or "zab".
     consensus: str
     cluster_id: str
     voters: Sequence[NodeId]

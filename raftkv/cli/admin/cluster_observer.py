@@ -12,6 +12,13 @@ from typing import Any, NamedTuple
 
 MAX_EVENTS = 200
 
+# How an event describes a node that has entered each role.
+_ELECTION_ACTIONS = {
+    "pre_candidate": "started a pre-vote",
+    "looking": "is looking for a leader",
+    "candidate": "started an election",
+}
+
 
 class PeerLinkStatus(NamedTuple):
     peer_id: str
@@ -207,8 +214,8 @@ class ClusterObserver:
         if not before.is_reachable and not is_first_poll:
             downtime_s = now_s - before.reachability_changed_at_s
             events.append(ClusterEvent(now_s, "returned", f"{node_id} is back after {downtime_s:.1f} s"))
-        if after.role in ("candidate", "pre_candidate") and before.role != after.role:
-            action = "started an election" if after.role == "candidate" else "started a pre-vote"
+        if after.role in _ELECTION_ACTIONS and before.role != after.role:
+            action = _ELECTION_ACTIONS[after.role]
             events.append(
                 ClusterEvent(now_s, "election", f"{node_id} {action}, term {after.get_reported_int('term')}")
             )

@@ -47,6 +47,7 @@ ROLE_STYLES = {
     "follower": "blue",
     "candidate": "bold yellow",
     "pre-candidate": "yellow",
+    "looking": "yellow",
     "bootstrapping": "yellow",
     "unreachable": "bold red",
 }

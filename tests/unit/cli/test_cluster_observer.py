@@ -90,6 +90,12 @@ def test_no_leader_is_found_once_candidate_has_higher_term(steady: ObserverHarne
     assert steady.events[1:] == ["n2 started an election, term 4", "no leader responds"]
 
 
+def test_looking_node_is_shown_in_table_and_events(steady: ObserverHarness) -> None:
+    steady.see("n2", "looking", 3)
+    assert "looking" in format_plain_table(steady.observer.nodes, steady.now_s)
+    assert steady.events[1:] == ["n2 is looking for a leader, term 3"]
+
+
 def test_node_unreachable_on_first_poll_is_reported() -> None:
     scene = ObserverHarness()
     scene.lose("n1")
