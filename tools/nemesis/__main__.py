@@ -26,7 +26,7 @@ from tools.nemesis.plan import (
 )
 from tools.nemesis.planted import NAMES
 from tools.nemesis.report import NemesisReport
-from tools.nemesis.round import CLIENT_VIOLATIONS, RoundSettings, run_round
+from tools.nemesis.round import CLIENT_VIOLATIONS, CONSENSUS, RoundSettings, run_round
 from tools.nemesis.workloads import missing_coverage
 
 ROUND_S = 120.0
@@ -238,7 +238,7 @@ def parse_arguments(arguments: Sequence[str] | None) -> argparse.Namespace:
     parser.add_argument("--groups", type=int, default=1, help="number of groups to shard over (default: 1)")
     parser.add_argument(
         "--consensus",
-        choices=("raft", "paxos", "mixed"),
+        choices=list(CONSENSUS),
         default="raft",
         help="consensus algorithm (default: raft)",
     )

@@ -69,7 +69,7 @@ CLIENT_VIOLATIONS = (HISTORY, DATA, UNAVAILABLE, *(f"{name}: " for name in workl
 LinePrinter = Callable[[str], None]
 
 # Values for the nodes' --consensus option, assigned round-robin.
-CONSENSUS = {"raft": ("raft",), "paxos": ("paxos",), "mixed": ("paxos", "raft")}
+CONSENSUS = {"raft": ("raft",), "paxos": ("paxos",), "zab": ("zab",), "mixed": ("paxos", "raft", "zab")}
 
 
 @dataclass(frozen=True, slots=True)
