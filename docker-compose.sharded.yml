@@ -22,6 +22,7 @@ x-node: &node
 # docker-compose.yml explains these settings.
 x-environment: &environment
   RAFTKV_ADD_SELF: "true"
+  RAFTKV_CONSENSUS: ${RAFTKV_CONSENSUS:-raft}
   RAFTKV_LOG_FORMAT: console
   RAFTKV_DISCOVER: "true"
 

@@ -25,6 +25,8 @@ x-environment: &environment
   # A node whose volume was removed rejoins automatically, if the others have a quorum.
   RAFTKV_JOIN: http://n1:8000,http://n2:8000,http://n3:8000
   RAFTKV_ADD_SELF: "true"
+  # To try paxos or zab: RAFTKV_CONSENSUS=zab docker compose up
+  RAFTKV_CONSENSUS: ${RAFTKV_CONSENSUS:-raft}
   # For a log collector, set this to json.
   RAFTKV_LOG_FORMAT: console
   # In a container, raftkv status shows all members.

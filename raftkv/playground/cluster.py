@@ -70,7 +70,7 @@ class PlaygroundCluster:
     async def start(self, node_count: int, consensus: str = "raft", *options: str) -> str:
         """Replace the cluster with a new one, and return the name of its leader.
 
-        ``consensus`` is "raft", "paxos", or "mixed" to alternate between them. ``options`` are passed to
+        ``consensus`` is "raft", "paxos", "zab", or "mixed" to use them in turn. ``options`` are passed to
         ``raftkv serve``.
         """
         await self.stop()
@@ -80,7 +80,7 @@ class PlaygroundCluster:
             await relay.open()
         self.nodes = {node.name: node for node in nodes}
         for index, node in enumerate(nodes):
-            algorithm = ("raft", "paxos")[index % 2] if consensus == "mixed" else consensus
+            algorithm = ("raft", "paxos", "zab")[index % 3] if consensus == "mixed" else consensus
             node.options += (f"--consensus={algorithm}", *options)
             node.start()
         self.load_generator = WriteLoadGenerator(self._http, [node.url for node in nodes])

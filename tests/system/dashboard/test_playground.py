@@ -62,6 +62,7 @@ def test_playground_shows_injected_faults_and_detects_missing_writes(
     with playground("--nodes=3", "--consensus=mixed") as url:
         page.goto(url)
         expect(find_node_row(page, "n2")).to_contain_text("paxos")
+        expect(find_node_row(page, "n3")).to_contain_text("zab")
         click(page, "Start writing")
         faults = {
             "Kill n1": "unreachable",

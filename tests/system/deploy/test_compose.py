@@ -32,6 +32,8 @@ def test_sharded_compose_file_serves_same_keys_through_both_groups(tmp_path: Pat
     if why := namespace_skip_reason():
         pytest.skip(why)
     text = (ROOT / "docker-compose.sharded.yml").read_text(encoding="utf-8")
+    # Compose replaces ${VARIABLE:-default}.
+    text = re.sub(r"\$\{\w+:-(\w+)}", r"\1", text)
     names = list(yaml.safe_load(text)["services"])
     hosts = [Host(name, 8000, 9000, tmp_path) for name in names]
     network = NamespaceNetwork(f"dc{os.getpid()}", hosts)
