@@ -29,7 +29,7 @@ class LabCluster(ConsensusCluster):
 
     Args:
         reliable: If true, each message takes 0.5 ms. Otherwise it takes up to 26 ms, and 10% are lost.
-        paxos: Whether all servers use Paxos elections.
+        consensus: The election algorithm of all servers.
     """
 
     def __init__(
@@ -39,7 +39,7 @@ class LabCluster(ConsensusCluster):
         seed: int = 0,
         reliable: bool = True,
         limits: RaftLimits = RaftLimits(),
-        paxos: bool = False,
+        consensus: str = "raft",
     ) -> None:
         self.random = Random(seed)
         self.names = [f"n{i}" for i in range(1, size + 1)]
@@ -49,7 +49,13 @@ class LabCluster(ConsensusCluster):
         self.applied_indexes: dict[bytes, dict[str, int]] = {}  # applied data -> server -> log index
         self._delivery_heap: list[tuple[float, int, Envelope]] = []
         self._sent_count = 0
-        super().__init__(self.names, seed=seed, limits=limits, paxos=self.names if paxos else ())
+        super().__init__(
+            self.names,
+            seed=seed,
+            limits=limits,
+            paxos=self.names if consensus == "paxos" else (),
+            zab=self.names if consensus == "zab" else (),
+        )
         self.on_ready = self._record_applied
 
     def _record_applied(self, server: ConsensusServer, ready: Ready) -> None:

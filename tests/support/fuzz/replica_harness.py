@@ -10,8 +10,9 @@ from typing import Any
 
 from raftkv.consensus import ConsensusNode, Log
 from raftkv.consensus import messages as m
+from raftkv.consensus.election import RaftElection
 from raftkv.consensus.paxos import PaxosElection
-from raftkv.consensus.roles import Candidate, Leader
+from raftkv.consensus.roles import Candidate, Leader, Looking
 from raftkv.consensus.types import (
     MAX_NUMBER,
     Entry,
@@ -47,7 +48,8 @@ def make_entry(index: int, term: int, data: bytes | None = None) -> Entry:
 class ReplicaHarness:
     """Replica ``n1`` of a three-node cluster. It starts in term 3, with entries of terms 1, 1, 2 and 3."""
 
-    def __init__(self) -> None:
+    def __init__(self, election: type[RaftElection] = PaxosElection) -> None:
+        """The default ``election`` handles a superset of a Raft candidate's messages."""
         self.now_ms = 1000.0
         self.results: dict[Any, list[Any]] = {}
         self.last_ticket = 0
@@ -61,7 +63,7 @@ class ReplicaHarness:
             now_ms=self.now_ms,
             hard_state=HardState(Term(3), None),
             log=log,
-            election=PaxosElection,  # handles a superset of a Raft candidate's messages
+            election=election,
         )
         self.replica = Replica(node, self.machine, incarnation=5, limits=LIMITS)
 
@@ -126,9 +128,15 @@ class ReplicaHarness:
         assert self.node.leader == "n2"
 
     def become_candidate(self) -> None:
-        """Become a candidate by timing out and winning the pre-vote."""
+        """Become a candidate by timing out and winning the pre-vote, or Zab's election."""
         self.advance(700)
-        self.receive(m.PreVoteReply(Term(self.node.current_term + 1), True))
+        role = self.node.role
+        if isinstance(role, Looking):
+            self.receive(m.Notification(role.round, role.vote))
+            self.receive(m.FollowerInfo(role.round, self.node.current_term))
+            self.advance(role.election_due_at_ms - self.now_ms)
+        else:
+            self.receive(m.PreVoteReply(Term(self.node.current_term + 1), True))
         assert isinstance(self.node.role, Candidate)
 
     def become_leader(self) -> None:

@@ -96,16 +96,16 @@ def test_entry_missed_by_partitioned_follower_survives_crash_of_other_nodes(seed
         assert [e.data for e in server.applied if e.data] == [b"101", b"102", b"103", b"104"]
 
 
-@pytest.mark.parametrize("paxos", [False, True], ids=["raft", "paxos"])
+@pytest.mark.parametrize("consensus", ["raft", "paxos", "zab"])
 @pytest.mark.parametrize("seed", range(scaled(8)))
-def test_logs_converge_after_repeated_leader_crashes_of_figure_8(seed: int, paxos: bool) -> None:
+def test_logs_converge_after_repeated_leader_crashes_of_figure_8(seed: int, consensus: str) -> None:
     """TestFigure83C: leaders crash right after a proposal, usually before it is persisted.
 
     Entries are sent one at a time, so that an old entry can reach a majority before the new term's entry
     does.
     """
     lab = LabCluster(
-        5, seed=seed, limits=RaftLimits(max_append_bytes=1, max_inflight_messages=1), paxos=paxos
+        5, seed=seed, limits=RaftLimits(max_append_bytes=1, max_inflight_messages=1), consensus=consensus
     )
     lab.commit_one(b"first", 1)
     for server in lab.live_servers:

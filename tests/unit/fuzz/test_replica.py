@@ -18,7 +18,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raftkv.consensus import messages as m
+from raftkv.consensus.election import RaftElection
 from raftkv.consensus.membership import encode_membership
+from raftkv.consensus.paxos import PaxosElection
 from raftkv.consensus.types import (
     MAX_NUMBER,
     AddLearner,
@@ -35,6 +37,7 @@ from raftkv.consensus.types import (
     Term,
     UpdateAddress,
 )
+from raftkv.consensus.zab import ZabElection
 from raftkv.errors import Outcome, RaftkvError, TooManyRequests
 from tests.support.fuzz.replica_harness import LOCAL_NODE, ReplicaHarness, encode_put_batch, make_entry
 from tests.support.scale import examples
@@ -148,6 +151,12 @@ MESSAGES: dict[type, st.SearchStrategy[Any]] = {
     m.RequestVoteReply: st.builds(m.RequestVoteReply, st.booleans()),
     m.PaxosPreVote: st.builds(m.PaxosPreVote, numbers, numbers, numbers, numbers, numbers),
     m.Prepare: st.builds(m.Prepare, numbers, numbers, st.booleans(), numbers, numbers),
+    m.Notification: st.builds(
+        m.Notification, terms, st.builds(m.Vote, numbers, numbers, st.sampled_from([None, "n1", "n2", "n9"]))
+    ),
+    m.FollowerInfo: st.builds(m.FollowerInfo, terms, terms),
+    m.LeaderInfo: st.builds(m.LeaderInfo, numbers, numbers, st.booleans()),
+    m.AckEpoch: st.builds(m.AckEpoch, st.booleans(), last_log_index=near | numbers, last_log_term=numbers),
     m.Promise: st.nothing(),  # like AppendEntries, depends on the term: see ``messages``
     m.AppendEntries: st.nothing(),
     m.AppendEntriesReply: st.builds(m.AppendEntriesReply, near | near | numbers),
@@ -240,13 +249,14 @@ def run_random_step(player: ReplicaHarness, data: st.DataObject) -> None:
     st.sampled_from(
         [None, ReplicaHarness.become_follower, ReplicaHarness.become_candidate, ReplicaHarness.become_leader]
     ),
+    st.sampled_from([PaxosElection, ZabElection]),
     st.data(),
 )
-@examples(150)
+@examples(300)
 def test_fuzzed_replica_raises_known_invariant_violation_or_completes_all_requests(
-    prepare: Callable[[ReplicaHarness], None] | None, data: st.DataObject
+    prepare: Callable[[ReplicaHarness], None] | None, election: type[RaftElection], data: st.DataObject
 ) -> None:
-    player = ReplicaHarness()
+    player = ReplicaHarness(election)
     if prepare is not None:
         prepare(player)
     try:
