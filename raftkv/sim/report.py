@@ -81,7 +81,7 @@ def simulate_seed(
     Args:
         seed: Determines everything that happens in the run.
         fault_numbers: Which of the scheduled faults to inject, or None for all of them.
-        consensus: "raft", "paxos" or "mixed".
+        consensus: The election algorithms; see ``parse_algorithms``.
         group_count: The number of Raft groups. With more than one, the store is sharded.
         test_history: Whether to test the on-disk history of keys, in a ``HistorySimulation``, which chooses
             its own number of groups. None lets the seed decide.

@@ -39,12 +39,15 @@ def scenario(**changes: Any) -> Callable[[Script], Scenario]:
     return lambda script: lambda seed: run_and_report(ScriptedCluster(seed, replace(PLAN, **changes), script))
 
 
-def checked_scenario(**changes: Any) -> Callable[[Script], Scenario]:
-    """Decorate like ``scenario``, with invariant checks on. The seed selects Raft, Paxos or a mix."""
+def checked_scenario(*, consensus: str | None = None, **changes: Any) -> Callable[[Script], Scenario]:
+    """Decorate like ``scenario``, with invariant checks on.
+
+    Without ``consensus``, the seed selects Raft, Paxos or a mix of the two.
+    """
 
     def play(script: Script, seed: int) -> SimulationReport:
-        consensus = ("raft", "paxos", "mixed")[seed % 3]
-        return run_and_report(CheckedCluster(seed, replace(PLAN, **changes), script, consensus))
+        algorithms = consensus or ("raft", "paxos", "raft+paxos")[seed % 3]
+        return run_and_report(CheckedCluster(seed, replace(PLAN, **changes), script, algorithms))
 
     return lambda script: partial(play, script)
 

@@ -47,7 +47,7 @@ class _CheckedRestCluster(_RestCluster, CheckedCluster):
 
 def _scenario(cluster_cls: type[_RestCluster], plan: SimulationPlan) -> Callable[[Script], Scenario]:
     def run(script: Script, seed: int) -> SimulationReport:
-        return run_and_report(cluster_cls(seed, plan, script, ("raft", "paxos", "mixed")[seed % 3]))
+        return run_and_report(cluster_cls(seed, plan, script, ("raft", "paxos", "raft+paxos")[seed % 3]))
 
     return lambda script: partial(run, script)
 

@@ -17,6 +17,7 @@ from random import Random
 from raftkv.consensus.types import NodeId
 from raftkv.sim.faults.disk_faults import DiskFaults
 from raftkv.sim.faults.disk_replacements import DiskReplacementFaults
+from raftkv.sim.faults.election_faults import ElectionFaults
 from raftkv.sim.faults.history_faults import HistoryFaults
 from raftkv.sim.faults.injector import FaultInjector, FaultNotApplicable
 from raftkv.sim.faults.leader_faults import LeaderFaults
@@ -45,6 +46,7 @@ class FaultScheduler:
         self.disk_replacements = DiskReplacementFaults(injector, self.member_replacer)
         self.disks = DiskFaults(injector, self.disk_replacements.count_disks_with_data_loss)
         self.leaders = LeaderFaults(injector)
+        self.elections = ElectionFaults(injector)
         self.processes = ProcessFaults(injector)
         self.history = HistoryFaults(injector)
         self._fault_families = (
@@ -53,6 +55,7 @@ class FaultScheduler:
             NetworkFaults(injector),
             self.disks,
             self.leaders,
+            self.elections,
             MinorityReadFaults(injector, clients),
             self.disk_replacements,
         )

@@ -12,7 +12,14 @@ from random import Random
 
 from raftkv.consensus.types import RaftLimits, RaftTiming
 from raftkv.replica.pending import ReplicaLimits
-from raftkv.sim.world.plan import FAULTS, FeaturesPlan, NetworkPlan, SimulationPlan, SnapshotPlan
+from raftkv.sim.world.plan import (
+    FAULTS,
+    FeaturesPlan,
+    NetworkPlan,
+    SimulationPlan,
+    SnapshotPlan,
+    parse_algorithms,
+)
 from raftkv.state_machine.commands.cost import DEFAULT_WORK_LIMIT, RANGE_COST
 from raftkv.state_machine.store.slices import SLICE_ROWS
 
@@ -29,6 +36,7 @@ BOOTSTRAP_FAULT = "fail_initial_member"
 MEMBER_CHANGE_FAULT = "change_members"
 CORRUPT_SNAPSHOT_FAULT = "send_damaged_snapshot"
 MINORITY_READS_FAULT = "minority_reads"
+SCRAMBLED_ELECTION_FAULT = "scramble_election"
 DISK_SHORTAGE_FAULTS = ("tight_disk", "disk_full", "slow_disk")
 
 # The faults that may be tested in isolation at the end of a run (``trials.py``).
@@ -80,6 +88,8 @@ def draw_plan(seed: int, random: Random, consensus: str = "raft") -> SimulationP
     plan = maybe_add_corrupt_snapshots(plan, make_random(salt="snapshots"))
     if consensus != "raft":
         plan = maybe_add_divergent_logs(plan, make_random(salt="forks"))
+    if "zab" in parse_algorithms(consensus):
+        plan = maybe_add_scrambled_elections(plan, make_random(salt="elections"))
     plan = maybe_add_low_memory(plan, make_random(salt="memory"))
     return maybe_add_snapshot_entry_limit(plan, make_random(salt="snapshot entries"))
 
@@ -417,6 +427,14 @@ def maybe_add_divergent_logs(plan: SimulationPlan, random: Random) -> Simulation
         snapshots=replace(plan.snapshots, trigger_bytes=0),
         replica_limits=ReplicaLimits(max_batch_commands=1),
     )
+
+
+def maybe_add_scrambled_elections(plan: SimulationPlan, random: Random) -> SimulationPlan:
+    """Add Zab elections that choose the wrong node, or several (``election_faults.py``)."""
+    if plan.size < 3 or not _flip_coin(random, probability=0.4):
+        return plan
+    per_second = _draw_fault_rate(random, plan.timing, per_timeout=(0.3, 1))
+    return replace(plan, fault_rates=(*plan.fault_rates, (SCRAMBLED_ELECTION_FAULT, per_second)))
 
 
 def maybe_add_snapshot_entry_limit(plan: SimulationPlan, random: Random) -> SimulationPlan:

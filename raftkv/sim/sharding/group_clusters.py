@@ -321,7 +321,7 @@ class SimGroupRegistry:
         """Create an empty registry.
 
         ``selected_faults`` holds the numbers of the scheduled faults to inject, or is None for all.
-        ``consensus`` is "raft", "paxos" or "mixed". ``on_change`` is called after every state machine change.
+        ``consensus`` is as in ``Simulation``. ``on_change`` is called after every state machine change.
         """
         self.seed = seed
         self.selected_faults = selected_faults

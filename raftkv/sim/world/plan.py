@@ -252,6 +252,11 @@ class ScheduledFault:
         return f"{self.at_ms:.3f} fault {self.number} {self.kind}"
 
 
+def parse_algorithms(consensus: str) -> list[str]:
+    """Return the algorithms in ``consensus``: one ("zab"), several ("raft+paxos"), or all ("mixed")."""
+    return ["raft", "paxos", "zab"] if consensus == "mixed" else consensus.split("+")
+
+
 def draw_fault_schedule(random: Random, plan: SimulationPlan) -> list[ScheduledFault]:
     """Draw each fault kind's times from a Poisson process, and return all faults in chronological order."""
     occurrences: list[tuple[float, str]] = []

@@ -13,7 +13,7 @@ PROBES = ("log promised", "fault divergent_logs")
 
 
 @pytest.mark.deep
-@pytest.mark.parametrize("consensus", ["paxos", "mixed"])
+@pytest.mark.parametrize("consensus", ["paxos", "raft+paxos"])
 def test_paxos_and_mixed_consensus_clusters_keep_invariants_under_random_faults(consensus: str) -> None:
     hits = Counter[str]()
     for seed in range(scaled(30)):

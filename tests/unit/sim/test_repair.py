@@ -32,7 +32,7 @@ def simulate_with_bit_flips(seed: int) -> SimulationReport:
         repairs_corruption=True,
         scrub_interval_ms=plan.duration_ms / 5 * (seed % 2),
     )
-    return run_and_report(Simulation(seed, consensus=("raft", "paxos", "mixed")[seed % 3], plan=plan))
+    return run_and_report(Simulation(seed, consensus=("raft", "paxos", "raft+paxos")[seed % 3], plan=plan))
 
 
 @pytest.mark.deep
