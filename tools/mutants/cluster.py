@@ -39,7 +39,7 @@ def scenario(**changes: Any) -> Callable[[Script], Scenario]:
     return lambda script: lambda seed: run_and_report(ScriptedCluster(seed, replace(PLAN, **changes), script))
 
 
-def checked_scenario(*, consensus: str | None = None, **changes: Any) -> Callable[[Script], Scenario]:
+def checked_scenario(consensus: str | None = None, /, **changes: Any) -> Callable[[Script], Scenario]:
     """Decorate like ``scenario``, with invariant checks on.
 
     Without ``consensus``, the seed selects Raft, Paxos or a mix of the two.
