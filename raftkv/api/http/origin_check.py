@@ -237,7 +237,7 @@ def _is_dashboard_navigation(request: web.BaseRequest) -> bool:
     """
     is_top_level = request.headers.get("Sec-Fetch-Dest", "document") == "document"
     is_navigation = request.method == "GET" and request.headers.get("Sec-Fetch-Mode") == "navigate"
-    return is_top_level and is_navigation and request.rel_url.raw_path in ("/ui", "/ui/")
+    return is_top_level and is_navigation and request.rel_url.raw_path in ("/", "/ui", "/ui/")
 
 
 def is_browser_request(headers: MultiMapping[str]) -> bool:

@@ -28,6 +28,18 @@ def test_status_endpoint_returns_service_status_as_json(node: RestNode, client: 
     assert reply.headers["content-type"] == "application/json"
 
 
+def test_leader_endpoint_names_leader(node: RestNode, client: Connection) -> None:
+    node.service.status_report = FOLLOWER_STATUS
+    reply = client.request("GET", "/v1/cluster/leader")
+    assert (reply.status, reply.json) == (200, {"leader": "n1", "leader_url": "http://n1:8001", "term": 3})
+
+
+def test_leader_endpoint_returns_503_without_leader(node: RestNode, client: Connection) -> None:
+    node.service.status_report = FOLLOWER_STATUS | {"leader": None, "leader_url": None}
+    reply = client.request("GET", "/v1/cluster/leader")
+    assert (reply.status, reply.json["code"]) == (503, "no_quorum")
+
+
 def test_cluster_endpoint_reports_member_lag_and_quorum_state(node: RestNode, client: Connection) -> None:
     node.service.status_report = FOLLOWER_STATUS
     node.service.peer_views = [

@@ -2,12 +2,17 @@
 
 from __future__ import annotations
 
+from urllib.parse import urljoin
+
 import pytest
 
 from raftkv.replica.interfaces import PeerView
+from tests.support.api.accounts import ROOT_TOKEN
 from tests.support.api.client import Connection
 from tests.support.api.node import N2, RestNode
+from tests.support.virtual_time import MemoryLoop
 
+BROWSER_ACCEPT = ("Accept", "text/html,application/xml;q=0.9,*/*;q=0.8")
 CROSS_SITE_LINK_HEADERS = [("Sec-Fetch-Site", "cross-site"), ("Sec-Fetch-Mode", "navigate")]
 
 
@@ -43,6 +48,27 @@ def test_cross_site_navigation_opens_dashboard_but_gets_403_for_api_or_asset_or_
     assert (
         client.request("GET", "/ui", [*CROSS_SITE_LINK_HEADERS, ("Sec-Fetch-Dest", "iframe")]).status == 403
     )
+
+
+@pytest.mark.parametrize("root_url", ["http://kv:8001/", "https://proxy.example/prefix/"])
+def test_browser_at_root_is_redirected_to_dashboard(client: Connection, root_url: str) -> None:
+    for headers in ([BROWSER_ACCEPT], [BROWSER_ACCEPT, *CROSS_SITE_LINK_HEADERS]):
+        reply = client.request("GET", "/", headers)
+        assert (reply.status, urljoin(root_url, reply.headers["location"])) == (302, f"{root_url}ui")
+
+
+def test_other_clients_methods_and_paths_are_not_redirected(client: Connection) -> None:
+    assert client.request("GET", "/", [("Accept", "*/*")]).status == 404
+    assert client.request("DELETE", "/", [BROWSER_ACCEPT]).status == 404
+    assert client.request("GET", "/nothing", [BROWSER_ACCEPT]).status == 404
+
+
+def test_redirect_to_dashboard_needs_no_credentials(loop: MemoryLoop) -> None:
+    node = RestNode(loop, root_token=ROOT_TOKEN)
+    with Connection(node) as client:
+        statuses = [client.request("GET", "/", headers).status for headers in ([BROWSER_ACCEPT], [])]
+    node.close()
+    assert statuses == [302, 401]
 
 
 def test_asset_route_serves_script_but_not_index_html_or_parent_directory(client: Connection) -> None:

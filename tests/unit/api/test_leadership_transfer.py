@@ -81,10 +81,10 @@ def test_transfer_error_maps_to_status_detail_and_outcome(
     assert reply.json["outcome"] == error.outcome
 
 
-@pytest.mark.parametrize("method", ["GET", "HEAD", "PUT", "DELETE"])
-def test_methods_other_than_post_return_405(client: Connection, method: str) -> None:
+@pytest.mark.parametrize("method", ["PUT", "DELETE"])
+def test_methods_other_than_get_and_post_return_405(client: Connection, method: str) -> None:
     reply = client.request(method, PATH)
-    assert (reply.status, reply.headers["allow"]) == (405, "POST")
+    assert (reply.status, reply.headers["allow"]) == (405, "GET, HEAD, POST")
 
 
 def test_unknown_query_parameter_returns_400(client: Connection) -> None:
