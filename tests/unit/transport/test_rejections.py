@@ -11,7 +11,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftkv.consensus.types import NodeId
+from raftkv.consensus.types import Incarnation, NodeId
 from raftkv.transport.hello import LINK_PATH, CloseCode, find_hello_rejection
 from raftkv.transport.limits import LinkLimits
 from raftkv.transport.wire.codec import encode_envelopes
@@ -103,15 +103,17 @@ def test_long_rejection_reason_is_truncated_to_fit_close_frame() -> None:
 
 
 @pytest.mark.parametrize(
-    ("settings", "reason"),
+    ("settings", "reason", "level"),
     [
-        ({"cluster": "c2"}, "n2 belongs to cluster c2, not c1"),
-        ({"peers": {"n3": UNREACHABLE_ADDRESS}}, "n2 doesn't accept n1"),
-        ({"name": "n3"}, "this is n3, not n2"),
+        ({"cluster": "c2"}, "n2 belongs to cluster c2, not c1", "error"),
+        ({"peers": {"n3": UNREACHABLE_ADDRESS}}, "n2 doesn't accept n1", "warning"),
+        ({"name": "n3"}, "this is n3, not n2", "error"),
     ],
     ids=["wrong cluster", "unknown node", "another node's address"],
 )
-async def test_repeated_rejection_is_logged_once_on_each_side(settings: dict[str, Any], reason: str) -> None:
+async def test_repeated_rejection_is_logged_once_on_each_side(
+    settings: dict[str, Any], reason: str, level: str
+) -> None:
     one = RecordingPeer("n1", {"n2": UNREACHABLE_ADDRESS})
     other = RecordingPeer(**{"name": "n2", "peers": {"n1": UNREACHABLE_ADDRESS}, **settings})
     with capture_logs() as lines:
@@ -123,10 +125,25 @@ async def test_repeated_rejection_is_logged_once_on_each_side(settings: dict[str
     rejections = [
         line for line in lines if line["event"] == "Rejected by peer, retrying" and line["peer"] == "n2"
     ]
-    assert [(line["reason"], line["log_level"]) for line in rejections] == [(reason, "error")]
+    assert [(line["reason"], line["log_level"]) for line in rejections] == [(reason, level)]
     warned = [line for line in lines if line["event"] == "Rejected connection" and line["reason"] == reason]
     assert len(warned) == 1
     assert one.lost_peers == []
+
+
+async def test_member_with_new_data_directory_causes_warnings_but_no_errors() -> None:
+    one = RecordingPeer("n1", {"n2": UNREACHABLE_ADDRESS})
+    wiped = RecordingPeer("n2", {"n1": UNREACHABLE_ADDRESS}, directory_id="new")
+    events = {"Rejected peer", "Rejected by peer, retrying"}
+    with capture_logs() as lines:
+        async with running_peers(one, wiped):
+            one.network.set_peers(
+                {wiped.name: wiped.address}, incarnations={wiped.name: Incarnation("lost", 1, "a")}
+            )
+            await until(lambda: events <= {line["event"] for line in lines})
+    assert {(line["code"], line["log_level"]) for line in lines if line["event"] in events} == {
+        (CloseCode.DATA_DIR_CONFLICT, "warning")
+    }
 
 
 async def test_connection_to_self_is_rejected_as_duplicate_node_id() -> None:
