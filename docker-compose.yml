@@ -4,7 +4,7 @@
 #   curl -X PUT --data-binary hello http://127.0.0.1:8001/v1/kv/greeting
 #   curl http://127.0.0.1:8003/v1/kv/greeting
 #   docker compose kill n1          # it stays down until: docker compose start n1
-#   docker compose logs -f          # shows the elections
+#   docker compose logs -f          # shows the elections: look for "Failover"
 #   docker compose down             # keeps the data; add -v to delete it
 
 x-node: &node

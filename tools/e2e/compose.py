@@ -1,7 +1,7 @@
 """Run the procedures of docs/operations/docker.md in containers.
 
-The test removes one volume, removes two and recovers, and grows to five nodes. A sharded store also loses a
-volume. ``docker.sh`` tests the first startup and a failover.
+The test kills, pauses and partitions the leader, removes one volume, removes two and recovers, and grows to
+five nodes. A sharded store also loses a volume. ``docker.sh`` tests the first startup.
 """
 
 from __future__ import annotations
@@ -65,21 +65,25 @@ class ComposeProject:
         self._ports = dict(zip(PORTS, reserve_ports(len(PORTS)), strict=True))
 
     def compose(self, *arguments: str) -> str:
-        text = re.sub("|".join(map(str, PORTS)), lambda port: str(self._ports[int(port[0])]), self.text)
+        text = self._replace_ports(self.text)
         self._file.write_text(text.replace("raftkv:local", IMAGE).replace("build: .", ""), encoding="utf-8")
         return docker("compose", "--file", str(self._file), "--project-name", PROJECT, *arguments)
 
     def client(self, port: int) -> Client:
         return Client(f"http://127.0.0.1:{self._ports[port]}", learn=False)
 
-    def run_commands(self, commands: str) -> None:
-        """Run a block of commands from the page."""
-        for line in commands.replace("raftkv_", f"{PROJECT}_").splitlines():
-            _, command, *arguments = shlex.split(line)
-            if command == "compose":
-                self.compose(*arguments)
-            else:
-                docker(command, *arguments)
+    def run_commands(self, commands: str) -> str:
+        """Run a block of commands from the page, and return its stdout. The commands must succeed."""
+        script = self._replace_ports(commands).replace("raftkv_", f"{PROJECT}_")
+        environment = os.environ | {"COMPOSE_FILE": str(self._file), "COMPOSE_PROJECT_NAME": PROJECT}
+        result = subprocess.run(
+            ["bash", "-ec", script], env=environment, capture_output=True, text=True, timeout=900, check=False
+        )
+        assert result.returncode == 0, f"{script}failed:\n{result.stdout}{result.stderr}"
+        return result.stdout
+
+    def _replace_ports(self, text: str) -> str:
+        return re.sub("|".join(map(str, PORTS)), lambda port: str(self._ports[int(port[0])]), text)
 
     def remove_volumes(self, *services: str) -> None:
         self.compose("rm", "--stop", "--force", *services)
@@ -127,10 +131,23 @@ def running_project(name: str) -> Iterator[ComposeProject]:
             project.compose("down", "--volumes", "--timeout=0")
 
 
+def fail_leader(project: ComposeProject) -> None:
+    def count_failovers() -> int:
+        return len(re.findall(r"Failover complete.*previous_leader=n1", project.compose("logs")))
+
+    for commands in read_code_blocks("Watch a failover") + read_code_blocks("Pause or partition the leader"):
+        earlier_failovers = count_failovers()
+        output = project.run_commands(commands)
+        assert count_failovers() > earlier_failovers, output
+        project.expect_voters(8001, 3)
+    echo("n1 was killed, paused and partitioned as the leader, and has come back each time")
+
+
 def lose_one_volume(project: ComposeProject) -> None:
     project.run_commands(*read_code_blocks("Lose one volume"))
     project.wait_for_log("n3", "] Caught up with the leader")
     project.expect_voters(8003, 3)
+    assert "[error" not in project.compose("logs"), "a node has logged an error"
     echo("n3 has lost its volume, and has come back by itself")
 
 
@@ -191,8 +208,11 @@ def main(arguments: Sequence[str] | None) -> int:
         has_bytecode = "import argparse, os; assert os.path.exists(argparse.__spec__.cached), 'no bytecode'"
         docker("run", "--rm", "--entrypoint=python", IMAGE, "-c", has_bytecode)
         with running_project("docker-compose.yml") as project:
+            _start, wait_for_quorum = read_code_blocks("Three nodes")
+            project.run_commands(wait_for_quorum)
             project.write_keys()
             project.expect_voters(8003, 3)
+            fail_leader(project)
             lose_one_volume(project)
             lose_two_volumes(project)
             grow_to_five(project)

@@ -36,8 +36,11 @@ export COMPOSE_PROJECT_NAME=$project
 
 if docker compose version >/dev/null 2>&1; then
   compose() { docker compose "$@"; }
+  adapt_quick_start=''
 elif command -v docker-compose >/dev/null 2>&1; then
   compose() { docker-compose "$@"; }
+  # docker-compose 1.29 has no --wait.
+  adapt_quick_start='s/--wait/-d/; s/--retry 4/--retry 60 --retry-all-errors/'
 else
   echo "e2e docker: Docker Compose is not installed" >&2
   exit 1
@@ -132,7 +135,7 @@ set_target() {
 
 # The README's quick start, as it is pasted, with this test's ports.
 quick_start() {
-  sed -n '/^docker compose up/,/^```/p' README.md | sed -e '$d' -e 's/^docker compose /compose /' \
+  sed -n '/^if docker compose up/,/^```/p' README.md | sed -e '$d' -e 's/docker compose /compose /' -e "$adapt_quick_start" \
     -e "s/:800\[1-3\]/:[$RAFTKV_PORT_N1-$RAFTKV_PORT_N3]/" \
     -e "s/:8001/:$RAFTKV_PORT_N1/; s/:8002/:$RAFTKV_PORT_N2/; s/:8003/:$RAFTKV_PORT_N3/"
 }
@@ -144,13 +147,14 @@ expect_no_error() {
 
 say "building and starting three containers ($project)"
 export -f compose
-timeout "$build_deadline_s" bash -e <(quick_start) >"$work/up" 2>&1 && [ "$(tail -n 1 "$work/up")" = "still here" ] ||
+timeout "$build_deadline_s" bash -e <(quick_start) >"$work/up" 2>&1 &&
+  [ "$(grep -cx 'still here' "$work/up")" = 2 ] && grep -q '"status": *503' "$work/up" ||
   { cat "$work/up"; fail "the README's quick start failed"; }
 expect_no_error "the README's quick start"
+compose logs | grep 'Failover complete.*previous_leader=n1' >/dev/null || fail "no node has logged the failover"
 say "the README's quick start works"
 
-# Docker's first health check comes 15 s after this start. The next two tests run meanwhile.
-docker start "$(container n1)" >/dev/null
+# Docker's first health check comes 15 s after n1 and n2 were restarted. The next two tests run meanwhile.
 sharded up --build --no-start >"$work/up" 2>&1 || { cat "$work/up"; fail "the sharded store's containers weren't created"; }
 expect_no_error "the first up of the sharded store"
 say "the sharded store's containers are created without an error"

@@ -22,7 +22,12 @@ from tests.support.pages import ROOT, extract_section, find_code_blocks, read_do
 from tests.support.waiting import DEADLINE_S, block_until
 
 README = read_doc_page("README.md")
-QUICK_START, WITH_DOCKER = find_code_blocks(extract_section(README, "Quick start"), "sh")
+WITH_DOCKER, WITHOUT_DOCKER = find_code_blocks(extract_section(README, "Quick start"), "sh")
+# The block ends by restarting the cluster, which takes less time than a reader needs for the next command.
+QUICK_START = WITHOUT_DOCKER + "until [ -f data/cluster/n1.pid ]; do kill -0 $!; sleep 0.1; done\n"
+(RESTORE_DRILL,) = find_code_blocks(
+    extract_section(read_doc_page("docs/operations/backups.md"), "Try a restore"), "sh"
+)
 ACTIVATE = ". .venv/bin/activate\n"
 DJANGO = extract_section(read_doc_page("docs/guide/django.md"), "Try the example project")
 pytestmark = pytest.mark.skipif(shutil.which("curl") is None, reason="curl isn't installed")
@@ -101,24 +106,54 @@ def checkout_in(directory: Path) -> Iterator[Checkout]:
 def test_readme_commands_succeed_in_order_in_single_shell(tmp_path: Path) -> None:
     (program,) = find_code_blocks(README, "python")
     (tmp_path / "hello.py").write_text(program.replace("Client()", f"Client(timeout={DEADLINE_S})"))
-    steps = re.findall(r"```sh\n(.*?)```|`(python \S+)`", README, re.DOTALL)
-    script = "".join(block or f"{inline}\n" for block, inline in steps if block != WITH_DOCKER)
+    commands = re.findall(r"`((?:python|raftkv) [^`]+)`", README)
 
-    # The playground is the last command. It replaces the shell, so that the test can interrupt it.
-    assert script.endswith("raftkv playground\n")
+    # The playground runs last. It replaces the shell, so that the test can interrupt it.
+    commands.remove("raftkv playground")
+    assert f"`{ACTIVATE.strip()}`" in README
     playground = f"exec raftkv playground --no-open --port {reserve_ports(10)[0]}"
     with checkout_in(tmp_path) as checkout:
-        shell = checkout.start(script.replace("raftkv playground", playground))
+        shell = checkout.start(QUICK_START, ACTIVATE, "\n".join([*commands, playground]))
         block_until(lambda: shell.poll() is not None or "Ctrl-C stops them" in checkout.output())
         shell.send_signal(signal.SIGINT)
         assert shell.wait(DEADLINE_S) == 0, checkout.output()
-        block_until(lambda: not (tmp_path / "data/cluster/n1.pid").exists())
 
     failover = r'^world\n.*"leader": ?"n1".*^still here\n'
-    undo = r".*^3 [^\n]* deleted .*^still here"
+    no_quorum = r'.*"status": ?503.*^still here\n.*'
     rest = r"hello from Python\n.*The playground is at"
-    assert re.search(failover + undo + rest, checkout.output(), re.DOTALL | re.MULTILINE), checkout.output()
+    assert re.search(failover + no_quorum + rest, checkout.output(), re.DOTALL | re.MULTILINE), (
+        checkout.output()
+    )
     assert not list(tmp_path.glob("data/*/*.pid"))
+
+
+@pytest.mark.parametrize(
+    "block", [WITH_DOCKER, WITHOUT_DOCKER, RESTORE_DRILL], ids=["docker", "script", "drill"]
+)
+def test_failed_start_ends_block_without_sending_requests_or_killing_stale_pid(
+    tmp_path: Path, block: str
+) -> None:
+    (tmp_path / "scripts").mkdir()
+    script = tmp_path / "scripts/cluster"
+    script.write_text("#!/bin/sh\nexit 1\n")
+    script.chmod(0o755)
+    for name in ("cluster/n1.pid", "cluster/n2.pid", "restored/n1.pid"):
+        pid_file = tmp_path / "data" / name
+        pid_file.parent.mkdir(parents=True, exist_ok=True)
+        pid_file.write_text("stale\n")
+    stand_ins = """
+        docker() { false; }
+        curl() { echo "curl $*"; }
+        raftkv() { echo "raftkv $*"; }
+        kill() { if [ "$1" = -0 ]; then builtin kill "$@"; else echo "kill $*"; fi; }
+    """
+    command = ["bash", "-c", f"{stand_ins}{block}echo the shell is open"]
+    output = subprocess.check_output(command, cwd=tmp_path, text=True, timeout=DEADLINE_S)
+    assert output == "the shell is open\n"
+
+
+def test_readme_has_fewer_than_900_words() -> None:
+    assert len(README.split()) < 900
 
 
 @pytest.mark.deep
@@ -132,14 +167,13 @@ def test_documented_restore_drill_recovers_quick_start_key(tmp_path: Path) -> No
 
 @pytest.mark.deep
 def test_restore_drill_can_be_repeated_with_same_file_name(tmp_path: Path) -> None:
-    (drill,) = find_code_blocks(
-        extract_section(read_doc_page("docs/operations/backups.md"), "Try a restore"), "sh"
-    )
     with checkout_in(tmp_path) as checkout:
         checkout.paste(QUICK_START)
         for key in ("first-week", "second-week"):
             back_up = f"raftkv put {key} x >/dev/null\nraftkv backup --force monday.snap\n"
-            assert key in checkout.paste(ACTIVATE, back_up, drill, "kill $!; wait; rm -rf data/restored\n")
+            assert key in checkout.paste(
+                ACTIVATE, back_up, RESTORE_DRILL, "kill $!; wait; rm -rf data/restored\n"
+            )
 
 
 def test_django_guide_commands_print_documented_log_message(tmp_path: Path) -> None:

@@ -25,13 +25,6 @@ def test_readme_etcd_comparison_matches_benchmarks_page() -> None:
     shown = [list(row) for row in re.findall(rf"^\|[^|]+\| {FIGURE}[^|]*\| {FIGURE}", table, re.M)]
     assert shown == [
         [read_benchmark_row("kill -9 | raftkv")[0], read_benchmark_row("kill -9 | etcd")[0]],
-        [
-            read_benchmark_row("silent partition | raftkv")[0],
-            read_benchmark_row("silent partition | etcd")[0],
-        ],
         read_benchmark_row("puts/s, 50 tasks (`AsyncClient`)"),
         read_benchmark_row("puts/s, one at a time"),
-        read_benchmark_row("gets/s at a follower, one at a time"),
-        read_benchmark_row("gets/s at a follower, 64 at a time"),
-        read_benchmark_row("conditional updates/s, 64 at a time"),
     ]
