@@ -142,13 +142,15 @@ quick_start() {
 
 # expect_no_error WHAT: fails if the output of the last "up" has an error, or an attempt to pull the image.
 expect_no_error() {
-  ! grep -iE '\berror\b|raftkv:.* pulling' "$work/up" || fail "$1 has printed the lines above"
+  # The quick start provokes one 503 on purpose.
+  ! grep -v 'urn:raftkv:error:no_quorum' "$work/up" | grep -iE '\berror\b|raftkv:.* pulling' ||
+    fail "$1 has printed the lines above"
 }
 
 say "building and starting three containers ($project)"
 export -f compose
 timeout "$build_deadline_s" bash -e <(quick_start) >"$work/up" 2>&1 &&
-  [ "$(grep -cx 'still here' "$work/up")" = 2 ] && grep -q '"status": *503' "$work/up" ||
+  [ "$(grep -cx 'still here' "$work/up")" = 2 ] && [ "$(grep -c '"status": *503' "$work/up")" = 1 ] ||
   { cat "$work/up"; fail "the README's quick start failed"; }
 expect_no_error "the README's quick start"
 compose logs | grep 'Failover complete.*previous_leader=n1' >/dev/null || fail "no node has logged the failover"
