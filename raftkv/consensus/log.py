@@ -175,6 +175,22 @@ class Log:
         position = bisect_right(self._entries, term, 0, search_end, key=lambda entry: entry.term)
         return Index(self.boundary.index + position)
 
+    def find_term_starts(self, max_terms: int) -> list[tuple[Index, Term]]:
+        """Return the first known index and the term for each of the last ``max_terms`` terms, oldest first.
+
+        The boundary counts as an entry, because its term is known. Each term takes one binary search.
+        """
+        starts: list[tuple[Index, Term]] = []
+        index = self.last_index
+        while len(starts) < max_terms and (term := self.term_at(index)):
+            if term == self.boundary.term:
+                start = self.boundary.index
+            else:
+                start = Index(self.find_last_possible_match(index, Term(term - 1)) + 1)
+            starts.append((start, term))
+            index = Index(start - 1)
+        return starts[::-1]
+
     def is_candidate_up_to_date(self, last_index: Index, last_term: Term) -> bool:
         """Return whether a log with the given last entry is at least as up to date as this log.
 

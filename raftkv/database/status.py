@@ -160,6 +160,8 @@ class DashboardStatus(StatusReportForPeers, HealthIndicators):
     outgoing: Sequence[NodeId]
     fsync_ms: float
     disk_slow: bool
+    # ``[index, term]`` of the first known entry of each of the log's latest terms, oldest first.
+    term_starts: list[list[int]]
 
 
 class PeerConnectionStatus(TypedDict):

@@ -30,7 +30,17 @@ _ALL_EVENTS = flag_param(
 )
 _CHECK_GROUPS = flag_param("groups", "Also query all groups, and return those that don't respond")
 _GROUPS_TIMEOUT_S = 1.0
-_PEER_FIELDS = ("role", "term", "leader", "commit_index", "last_applied", "disk_full", "warnings", "version")
+_PEER_FIELDS = (
+    "role",
+    "term",
+    "leader",
+    "commit_index",
+    "last_applied",
+    "last_index",
+    "disk_full",
+    "warnings",
+    "version",
+)
 
 
 @routes.add(

@@ -1,9 +1,8 @@
 // Client for the playground's control API (playground/server.py): polls its state and sends commands.
 
-import { clusterDiagram } from "./cluster.js";
 import { pollWhileVisible } from "./dom.js";
 import { send } from "./http.js";
-import { connect, scheduleRedraw } from "./model.js";
+import { cluster, connect, scheduleRedraw } from "./model.js";
 
 export const playground = { nodes: [], cuts: [], load: {}, stories: [], story: null };
 
@@ -13,23 +12,31 @@ async function applyState(response) {
   if (state.at < playground.at) return;
   if (state.run !== playground.run) connect(state.nodes.map((node) => node.url));
   Object.assign(playground, state);
+  cluster.faults = describeFaults(state, cluster.faults);
   scheduleRedraw();
 }
 
 export const sendCommand = (name, json = {}) =>
   send(`/playground/${name}`, { method: "POST", json, timeout: 120_000 }).then(applyState);
 
-export const clusterDiagramWithFaults = () =>
-  clusterDiagram(
-    Object.fromEntries(
-      playground.nodes.map(({ name, killed, paused }) => [name, killed ? "killed" : paused && "paused"]),
+/** Return the value of `cluster.faults` (see model.js). */
+function describeFaults({ nodes, cuts }, previous) {
+  const isActive =
+    cuts.length > 0 || nodes.some((node) => node.killed || node.paused || node.slow || node.full);
+  const repairedAt = previous?.isActive ? Date.now() : previous?.repairedAt;
+  return {
+    states: Object.fromEntries(
+      nodes.map(({ name, killed, paused }) => [name, killed ? "killed" : paused && "paused"]),
     ),
-    playground.cuts,
-  );
+    isCut: (from, to) => cuts.some((cut) => cut[0] === from && cut[1] === to),
+    isActive,
+    repairedAt: isActive ? undefined : repairedAt,
+  };
+}
 
-// Ignore errors, because the health banner already shows that the playground has stopped.
+// If the playground has stopped, its faults are unknown, and the health banner says that no node responds.
 pollWhileVisible(500, null, () =>
   send("/playground/state")
     .then(applyState)
-    .catch(() => {}),
+    .catch(() => (cluster.faults = null)),
 );

@@ -1,7 +1,7 @@
 // DOM helpers and basic widgets. Text is never parsed as HTML, so keys and values can't inject markup.
 
 const SVG_TAGS = new Set(["svg", "g", "circle", "line", "path", "rect", "text"]);
-const EVENT_HANDLERS = ["onclick", "onsubmit", "onchange", "oninput"];
+const EVENT_HANDLERS = ["onclick", "onsubmit", "onchange", "oninput", "onkeydown"];
 
 const toDomNodes = (children) =>
   children

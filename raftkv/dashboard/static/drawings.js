@@ -3,9 +3,13 @@
 import { h } from "./dom.js";
 
 const NODE_RADIUS = 42;
+const SIDE_PADDING = NODE_RADIUS + 16;
+const SIDE_HEADING_HEIGHT = 46;
+const SIDE_GAP = 28;
 const TONE_COUNT = 6;
 const MAX_LOG_ENTRIES = 6;
 
+export const formatState = (state) => state.replace("pre_candidate", "pre-candidate");
 export const groupTone = (index) => `tone-${index % TONE_COUNT}`;
 const pointOnCircle = (fraction, radius) => [
   Math.sin(fraction * 2 * Math.PI) * radius,
@@ -15,19 +19,17 @@ const pointOnCircle = (fraction, radius) => [
 /**
  * Draw `nodes` ({name, state, detail, fault, log}) in a circle, connected by `links` ({from, to, tone}).
  *
- * A link with the tone "idle" has no arrowhead.
+ * A link with the tone "idle" has no arrowhead. With `sides` (see partition.js), each side has its own circle.
+ * With `onSelect(name)`, the nodes are buttons.
  */
-export function networkDiagram(nodes, links) {
-  const radius = nodes.length > 1 ? Math.max(130, nodes.length * 26) : 0;
-  const positions = new Map(
-    nodes.map((node, index) => [node.name, pointOnCircle(index / nodes.length, radius)]),
-  );
-  const edge = Math.max(130, radius) + NODE_RADIUS + 6;
-  const bottom = Math.max(65, ...[...positions.values()].map(([, y]) => y)) + NODE_RADIUS + 26;
+export function networkDiagram(nodes, links, { sides = [], onSelect } = {}) {
+  const names = nodes.map((node) => node.name);
+  const { positions, viewBox, background } = sides.length ? layOutSides(names, sides) : layOutCircle(names);
   const label = nodes.map((node) => `${node.name}: ${node.state}`).join(", ") || "No nodes";
   return h(
     "svg",
-    { viewBox: `${-edge} ${-edge} ${2 * edge} ${edge + bottom}`, role: "img", "aria-label": label },
+    { class: "network", viewBox, role: onSelect ? "group" : "img", "aria-label": label },
+    h("g", {}, background),
     h(
       "g",
       {},
@@ -36,22 +38,80 @@ export function networkDiagram(nodes, links) {
           positions.has(from) && positions.has(to) && arrow(positions.get(from), positions.get(to), tone),
       ),
     ),
-    nodes.map(({ name, state, detail, fault, log }) =>
-      h(
-        "g",
-        { class: `node ${state}`, transform: `translate(${positions.get(name)})` },
-        h("circle", { r: NODE_RADIUS }),
-        h(
-          "text",
-          { class: name.length < 7 && "name", y: -8 },
-          name.length > 11 ? `…${name.slice(-10)}` : name,
-        ),
-        h("text", { y: 8 }, state.replace("pre_candidate", "pre-candidate")),
-        h("text", { y: 23 }, detail),
-        fault && h("g", { class: "fault" }, h("text", { y: NODE_RADIUS + 16 }, fault)),
-        log && logEntries(log),
-      ),
-    ),
+    nodes.map((node) => nodeFigure(node, positions.get(node.name), onSelect)),
+  );
+}
+
+function layOutCircle(names) {
+  const radius = names.length > 1 ? Math.max(130, names.length * 26) : 0;
+  const positions = new Map(names.map((name, index) => [name, pointOnCircle(index / names.length, radius)]));
+  const edge = Math.max(130, radius) + NODE_RADIUS + 6;
+  const bottom = Math.max(65, ...[...positions.values()].map(([, y]) => y)) + NODE_RADIUS + 26;
+  return { positions, viewBox: `${-edge} ${-edge} ${2 * edge} ${edge + bottom}` };
+}
+
+/** Give each side a panel. Nodes that are on no known side share a last panel. */
+function layOutSides(names, sides) {
+  const others = names.filter((name) => !sides.some((side) => side.names.includes(name)));
+  const panels = sides.map((side) => ({ ...side, tone: side.hasMajority ? "good" : "warn" }));
+  if (others.length) panels.push({ names: others, title: "No response", votes: [], tone: "finished" });
+  const radiusOf = ({ names }) => (names.length > 1 ? Math.max(82, names.length * 22) : 0);
+  const height = SIDE_HEADING_HEIGHT + 2 * (Math.max(...panels.map(radiusOf)) + SIDE_PADDING) + 10;
+  const panelsPerRow = panels.length > 4 ? Math.ceil(panels.length / 2) : panels.length;
+  const positions = new Map();
+  const background = [];
+  let x = 0;
+  let y = 0;
+  let right = 0;
+  for (const [number, panel] of panels.entries()) {
+    if (number === panelsPerRow) {
+      x = 0;
+      y = height + SIDE_GAP;
+    }
+    const points = panel.names.map((_, index) => pointOnCircle(index / panel.names.length, radiusOf(panel)));
+    const width = 2 * (Math.max(...points.map(([dx]) => dx)) + SIDE_PADDING);
+    for (const [index, [dx, dy]] of points.entries())
+      positions.set(panel.names[index], [x + width / 2 + dx, y + (SIDE_HEADING_HEIGHT + height) / 2 + dy]);
+    background.push(sidePanel(panel, { x, y, width, height }, x > 0 && number < sides.length));
+    right = Math.max(right, x + width);
+    x += width + SIDE_GAP;
+  }
+  return { positions, viewBox: `0 0 ${right} ${y + height}`, background };
+}
+
+function sidePanel({ title, votes, tone }, { x, y, width, height }, hasDivider) {
+  const zigzag = `l-10 ${height / 10} 10 ${height / 10}`.repeat(5);
+  return h(
+    "g",
+    { class: `side ${tone}`, transform: `translate(${x} ${y})` },
+    h("rect", { width, height, rx: 14 }),
+    h("text", { class: "side-title", x: width / 2, y: 24 }, title),
+    votes.map((text, line) => h("text", { x: width / 2, y: 42 + 14 * line }, text)),
+    hasDivider && h("path", { d: `M${5 - SIDE_GAP / 2} 0${zigzag}` }),
+  );
+}
+
+function nodeFigure({ name, state, detail, fault, log }, position, onSelect) {
+  const asButton = onSelect && {
+    role: "button",
+    tabindex: 0,
+    "aria-haspopup": "dialog",
+    onclick: () => onSelect(name),
+    onkeydown(event) {
+      if (event.key !== "Enter" && event.key !== " ") return;
+      event.preventDefault();
+      onSelect(name);
+    },
+  };
+  return h(
+    "g",
+    { class: `node ${state}`, transform: `translate(${position})`, ...asButton },
+    h("circle", { r: NODE_RADIUS }),
+    h("text", { class: name.length < 7 && "name", y: -8 }, name.length > 11 ? `…${name.slice(-10)}` : name),
+    h("text", { y: 8 }, formatState(state)),
+    h("text", { y: 23 }, detail),
+    fault && h("g", { class: "fault" }, h("text", { y: NODE_RADIUS + 14 }, fault)),
+    log && logEntries(log),
   );
 }
 

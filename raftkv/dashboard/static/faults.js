@@ -1,7 +1,7 @@
 // The playground's main view: fault injection, and a write load that shows how the faults affect clients.
 
-import { charts, nodeTable, shardsCard, timeline } from "./cluster.js";
-import { clusterDiagramWithFaults, playground, sendCommand } from "./control.js";
+import { charts, clusterDiagram, nodeTable, shardsCard, timeline } from "./cluster.js";
+import { playground, sendCommand } from "./control.js";
 import {
   badge,
   button,
@@ -35,7 +35,7 @@ export function faultsView(container, signal) {
       );
     patchChildren(
       content,
-      columns(clusterDiagramWithFaults(), faultsCard(runCommand, storyNotice)),
+      columns(clusterDiagram(), faultsCard(runCommand, storyNotice)),
       columns(loadCard(runCommand), timeline()),
       nodeTable(),
       charts(),

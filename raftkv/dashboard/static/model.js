@@ -10,6 +10,8 @@ import { KEYSPACE_END, getBytesField } from "./bytes.js";
 import { pollWhileVisible } from "./dom.js";
 import { EventLog } from "./events.js";
 import { send, servingNodeUrl, session, verifyClusterId } from "./http.js";
+import { parseLog } from "./log.js";
+import { findSides } from "./partition.js";
 
 const POLL_INTERVAL_MS = 500;
 const SILENCE_TIMEOUT_MS = 1500;
@@ -24,6 +26,9 @@ let sources, reports, previousCounters, redrawTimer;
  * The state that the views render. The less obvious fields:
  * - `working`: the leader, and the nodes that follow it and are connected to it.
  * - `spareVoters`: how many more voters may fail. Negative without a leader or quorum.
+ * - `sides`: the sides of a network partition (see partition.js), or [].
+ * - `faults`: what the playground has injected, or null elsewhere: `states` ("killed" or "paused", by node
+ *   name), `isCut(from, to)`, whether any fault `isActive`, and else when the last one was `repairedAt`.
  * - `urls`: the verified node URLs, healthiest first.
  * - `failure`: a polling error, if no node is delivering reports. `denied`: the same, if it is a 401 or 403.
  * - `failover`: the node names {from, to}, if the serving node is unreachable and another is used.
@@ -38,6 +43,8 @@ export function connect(urls) {
   session.cluster = null;
   Object.assign(cluster, {
     nodes: [],
+    sides: [],
+    faults: null,
     leader: null,
     spareVoters: -1,
     eventLog: new EventLog(),
@@ -136,7 +143,8 @@ async function poll(source) {
 function recordReport(source, report, sentAt) {
   const at = Date.now();
   Object.assign(source, { at, failure: null, isVerified: true, node: report.node });
-  reports.set(report.node, { ...report, at, source });
+  const log = parseLog(report, reports.get(report.node)?.log);
+  reports.set(report.node, { ...report, at, source, log });
   Object.assign(cluster, { user: report.user, group: report.group, lastResponseAt: at });
   session.cluster = report.cluster_id;
   cluster.eventLog.add(report, sentAt, at);
@@ -179,24 +187,30 @@ function updateClusterState() {
   cluster.denied = [401, 403].includes(cluster.failure?.status) ? cluster.failure : null;
   if (!allReports.length) return;
 
-  const { voters, outgoing, commit_index, knows_members } = allReports[0];
+  const { voters, outgoing, knows_members } = allReports[0];
   const members = knows_members === false ? [] : allReports[0].members;
   const nodes = members.toSorted().map((name) => buildNodeState(name, liveReports));
   for (const node of nodes) {
     node.votes = voters.includes(node.name) || outgoing.includes(node.name);
-    node.lag = node.last_applied == null ? null : Math.max(0, commit_index - node.last_applied);
+    node.log = findLatestLog(node);
     node.state = !node.isUp ? "unreachable" : node.votes ? node.role : "learner";
   }
   const leader = nodes.filter((node) => node.state === "leader").sort((a, b) => b.term - a.term)[0];
-  const working = nodes.filter(
-    (node) => node.isUp && leader && node.leader === leader.name && !leader.unheard.includes(node.name),
-  );
+  // NB: nodes respond at different times, so a follower's report may be ahead of the leader's.
+  const { last_applied } = leader ?? allReports[0];
+  for (const node of nodes) {
+    node.lag = node.last_applied == null ? null : Math.max(0, last_applied - node.last_applied);
+    if (node.state === "leader" && node !== leader) node.state = "deposed";
+  }
+  const voterSets = outgoing.length ? [voters, outgoing] : [voters];
+  const sides = findCurrentSides(nodes, voterSets);
+  const leaderSide = sides.find((side) => side.names.includes(leader?.name))?.names ?? members;
+  const working = nodes
+    .filter((node) => node.isUp && leader && node.leader === leader.name)
+    .filter(({ name }) => leaderSide.includes(name) && !leader.unheard.includes(name));
   const countSpareVoters = (names) =>
     working.filter((node) => names.includes(node.name)).length - Math.floor(names.length / 2) - 1;
-  const spareVoters = Math.min(
-    countSpareVoters(voters),
-    outgoing.length ? countSpareVoters(outgoing) : Infinity,
-  );
+  const spareVoters = Math.min(...voterSets.map(countSpareVoters));
   const rank = (source) =>
     source.failure || !source.at ? 2 : working.some((node) => node.name === source.node) ? 0 : 1;
   for (const [url, { node, failure }] of sources)
@@ -212,12 +226,36 @@ function updateClusterState() {
   Object.assign(cluster, {
     nodes,
     leader,
+    sides,
     working,
     spareVoters,
     failover,
     urls: rankedSources.map((source) => source.url),
   });
   recordSample(liveReports);
+}
+
+/** Return the sides among the nodes that are up. The page can't know on which side the others are. */
+function findCurrentSides(nodes, voterSets) {
+  const { faults } = cluster;
+  const running = new Map(
+    nodes.filter(({ name, isUp }) => isUp && !faults?.states[name]).map((node) => [node.name, node]),
+  );
+  function isLinked(from, to) {
+    if (faults) return !faults.isCut(from, to);
+    const { peers, silent } = running.get(to);
+    const peer = peers?.find(({ node }) => node === from);
+    // A peer that has just connected hasn't sent its status yet.
+    return peer && (peer.age_ms === null ? peer.connected : !silent.includes(from));
+  }
+  return findSides([...running.keys()], isLinked, voterSets);
+}
+
+/** Return a node's log, or null. Peers don't know its terms, so its own report wins unless it is outdated. */
+function findLatestLog(node) {
+  const report = reports.get(node.name);
+  if (report && !(node.at - report.at > 2 * SILENCE_TIMEOUT_MS)) return report.log;
+  return node.commit_index == null ? null : parseLog(node);
 }
 
 /** Return a member's state from its own report, or else from its peers' reports. */

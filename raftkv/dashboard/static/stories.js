@@ -1,7 +1,7 @@
 // The Stories view: guided scenarios, each on a new cluster of real processes (playground/stories.py).
 
-import { nodeTable, shardsCard, timeline } from "./cluster.js";
-import { clusterDiagramWithFaults, playground, sendCommand } from "./control.js";
+import { clusterDiagram, nodeTable, shardsCard, timeline } from "./cluster.js";
+import { playground, sendCommand } from "./control.js";
 import {
   button,
   card,
@@ -107,7 +107,7 @@ function mountStory(container, signal, runCommand) {
       h("p", {}, texts.at(-1)),
       failure && notice("bad", failure),
     );
-    patchChildren(scene, clientDiagram() ?? shardsCard() ?? clusterDiagramWithFaults());
+    patchChildren(scene, clientDiagram() ?? shardsCard() ?? clusterDiagram());
     patchChildren(writes, playground.load.acknowledged > 0 && writeOutcomeTable());
     const previousSteps = card(
       "So far",
