@@ -142,6 +142,7 @@ class PlaygroundCluster:
             "run": self._run_id,
             "nodes": nodes,
             "cuts": cuts,
+            "delayed": any(relay.delay_s for relay in self._relays),
             "load": self.load_generator.get_status(),
             "scene": self.scene,
         }

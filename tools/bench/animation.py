@@ -23,14 +23,16 @@ from tools.bench.common.harness import RunError, echo, run_main
 GIF_PATH = DOCS / "images" / "failover.gif"
 FRAME_S = 0.4
 SCENE_S = 5
-HEALTHY = "1 more node may fail"
+HEALTHY = "tolerates the loss of 1 node"
 DEGRADED = "No more nodes may fail"
 
-# These rules hide the parts whose size varies, and make room for the caption.
+# These rules leave only the cluster and its log, and make room for the caption.
 STYLE = """
-#health, header > *, section > h2, section > p, tr > :nth-child(n + 8) { display: none !important }
+#health, header > *, .legend, .log-legend > :nth-child(n + 4), #view > section { display: none !important }
+#view > .columns ~ .columns { display: none }
+.log-row { padding-block: 0.5rem }
+.log-entries { height: 2.2rem }
 header::before { content: attr(title); font-size: 22px; font-weight: bold }
-table { table-layout: fixed }
 * { transition: none !important }
 """
 
@@ -73,7 +75,7 @@ def save_gif(frames: Sequence[Frame]) -> None:
     """Write the GIF. Its frames share one palette, so that each stores only the pixels that change."""
     images = [Image.open(io.BytesIO(frame.png)).convert("RGB") for frame in frames]
 
-    # The middle scene has all colors, including those of a failure.
+    # The middle scene has all colors, including those of a failure and of both terms.
     palette = images[len(images) // 2].quantize(128, Image.Quantize.MAXCOVERAGE)
     first, *others = (image.quantize(palette=palette, dither=Image.Dither.NONE) for image in images)
     durations_ms = [frame.duration_ms for frame in frames]
@@ -86,7 +88,7 @@ def main(arguments: Sequence[str] | None) -> int:
     if CHROMIUM is None:
         raise RunError("Chromium is not installed. Debian: apt install chromium")
     with chromium() as browser, LocalCluster() as cluster:
-        page = browser.new_page(viewport={"width": 1000, "height": 690}, bypass_csp=True)
+        page = browser.new_page(viewport={"width": 1000, "height": 500}, bypass_csp=True)
         frames = list(record_failover(page, cluster))
     save_gif(frames)
     return 0

@@ -51,7 +51,7 @@ UNTIL_SHOWN = """(name) => new Promise((resolve) => setInterval(
 def open_dashboard(browser: Browser, cluster: LocalCluster) -> Page:
     page = browser.new_page()
     page.goto(f"{cluster.nodes[0].url}/ui")
-    expect_text(page, "1 more node may fail")
+    expect_text(page, "tolerates the loss of 1 node")
     return page
 
 
@@ -62,7 +62,7 @@ def measure_crash_display_delay(page: Page, cluster: LocalCluster) -> float:
     page.evaluate(UNTIL_SHOWN, leader.name)
     took_s = time.monotonic() - killed_s
     leader.start()
-    expect_text(page, "1 more node may fail")
+    expect_text(page, "tolerates the loss of 1 node")
     return took_s
 
 
@@ -143,7 +143,7 @@ def screenshot_history(browser: Browser, cluster: LocalCluster) -> None:
     page = browser.new_page(viewport={"width": 1100, "height": 400})
     page.goto(f"{cluster.nodes[0].url}/ui#keys?prefix=shop/&key=shop/database")
     expect_text(page, "Revert to revision")
-    expect_text(page, "1 more node may fail")
+    expect_text(page, "tolerates the loss of 1 node")
     screenshot_page(page, "keys")
     page.close()
 
@@ -175,7 +175,7 @@ def screenshot_raft_tutorial(browser: Browser, url: str) -> None:
     page.goto(url)
     click(page, "Stories")
     start_story(page, "An election")
-    expect_text(page, "1 more node may fail")
+    expect_text(page, "tolerates the loss of 1 node")
     screenshot_element(locate_card(page, "Cluster"), "raft-leader")
 
     advance_story(page, to_step=2)

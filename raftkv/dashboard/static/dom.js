@@ -85,7 +85,15 @@ export function table(label, headings, rows) {
       cells.map((cell, index) => h("td", { "data-head": headings[index] }, cell)),
     ),
   );
-  return scrollArea(label, h("table", {}, h("thead", {}, headerRow), h("tbody", {}, body)));
+  return scrollArea(
+    label,
+    h(
+      "table",
+      { class: headings.length > 3 && "many-columns" },
+      h("thead", {}, headerRow),
+      h("tbody", {}, body),
+    ),
+  );
 }
 
 /** Run `action`, and show its returned message or its error in `container`. */
@@ -117,7 +125,7 @@ export function form(label, fields, submit, ...extraButtons) {
 }
 
 /** Show a modal confirmation dialog. Resolve to true if the user confirms. */
-export function confirmDialog(question, consequences, tone = "") {
+export async function confirmDialog(question, consequences, tone = "") {
   const dialog = h(
     "dialog",
     { "aria-labelledby": "question", "aria-describedby": "consequences" },
@@ -128,12 +136,17 @@ export function confirmDialog(question, consequences, tone = "") {
       button("Confirm", () => dialog.close("yes"), { class: `main ${tone}` }),
     ),
   );
+  return (await showDialog(dialog)) === "yes";
+}
+
+/** Show `dialog` as a modal, and remove it when it closes. Resolve to its return value. */
+export function showDialog(dialog) {
   document.body.append(dialog);
   dialog.showModal();
   return new Promise((resolve) => {
     dialog.onclose = () => {
       dialog.remove();
-      resolve(dialog.returnValue === "yes");
+      resolve(dialog.returnValue);
     };
   });
 }

@@ -1,6 +1,6 @@
 // The playground's main view: fault injection, and a write load that shows how the faults affect clients.
 
-import { charts, clusterDiagram, nodeTable, shardsCard, timeline } from "./cluster.js";
+import { charts, clusterDiagram, logCard, nodeTable, shardsCard, timeline } from "./cluster.js";
 import { playground, sendCommand } from "./control.js";
 import {
   badge,
@@ -8,6 +8,7 @@ import {
   card,
   columns,
   field,
+  formatCount,
   formatNumber,
   h,
   mutedText,
@@ -17,6 +18,7 @@ import {
   runAndReport,
   selectOptions,
   setChildren,
+  showDialog,
   table,
 } from "./dom.js";
 import { subscribe } from "./model.js";
@@ -35,41 +37,97 @@ export function faultsView(container, signal) {
       );
     patchChildren(
       content,
-      columns(clusterDiagram(), faultsCard(runCommand, storyNotice)),
-      columns(loadCard(runCommand), timeline()),
+      toolbar(runCommand),
+      columns(
+        clusterDiagram((name) => offerFaults(name, runCommand)),
+        logCard(),
+      ),
+      columns(faultsCard(runCommand, storyNotice), loadCard(runCommand)),
       nodeTable(),
-      charts(),
+      columns(timeline(), charts()),
       shardsCard(),
     );
   });
 }
 
+function toolbar(runCommand) {
+  const { is_running } = playground.load;
+  const toggleLoad = () => runCommand("load", { is_on: !is_running });
+  return h(
+    "div",
+    { class: "row toolbar" },
+    button(is_running ? "Stop writing" : "Start writing", toggleLoad, { class: "main" }),
+    repairButton(runCommand),
+    h("span", {}, "Click a node to kill, pause or isolate it."),
+  );
+}
+
+/** Show a node's faults in a dialog, which closes when one is chosen. */
+function offerFaults(name, runCommand) {
+  const node = playground.nodes.find((node) => node.name === name);
+  const targets = playground.nodes.map((node) => node.name);
+  function choose(command, fields) {
+    dialog.close();
+    runCommand(command, fields);
+  }
+  const dialog = h(
+    "dialog",
+    { "aria-label": `Faults of ${name}` },
+    h("h2", {}, `Faults of ${name}`),
+    h("h3", {}, "Process"),
+    row(processButtons(node, choose)),
+    h("h3", {}, "Disk"),
+    row(diskButtons(node, choose)),
+    h("h3", {}, "Network"),
+    row(button("Cut all its links", () => choose("cut", { sources: [name], targets, both_ways: true }))),
+    h(
+      "footer",
+      {},
+      row(
+        button("Close", () => dialog.close(), { autofocus: "" }),
+        repairButton(choose),
+      ),
+    ),
+  );
+  showDialog(dialog);
+}
+
+/** Return three buttons in every state, so that none of them moves. */
+function processButtons({ name, killed, paused }, runCommand) {
+  const processButton = (text, action, { isRepair, isDisabled } = {}) =>
+    button(text, () => isDisabled || runCommand("node", { name, action }), {
+      class: isRepair ? "process main" : "process",
+      "aria-label": `${text} ${name}`,
+      "aria-disabled": isDisabled && "true",
+    });
+  return [
+    killed ? processButton("Start", "restart", { isRepair: true }) : processButton("Kill", "kill"),
+    paused
+      ? processButton("Resume", "resume", { isRepair: true })
+      : processButton("Pause", "pause", { isDisabled: killed }),
+    processButton("Restart", "restart", { isDisabled: killed }),
+  ];
+}
+
+function diskButtons({ name, slow, full }, runCommand) {
+  const diskButton = (text, fault, isOn) =>
+    button(text, () => runCommand("disk", { name, fault, is_on: !isOn }), {
+      class: "warn",
+      "aria-label": `${text} disk of ${name}`,
+      "aria-pressed": String(isOn),
+    });
+  return [diskButton("Slow", "slow", slow), diskButton("Full", "full", full)];
+}
+
+const repairButton = (runCommand) =>
+  button("Repair everything", () => runCommand("repair"), { class: "main good" });
+
 function faultsCard(runCommand, note) {
-  const rows = playground.nodes.map(({ name, killed, paused, slow, full }) => {
-    const processButton = (text, action, attributes) =>
-      button(text, () => runCommand("node", { name, action }), {
-        "aria-label": `${text} ${name}`,
-        ...attributes,
-      });
-    const diskButton = (text, fault, isOn) =>
-      button(text, () => runCommand("disk", { name, fault, is_on: !isOn }), {
-        class: "warn",
-        "aria-label": `${text} disk of ${name}`,
-        "aria-pressed": String(isOn),
-      });
-    const processButtons = killed
-      ? processButton("Start", "restart", { class: "main" })
-      : [
-          processButton("Kill", "kill"),
-          paused ? processButton("Resume", "resume", { class: "main" }) : processButton("Pause", "pause"),
-          processButton("Restart", "restart"),
-        ];
-    return [
-      h("strong", {}, name),
-      processButtons,
-      [diskButton("Slow", "slow", slow), diskButton("Full", "full", full)],
-    ];
-  });
+  const rows = playground.nodes.map((node) => [
+    h("strong", {}, node.name),
+    processButtons(node, runCommand),
+    diskButtons(node, runCommand),
+  ]);
   const names = playground.nodes.map((node) => node.name);
   const nodeSelect = (label, id, values) => field(label, h("select", { id }, selectOptions(values)));
   const cutButton = (text, both_ways) =>
@@ -77,7 +135,7 @@ function faultsCard(runCommand, note) {
       const [from, to] = ["from", "to"].map((id) => document.getElementById(id).value);
       runCommand("cut", { sources: [from], targets: names.includes(to) ? [to] : names, both_ways });
     });
-  const cuts = playground.cuts.map(([from, to]) => `${from} → ${to}`).join(", ");
+  const cutCount = playground.cuts.length;
   return card(
     "Break something",
     table("Faults", ["Node", "Process", "Disk"], rows),
@@ -87,8 +145,7 @@ function faultsCard(runCommand, note) {
       cutButton("Cut one way", false),
       cutButton("Cut both ways", true),
     ),
-    mutedText(cuts ? `Cut: ${cuts}` : "No link is cut."),
-    row(button("Repair everything", () => runCommand("repair"), { class: "main good" })),
+    mutedText(cutCount ? `Cut: ${formatCount(cutCount, "one-way link")}.` : "No link is cut."),
     note,
   );
 }
@@ -104,20 +161,11 @@ export function writeOutcomeTable() {
 }
 
 function loadCard(runCommand) {
-  const { is_running, check } = playground.load;
+  const { check } = playground.load;
   return card(
     "Load",
     mutedText("Clients write new keys through all nodes in turn, including dead ones, and never retry."),
-    row(
-      button(
-        is_running ? "Stop writing" : "Start writing",
-        () => runCommand("load", { is_on: !is_running }),
-        {
-          class: "main",
-        },
-      ),
-      button("Check for lost writes", () => runCommand("check")),
-    ),
+    row(button("Check for lost writes", () => runCommand("check"))),
     writeOutcomeTable(),
     h("div", { role: "status" }, check && notice(check.is_good ? "good" : "bad", "Last check: ", check.text)),
   );

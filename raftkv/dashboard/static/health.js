@@ -3,11 +3,22 @@
 import { formatCount, h, notice } from "./dom.js";
 import { cluster } from "./model.js";
 
-const formatNames = (nodes) => new Intl.ListFormat("en").format(nodes.map((node) => node.name));
+// How long the playground's nodes may take to recover from a repaired fault before the banner gives advice.
+const RECOVERY_TIMEOUT_MS = 60_000;
+
+const formatList = (names) => new Intl.ListFormat("en").format(names);
+const formatNames = (nodes) => formatList(nodes.map((node) => node.name));
 
 export function healthBanner() {
   const [tone, title, ...details] = assessHealth();
   const warnings = collectWarnings();
+  const isHealthy = tone === "good" && !warnings.length;
+  if (!isHealthy && Date.now() - cluster.faults?.repairedAt < RECOVERY_TIMEOUT_MS)
+    return notice(
+      "",
+      h("strong", {}, "All faults are repaired."),
+      h("p", {}, "The nodes are recovering on their own."),
+    );
   details.push(...warnings);
   if (cluster.failover)
     details.push(
@@ -15,7 +26,7 @@ export function healthBanner() {
     );
   return notice(
     tone === "good" && warnings.length ? "warn" : tone,
-    h("strong", {}, cluster.group && `Group ${cluster.group}: `, title),
+    h("strong", {}, cluster.group && `Group ${cluster.group}: `, isHealthy && "Healthy. ", title),
     details.filter(Boolean).map((text) => h("p", {}, text)),
   );
 }
@@ -27,12 +38,26 @@ export function healthBanner() {
  */
 function collectWarnings() {
   const nodes = [...cluster.nodes, cluster.leader].filter((node) => node?.isUp);
-  return Object.values(Object.assign({}, ...nodes.map((node) => node.warnings))).map((text) => `${text}.`);
+  // An idle node still warns after the playground has repaired its slow disk, until its next fsync.
+  const isOutdated = (condition) => cluster.faults?.repairedAt && condition.endsWith("/disk_slow");
+  return Object.entries(Object.assign({}, ...nodes.map((node) => node.warnings)))
+    .filter(([condition]) => !isOutdated(condition))
+    .map(([, text]) => `${text}.`);
+}
+
+/** Say which side of the partition has a majority, and what the other nodes can still do. */
+function describePartition(sides) {
+  const majority = sides.find((side) => side.hasMajority);
+  const others = sides.filter((side) => side !== majority).flatMap((side) => side.names);
+  const verdict = majority
+    ? `the side of ${formatList(majority.names)} has the majority`
+    : "no side has a majority";
+  return `The network is split: ${verdict}. ${formatList(others.sort())} can serve stale reads, but can't commit writes.`;
 }
 
 /** Return the banner's content as [tone, title, ...details]. */
 function assessHealth() {
-  const { nodes, leader, working, spareVoters, failure, lastResponseAt } = cluster;
+  const { nodes, leader, sides, working, spareVoters, failure, lastResponseAt } = cluster;
   if (failure?.code === "wrong_cluster")
     return ["bad", "Another cluster has this address now.", "Reload the page to see it."];
   if (failure && lastResponseAt) {
@@ -55,13 +80,17 @@ function assessHealth() {
     ];
 
   const voters = nodes.filter((node) => node.votes);
-  const down = voters.filter((node) => !node.isUp);
+  const unreachable = nodes.filter((node) => !node.isUp);
+  const down = unreachable.filter((node) => node.votes);
   const [upCount, quorum] = [voters.length - down.length, Math.floor(voters.length / 2) + 1];
   if (upCount < quorum) {
     return [
       "bad",
       `No quorum: ${upCount} of ${voters.length} nodes can be reached, and ${quorum} are needed.`,
-      "Writes and linearizable reads are rejected here. Keys on this page may be stale.",
+      [
+        "Writes and linearizable reads are rejected here. Keys on this page may be stale.",
+        down.length >= quorum && !cluster.faults && " The other nodes may still be running, with a quorum.",
+      ],
       `Start or reconnect ${quorum - upCount} of these nodes: ${formatNames(down)}. The cluster then recovers automatically. Only if their data is permanently lost, see raftkv recover --help.`,
     ];
   }
@@ -77,15 +106,25 @@ function assessHealth() {
       .map(({ name }) => `${node.name}–${name}`),
   );
   const problems = [
-    down.length && `Start or reconnect ${formatNames(down)}.`,
-    partitioned.length && `Partitioned from the leader: ${formatNames(partitioned)}. Check the links.`,
-    brokenLinks.length &&
+    sides.length && describePartition(sides),
+    unreachable.length && `Start or reconnect ${formatNames(unreachable)}.`,
+    !sides.length &&
+      partitioned.length &&
+      `Partitioned from the leader: ${formatNames(partitioned)}. Check the links.`,
+    !sides.length &&
+      brokenLinks.length &&
       `Broken links: ${brokenLinks.join(", ")}. Until you repair them, an election may fail.`,
     ...cluster.silentGroups.map(
       (name) => `Group ${name} has no leader that responds: its keys are unavailable.`,
     ),
   ].filter(Boolean);
-  if (spareVoters < 0) return ["bad", "No leader.", "Writes wait for an election.", ...problems];
+  if (spareVoters < 0)
+    return [
+      "bad",
+      leader ? "No leader has a majority." : "No leader.",
+      "Writes wait for an election.",
+      ...problems,
+    ];
   if (leader.log_stuck) {
     return [
       "bad",
@@ -99,9 +138,15 @@ function assessHealth() {
     const text = `Only ${quorum + spareWritable} of ${voters.length} nodes can write to disk, and ${quorum} are needed.`;
     return ["bad", text, "Writes are rejected.", ...problems];
   }
+  const title = `Leader ${leader.name}, term ${leader.term}. ${upCount} of ${voters.length} nodes up.`;
+  if (!problems.length && !diskFull.length) {
+    const text = spareVoters
+      ? `The cluster tolerates the loss of ${formatCount(spareVoters, "node")}.`
+      : "Fault tolerance begins at three nodes.";
+    return ["good", title, text];
+  }
   const tolerance = spareWritable
     ? `${formatCount(spareWritable, brokenLinks.length ? "more follower" : "more node")} may fail.`
     : "No more nodes may fail.";
-  const title = `Leader ${leader.name}, term ${leader.term}. ${upCount} of ${voters.length} nodes up. ${tolerance}`;
-  return [problems.length ? "warn" : "good", title, ...problems];
+  return ["warn", `${title} ${tolerance}`, ...problems];
 }

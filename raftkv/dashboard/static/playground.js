@@ -9,6 +9,9 @@ import { startApp } from "./shell.js";
 import { storiesView } from "./stories.js";
 import { tracesView } from "./traces.js";
 
+// Faults change the banner's text all the time. With a fixed height, it scrolls instead of moving the buttons.
+Object.assign(document.getElementById("health"), { className: "fixed-height", tabIndex: 0 });
+
 startApp({
   playground: { title: "Playground", show: faultsView, isIndependent: true },
   stories: { title: "Stories", show: storiesView, isIndependent: true },

@@ -28,10 +28,9 @@ export function logDiagram(rows) {
 /** Label the columns. Long indexes need several columns' width, so some are left out. */
 function indexLabels(columns) {
   let nextFree = 0;
-  const width = Math.ceil(String(columns.at(-1)?.last).length / DIGITS_PER_COLUMN);
   const labels = columns.map(({ first, last }, position) => {
     if (first < last || position < nextFree) return h("span");
-    nextFree = position + width;
+    nextFree = position + Math.ceil(String(first).length / DIGITS_PER_COLUMN);
     return h("span", {}, first);
   });
   return h("div", { class: "log-indexes", "aria-hidden": "true" }, labels);

@@ -69,5 +69,9 @@ def check_access(page: Page, axe: str) -> Callable[[], None]:
             violations = page.evaluate(search) and page.evaluate(search)  # the page may change mid-scan
             assert not [(violation["id"], violation["nodes"][0]["html"]) for violation in violations]
             assert page.evaluate("document.documentElement.scrollWidth") <= width
+            assert not page.locator(".scroll:has(table)").evaluate_all(
+                "(areas) => areas.filter((area) => area.scrollWidth > area.clientWidth && innerWidth < 400)"
+                ".map((area) => area.ariaLabel)"
+            ), "a table is clipped on a phone"
 
     return check

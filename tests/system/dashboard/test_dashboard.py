@@ -77,7 +77,7 @@ def test_dashboard_fails_over_from_killed_node_and_reports_quorum_loss(
     old = cluster.leader()
     second, last = (node for node in cluster.nodes if node is not old)
     page.goto(f"http://localhost:{old.port}/ui")
-    expect_text(page, "1 more node may fail")
+    expect_text(page, "tolerates the loss of 1 node")
     GatewayClient(old.port).call("maintenance/alarm", action="ACTIVATE", alarm="NOSPACE")
     expect_text(page, "etcdctl alarm disarm")
     GatewayClient(old.port).call("maintenance/alarm", action="DEACTIVATE", alarm="NOSPACE")

@@ -76,7 +76,7 @@ def test_playground_shows_injected_faults_and_detects_missing_writes(
             expect(find_node_row(page, "n1")).to_contain_text(effect)
             click(page, "Repair everything")
             expect(find_node_row(page, "n1")).not_to_contain_text(effect)
-            expect_text(page, "1 more node may fail")
+            expect_text(page, "tolerates the loss of 1 node")
         cut_between_followers(page, url)
         click(page, "Repair everything")
         expect_text(page, "No link is cut.")
@@ -92,6 +92,40 @@ def test_playground_shows_injected_faults_and_detects_missing_writes(
         ).ok
         click(page, "Check for lost writes")
         expect_text(page, "Acknowledged but missing")
+
+
+@pytest.mark.parametrize("width", [390, 1280])
+def test_clicked_node_offers_faults_that_move_no_button_and_repair_gives_no_advice(
+    page: Page, width: int, check_access: Callable[[], None]
+) -> None:
+    def measure_buttons() -> list[list[float]]:
+        return page.locator("main button").evaluate_all(
+            "(buttons) => buttons.map((button) => button.getBoundingClientRect())"
+            ".map(({x, y}) => [x, y + scrollY].map(Math.round))"
+        )
+
+    with playground("--nodes=3") as url:
+        page.set_viewport_size({"width": width, "height": 800})
+        page.goto(url)
+        expect_text(page, "Healthy.")
+        positions = measure_buttons()
+        page.locator(".node", has_text="n1").click()
+        page.get_by_role("dialog").get_by_label("Kill n1").click()
+        page.locator(".node", has_text="n2").press("Enter")
+        page.get_by_role("dialog").get_by_label("Kill n2").press("Enter")
+        expect_text(page, "No quorum: 1 of 3")
+        expect_text(page, "A pre-candidate has no leader")
+        assert measure_buttons() == positions
+
+        # The page keeps seeing no quorum, however quickly the nodes start.
+        page.route("**/v1/overview*", lambda route: route.abort())
+        click(page, "Repair everything")
+        expect(page.locator("#health")).to_have_text(re.compile(r"^All faults are repaired.*on their own.$"))
+        page.unroute_all(behavior="ignoreErrors")
+        expect_text(page, "Healthy.")
+        page.locator(".node", has_text="n3").press("Space")
+        expect_text(page, "Faults of n3")
+        check_access()
 
 
 @pytest.mark.parametrize("name", STORIES)

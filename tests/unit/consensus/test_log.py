@@ -27,6 +27,19 @@ def all_entries(log: Log) -> list[Entry]:
     return list(log.slice(Index(1)))
 
 
+@given(logs(), st.integers(0, 12), st.integers(1, 6))
+def test_term_starts_are_first_known_indexes_of_latest_terms(
+    entries: list[Entry], compacted: int, max_terms: int
+) -> None:
+    log = Log(entries)
+    log.compact(Index(min(compacted, len(entries))))
+    starts = {known.term: known.index for known in reversed(entries) if known.index >= log.boundary.index}
+    assert (
+        log.find_term_starts(max_terms)
+        == sorted((index, term) for term, index in starts.items())[-max_terms:]
+    )
+
+
 @given(logs(), logs_of_terms, st.integers(0, 12), st.integers(0, 12))
 def test_splice_truncates_at_first_conflict_then_appends(
     mine: list[Entry], their_terms: list[int], prev: int, count: int
