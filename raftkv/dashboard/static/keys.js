@@ -22,14 +22,18 @@ import { deletedKeysPanel } from "./history.js";
 import { keyPanel, newKeyPanel } from "./key.js";
 import { cluster, hasPermission, permittedRanges } from "./model.js";
 import { rollbackPanel } from "./rollback.js";
+import { valuePreview } from "./values.js";
 
 // Keys added per click on "More". Also the maximum number of live changes shown.
 const PAGE_SIZE = 200;
 const MAX_SCANNED_PER_CLICK = 50_000;
+// A listing has whole values or none. After about this many bytes, further pages are fetched without values.
+// The node limits the size of a single page.
+const MAX_PREVIEW_BYTES_PER_CLICK = 1 << 20;
 
 const link = (text, query, attributes) => h("a", { href: `#keys?${buildQuery(query)}`, ...attributes }, text);
 
-export function keysView(container, signal, { prefix = "", key, search = "" }) {
+export function keysView(container, signal, { prefix = "", key, search = "", rollback }) {
   const navigate = (query) => void (location.hash = `keys?${buildQuery({ prefix, ...query })}`);
   const [listing, deleted, panel] = [h("div"), h("div"), h("div", { class: "stack" })];
   const mayReadAll = hasPermission("read", prefix, prefixEnd(prefix));
@@ -58,9 +62,10 @@ export function keysView(container, signal, { prefix = "", key, search = "" }) {
     row(link("All keys", {}), breadcrumbs),
     searchForm,
     listing,
-    key &&
-      mayCreate &&
-      row(link("New key", { prefix }), mayRollBack && link("Roll back this folder", { prefix })),
+    row(
+      (key || rollback) && mayCreate && link("New key", { prefix }),
+      !rollback && mayRollBack && link("Undo changes …", { prefix, rollback: true }),
+    ),
   );
   const changes = hasPermission("watch", prefix, prefixEnd(prefix)) && watchPanel(prefix, signal);
   setChildren(
@@ -69,15 +74,16 @@ export function keysView(container, signal, { prefix = "", key, search = "" }) {
   );
   refresh();
   if (key) return keyPanel(panel, key, refresh);
-  setChildren(
-    panel,
-    mayCreate && newKeyPanel(prefix, (key) => navigate({ key })),
-    mayRollBack && rollbackPanel(prefix, refresh),
-  );
+  if (rollback && mayRollBack) return setChildren(panel, rollbackPanel(prefix, refresh));
+  setChildren(panel, mayCreate && newKeyPanel(prefix, (key) => navigate({ key })));
 }
 
-/** Yield pages of {folders, keys} from the ranges under `prefix` that the user may read. */
-async function* fetchKeyPages(prefix, isFlat) {
+/**
+ * Yield pages of {folders, items} from the ranges under `prefix` that the user may read.
+ *
+ * `wantsValues()` is called before each request.
+ */
+async function* fetchKeyPages(prefix, isFlat, wantsValues) {
   const end = prefixEnd(prefix);
   const readableRanges = permittedRanges("read").map(([from, to]) => ({
     start: from > prefix ? from : prefix,
@@ -88,7 +94,7 @@ async function* fetchKeyPages(prefix, isFlat) {
     : readableRanges.filter((range) => range.start < range.end);
   for (const range of ranges) {
     if (!isFlat && range.start && range.end === prefixEnd(range.start)) {
-      yield { folders: [range.start], keys: [] };
+      yield { folders: [range.start], items: [] };
       continue;
     }
     let cursor;
@@ -96,20 +102,22 @@ async function* fetchKeyPages(prefix, isFlat) {
       const page = await read("/v1/kv", {
         ...range,
         cursor,
-        keys_only: true,
+        keys_only: !wantsValues(),
         limit: isFlat ? 1000 : PAGE_SIZE,
       });
       const folders = (page.prefixes ?? []).map((entry) =>
         typeof entry === "string" ? encodeUtf8(entry) : getBytesField(entry, "prefix"),
       );
-      yield { ...page, folders, keys: page.items.map((item) => getBytesField(item, "key")) };
+      yield { ...page, folders };
       cursor = page.cursor;
     } while (cursor);
   }
 }
 
 function renderKeyList(container, { prefix, key: selected, search }) {
-  const pages = fetchKeyPages(prefix, Boolean(search));
+  let previewBytes = 0;
+  let isPreviewMissing = false;
+  const pages = fetchKeyPages(prefix, Boolean(search), () => previewBytes < MAX_PREVIEW_BYTES_PER_CLICK);
   const [items, statusBox, errorBox] = [
     h("ul", { class: "list" }),
     h("div", { role: "status" }),
@@ -122,33 +130,29 @@ function renderKeyList(container, { prefix, key: selected, search }) {
   async function load() {
     const [maxShown, maxSearched] = [items.children.length + PAGE_SIZE, searched + MAX_SCANNED_PER_CLICK];
     let stale;
+    previewBytes = 0;
     while (items.children.length < maxShown && searched < maxSearched) {
       const { value: page, done } = await pages.next();
       if ((moreButton.hidden = done)) break;
       for (const folder of page.folders)
         items.append(h("li", {}, link(h("strong", {}, relativeName(folder)), { prefix: folder })));
-      for (const key of page.keys.filter((candidate) =>
-        displayBytes(candidate).toLowerCase().includes(searchText),
-      )) {
-        items.append(
-          h(
-            "li",
-            {},
-            link(
-              relativeName(key),
-              { prefix, search: search || null, key },
-              { "aria-current": key === selected },
-            ),
-          ),
-        );
+      for (const item of page.items) {
+        const key = getBytesField(item, "key");
+        const value = item.value ?? item.value_base64;
+        previewBytes += key.length + (value?.length ?? 0);
+        if (!displayBytes(key).toLowerCase().includes(searchText)) continue;
+        isPreviewMissing ||= value === undefined;
+        const query = { prefix, search: search || null, key };
+        const keyLink = link(relativeName(key), query, { "aria-current": key === selected });
+        items.append(h("li", {}, keyLink, value !== undefined && valuePreview(item)));
       }
-      searched += page.keys.length;
+      searched += page.items.length;
       stale ||= staleNotice(page);
     }
     const summary = search
       ? `${items.children.length} of ${formatCount(searched, "key")} match.`
       : !items.children.length && "There are no keys here that you may read.";
-    setChildren(statusBox, stale, summary && mutedText(summary));
+    setChildren(statusBox, stale, summary && mutedText(summary), isPreviewMissing && mutedText("There is too much data to preview every value. Open a key to see it."));
   }
   const moreButton = button("More", () => runAndReport(errorBox, load), { hidden: "" });
   setChildren(container, statusBox, scrollArea("Keys and folders", items), errorBox, row(moreButton));
@@ -170,7 +174,7 @@ function watchPanel(prefix, signal) {
       const key = getBytesField(event, "key");
       const value =
         event.event === "put"
-          ? [" = ", h("code", {}, event.value?.slice(0, 80) ?? "(binary)")]
+          ? [" = ", valuePreview(event)]
           : " was deleted";
       log.prepend(
         h(

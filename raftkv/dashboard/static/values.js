@@ -1,9 +1,10 @@
 // Renders a value as JSON, text or a hex dump, and the diff between two values.
 
-import { decodeText, toHex } from "./bytes.js";
+import { decodeText, encodeUtf8, toHex } from "./bytes.js";
 import { h, mutedText, scrollArea } from "./dom.js";
 
 const MAX_LINES = 2000;
+const MAX_PREVIEW_LENGTH = 80;
 const CONTEXT_LINES = 2;
 const JSON_TOKENS = /"(?:[^"\\]|\\.)*"|\{\s*\}|\[\s*\]|[{}[\],:]|[^\s{}[\],:"]+/g;
 
@@ -17,6 +18,14 @@ export function formatValue(bytes) {
   } catch {
     return { kind: "text", lines: text ? text.split("\n") : [] };
   }
+}
+
+/** Render the start of an item's or event's value. The API omits `value` if it isn't UTF-8. */
+export function valuePreview({ value }) {
+  if (value === "") return h("small", {}, "(empty)");
+  const start = value && decodeText(encodeUtf8(value.slice(0, MAX_PREVIEW_LENGTH)));
+  if (!start) return h("small", {}, "(binary)");
+  return h("code", {}, start, value.length > MAX_PREVIEW_LENGTH && "…");
 }
 
 /** Return the parser's error message, or null if `bytes` is valid JSON. */

@@ -423,7 +423,9 @@ def test_signed_in_user_sees_only_permitted_keys_and_actions(
         cluster.nodes[0].kill()  # the user stays signed in
         for name in ("app/", "a"):
             click(page, name)
-        expect_text(page, "visible")
+        expect(page.get_by_role("group", name="Value")).to_contain_text("visible")
+        expect(page.locator(".list code")).to_contain_text(["visible"])
+        expect(page.get_by_role("link", name="Undo changes")).to_have_count(0)
         expect(page.get_by_role("button", name="Edit")).to_have_count(0)
         click(page, "Operations")
         expect_text(page, "These need the permission admin, which ada doesn't have")

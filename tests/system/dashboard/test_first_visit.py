@@ -8,7 +8,7 @@ from __future__ import annotations
 from playwright.sync_api import Page, expect
 
 from raftkv.testing import LocalCluster
-from tests.support.dashboard.browser import click, expect_text
+from tests.support.dashboard.browser import click
 from tests.support.waiting import DEADLINE_S
 
 
@@ -22,4 +22,4 @@ def test_dashboard_fails_over_when_serving_node_dies_after_first_poll(
     expect(page.get_by_role("link", name="key", exact=True)).to_be_visible()
     cluster.nodes[0].kill()
     click(page, "key")
-    expect_text(page, "still there")
+    expect(page.get_by_role("group", name="Value")).to_contain_text("still there")

@@ -113,6 +113,7 @@ def test_prefix_rollback_skips_conflicts_and_leased_keys_and_can_be_undone(
     ada.delete("app/deleted")
     ada.put("app/leased", "held", ttl=3600)
     bad = read_app_values(ada)
+    click(page, "Undo changes …")
     preview(page, good)
     expect_text(page, "3 keys to restore, 25 to delete, 1 to skip")
     expect_text(page, "And 8 more keys")
@@ -138,6 +139,7 @@ def test_prefix_rollback_skips_conflicts_and_leased_keys_and_can_be_undone(
 def test_continue_button_completes_interrupted_rollback(page: Page, ada: Client) -> None:
     good = ada.put("app/k", "good").revision
     ada.put("app/k", "bad")
+    click(page, "Undo changes …")
     preview(page, "soon")
     expect_text(page, "is not a point in time")
     preview(page, good)
@@ -151,6 +153,7 @@ def test_continue_button_completes_interrupted_rollback(page: Page, ada: Client)
 
 def test_rollback_time_is_interpreted_in_browser_time_zone(page: Page, ada: Client) -> None:
     page.context.new_cdp_session(page).send("Emulation.setTimezoneOverride", {"timezoneId": "Asia/Tokyo"})
+    click(page, "Undo changes …")
     with page.expect_request("**/v1/diff*") as request:
         preview(page, "2020-01-02 09:00")
     assert "from=2020-01-02T00%3a00%3a00" in request.value.url
