@@ -13,7 +13,7 @@ from multiprocessing import get_context
 
 from raftkv.sim.history.run import HistorySimulation
 from raftkv.sim.probes import redirect_logs_to_trace
-from raftkv.sim.run import Simulation
+from raftkv.sim.run import Simulation, summarize_groups
 from raftkv.sim.sharding.first_sharding import InitialShardingSimulation
 from raftkv.sim.sharding.groups import ShardedSimulation
 from raftkv.sim.world.plan import ScheduledFault
@@ -148,10 +148,16 @@ def record_simulation(
     world = sim.world
     # Also record peer messages, except for periodic ones such as heartbeats.
     world.is_story_detailed = True
+    world.summarize_cluster = lambda: summarize_groups(sim.groups)
     failure = run_and_report(sim).failure or ""
     actors = sorted({name for step in world.timeline_events for name in (step.node, *step.others) if name})
     return RecordedTrace(
-        f"Seed {sim.seed}", actors, world.timeline_events, failure=failure, end_ms=round(world.now_ms)
+        f"Seed {sim.seed}",
+        actors,
+        world.timeline_events,
+        failure=failure,
+        end_ms=round(world.now_ms),
+        caption=f"Simulated nodes start, and serve clients while seed {sim.seed} chooses random faults.",
     )
 
 

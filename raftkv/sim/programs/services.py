@@ -190,6 +190,6 @@ def _add_call_to_timeline(
         result_text = f" → {short_repr(result)}"
     line = f"{caller_loop.name} calls {call_text}{result_text}"
     world = caller_loop.run.world
-    world.timeline_events.append(
+    world.append_to_timeline(
         StoryEvent(round(world.now_ms), caller_loop.name, line, others={service_name: None})
     )

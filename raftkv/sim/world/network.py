@@ -226,7 +226,7 @@ class SimNetwork:
         if isinstance(envelope.message, _PERIODIC_MESSAGES):
             return
         if self.world.is_story_detailed:
-            self.world.timeline_events.append(to_story_event(envelope, self.world.now_ms))
+            self.world.append_to_timeline(to_story_event(envelope, self.world.now_ms))
         match envelope.message:
             case PreVoteReply(granted=False):
                 self.world.probes["PreVote refused"] += 1

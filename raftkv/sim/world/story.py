@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterable, Mapping
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass, field, replace
 from typing import Any, Literal, TypeVar
 
 FORMAT = "raftkv-trace/1"
@@ -26,6 +26,25 @@ class NodeLogSummary:
     committed: int
     # Whether the node is the leader.
     leads: bool = field(default=False, compare=False)
+
+
+@dataclass(frozen=True, slots=True)
+class NodeSummary:
+    """A running node's part in elections."""
+
+    # As in a node's status, or "learner" for a follower that isn't a voter.
+    role: str
+    term: int
+    # The node that a "looking" Zab node votes for. Otherwise "".
+    vote: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class ClusterSummary:
+    """The running nodes by name, and the links that are cut, as (sender, receiver)."""
+
+    nodes: Mapping[str, NodeSummary]
+    cuts: tuple[tuple[str, str], ...]
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,6 +71,9 @@ class StoryEvent:
     # The new state of ``node``, or "" if it is unchanged.
     state: LaneState = ""
 
+    # The cluster at this step, or None if it is unchanged or wasn't recorded.
+    cluster: ClusterSummary | None = None
+
 
 @dataclass(slots=True)
 class RecordedTrace:
@@ -73,10 +95,14 @@ class RecordedTrace:
     failure: str = ""
     end_ms: int = 0
 
+    # The situation before the first step, in words and as data. Files from 0.4.0 have neither.
+    caption: str = ""
+    first_cluster: ClusterSummary | None = None
+
 
 def encode_traces(traces: Iterable[RecordedTrace]) -> str:
     """Encode ``traces`` as the contents of a trace file."""
-    return json.dumps({"format": FORMAT, "stories": [asdict(trace) for trace in traces]}) + "\n"
+    return json.dumps({"format": FORMAT, "stories": [_encode_story(trace) for trace in traces]}) + "\n"
 
 
 def decode_traces(data: bytes) -> list[RecordedTrace]:
@@ -90,6 +116,16 @@ def decode_traces(data: bytes) -> list[RecordedTrace]:
         raise ValueError(f"the field {error} is missing") from None
     except (TypeError, AttributeError, RecursionError) as error:
         raise ValueError(f"a field has the wrong type: {error}") from None
+
+
+def _encode_story(trace: RecordedTrace) -> dict[str, Any]:
+    """Convert a trace to JSON fields. Omit unchanged clusters, which would make up most of the file."""
+    steps = []
+    cluster = trace.first_cluster
+    for step in trace.steps:
+        steps.append(replace(step, cluster=None) if step.cluster == cluster else step)
+        cluster = step.cluster or cluster
+    return asdict(replace(trace, steps=steps))
 
 
 def _decode_story(fields: Any) -> RecordedTrace:
@@ -106,6 +142,8 @@ def _decode_story(fields: Any) -> RecordedTrace:
         omitted_steps=_require_type(fields["omitted_steps"], int),
         failure=_require_type(fields["failure"], str),
         end_ms=_require_type(fields["end_ms"], int),
+        caption=_require_type(fields.get("caption", ""), str),
+        first_cluster=_decode_cluster(fields.get("first_cluster")),
     )
 
 
@@ -115,8 +153,27 @@ def _decode_event(fields: Any) -> StoryEvent:
     }
     others = _require_type(fields["others"], dict)
     return StoryEvent(
-        _require_type(fields["at_ms"], int), logs=_decode_logs(fields["logs"]), others=others, **string_fields
+        _require_type(fields["at_ms"], int),
+        logs=_decode_logs(fields["logs"]),
+        others=others,
+        cluster=_decode_cluster(fields.get("cluster")),
+        **string_fields,
     )
+
+
+def _decode_cluster(fields: Any) -> ClusterSummary | None:
+    if fields is None:
+        return None
+    nodes = {
+        name: NodeSummary(
+            _require_type(node["role"], str),
+            _require_type(node["term"], int),
+            _require_type(node["vote"], str),
+        )
+        for name, node in fields["nodes"].items()
+    }
+    cuts = [(_require_type(sender, str), _require_type(receiver, str)) for sender, receiver in fields["cuts"]]
+    return ClusterSummary(nodes, tuple(cuts))
 
 
 def _decode_logs(logs: Any) -> dict[str, NodeLogSummary]:

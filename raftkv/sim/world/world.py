@@ -10,10 +10,11 @@ from __future__ import annotations
 import heapq
 from collections import Counter
 from collections.abc import Callable
+from dataclasses import replace
 from hashlib import blake2b
 from random import Random
 
-from raftkv.sim.world.story import LaneState, StoryEvent
+from raftkv.sim.world.story import ClusterSummary, LaneState, StoryEvent
 
 Callback = Callable[[], None]
 
@@ -37,6 +38,9 @@ class SimWorld:
 
         # Whether ``timeline_events`` also includes messages and commits.
         self.is_story_detailed = False
+
+        # If set, each timeline event includes this function's result. It must have no effect on the run.
+        self.summarize_cluster: Callable[[], ClusterSummary] | None = None
 
         # Coverage counters: how often each rare situation has occurred (see ``probes.py``).
         self.probes: Counter[str] = Counter()
@@ -69,7 +73,16 @@ class SimWorld:
         """
         text = f"{name} {action}".lstrip()
         self.trace(text)
-        self.timeline_events.append(StoryEvent(round(self.now_ms), name, text, state=state))
+        self.append_to_timeline(StoryEvent(round(self.now_ms), name, text, state=state))
+
+    def append_to_timeline(self, event: StoryEvent) -> None:
+        """Add an event to the timeline only, so that the trace's hash doesn't depend on it."""
+        if self.summarize_cluster is not None:
+            cluster = self.summarize_cluster()
+            previous = self.timeline_events[-1].cluster if self.timeline_events else None
+            # Share equal summaries, to save memory in a long run.
+            event = replace(event, cluster=previous if cluster == previous else cluster)
+        self.timeline_events.append(event)
 
     def fail(self, error: BaseException) -> None:
         """Drop all scheduled events, and make ``run`` raise the first error that was reported."""

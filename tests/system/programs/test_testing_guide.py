@@ -14,6 +14,7 @@ import pytest
 from click.testing import CliRunner
 
 from raftkv.cli import main
+from raftkv.sim.world.story import decode_traces
 from raftkv.testing import SimulationFailed, simulate
 from tests.support.scale import scaled
 
@@ -92,6 +93,9 @@ def test_printed_replay_command_reproduces_failure_in_another_process(tmp_path: 
     assert story in run_pytest(tmp_path, *shlex.split(arguments), "--raftkv-record", "runs", hash_seed="2")
     (trace,) = (tmp_path / "runs").glob("*.trace.json")
     assert "is paused" in CliRunner().invoke(main, ["trace", str(trace)]).stdout
+    (recorded,) = decode_traces(trace.read_bytes())
+    assert recorded.caption
+    assert "leader" in [node.role for node in recorded.first_cluster.nodes.values()]
     if rewrite:
         PAGE.write_text(re.sub(r"(?s)(?<=```text\n).*?(?=\n```)", story, TEXT), encoding="utf-8")
     elif sys.version_info[:2] == (3, 11):  # the version that generated the page's output
