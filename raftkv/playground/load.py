@@ -95,8 +95,7 @@ class WriteLoadGenerator:
             passed = True
             text = f"None of {len(acknowledged):,} acknowledged writes is missing."
             if unknown:
-                applied_count = len(unknown & stored)
-                text += f" Of the {len(unknown)} with an unknown outcome, {applied_count} were applied."
+                text += f" Writes with an unknown outcome: {len(unknown & stored)} of {len(unknown)} applied."
         self._last_verification = {"is_good": passed, "text": text}
         return passed, text
 
