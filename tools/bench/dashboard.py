@@ -161,10 +161,11 @@ def screenshot_playground(browser: Browser, url: str) -> None:
     click(page, "Check for lost writes")
     screenshot_page(page, "playground")
     light.close()
-    page.set_viewport_size({"width": 1200, "height": 660})
+    page.set_viewport_size({"width": 1200, "height": 1000})
     click(page, "Stories")
     start_story(page, "A minority rejects requests")
     advance_story(page, to_step=2)
+    advance_story(page, to_step=3)
     screenshot_page(page, "story", after_s=SETTLE_S, is_whole=False)
     page.close()
 

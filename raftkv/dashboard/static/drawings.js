@@ -7,7 +7,6 @@ const SIDE_PADDING = NODE_RADIUS + 16;
 const SIDE_HEADING_HEIGHT = 46;
 const SIDE_GAP = 28;
 const TONE_COUNT = 6;
-const MAX_LOG_ENTRIES = 6;
 
 export const formatState = (state) => state.replace("pre_candidate", "pre-candidate");
 export const groupTone = (index) => `tone-${index % TONE_COUNT}`;
@@ -17,7 +16,7 @@ const pointOnCircle = (fraction, radius) => [
 ];
 
 /**
- * Draw `nodes` ({name, state, detail, fault, log}) in a circle, connected by `links` ({from, to, tone}).
+ * Draw `nodes` ({name, state, detail, fault}) in a circle, connected by `links` ({from, to, tone}).
  *
  * A link with the tone "idle" has no arrowhead. With `sides` (see partition.js), each side has its own circle.
  * With `onSelect(name)`, the nodes are buttons.
@@ -91,7 +90,7 @@ function sidePanel({ title, votes, tone }, { x, y, width, height }, hasDivider) 
   );
 }
 
-function nodeFigure({ name, state, detail, fault, log }, position, onSelect) {
+function nodeFigure({ name, state, detail, fault }, position, onSelect) {
   const asButton = onSelect && {
     role: "button",
     tabindex: 0,
@@ -111,7 +110,6 @@ function nodeFigure({ name, state, detail, fault, log }, position, onSelect) {
     h("text", { y: 8 }, formatState(state)),
     h("text", { y: 23 }, detail),
     fault && h("g", { class: "fault" }, h("text", { y: NODE_RADIUS + 14 }, fault)),
-    log && logEntries(log),
   );
 }
 
@@ -124,21 +122,6 @@ function arrow([x, y], [toX, toY], tone) {
     h("line", { x1: NODE_RADIUS + 5, x2: end }),
     tone !== "idle" && h("path", { d: `M${end - 7} -4 ${end} 0 ${end - 7} 4` }),
   );
-}
-
-/** Draw a log's last entries as boxes labeled with their terms. Committed entries are filled. */
-function logEntries({ terms, committed }) {
-  const first = Math.max(0, terms.length - MAX_LOG_ENTRIES);
-  return terms.slice(first).map((term, index, { length }) => {
-    const transform = `translate(${(index - length / 2) * 17} ${NODE_RADIUS + 5})`;
-    const className = first + index < committed ? "entry committed" : "entry";
-    return h(
-      "g",
-      { class: className, transform },
-      h("rect", { width: 14, height: 16, rx: 2 }),
-      h("text", { x: 7, y: 12 }, term),
-    );
-  });
 }
 
 /** Draw a line chart. Each point is [x from 0 to 1, value]. */

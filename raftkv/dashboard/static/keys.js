@@ -152,7 +152,12 @@ function renderKeyList(container, { prefix, key: selected, search }) {
     const summary = search
       ? `${items.children.length} of ${formatCount(searched, "key")} match.`
       : !items.children.length && "There are no keys here that you may read.";
-    setChildren(statusBox, stale, summary && mutedText(summary), isPreviewMissing && mutedText("There is too much data to preview every value. Open a key to see it."));
+    setChildren(
+      statusBox,
+      stale,
+      summary && mutedText(summary),
+      isPreviewMissing && mutedText("There is too much data to preview every value. Open a key to see it."),
+    );
   }
   const moreButton = button("More", () => runAndReport(errorBox, load), { hidden: "" });
   setChildren(container, statusBox, scrollArea("Keys and folders", items), errorBox, row(moreButton));
@@ -172,10 +177,7 @@ function watchPanel(prefix, signal) {
     patchChildren(statusBox, mutedText("Watching. The newest change is first."));
     for (const event of events.slice(-PAGE_SIZE)) {
       const key = getBytesField(event, "key");
-      const value =
-        event.event === "put"
-          ? [" = ", valuePreview(event)]
-          : " was deleted";
+      const value = event.event === "put" ? [" = ", valuePreview(event)] : " was deleted";
       log.prepend(
         h(
           "li",

@@ -1,6 +1,7 @@
 // The Stories view: guided scenarios, each on a new cluster of real processes (playground/stories.py).
 
-import { clusterDiagram, nodeTable, shardsCard, timeline } from "./cluster.js";
+import { percentEncode } from "./bytes.js";
+import { clusterDiagram, logCard, shardsCard, timeline } from "./cluster.js";
 import { playground, sendCommand } from "./control.js";
 import {
   button,
@@ -10,16 +11,21 @@ import {
   mutedText,
   notice,
   patchChildren,
+  pollWhileVisible,
   row,
   runAndReport,
   setChildren,
 } from "./dom.js";
 import { networkDiagram } from "./drawings.js";
 import { writeOutcomeTable } from "./faults.js";
+import { send } from "./http.js";
 import { subscribe } from "./model.js";
 import { playbackControls } from "./player.js";
+import { valuePreview } from "./values.js";
 
 const STORY_DURATION_MS = 120_000;
+const COPY_POLL_INTERVAL_MS = 500;
+const COPY_TIMEOUT_MS = 1500;
 
 export function storiesView(container, signal) {
   const [errorBox, content] = [h("div", { role: "alert" }), h("div", { class: "stack" })];
@@ -64,15 +70,32 @@ function clientDiagram() {
   return card("Clients", networkDiagram(figures, arrows), legend);
 }
 
+/** Return a card that shows each node's own value of `key`, until `signal` aborts. */
+function copiesCard(key, signal) {
+  const copies = h("dl", { class: "copies" });
+  async function readCopy({ name, url }) {
+    const target = `${url}/v1/kv/${percentEncode(key)}?consistency=stale&format=json`;
+    const value = await send(target, { timeout: COPY_TIMEOUT_MS })
+      .then(async (response) => valuePreview(await response.json()))
+      .catch((error) => h("small", {}, error.code === "key_not_found" ? "(no such key)" : "(unknown)"));
+    return h("div", {}, h("dt", {}, name), h("dd", {}, value));
+  }
+  pollWhileVisible(COPY_POLL_INTERVAL_MS, signal, async () =>
+    patchChildren(copies, await Promise.all(playground.nodes.map(readCopy))),
+  );
+  return card(
+    `Each node's copy of "${key}"`,
+    copies,
+    mutedText("A node changes its copy when it applies a committed entry."),
+  );
+}
+
 /** Build the current story's layout in `container`, and return a function that redraws it. */
 function mountStory(container, signal, runCommand) {
-  const [scene, narration, writes, details] = [
-    h("div"),
-    h("div", { class: "story", "aria-live": "polite" }),
-    h("div"),
-    h("div", { class: "stack" }),
-  ];
-  const { title, steps } = playground.story;
+  const narration = h("div", { class: "story", "aria-live": "polite" });
+  const aside = h("div", { class: "columns" });
+  const details = h("div", { class: "stack" });
+  const { title, steps, panels, key } = playground.story;
   const controls = playbackControls(
     signal,
     () => STORY_DURATION_MS / steps,
@@ -82,7 +105,6 @@ function mountStory(container, signal, runCommand) {
   setChildren(
     container,
     columns(
-      scene,
       card(
         title,
         narration,
@@ -90,8 +112,8 @@ function mountStory(container, signal, runCommand) {
           controls,
           button("All stories", () => runCommand("reset")),
         ),
-        writes,
       ),
+      key ? copiesCard(key, signal) : aside,
     ),
     details,
   );
@@ -107,16 +129,26 @@ function mountStory(container, signal, runCommand) {
       h("p", {}, texts.at(-1)),
       failure && notice("bad", failure),
     );
-    patchChildren(scene, clientDiagram() ?? shardsCard() ?? clusterDiagram());
-    patchChildren(writes, playground.load.acknowledged > 0 && writeOutcomeTable());
-    const previousSteps = card(
-      "So far",
-      h(
-        "ol",
-        {},
-        texts.slice(0, -1).map((text) => h("li", {}, text)),
-      ),
-    );
-    patchChildren(details, nodeTable(), columns(timeline(), previousSteps));
+    const scene = clientDiagram() ?? shardsCard() ?? clusterDiagram();
+    const writes = panels.includes("writes") && card("Writes", writeOutcomeTable());
+    const previousSteps =
+      texts.length > 1 &&
+      card(
+        "So far",
+        h(
+          "ol",
+          {},
+          texts.slice(0, -1).map((text) => h("li", {}, text)),
+        ),
+      );
+    const events = panels.includes("timeline") && timeline();
+    // The diagram is beside the log if there is one, and otherwise beside the text.
+    if (panels.includes("log")) {
+      patchChildren(aside, writes);
+      patchChildren(details, columns(scene, logCard()), columns(events, previousSteps));
+    } else {
+      patchChildren(aside, scene);
+      patchChildren(details, columns(writes, events, previousSteps));
+    }
   };
 }

@@ -1,5 +1,6 @@
 // The Traces view: replays recorded simulations step by step. sim/world/story.py defines the format.
 
+import { STATE_EXPLANATIONS } from "./cluster.js";
 import {
   button,
   card,
@@ -16,7 +17,9 @@ import {
 } from "./dom.js";
 import { networkDiagram } from "./drawings.js";
 import { send } from "./http.js";
+import { findSides } from "./partition.js";
 import { playbackControls } from "./player.js";
+import { logDiagram } from "./replication.js";
 
 const STEP_MS = 1500;
 const MAX_TIMELINE_STEPS = 100;
@@ -32,7 +35,7 @@ export function tracesView(container, signal) {
 
   function selectTrace() {
     story = stories[traceSelect.selectedIndex];
-    steps = story.steps.filter((step) => detailSelect.value === "all" || !step.message);
+    steps = fillInClusters(story).filter((step) => detailSelect.value === "all" || !step.message);
     slider.max = steps.length;
     goToStep(0);
   }
@@ -40,19 +43,13 @@ export function tracesView(container, signal) {
     slider.value = stepNumber;
     const playedSteps = steps.slice(0, slider.valueAsNumber);
     const isEnd = playedSteps.length === steps.length;
-    patchChildren(
-      scene,
-      card(
-        story.title || "Trace",
-        traceDiagram(story, playedSteps, isEnd),
-        Object.keys(story.last_logs).length > 0 &&
-          mutedText("Boxes: the entries of a log, with their terms. Filled ones are committed."),
-      ),
-    );
+    const frame = buildFrame(story, playedSteps, isEnd);
+    patchChildren(scene, columns(diagramCard(story.title || "Trace", frame), logCard(frame)));
+    const caption = story.caption || "A recorded simulation. Its file has no caption.";
     patchChildren(
       narration,
       mutedText(`Step ${playedSteps.length} of ${steps.length}${isEnd ? ". The end." : ""}`),
-      h("p", {}, playedSteps.length > 0 && describeStep(playedSteps.at(-1))),
+      h("p", {}, playedSteps.length ? describeStep(playedSteps.at(-1)) : caption),
       isEnd && story.failure && notice("bad", story.failure),
     );
     const lines = playedSteps
@@ -63,7 +60,8 @@ export function tracesView(container, signal) {
       );
     patchChildren(
       timeline,
-      card("Timeline", scrollArea("Steps, newest first", h("ol", { class: "timeline" }, lines))),
+      lines.length > 0 &&
+        card("Timeline", scrollArea("Steps, newest first", h("ol", { class: "timeline" }, lines))),
     );
   }
   async function loadTraces(options) {
@@ -104,13 +102,16 @@ export function tracesView(container, signal) {
   );
   setChildren(
     container,
-    card(
-      "Recorded traces",
-      row(field("Trace", traceSelect), field("Show", detailSelect), field("Open a file", fileInput)),
-      hint,
-      errorBox,
+    columns(
+      card(
+        "Recorded traces",
+        row(field("Trace", traceSelect), field("Show", detailSelect), field("Open a file", fileInput)),
+        hint,
+        errorBox,
+      ),
+      card("What happens", narration, controls),
     ),
-    columns(scene, card("What happens", narration, controls)),
+    scene,
     timeline,
   );
   runAndReport(errorBox, loadTraces);
@@ -123,17 +124,85 @@ function describeStep({ node, text, message, others }) {
     : text;
 }
 
-function traceDiagram(story, playedSteps, isEnd) {
-  const logs = isEnd ? story.last_logs : (playedSteps.at(-1)?.logs ?? story.first_logs);
-  const nodes = story.lanes.map((name) => {
-    const state = playedSteps.findLast((step) => step.node === name && step.state)?.state ?? "running";
-    return { name, state: logs[name]?.leads ? "leader" : state, log: logs[name] };
+/** Return the steps, each with its `cluster`. A file has that field only where it changes. */
+function fillInClusters({ steps, first_cluster }) {
+  let cluster = first_cluster;
+  return steps.map((step) => {
+    cluster = step.cluster ?? cluster;
+    return { ...step, cluster };
   });
-  const { node, others = {} } = playedSteps.at(-1) ?? {};
-  const links = Object.entries(others).map(([other, isAccepted]) =>
-    isAccepted === null
-      ? { from: node, to: other, tone: "" }
-      : { from: other, to: node, tone: isAccepted ? "good" : "bad" },
-  );
-  return networkDiagram(nodes, links);
 }
+
+/** Return what to draw after `playedSteps`: {nodes, sides, cuts, step}. */
+function buildFrame(story, playedSteps, isEnd) {
+  const step = playedSteps.at(-1);
+  const logs = isEnd ? story.last_logs : (step?.logs ?? story.first_logs);
+  const cluster = step?.cluster ?? story.first_cluster ?? { nodes: {}, cuts: [] };
+  const nodes = story.lanes.map((name) => {
+    const state = findLaneState(name, story, playedSteps);
+    // Files from 0.4.0 only say who leads.
+    const {
+      role = logs[name]?.leads && "leader",
+      term,
+      vote,
+    } = (state === "running" && cluster.nodes[name]) || {};
+    const log =
+      logs[name] ?? playedSteps.findLast((step) => step.logs[name])?.logs[name] ?? story.first_logs[name];
+    return {
+      name,
+      state: role || state,
+      detail: term !== undefined && `term ${term}`,
+      fault: vote && `votes for ${vote}`,
+      log: log && convertLog(log),
+      isStale: !logs[name],
+    };
+  });
+  const running = nodes
+    .filter(({ name, state }) => cluster.nodes[name] && state !== "down")
+    .map(({ name }) => name);
+  const cuts = cluster.cuts.filter((cut) => cut.every((name) => running.includes(name)));
+  // Sides need the voters, which are known only in a trace with logs: there, all nodes vote.
+  const voters = Object.keys(story.first_logs);
+  const sides = voters.length ? findSides(running, (from, to) => !isCut(cuts, from, to), [voters]) : [];
+  return { nodes, sides, cuts, step };
+}
+
+function findLaneState(name, story, playedSteps) {
+  const changesState = (step) => step.node === name && step.state;
+  const initialState = story.steps.find(changesState)?.state === "running" ? "not started" : "running";
+  return playedSteps.findLast(changesState)?.state ?? initialState;
+}
+
+/** Convert a recorded log to the form that log.js describes. */
+const convertLog = ({ terms, committed }) => ({
+  lastIndex: terms.length,
+  commitIndex: committed,
+  termStarts: terms.flatMap((term, offset) => (term === terms[offset - 1] ? [] : [[offset + 1, term]])),
+});
+
+const isCut = (cuts, from, to) => cuts.some((cut) => cut[0] === from && cut[1] === to);
+
+function diagramCard(title, { nodes, sides, cuts, step }) {
+  const sideOf = (name) => sides.find((side) => side.names.includes(name));
+  const brokenLinks = cuts
+    .filter(([from, to]) => sideOf(from) === sideOf(to) && (from < to || !isCut(cuts, to, from)))
+    .map(([from, to]) => ({ from, to, tone: isCut(cuts, to, from) ? "bad both-ways" : "bad" }));
+  const messages = Object.entries(step?.others ?? {}).map(([other, isAccepted]) =>
+    isAccepted === null
+      ? { from: step.node, to: other, tone: "message" }
+      : { from: other, to: step.node, tone: isAccepted ? "message good" : "message warn" },
+  );
+  const explanations = new Set(nodes.map(({ state }) => STATE_EXPLANATIONS[state]));
+  return card(
+    title,
+    networkDiagram(nodes, [...brokenLinks, ...messages], { sides }),
+    h(
+      "p",
+      { class: "quiet legend" },
+      "Solid arrow: message. Dashed: rejection. Dotted: broken link. ",
+      [...explanations].join(" "),
+    ),
+  );
+}
+
+const logCard = ({ nodes }) => nodes.some((node) => node.log) && card("Replicated log", logDiagram(nodes));

@@ -212,7 +212,7 @@ def test_delete_removes_only_selected_key_behind_path_normalizing_proxy(
             client.put(stored_key, f"the value of {stored_key}")
         page.route("**/v1/**", normalize_path)
         page.goto(f"{single.nodes[0].url}/ui#keys?key={quote(key, safe='')}")
-        expect_text(page, f"the value of {key}")
+        expect(page.get_by_role("group", name="Value")).to_contain_text(f"the value of {key}")
         for name in ("Delete", "Confirm"):
             press(page, name)
         expect_text(page, "Deleted.")

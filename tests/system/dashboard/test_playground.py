@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 import subprocess
 from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
@@ -150,6 +151,7 @@ def test_every_guided_scenario_plays_to_completion(
         if name == "fencing":
             expect(page.get_by_role("img", name="report: by Bob, Bob: holder, Ada: awake")).to_be_visible()
             expect(page.locator(".link.bad")).to_have_count(1)
+            expect(page.locator("h2")).to_have_text([STORIES[name].title, "Clients", "So far"])
             check_access()
     finally:
         click(page, "All stories")
@@ -173,13 +175,95 @@ def test_guided_split_vote_scenario_completes_with_lagging_follower(page: Page, 
         expect_text(page, "1 of 1 nodes up")
 
 
+@contextmanager
+def open_story(page: Page, url: str, name: str) -> Iterator[None]:
+    page.goto(f"{url}#stories")
+    click(page, f"Begin: {STORIES[name].title}")
+    try:
+        expect_text(page, "Step 1 of")
+        yield
+    finally:
+        click(page, "All stories")
+        expect_text(page, "1 of 1 nodes up")
+
+
+def advance(page: Page, *steps: int) -> None:
+    for step in steps:
+        click(page, "Next")
+        expect_text(page, f"Step {step} of")
+
+
+def test_minority_story_shows_uncommitted_entry_being_replaced(
+    page: Page, url: str, check_access: Callable[[], None]
+) -> None:
+    with open_story(page, url, "minority"):
+        advance(page, 2, 3)
+        node, index = re.search(
+            r"(n\d) was still the leader.*? entry (\d+)", page.inner_text(".story")
+        ).groups()
+        entry = page.locator(f".log-row[data-subject={node}] [data-index='{index}']")
+        expect(entry).to_have_class(re.compile("conflict"))
+        old_term = int(entry.inner_text())
+        expect_text(page, "A pre-candidate has no leader")
+        check_access()
+        advance(page, 4, 5, 6)
+        expect(entry).to_have_class(re.compile("committed"))
+        assert int(entry.inner_text()) > old_term
+        expect(page.locator(".copies dd")).to_have_text(["Bob"] * 5)
+
+
+def test_stale_read_story_shows_value_on_each_node(page: Page, url: str) -> None:
+    with open_story(page, url, "stale_read"):
+        isolated = re.search(r"isolate (n\d)", page.inner_text(".story"))[1]
+        copies = page.locator(".copies dd")
+        expect(copies).to_have_text(["10"] * 3)
+        advance(page, 2)
+        expect(copies).to_have_text(["10" if node == isolated else "12" for node in ("n1", "n2", "n3")])
+        advance(page, 3, 4, 5)
+        expect(copies).to_have_text(["12"] * 3)
+
+
+def test_traces_open_on_killed_leader_with_caption_roles_and_terms(page: Page, url: str) -> None:
+    page.goto(f"{url}#traces")
+    expect(page.locator(".story")).to_contain_text("Then n1 is killed")
+    nodes = page.locator(".node")
+    expect(nodes).to_have_text(["n1leaderterm 1", "n2followerterm 1", "n3followerterm 1"])
+    advance(page, 1, 2, 3, 4)
+    expect(nodes).to_have_text(["n1down", "n2pre-candidateterm 1", "n3followerterm 1"])
+    expect_text(page, "A pre-candidate has no leader")
+    expect(page.locator(".log-row.stale .log-entry")).to_have_text(["1", "1"])
+    advance(page, 5)
+    expect(nodes.nth(1)).to_have_text("n2candidateterm 2")
+
+
+def test_traces_show_broken_links_sides_and_zab_votes(page: Page, url: str) -> None:
+    page.goto(f"{url}#traces")
+    select = page.get_by_role("combobox", name="Trace").select_option
+    select("stale-hub with Raft")
+    expect(page.locator(".link.bad")).to_have_count(6)  # between the four nodes other than the hub
+    select("lagging-successor with Raft")
+    expect(page.locator(".side-title")).to_have_text(["No majority", "Majority"])
+    select("killed-leader with Zab")
+    advance(page, 1, 2, 3)
+    expect(page.locator(".node").nth(1)).to_have_text("n2lookingterm 1votes for n2")
+
+
+def test_trace_option_opens_file_from_older_release_first(page: Page) -> None:
+    with playground("--nodes=1", f"--trace={Path(__file__).with_name('trace-0.4.0.json')}") as url:
+        page.goto(url)
+        expect_text(page, "Its file has no caption")
+        assert get_displayed_leader(page) == "n1"
+        play(page)
+        assert get_displayed_leader(page) == "n2"
+
+
 def test_trace_viewer_plays_recorded_traces_and_rejects_other_files(
     page: Page, url: str, tmp_path: Path, check_access: Callable[[], None]
 ) -> None:
     page.goto(f"{url}#traces")
-    page.get_by_role("combobox", name="Trace").select_option(index=1)
+    page.get_by_role("combobox", name="Trace").select_option("stale-hub with Paxos")
     play(page)
-    assert get_displayed_leader(page) == "n3"  # the stale hub, with Paxos
+    assert get_displayed_leader(page) == "n3"
     check_access()
     click(page, "Back")
     click(page, "Next")
