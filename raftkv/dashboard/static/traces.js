@@ -17,7 +17,6 @@ import {
 } from "./dom.js";
 import { networkDiagram } from "./drawings.js";
 import { send } from "./http.js";
-import { findSides } from "./partition.js";
 import { playbackControls } from "./player.js";
 import { logDiagram } from "./replication.js";
 
@@ -133,7 +132,7 @@ function fillInClusters({ steps, first_cluster }) {
   });
 }
 
-/** Return what to draw after `playedSteps`: {nodes, sides, cuts, step}. */
+/** Return what to draw after `playedSteps`: {nodes, cuts, step}. */
 function buildFrame(story, playedSteps, isEnd) {
   const step = playedSteps.at(-1);
   const logs = isEnd ? story.last_logs : (step?.logs ?? story.first_logs);
@@ -157,14 +156,7 @@ function buildFrame(story, playedSteps, isEnd) {
       isStale: !logs[name],
     };
   });
-  const running = nodes
-    .filter(({ name, state }) => cluster.nodes[name] && state !== "down")
-    .map(({ name }) => name);
-  const cuts = cluster.cuts.filter((cut) => cut.every((name) => running.includes(name)));
-  // Sides need the voters, which are known only in a trace with logs: there, all nodes vote.
-  const voters = Object.keys(story.first_logs);
-  const sides = voters.length ? findSides(running, (from, to) => !isCut(cuts, from, to), [voters]) : [];
-  return { nodes, sides, cuts, step };
+  return { nodes, cuts: cluster.cuts, step };
 }
 
 function findLaneState(name, story, playedSteps) {
@@ -180,13 +172,21 @@ const convertLog = ({ terms, committed }) => ({
   termStarts: terms.flatMap((term, offset) => (term === terms[offset - 1] ? [] : [[offset + 1, term]])),
 });
 
-const isCut = (cuts, from, to) => cuts.some((cut) => cut[0] === from && cut[1] === to);
+/** Return the broken links between running nodes. Only a one-way failure has an arrowhead. */
+function findLinks(nodes, cuts) {
+  const isCut = (from, to) => cuts.some((cut) => cut[0] === from && cut[1] === to);
+  const running = nodes.filter(({ state }) => state !== "down" && state !== "not started");
+  return running.flatMap(({ name: from, log }, position) =>
+    running.slice(position + 1).flatMap(({ name: to }) => {
+      if (isCut(from, to)) return { from, to, tone: isCut(to, from) ? "bad both-ways" : "bad" };
+      if (isCut(to, from)) return { from: to, to: from, tone: "bad" };
+      // For contrast, add working links if all lanes are peers. That is certain only in a trace with logs.
+      return cuts.length && log ? { from, to, tone: "finished both-ways" } : [];
+    }),
+  );
+}
 
-function diagramCard(title, { nodes, sides, cuts, step }) {
-  const sideOf = (name) => sides.find((side) => side.names.includes(name));
-  const brokenLinks = cuts
-    .filter(([from, to]) => sideOf(from) === sideOf(to) && (from < to || !isCut(cuts, to, from)))
-    .map(([from, to]) => ({ from, to, tone: isCut(cuts, to, from) ? "bad both-ways" : "bad" }));
+function diagramCard(title, { nodes, cuts, step }) {
   const messages = Object.entries(step?.others ?? {}).map(([other, isAccepted]) =>
     isAccepted === null
       ? { from: step.node, to: other, tone: "message" }
@@ -195,7 +195,7 @@ function diagramCard(title, { nodes, sides, cuts, step }) {
   const explanations = new Set(nodes.map(({ state }) => STATE_EXPLANATIONS[state]));
   return card(
     title,
-    networkDiagram(nodes, [...brokenLinks, ...messages], { sides }),
+    networkDiagram(nodes, [...findLinks(nodes, cuts), ...messages]),
     h(
       "p",
       { class: "quiet legend" },

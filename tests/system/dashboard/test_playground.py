@@ -236,13 +236,11 @@ def test_traces_open_on_killed_leader_with_caption_roles_and_terms(page: Page, u
     expect(nodes.nth(1)).to_have_text("n2candidateterm 2")
 
 
-def test_traces_show_broken_links_sides_and_zab_votes(page: Page, url: str) -> None:
+def test_traces_show_broken_links_and_zab_votes(page: Page, url: str) -> None:
     page.goto(f"{url}#traces")
     select = page.get_by_role("combobox", name="Trace").select_option
     select("stale-hub with Raft")
     expect(page.locator(".link.bad")).to_have_count(6)  # between the four nodes other than the hub
-    select("lagging-successor with Raft")
-    expect(page.locator(".side-title")).to_have_text(["No majority", "Majority"])
     select("killed-leader with Zab")
     advance(page, 1, 2, 3)
     expect(page.locator(".node").nth(1)).to_have_text("n2lookingterm 1votes for n2")
