@@ -192,10 +192,13 @@ function diagramCard(title, { nodes, cuts, step }) {
       ? { from: step.node, to: other, tone: "message" }
       : { from: other, to: step.node, tone: isAccepted ? "message good" : "message warn" },
   );
+  // A solid line under a rejection would fill the gaps between its dashes.
+  const isCovered = (link) => messages.some(({ from, to }) => from === link.from && to === link.to);
+  const links = findLinks(nodes, cuts).filter((link) => link.tone.startsWith("bad") || !isCovered(link));
   const explanations = new Set(nodes.map(({ state }) => STATE_EXPLANATIONS[state]));
   return card(
     title,
-    networkDiagram(nodes, [...findLinks(nodes, cuts), ...messages]),
+    networkDiagram(nodes, [...links, ...messages]),
     h(
       "p",
       { class: "quiet legend" },
