@@ -51,7 +51,7 @@ UNTIL_SHOWN = """(name) => new Promise((resolve) => setInterval(
 def open_dashboard(browser: Browser, cluster: LocalCluster) -> Page:
     page = browser.new_page()
     page.goto(f"{cluster.nodes[0].url}/ui")
-    expect_text(page, "1 more node may fail")
+    expect_text(page, "tolerates the loss of 1 node")
     return page
 
 
@@ -62,7 +62,7 @@ def measure_crash_display_delay(page: Page, cluster: LocalCluster) -> float:
     page.evaluate(UNTIL_SHOWN, leader.name)
     took_s = time.monotonic() - killed_s
     leader.start()
-    expect_text(page, "1 more node may fail")
+    expect_text(page, "tolerates the loss of 1 node")
     return took_s
 
 
@@ -143,7 +143,7 @@ def screenshot_history(browser: Browser, cluster: LocalCluster) -> None:
     page = browser.new_page(viewport={"width": 1100, "height": 400})
     page.goto(f"{cluster.nodes[0].url}/ui#keys?prefix=shop/&key=shop/database")
     expect_text(page, "Revert to revision")
-    expect_text(page, "1 more node may fail")
+    expect_text(page, "tolerates the loss of 1 node")
     screenshot_page(page, "keys")
     page.close()
 
@@ -161,10 +161,11 @@ def screenshot_playground(browser: Browser, url: str) -> None:
     click(page, "Check for lost writes")
     screenshot_page(page, "playground")
     light.close()
-    page.set_viewport_size({"width": 1200, "height": 660})
+    page.set_viewport_size({"width": 1200, "height": 1000})
     click(page, "Stories")
     start_story(page, "A minority rejects requests")
     advance_story(page, to_step=2)
+    advance_story(page, to_step=3)
     screenshot_page(page, "story", after_s=SETTLE_S, is_whole=False)
     page.close()
 
@@ -175,7 +176,7 @@ def screenshot_raft_tutorial(browser: Browser, url: str) -> None:
     page.goto(url)
     click(page, "Stories")
     start_story(page, "An election")
-    expect_text(page, "1 more node may fail")
+    expect_text(page, "tolerates the loss of 1 node")
     screenshot_element(locate_card(page, "Cluster"), "raft-leader")
 
     advance_story(page, to_step=2)

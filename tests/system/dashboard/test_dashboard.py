@@ -77,7 +77,7 @@ def test_dashboard_fails_over_from_killed_node_and_reports_quorum_loss(
     old = cluster.leader()
     second, last = (node for node in cluster.nodes if node is not old)
     page.goto(f"http://localhost:{old.port}/ui")
-    expect_text(page, "1 more node may fail")
+    expect_text(page, "tolerates the loss of 1 node")
     GatewayClient(old.port).call("maintenance/alarm", action="ACTIVATE", alarm="NOSPACE")
     expect_text(page, "etcdctl alarm disarm")
     GatewayClient(old.port).call("maintenance/alarm", action="DEACTIVATE", alarm="NOSPACE")
@@ -212,7 +212,7 @@ def test_delete_removes_only_selected_key_behind_path_normalizing_proxy(
             client.put(stored_key, f"the value of {stored_key}")
         page.route("**/v1/**", normalize_path)
         page.goto(f"{single.nodes[0].url}/ui#keys?key={quote(key, safe='')}")
-        expect_text(page, f"the value of {key}")
+        expect(page.get_by_role("group", name="Value")).to_contain_text(f"the value of {key}")
         for name in ("Delete", "Confirm"):
             press(page, name)
         expect_text(page, "Deleted.")
@@ -423,7 +423,9 @@ def test_signed_in_user_sees_only_permitted_keys_and_actions(
         cluster.nodes[0].kill()  # the user stays signed in
         for name in ("app/", "a"):
             click(page, name)
-        expect_text(page, "visible")
+        expect(page.get_by_role("group", name="Value")).to_contain_text("visible")
+        expect(page.locator(".list code")).to_contain_text(["visible"])
+        expect(page.get_by_role("link", name="Undo changes")).to_have_count(0)
         expect(page.get_by_role("button", name="Edit")).to_have_count(0)
         click(page, "Operations")
         expect_text(page, "These need the permission admin, which ada doesn't have")

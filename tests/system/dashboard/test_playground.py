@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 import subprocess
 from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
@@ -76,7 +77,7 @@ def test_playground_shows_injected_faults_and_detects_missing_writes(
             expect(find_node_row(page, "n1")).to_contain_text(effect)
             click(page, "Repair everything")
             expect(find_node_row(page, "n1")).not_to_contain_text(effect)
-            expect_text(page, "1 more node may fail")
+            expect_text(page, "tolerates the loss of 1 node")
         cut_between_followers(page, url)
         click(page, "Repair everything")
         expect_text(page, "No link is cut.")
@@ -92,6 +93,40 @@ def test_playground_shows_injected_faults_and_detects_missing_writes(
         ).ok
         click(page, "Check for lost writes")
         expect_text(page, "Acknowledged but missing")
+
+
+@pytest.mark.parametrize("width", [390, 1280])
+def test_clicked_node_offers_faults_that_move_no_button_and_repair_gives_no_advice(
+    page: Page, width: int, check_access: Callable[[], None]
+) -> None:
+    def measure_buttons() -> list[list[float]]:
+        return page.locator("main button").evaluate_all(
+            "(buttons) => buttons.map((button) => button.getBoundingClientRect())"
+            ".map(({x, y}) => [x, y + scrollY].map(Math.round))"
+        )
+
+    with playground("--nodes=3") as url:
+        page.set_viewport_size({"width": width, "height": 800})
+        page.goto(url)
+        expect_text(page, "Healthy.")
+        positions = measure_buttons()
+        page.locator(".node", has_text="n1").click()
+        page.get_by_role("dialog").get_by_label("Kill n1").click()
+        page.locator(".node", has_text="n2").press("Enter")
+        page.get_by_role("dialog").get_by_label("Kill n2").press("Enter")
+        expect_text(page, "No quorum: 1 of 3")
+        expect_text(page, "A pre-candidate has no leader")
+        assert measure_buttons() == positions
+
+        # The page keeps seeing no quorum, however quickly the nodes start.
+        page.route("**/v1/overview*", lambda route: route.abort())
+        click(page, "Repair everything")
+        expect(page.locator("#health")).to_have_text(re.compile(r"^All faults are repaired.*on their own.$"))
+        page.unroute_all(behavior="ignoreErrors")
+        expect_text(page, "Healthy.")
+        page.locator(".node", has_text="n3").press("Space")
+        expect_text(page, "Faults of n3")
+        check_access()
 
 
 @pytest.mark.parametrize("name", STORIES)
@@ -116,6 +151,7 @@ def test_every_guided_scenario_plays_to_completion(
         if name == "fencing":
             expect(page.get_by_role("img", name="report: by Bob, Bob: holder, Ada: awake")).to_be_visible()
             expect(page.locator(".link.bad")).to_have_count(1)
+            expect(page.locator("h2")).to_have_text([STORIES[name].title, "Clients", "So far"])
             check_access()
     finally:
         click(page, "All stories")
@@ -139,13 +175,93 @@ def test_guided_split_vote_scenario_completes_with_lagging_follower(page: Page, 
         expect_text(page, "1 of 1 nodes up")
 
 
+@contextmanager
+def open_story(page: Page, url: str, name: str) -> Iterator[None]:
+    page.goto(f"{url}#stories")
+    click(page, f"Begin: {STORIES[name].title}")
+    try:
+        expect_text(page, "Step 1 of")
+        yield
+    finally:
+        click(page, "All stories")
+        expect_text(page, "1 of 1 nodes up")
+
+
+def advance(page: Page, *steps: int) -> None:
+    for step in steps:
+        click(page, "Next")
+        expect_text(page, f"Step {step} of")
+
+
+def test_minority_story_shows_uncommitted_entry_being_replaced(
+    page: Page, url: str, check_access: Callable[[], None]
+) -> None:
+    with open_story(page, url, "minority"):
+        advance(page, 2, 3)
+        node, index = re.search(
+            r"(n\d) was still the leader.*? entry (\d+)", page.inner_text(".story")
+        ).groups()
+        entry = page.locator(f".log-row[data-subject={node}] [data-index='{index}']")
+        expect(entry).to_have_class(re.compile("conflict"))
+        old_term = int(entry.inner_text())
+        expect_text(page, "A pre-candidate has no leader")
+        check_access()
+        advance(page, 4, 5, 6)
+        expect(entry).to_have_class(re.compile("committed"))
+        assert int(entry.inner_text()) > old_term
+        expect(page.locator(".copies dd")).to_have_text(["Bob"] * 5)
+
+
+def test_stale_read_story_shows_value_on_each_node(page: Page, url: str) -> None:
+    with open_story(page, url, "stale_read"):
+        isolated = re.search(r"isolate (n\d)", page.inner_text(".story"))[1]
+        copies = page.locator(".copies dd")
+        expect(copies).to_have_text(["10"] * 3)
+        advance(page, 2)
+        expect(copies).to_have_text(["10" if node == isolated else "12" for node in ("n1", "n2", "n3")])
+        advance(page, 3, 4, 5)
+        expect(copies).to_have_text(["12"] * 3)
+
+
+def test_traces_open_on_killed_leader_with_caption_roles_and_terms(page: Page, url: str) -> None:
+    page.goto(f"{url}#traces")
+    expect(page.locator(".story")).to_contain_text("Then n1 is killed")
+    nodes = page.locator(".node")
+    expect(nodes).to_have_text(["n1leaderterm 1", "n2followerterm 1", "n3followerterm 1"])
+    advance(page, 1, 2, 3, 4)
+    expect(nodes).to_have_text(["n1down", "n2pre-candidateterm 1", "n3followerterm 1"])
+    expect_text(page, "A pre-candidate has no leader")
+    expect(page.locator(".log-row.stale .log-entry")).to_have_text(["1", "1"])
+    advance(page, 5)
+    expect(nodes.nth(1)).to_have_text("n2candidateterm 2")
+
+
+def test_traces_show_broken_links_and_zab_votes(page: Page, url: str) -> None:
+    page.goto(f"{url}#traces")
+    select = page.get_by_role("combobox", name="Trace").select_option
+    select("stale-hub with Raft")
+    expect(page.locator(".link.bad")).to_have_count(6)  # between the four nodes other than the hub
+    select("killed-leader with Zab")
+    advance(page, 1, 2, 3)
+    expect(page.locator(".node").nth(1)).to_have_text("n2lookingterm 1votes for n2")
+
+
+def test_trace_option_opens_file_from_older_release_first(page: Page) -> None:
+    with playground("--nodes=1", f"--trace={Path(__file__).with_name('trace-0.4.0.json')}") as url:
+        page.goto(url)
+        expect_text(page, "Its file has no caption")
+        assert get_displayed_leader(page) == "n1"
+        play(page)
+        assert get_displayed_leader(page) == "n2"
+
+
 def test_trace_viewer_plays_recorded_traces_and_rejects_other_files(
     page: Page, url: str, tmp_path: Path, check_access: Callable[[], None]
 ) -> None:
     page.goto(f"{url}#traces")
-    page.get_by_role("combobox", name="Trace").select_option(index=1)
+    page.get_by_role("combobox", name="Trace").select_option("stale-hub with Paxos")
     play(page)
-    assert get_displayed_leader(page) == "n3"  # the stale hub, with Paxos
+    assert get_displayed_leader(page) == "n3"
     check_access()
     click(page, "Back")
     click(page, "Next")
