@@ -138,7 +138,10 @@ function assessHealth() {
     const text = `Only ${quorum + spareWritable} of ${voters.length} nodes can write to disk, and ${quorum} are needed.`;
     return ["bad", text, "Writes are rejected.", ...problems];
   }
-  const title = `Leader ${leader.name}, term ${leader.term}. ${upCount} of ${voters.length} nodes up.`;
+  const nodeCount = sides.length
+    ? `It reaches ${connected.length} of ${voters.length} nodes.`
+    : `${upCount} of ${voters.length} nodes up.`;
+  const title = `Leader ${leader.name}, term ${leader.term}. ${nodeCount}`;
   if (!problems.length && !diskFull.length) {
     const text = spareVoters
       ? `The cluster tolerates the loss of ${formatCount(spareVoters, "node")}.`
