@@ -146,7 +146,7 @@ function assessHealth() {
     const text = spareVoters
       ? `The cluster tolerates the loss of ${formatCount(spareVoters, "node")}.`
       : "Fault tolerance begins at three nodes.";
-    return ["good", title, text];
+    return ["good", title, !collectWarnings().length && text];
   }
   const tolerance = spareWritable
     ? `${formatCount(spareWritable, brokenLinks.length ? "more follower" : "more node")} may fail.`
