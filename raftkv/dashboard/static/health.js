@@ -5,7 +5,10 @@ import { cluster } from "./model.js";
 
 // How long the playground's nodes may take to recover from a repaired fault before the banner gives advice.
 const RECOVERY_TIMEOUT_MS = 60_000;
+// The warnings that an injected fault can cause.
+const FAULT_CONDITION = /\/(disk_slow|disk_full|repairing|replication_paused)$/;
 
+const isRecentlyRepaired = () => Date.now() - cluster.faults?.repairedAt < RECOVERY_TIMEOUT_MS;
 const formatList = (names) => new Intl.ListFormat("en").format(names);
 const formatNames = (nodes) => formatList(nodes.map((node) => node.name));
 
@@ -13,13 +16,13 @@ export function healthBanner() {
   const [tone, title, ...details] = assessHealth();
   const warnings = collectWarnings();
   const isHealthy = tone === "good" && !warnings.length;
-  if (!isHealthy && Date.now() - cluster.faults?.repairedAt < RECOVERY_TIMEOUT_MS)
+  if (!isHealthy && isRecovering(warnings))
     return notice(
       "",
       h("strong", {}, "All faults are repaired."),
       h("p", {}, "The nodes are recovering on their own."),
     );
-  details.push(...warnings);
+  details.push(...warnings.map(({ text }) => text));
   if (cluster.failover)
     details.push(
       `${cluster.failover.from}, which served this page, doesn't respond. The page failed over to ${cluster.failover.to}.`,
@@ -39,11 +42,17 @@ export function healthBanner() {
 function collectWarnings() {
   const nodes = [...cluster.nodes, cluster.leader].filter((node) => node?.isUp);
   // An idle node still warns after the playground has repaired its slow disk, until its next fsync.
-  const isOutdated = (condition) => cluster.faults?.repairedAt && condition.endsWith("/disk_slow");
+  const isOutdated = (condition) => isRecentlyRepaired() && condition.endsWith("/disk_slow");
   return Object.entries(Object.assign({}, ...nodes.map((node) => node.warnings)))
     .filter(([condition]) => !isOutdated(condition))
-    .map(([, text]) => `${text}.`);
+    .map(([condition, text]) => ({ condition, text: `${text}.` }));
 }
+
+/** Return whether faults that the playground has just repaired can explain all problems. */
+const isRecovering = (warnings) =>
+  isRecentlyRepaired() &&
+  warnings.every(({ condition }) => FAULT_CONDITION.test(condition)) &&
+  cluster.silentGroups.every((group) => group === cluster.group);
 
 /** Say which side of the partition has a majority, and what the other nodes can still do. */
 function describePartition(sides) {

@@ -215,6 +215,8 @@ function updateClusterState() {
     source.failure || !source.at ? 2 : working.some((node) => node.name === source.node) ? 0 : 1;
   for (const [url, { node, failure }] of sources)
     if (failure && node && !members.includes(node)) sources.delete(url);
+  // A new member may take a removed member's name, but it doesn't have its log.
+  for (const report of allReports) if (!members.includes(report.node)) report.log = null;
   const rankedSources = [...sources.values()]
     .filter((source) => source.isVerified)
     .sort((a, b) => rank(a) - rank(b));

@@ -200,3 +200,50 @@ def test_majority_side_needs_most_of_each_voter_set(
     expression = "module.findSides([...'acdb'], (from, to) => args[0].includes(from + to), args[1])"
     found = evaluate("partition.js", expression, links, [list(voters) for voters in voter_sets])
     assert {"".join(side["names"]): side["hasMajority"] for side in found} == sides
+
+
+def test_new_member_does_not_inherit_row_of_removed_namesake(page: Page, cluster: LocalCluster) -> None:
+    page.goto(f"{cluster.nodes[0].url}/ui")
+    expect_rows_to_converge(page, {node.name: node.url for node in cluster.nodes})
+    cluster.nodes[2].kill()
+    fields = {"members": ["n1", "n2"], "commit_index": 100, "peers": []}
+    for node in cluster.nodes[:2]:
+        page.route(
+            f"{node.url}/v1/overview*", lambda route: route.fulfill(json=route.fetch().json() | fields)
+        )
+    expect(find_log_row(page, "n3")).to_have_count(0)
+    fields["members"] = ["n1", "n2", "n3"]
+    expect(find_log_row(page, "n3")).to_contain_text("log unknown")
+    page.unroute_all(behavior="ignoreErrors")
+
+
+@pytest.mark.parametrize(
+    ("condition", "silent_group", "repair_age_s", "text"),
+    [
+        ("n1/disk_full", "g1", 0, "recovering"),
+        ("n1/alarm", "g1", 0, "The warning"),
+        ("n1/disk_slow", "g2", 0, "Group g2 has no leader"),
+        ("n1/disk_slow", "g1", 61, "The warning"),
+    ],
+)
+def test_repair_hides_only_problems_that_injected_faults_explain(
+    evaluate: Callable[..., Any], condition: str, silent_group: str, repair_age_s: int, text: str
+) -> None:
+    node = {"name": "n1", "isUp": True, "votes": True, "warnings": {condition: "The warning"}}
+    state = {"nodes": [node], "sides": [], "spareVoters": -1, "group": "g1", "silentGroups": [silent_group]}
+    expression = """import('/ui/model.js').then(({cluster, connect}) => {
+        connect([]);
+        Object.assign(cluster, args[0], {faults: {repairedAt: Date.now() - 1000 * args[1]}});
+        return module.healthBanner().textContent;
+    })"""
+    assert text in evaluate("health.js", expression, state, repair_age_s)
+
+
+def test_playground_shows_only_its_own_nodes_as_starting(evaluate: Callable[..., Any]) -> None:
+    nodes = [{"name": name, "state": "unreachable"} for name in ("own", "added")]
+    expression = """import('/ui/model.js').then(({cluster, connect}) => {
+        connect([]);
+        Object.assign(cluster, {nodes: args, faults: {states: {own: false}}});
+        return [...module.logCard().querySelectorAll('.log-role')].map((role) => role.textContent);
+    })"""
+    assert evaluate("cluster.js", expression, *nodes) == ["starting", "unreachable"]
