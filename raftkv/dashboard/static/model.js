@@ -246,6 +246,8 @@ function findCurrentSides(nodes, voterSets) {
   function isLinked(from, to) {
     if (faults) return !faults.isCut(from, to);
     const { peers, silent } = running.get(to);
+    // If the page reaches neither node, their link may work.
+    if (!peers && !running.get(from).peers) return true;
     const peer = peers?.find(({ node }) => node === from);
     // A peer that has just connected hasn't sent its status yet.
     return peer && (peer.age_ms === null ? peer.connected : !silent.includes(from));

@@ -202,6 +202,25 @@ def test_majority_side_needs_most_of_each_voter_set(
     assert {"".join(side["names"]): side["hasMajority"] for side in found} == sides
 
 
+def test_link_that_no_reachable_node_reports_is_not_assumed_broken(page: Page, cluster: LocalCluster) -> None:
+    """n1 hears only x, and the others hear only y. The page can't know whether x and y hear each other."""
+
+    def respond(route: Route) -> None:
+        response = route.fetch()
+        overview = response.json()
+        silent = [peer | {"connected": False, "age_ms": 60_000} for peer in overview["peers"]]
+        name = "x" if overview["node"] == "n1" else "y"
+        heard = silent[0] | {"node": name, "url": None, "connected": True, "age_ms": 0, "role": "follower"}
+        fields = {"members": ["n1", "n2", "n3", "x", "y"], "peers": [*silent, heard]}
+        route.fulfill(response=response, json=overview | fields)
+
+    page.route("**/v1/overview*", respond)
+    page.goto(f"{cluster.nodes[0].url}/ui")
+    expect(page.locator(".log-row:not(.stale)")).to_have_count(5)
+    assert page.locator(".side").count() == 0
+    page.unroute_all(behavior="ignoreErrors")
+
+
 def test_new_member_does_not_inherit_row_of_removed_namesake(page: Page, cluster: LocalCluster) -> None:
     page.goto(f"{cluster.nodes[0].url}/ui")
     expect_rows_to_converge(page, {node.name: node.url for node in cluster.nodes})
