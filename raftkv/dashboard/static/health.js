@@ -25,7 +25,7 @@ export function healthBanner() {
   details.push(...warnings.map(({ text }) => text));
   if (cluster.failover)
     details.push(
-      `${cluster.failover.from}, which served this page, doesn't respond. The page failed over to ${cluster.failover.to}.`,
+      `${cluster.failover.from}, which served this page, doesn't respond. The page now reads from ${cluster.failover.to}.`,
     );
   return notice(
     tone === "good" && warnings.length ? "warn" : tone,

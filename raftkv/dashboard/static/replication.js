@@ -86,7 +86,7 @@ function legend() {
   return h(
     "div",
     { class: "log-legend quiet" },
-    h("p", {}, "A box is an entry, labeled and colored by term. Its index is at the top."),
+    h("p", {}, "A box is an entry, labeled and colored by term. Its index is at the top. Some entries are internal."),
     item("committed", "", "committed"),
     item("", "", "pending: not known to be committed"),
     item("conflict", "", "conflicts with a committed entry"),
