@@ -17,10 +17,11 @@ from typing import Annotated, Any, Final, Literal, NamedTuple, TypeVar
 
 import msgspec
 from msgspec import DecodeError, Meta, Raw, Struct
-from msgspec.msgpack import Decoder, Encoder
+from msgspec.msgpack import Decoder
 
 from raftkv.state_machine.commands.base import CommandStruct, KeylessCommand, KeySpan
 from raftkv.state_machine.commands.cost import DEFAULT_WORK_LIMIT
+from raftkv.state_machine.commands.encoding import encode_compact
 from raftkv.state_machine.commands.etcd import EtcdCommand, EtcdImport
 from raftkv.state_machine.commands.operations import Delete, Operation, Put
 from raftkv.state_machine.commands.steps import ShardingStep
@@ -207,7 +208,6 @@ def is_write_without_lease(command: Command) -> bool:
 
 # -- encoding ----------------------------------------------------------------------------------------------
 
-_encode = Encoder().encode
 _command_decoder: Decoder[Command] = Decoder(Command)
 _step_decoder: Decoder[ShardingStep] = Decoder(ShardingStep)
 _import_decoder = Decoder(EtcdImport)
@@ -221,7 +221,7 @@ _USER_AND_IDEMPOTENCY_TAGS = {
 
 def encode(command: Command | ShardingStep | EtcdImport) -> bytes:
     """Encode a command for the log, or a sharding step or import part for the node that will propose it."""
-    return _encode(command)
+    return encode_compact(command)
 
 
 def decode(data: bytes | memoryview) -> Command:
@@ -315,7 +315,7 @@ def encode_batch(
     ``wall_ms`` is omitted if it is 0 or out of range.
     """
     optional_fields = (wall_ms,) if 0 < wall_ms < _MAX_WALL_MS else ()
-    return _encode((BATCH_VERSION, *batch_id, work_limit, commands, *optional_fields))
+    return encode_compact((BATCH_VERSION, *batch_id, work_limit, commands, *optional_fields))
 
 
 def decode_batch(data: bytes) -> LogEntryPayload:

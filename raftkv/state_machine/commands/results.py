@@ -17,10 +17,11 @@ from enum import StrEnum
 from typing import Any, NamedTuple, assert_never
 
 from msgspec import DecodeError, Struct
-from msgspec.msgpack import Decoder, Encoder
+from msgspec.msgpack import Decoder
 from msgspec.structs import astuple, replace
 
 from raftkv.state_machine.commands.commands import Command
+from raftkv.state_machine.commands.encoding import encode_compact
 from raftkv.state_machine.store.row import Item
 
 # Maximum encoded size of a result that is stored for an idempotency key.
@@ -264,13 +265,12 @@ def count_read_bytes(result: object) -> int:
             assert_never(result)
 
 
-_encode = Encoder().encode
 _result_decoder: Decoder[Result] = Decoder(Result)
 _result_tuple_decoder = Decoder(tuple[Result, ...])
 
 
 def pack_result(result: Result | tuple[Result, ...]) -> bytes:
-    return _encode(result)
+    return encode_compact(result)
 
 
 def pack_for_idempotency_cache(result: Result, revision: int) -> bytes:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import tracemalloc
+from collections.abc import Callable
 from typing import Any, get_args
 
 import msgpack
@@ -17,7 +19,7 @@ from raftkv.state_machine.commands.commands import (
 )
 from raftkv.state_machine.commands.etcd import EtcdCommand, ImportPart
 from raftkv.state_machine.commands.operations import Condition, ConditionKind, Delete, Put
-from raftkv.state_machine.commands.results import Result
+from raftkv.state_machine.commands.results import MalformedResult, Result, pack_result
 from raftkv.state_machine.commands.steps import ShardingStep
 from tests.support.state_machine.encoded import encode_delete, encode_put
 
@@ -163,3 +165,21 @@ def test_decode_batch_rejects_trailing_bytes_and_truncated_input() -> None:
     for end in range(len(data)):
         with pytest.raises(ValueError, match=r"not a batch"):
             decode_batch(data[:end])
+
+
+@pytest.mark.parametrize(
+    "encode_value",
+    [
+        pytest.param(lambda: encode(Put(b"key", bytes(200_000))), id="pending command"),
+        pytest.param(lambda: encode_batch(BatchId("n1", 1, 1, 1), [bytes(200_000)]), id="log entry"),
+        pytest.param(lambda: pack_result(MalformedResult("x" * 200_000)), id="stored result"),
+    ],
+)
+def test_retained_encodings_hold_no_unused_buffer(encode_value: Callable[[], bytes]) -> None:
+    tracemalloc.start()
+    try:
+        encoded = encode_value()
+        allocated_bytes, _ = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert allocated_bytes < 1.1 * len(encoded)
