@@ -17,6 +17,7 @@ import aiohttp
 from raftkv.launcher import stop_all
 from tests.support.cluster import harness
 from tests.support.cluster.harness import HarnessNode
+from tools.bench.common.secured import secure_nodes
 
 POLL_S = 0.02
 # fsync is free on these filesystems, so measurements would be misleading.
@@ -56,6 +57,8 @@ async def running_cluster(
     prepare: Callable[[Sequence[HarnessNode]], None] = lambda nodes: None,
     options: Sequence[str] = (),
     hosts: Sequence[Host] = (),
+    *,
+    is_secured: bool = False,
 ) -> AsyncIterator[Cluster]:
     """Start a cluster and wait for its leader. On exit, stop the nodes and remove their data.
 
@@ -65,6 +68,7 @@ async def running_cluster(
         prepare: Called with the nodes before they start.
         options: Additional options for ``raftkv serve``.
         hosts: One host for each node. Overrides ``size``.
+        is_secured: Whether the nodes require TLS and tokens.
     """
     root = make_temp_directory(directory)
     kind = detect_filesystem(root)
@@ -76,7 +80,8 @@ async def running_cluster(
     nodes: list[HarnessNode] = [*StandaloneNode.plan_cluster(root, len(hosts), options=options)]
     assign_hosts(nodes, hosts)
     prepare(nodes)
-    async with running_nodes(Cluster(nodes, make_session(), root)) as cluster:
+    session = secure_nodes(nodes, root) if is_secured else make_session()
+    async with running_nodes(Cluster(nodes, session, root)) as cluster:
         yield cluster
 
 

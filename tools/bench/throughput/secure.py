@@ -9,25 +9,14 @@ from __future__ import annotations
 import argparse
 import asyncio
 import os
-import secrets
 import signal
-import ssl
 import statistics
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 
-import aiohttp
-
-from raftkv.cli.admin.certificates import CertificateAuthority
-from tools.bench.common.harness import (
-    Cluster,
-    StandaloneNode,
-    echo,
-    make_temp_directory,
-    report_verdict,
-    running_nodes,
-)
+from tools.bench.common.harness import echo, report_verdict, running_cluster
+from tools.bench.common.secured import create_user_token
 from tools.bench.common.wrk import SCRIPT, require_tools
 
 GOAL = 0.75
@@ -41,20 +30,7 @@ async def cluster_under_load(
     options: argparse.Namespace, *, is_secure: bool
 ) -> AsyncIterator[Callable[[], Awaitable[float]]]:
     """Start a cluster and a paused wrk. Yield a function that runs a burst and returns PUTs per second."""
-    root = make_temp_directory(options.directory)
-    token = ""
-    context = ssl.create_default_context()
-    nodes = StandaloneNode.plan_cluster(root, 3)
-    if is_secure:
-        (root / "token").write_text(token := secrets.token_hex())
-        files = CertificateAuthority(root / "tls").issue_node_cert(["localhost"])
-        context.load_verify_locations(files.ca)
-        for node in nodes:
-            node.tls = files.certificate, files.key, files.ca
-            node.options += (f"--root-token-file={root / 'token'}",)
-    headers = {"Authorization": f"Bearer {token}"} if token else {}
-    session = aiohttp.ClientSession(connector=aiohttp.TCPConnector(ssl=context), headers=headers)
-    async with running_nodes(Cluster([*nodes], session, root)) as cluster:
+    async with running_cluster(options.directory, is_secured=is_secure) as cluster:
         leader = await cluster.leader()
         wrk = await asyncio.create_subprocess_exec(
             *("wrk", "-t1", f"-c{options.connections}", "-d1h", "-s", SCRIPT, leader.url, "--"),
@@ -81,15 +57,6 @@ async def cluster_under_load(
         finally:
             wrk.kill()
             await wrk.wait()
-
-
-async def create_user_token(cluster: Cluster) -> str:
-    """Create a user who may only write wrk's keys, and return a token for that user."""
-    node = cluster.nodes[0]
-    role = {"permissions": [{"actions": ["write"], "prefix": "key"}]}
-    await cluster.request("PUT", node, "/v1/roles/writer", json=role)
-    await cluster.request("PUT", node, "/v1/users/bench", json={"roles": ["writer"]})
-    return str((await cluster.request("POST", node, "/v1/tokens", json={"user": "bench"})).body["token"])
 
 
 async def run(options: argparse.Namespace) -> int:

@@ -26,6 +26,7 @@ from tools.bench.workloads.table import format_header
 # For each group, the number of nodes and the function that creates its table rows.
 GROUPS = {
     "client": (3, client.make_rows),
+    "secured": (3, client.make_secured_rows),
     "rest": (3, rest.make_rows),
     "etcd": (3, etcd_api.make_rows),
     "growth": (1, etcd_api.make_growth_rows),
@@ -38,12 +39,17 @@ async def run_group(group: str, programs: Mapping[str, Path], options: argparse.
     rows = [row for row in make_rows(options) if re.search(options.rows, row.name)]
     if not rows:
         return []
+    version = run_step(str(programs[ETCD]), "--version").split()[2].decode()
+    if not any(row.with_etcd for row in rows):
+        programs = {name: program for name, program in programs.items() if name != ETCD}
     lines = [format_header(programs)]
     failed = []
     echo(f"\n{group}\n\n{lines[0]}")
     async with AsyncExitStack() as stack:
         stores = [
-            await stack.enter_async_context(running_store(name, program, size, options))
+            await stack.enter_async_context(
+                running_store(name, program, size, options, is_secured=group == "secured")
+            )
             for name, program in programs.items()
         ]
         for row in rows:
@@ -53,7 +59,6 @@ async def run_group(group: str, programs: Mapping[str, Path], options: argparse.
             ]
             lines.append(row.format_line(programs, results))
             echo(lines[-1])
-    version = run_step(str(programs[ETCD]), "--version").split()[2].decode()
     details = describe_environment(
         f"raftkv {raftkv.__version__}, etcd {version}; rounds: {options.repetitions}"
     )

@@ -7,16 +7,19 @@ import asyncio
 import os
 import time
 from collections.abc import Callable
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
 import grpc
 
 from tools.bench.common.open_loop import percentile
+from tools.bench.common.secured import create_user_token
 from tools.bench.common.wrk import capture_output
 from tools.bench.workloads import backlog_program, client_program
 from tools.bench.workloads.client_program import (
     CONTENDERS,
+    JOBS_PER_PUT,
     TASKS,
     THREADS,
     TTL_S,
@@ -94,6 +97,10 @@ async def measure_throughput(operation: str, callers: str, store: StoreUnderTest
     return await _run_program(store, client_program.__file__, operation, callers, str(store.options.seconds))
 
 
+async def measure_enqueue_rate(store: StoreUnderTest) -> float:
+    return JOBS_PER_PUT * await measure_throughput("put_many", "one", store)
+
+
 async def measure_job_rate(store: StoreUnderTest, *, workers: int, job_ms: int) -> float:
     return await _run_program(store, backlog_program.__file__, str(workers), str(job_ms))
 
@@ -101,11 +108,15 @@ async def measure_job_rate(store: StoreUnderTest, *, workers: int, job_ms: int) 
 async def _run_program(store: StoreUnderTest, path: str, *arguments: str) -> float:
     """Run a program with the client of the store's build, and return the rate that it prints."""
     python = str(store.program.with_name("python"))
-    output = await capture_output([python, "-I", path, store.leader.url, *arguments])
+    environment = {}
+    if store.leader.tls:
+        _, _, ca = store.leader.tls
+        environment = {"RAFTKV_CA": str(ca), "RAFTKV_TOKEN": await create_user_token(store.cluster)}
+    output = await capture_output([python, "-I", path, store.leader.url, *arguments], **environment)
     return float(output.split()[-1])
 
 
-def make_rows(_: argparse.Namespace) -> list[WorkloadRow]:
+def _make_key_rows() -> list[WorkloadRow]:
     return [
         WorkloadRow("gets/s, one at a time", partial(measure_throughput, "get", "one")),
         WorkloadRow("puts/s, one at a time", partial(measure_throughput, "put", "one")),
@@ -113,6 +124,16 @@ def make_rows(_: argparse.Namespace) -> list[WorkloadRow]:
         WorkloadRow(f"puts/s, {THREADS} threads", partial(measure_throughput, "put", "threads")),
         WorkloadRow(f"gets/s, {TASKS} tasks (`AsyncClient`)", partial(measure_throughput, "get", "tasks")),
         WorkloadRow(f"puts/s, {TASKS} tasks (`AsyncClient`)", partial(measure_throughput, "put", "tasks")),
+    ]
+
+
+def make_secured_rows(_: argparse.Namespace) -> list[WorkloadRow]:
+    return [replace(row, with_etcd=False) for row in _make_key_rows()]
+
+
+def make_rows(_: argparse.Namespace) -> list[WorkloadRow]:
+    return [
+        *_make_key_rows(),
         WorkloadRow(f"p99 of a steady {STEADY_PER_S} puts/s of 2 KiB over gRPC, ms", measure_steady_p99_ms),
         WorkloadRow("locks and unlocks/s", partial(measure_throughput, "lock", "one")),
         WorkloadRow(
@@ -129,5 +150,8 @@ def make_rows(_: argparse.Namespace) -> list[WorkloadRow]:
             "jobs/s of a backlog, 100 workers, 50 ms jobs (`AsyncClient`)",
             partial(measure_job_rate, workers=100, job_ms=50),
             with_etcd=False,
+        ),
+        WorkloadRow(
+            f"jobs/s enqueued with `put_many`, {JOBS_PER_PUT} per call", measure_enqueue_rate, with_etcd=False
         ),
     ]

@@ -16,6 +16,7 @@ from concurrent.futures import ThreadPoolExecutor
 import raftkv
 
 CONTENDERS = 16
+JOBS_PER_PUT = 100
 TTL_S = 10
 THREADS = 16
 TASKS = 50
@@ -84,6 +85,7 @@ def measure(url: str, operation: str, callers: str, seconds: float) -> float:
             "get": lambda: client.get("key"),
             "put": lambda: client.put("key", VALUE),
             "lock": lock,
+            "put_many": lambda: client.queue("enqueued").put_many([VALUE] * JOBS_PER_PUT),
         }
         actions["put"]()
         return measure_in_threads(actions[operation], callers, seconds)
