@@ -154,8 +154,8 @@ class MemoryLoop(VirtualLoop):
     ) -> MemoryServer:
         return MemoryServer(self.sockets, self.listen(protocol_factory, port).port)
 
-    def client_transport(self) -> SimHttpTransport:
-        return SimHttpTransport()
+    def client_transport(self, max_idle_s: float) -> SimHttpTransport:
+        return SimHttpTransport(max_idle_s)
 
     def get_exception_handler(self) -> Any:
         return self._exception_handler

@@ -50,9 +50,9 @@ class NetworkLoop(VirtualLoop):
         """Connect to ``host``. Each host has only one port, so ``port`` is ignored."""
         return await self.sockets.connect(self, host, protocol_factory())
 
-    def client_transport(self) -> SimHttpTransport:
+    def client_transport(self, max_idle_s: float) -> SimHttpTransport:
         """Return the transport for an HTTP client on this loop (the ``VirtualNetworkLoop`` protocol)."""
-        return SimHttpTransport()
+        return SimHttpTransport(max_idle_s)
 
     def kill(self) -> None:
         # Reset the connections first, so that coroutines can't send anything while they are being closed.

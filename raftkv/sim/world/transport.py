@@ -45,7 +45,8 @@ class _HttpConnection(asyncio.StreamReader):
 class SimHttpTransport:
     """Implements the client's ``Transport`` on the running event loop, with a keep-alive connection pool."""
 
-    def __init__(self) -> None:
+    def __init__(self, max_idle_s: float = MAX_IDLE_S) -> None:
+        self._max_idle_s = max_idle_s
         self._open_connections: list[_HttpConnection] = []
         self._idle_by_endpoint: dict[str, list[_HttpConnection]] = {}
 
@@ -97,7 +98,7 @@ class SimHttpTransport:
 
     def _pop_idle_connection(self, endpoint: str) -> _HttpConnection | None:
         """Take a usable connection from the pool, closing any expired connections along the way."""
-        min_idle_since_s = asyncio.get_running_loop().time() - MAX_IDLE_S
+        min_idle_since_s = asyncio.get_running_loop().time() - self._max_idle_s
         while pool := self._idle_by_endpoint.get(endpoint):
             connection = pool.pop()
             idle_since_s = connection.idle_since_s

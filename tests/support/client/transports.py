@@ -19,7 +19,7 @@ FetchFunction = Callable[[Request, str, float], Awaitable[tuple[int, Mapping[str
 
 
 def create_aiohttp_session(tls: TlsContextProvider = ssl.create_default_context) -> HttpSession:
-    return HttpSession(EventLoopRuntime(), AiohttpTransport(), tls)
+    return HttpSession(EventLoopRuntime(), AiohttpTransport(max_idle_s=DEADLINE_S), tls)
 
 
 @asynccontextmanager

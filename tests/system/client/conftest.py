@@ -8,7 +8,7 @@ from contextlib import closing
 import pytest
 
 from raftkv import Client
-from raftkv.client.http import aiohttp_transport, urllib3_transport
+from raftkv.client.http import aiohttp_transport, loop_transport, urllib3_transport
 from raftkv.client.http.websocket import blocking_websockets, dispatcher, loop_websockets
 from raftkv.client.runtime import threads
 from tests.support.api.node import RestNode
@@ -21,7 +21,14 @@ from tests.support.waiting import DEADLINE_S
 @pytest.fixture(autouse=True)
 def _patient_clients(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(threads, "_CLEANUP_TIMEOUT_S", DEADLINE_S)
-    for module in (aiohttp_transport, urllib3_transport, dispatcher, blocking_websockets, loop_websockets):
+    for module in (
+        aiohttp_transport,
+        loop_transport,
+        urllib3_transport,
+        dispatcher,
+        blocking_websockets,
+        loop_websockets,
+    ):
         monkeypatch.setattr(module, "MAX_IDLE_S", DEADLINE_S)
     monkeypatch.setattr(loop_websockets, "STALL_TIMEOUT_S", DEADLINE_S)
 

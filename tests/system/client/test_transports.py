@@ -185,7 +185,9 @@ async def test_close_does_not_wait_for_tls_shutdown_from_node() -> None:
     tls = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
     tls.load_cert_chain(files.certificate, files.key)
     session = HttpSession(
-        EventLoopRuntime(), AiohttpTransport(), lambda: ssl.create_default_context(cafile=files.ca)
+        EventLoopRuntime(),
+        AiohttpTransport(max_idle_s=DEADLINE_S),
+        lambda: ssl.create_default_context(cafile=files.ca),
     )
 
     def begin_stream() -> socket.socket:

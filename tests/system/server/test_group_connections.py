@@ -43,12 +43,36 @@ async def fetch_body(
 async def test_forwarded_write_is_not_retried_after_connection_breaks(
     connections: GroupConnectionPool, node: FakeGroupNode, method: str
 ) -> None:
-    """aiohttp would retry it by default. The write must not reuse the idle connection either."""
+    """aiohttp would retry it by default. The write must not reuse a read's idle connection either."""
     await fetch_body(connections, node, GET)
     node.status = 0
     with pytest.raises(NoResponse):
         await fetch_body(connections, node, PUT._replace(method=method))
     assert (len(node.received_requests), len(node.writers)) == (2, 2)
+
+
+@pytest.mark.parametrize("method", ["PUT", "DELETE"])
+async def test_forwarded_write_is_not_retried_after_reused_connection_breaks(
+    node: FakeGroupNode, method: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("raftkv.server.sharding.group_connections._NON_IDEMPOTENT_MAX_IDLE_S", DEADLINE_S)
+    connections = GroupConnectionPool(None, 8)
+    await fetch_body(connections, node, PUT)
+    node.status = 0
+    with pytest.raises(NoResponse):
+        await fetch_body(connections, node, PUT._replace(method=method))
+    await connections.close()
+    assert (len(node.received_requests), len(node.writers)) == (2, 1)
+
+
+async def test_idle_connection_of_write_is_closed_before_that_of_earlier_read(
+    connections: GroupConnectionPool, node: FakeGroupNode
+) -> None:
+    await fetch_body(connections, node, GET)
+    await fetch_body(connections, node, PUT)
+    of_read, of_write = node.writers
+    await until(of_write.is_closing)
+    assert not of_read.is_closing()
 
 
 async def test_pool_keeps_at_most_quarter_of_its_connections_idle(

@@ -249,18 +249,44 @@ async def test_non_idempotent_write_is_not_resent_after_connection_breaks(group:
     )
 
 
-async def test_only_idempotent_requests_reuse_connections(group: Group) -> None:
+@pytest.mark.parametrize(
+    ("sent", "pause_s", "connections"),
+    [(GET, 10, 1), (IDEMPOTENT_PUT, 10, 1), (PUT, 0.15, 1), (PUT, 0.24, 3)],
+)
+async def test_write_without_idempotency_key_only_reuses_recent_connections(
+    group: Group, sent: ForwardedRequest, pause_s: float, connections: int
+) -> None:
+    """A stopping node closes idle connections after 0.25 s."""
     pool = GroupConnectionPool(None, 4)
-    for request, connections in ((GET, 1), (IDEMPOTENT_PUT, 1), (PUT, 2), (PUT, 3), (GET, 3)):
-        with closing(await pool.send_request(group.first.url, request, 60)) as response:
+    for _ in range(3):
+        with closing(await pool.send_request(group.first.url, sent, 60)) as response:
             await response.read()
-        assert len(group.first.writers) == connections
+        await asyncio.sleep(pause_s)
+    assert len(group.first.writers) == connections
     await pool.close()
 
 
-async def test_idle_connections_count_toward_pool_limit(group: Group) -> None:
+async def test_write_without_idempotency_key_is_not_resent_after_reused_connection_breaks(
+    group: Group,
+) -> None:
+    transport = HttpGroupTransport(None, lambda: [ROOT_TOKEN], 16)
+    transport.get_local_identity = lambda: LOCAL_GROUP
+    group = replace(group, others=transport)
+    assert await group.status_of(PUT) == 200
+    connections = len(group.first.writers)
+    group.first.status = 0
+    with pytest.raises(TimedOut) as failed:
+        await group.send(PUT)
+    assert failed.value.outcome is Outcome.UNKNOWN
+    assert len(group.first.writers) == connections
+    assert (len(group.first.received_requests), group.second.received_requests) == (2, [])
+    await transport.close()
+
+
+@pytest.mark.parametrize("sent", [GET, PUT])
+async def test_idle_connections_count_toward_pool_limit(group: Group, sent: ForwardedRequest) -> None:
     pool = GroupConnectionPool(None, 4)
-    with closing(await pool.send_request(group.first.url, GET, 60)) as response:
+    with closing(await pool.send_request(group.first.url, sent, 60)) as response:
         await response.read()
     watches = [
         await pool.send_request(group.second.url, GET._replace(path="/v1/watch"), 60) for _ in range(3)
@@ -272,11 +298,14 @@ async def test_idle_connections_count_toward_pool_limit(group: Group) -> None:
     await pool.close()
 
 
-async def test_expired_idle_connection_frees_its_pool_slot(group: Group) -> None:
+@pytest.mark.parametrize(("sent", "idle_s"), [(GET, 60), (PUT, 1)])
+async def test_expired_idle_connection_frees_its_pool_slot(
+    group: Group, sent: ForwardedRequest, idle_s: float
+) -> None:
     pool = GroupConnectionPool(None, 4)
-    with closing(await pool.send_request(group.first.url, GET, 60)) as response:
+    with closing(await pool.send_request(group.first.url, sent, 60)) as response:
         await response.read()
-    await asyncio.sleep(60)
+    await asyncio.sleep(idle_s)
     watches = [
         await pool.send_request(group.second.url, GET._replace(path="/v1/watch"), 60) for _ in range(4)
     ]
