@@ -5,6 +5,8 @@
 - With TLS, a connection is handed to its protocol once the handshake is complete (``tls/listener.py``).
 - The kernel establishes connections before they are accepted, and closing the listening socket would reset
   them, so ``close`` first accepts the whole backlog.
+- All connections have TCP keepalives, so that a NAT or firewall doesn't forget them while a response is
+  pending, such as for a long poll from another group.
 """
 
 from __future__ import annotations
@@ -33,6 +35,9 @@ _RETRY_DELAY_S = 0.1
 _HANDSHAKE_LIMIT_DELAY_S = 0.01
 _WARNING_INTERVAL_S = 60.0
 _EXHAUSTION_ERRNOS = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM})
+# Probe after every 15 s of silence. Only 20 lost probes in a row close a connection, so lossy links survive.
+# macOS has TCP_KEEPALIVE instead of TCP_KEEPIDLE.
+_TCP_KEEPALIVE_OPTIONS = {"TCP_KEEPIDLE": 15, "TCP_KEEPALIVE": 15, "TCP_KEEPINTVL": 15, "TCP_KEEPCNT": 20}
 
 
 class TcpAcceptor:
@@ -169,6 +174,11 @@ def _create_listening_socket(family: int, address: tuple[Any, ...]) -> socket.so
         if family == socket.AF_INET6:
             # IPv4 has its own socket.
             listener.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
+        # Accepted connections inherit these options.
+        listener.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+        for name, value in _TCP_KEEPALIVE_OPTIONS.items():
+            if hasattr(socket, name):
+                listener.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
         listener.bind(address)
         listener.listen(_BACKLOG)
         listener.setblocking(False)

@@ -32,6 +32,8 @@ class LinkLimits:
     backoff_max_ms: int = 1_000
     # A ping is sent after this time without data from the peer, which has half of this time to reply.
     ping_interval_ms: int = 2_000
+    # The interval of the bulk link's keepalive frames, which the peer doesn't reply to.
+    bulk_keepalive_interval_ms: int = 5_000
     # The timeout for a graceful close.
     close_timeout_ms: int = 500
     # How long a snapshot transfer may go without progress.

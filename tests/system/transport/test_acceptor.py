@@ -63,6 +63,26 @@ def test_close_serves_connections_already_in_listen_backlog(
     run(scenario())
 
 
+@pytest.mark.skipif(not hasattr(socket, "TCP_KEEPIDLE"), reason="Linux only")
+@pytest.mark.parametrize("run", _runners(), ids=lambda run: str(run.__module__))
+def test_accepted_connection_has_frequent_keepalives_that_tolerate_loss(
+    run: Callable[[Coroutine[Any, Any, None]], None],
+) -> None:
+    async def scenario() -> None:
+        protocol = Echo()
+        acceptor = TcpAcceptor(lambda: protocol)
+        await acceptor.open("127.0.0.1", 0)
+        with socket.create_connection(("127.0.0.1", acceptor.port), DEADLINE_S):
+            await acceptor.close()
+            accepted = protocol.transport.get_extra_info("socket")
+            assert accepted.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE)
+            options = (socket.TCP_KEEPIDLE, socket.TCP_KEEPINTVL, socket.TCP_KEEPCNT)
+            assert [accepted.getsockopt(socket.IPPROTO_TCP, option) for option in options] == [15, 15, 20]
+            protocol.transport.close()
+
+    run(scenario())
+
+
 def test_open_raises_if_port_is_in_use() -> None:
     async def scenario() -> None:
         with socket.socket() as taken:
