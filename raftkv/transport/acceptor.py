@@ -71,11 +71,13 @@ class TcpAcceptor:
         return port
 
     async def open(self, host: str, port: int) -> None:
-        """Listen on all addresses of ``host``. The host ``::`` includes IPv4.
+        """Listen on all addresses of ``host``. The host ``::`` includes IPv4, and works without IPv6.
 
         Raises ``OSError`` if the name can't be resolved, or an address can't be bound.
         """
         loop = asyncio.get_running_loop()
+        if host == "::" and not socket.has_dualstack_ipv6():
+            host = "0.0.0.0"  # noqa: S104
         addresses = await start_lookup(host, port, flags=socket.AI_PASSIVE)
         try:
             # ``dict.fromkeys`` removes duplicates, and preserves the order.

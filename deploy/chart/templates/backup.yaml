@@ -50,7 +50,7 @@ spec:
             {{- with .Values.backup.retain }}
             - {name: RAFTKV_RETAIN, value: {{ . | quote }}}
             {{- end }}
-            - {name: RAFTKV_METRICS_LISTEN, value: "0.0.0.0:9180"}
+            - {name: RAFTKV_METRICS_LISTEN, value: "[::]:9180"}
             - {name: TMPDIR, value: /data}
             {{- include "raftkv.clientEnv" . | nindent 12 }}
           ports:

@@ -79,12 +79,19 @@ class BackupMetrics:
                     super().do_GET()
 
         with translate_os_errors(f"can't listen at {address}"):
-            # An empty host binds to all interfaces.
-            host = "" if address.host == "*" else address.host
+            host = address.host
+            if host == "*" or (host == "::" and not socket.has_dualstack_ipv6()):
+                host = "0.0.0.0"  # noqa: S104
 
             class Server(ThreadingHTTPServer):
                 # IPv4 or IPv6, depending on the first address that the host resolves to.
-                address_family = socket.getaddrinfo(host, address.port)[0][0] if host else socket.AF_INET
+                address_family = socket.getaddrinfo(host, address.port)[0][0]
+
+                def server_bind(self) -> None:
+                    if host == "::":
+                        # Accept IPv4 too, regardless of the system's default.
+                        self.socket.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 0)
+                    super().server_bind()
 
             run_in_daemon_thread(Server((host, address.port), Handler).serve_forever)
 

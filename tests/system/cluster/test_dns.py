@@ -6,6 +6,7 @@ Each scenario runs in its own network and mount namespaces, where it replaces ``
 from __future__ import annotations
 
 import asyncio
+import errno
 import os
 import shutil
 import socket
@@ -15,16 +16,21 @@ import sys
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
+from raftkv.backup.continuous.metrics import BackupMetrics
+from raftkv.base.addresses import Address
 from raftkv.database.sharding.locator import ForwardedRequest
 from raftkv.server.sharding.group_connections import GroupConnectionPool
+from raftkv.transport.acceptor import TcpAcceptor
 from tests.support.cluster.harness import HarnessNode, ProcessCluster, launch_cluster
 
 # The PID namespace ends all nodes if a scenario is killed.
 UNSHARE = ("unshare", "--map-root-user", "--net", "--mount-proc", "--pid", "--kill-child")
 NAME_SERVER = "127.0.0.53"
+BACKUP_METRICS = Address("::", 9180)
 
 
 class NameServer(asyncio.DatagramProtocol):
@@ -97,19 +103,45 @@ async def slow_names(cluster: ProcessCluster, name_server: NameServer) -> None:
 
 
 async def ipv6_wildcard(cluster: ProcessCluster, _: NameServer) -> None:
-    """Both ports accept both protocols. The namespace keeps them off the machine's network."""
+    """All ports accept both protocols. The namespace keeps them off the machine's network."""
     node = cluster.nodes[0]
     node.cluster = f"n1={node.peer_address}"
     node.options += ("--listen", f"[::]:{node.port}", "--peer-listen", f"[::]:{node.peer_port}")
     node.start()
     await cluster.leader()
+    await asyncio.to_thread(Path("/proc/sys/net/ipv6/bindv6only").write_text, "1")
+    BackupMetrics().start_http_server(BACKUP_METRICS)
     for host in ("127.0.0.1", "::1"):
-        for port in (node.port, node.peer_port):
+        for port in (node.port, node.peer_port, BACKUP_METRICS.port):
             socket.create_connection((host, port)).close()
 
 
+async def ipv6_wildcard_without_ipv6(_cluster: ProcessCluster, _: NameServer) -> None:
+    """On a kernel without IPv6, ports at ``[::]`` still accept IPv4."""
+
+    class Ipv4OnlySocket(socket.socket):
+        def __init__(self, family: int = -1, *args: Any, **kwargs: Any) -> None:
+            if family == socket.AF_INET6:
+                raise OSError(errno.EAFNOSUPPORT, os.strerror(errno.EAFNOSUPPORT))
+            super().__init__(family, *args, **kwargs)
+
+    acceptor = TcpAcceptor(asyncio.Protocol)
+    with patch("socket.socket", Ipv4OnlySocket):
+        await acceptor.open("::", 0)
+        BackupMetrics().start_http_server(BACKUP_METRICS)
+    for port in (acceptor.port, BACKUP_METRICS.port):
+        socket.create_connection(("127.0.0.1", port)).close()
+    await acceptor.close()
+
+
 @pytest.mark.parametrize(
-    "scenario", [silent_names, pytest.param(slow_names, marks=pytest.mark.deep), ipv6_wildcard]
+    "scenario",
+    [
+        silent_names,
+        pytest.param(slow_names, marks=pytest.mark.deep),
+        ipv6_wildcard,
+        ipv6_wildcard_without_ipv6,
+    ],
 )
 def test_nodes_are_reachable_with_hung_dns_slow_dns_or_ipv6_wildcard(
     scenario: Callable[..., object], tmp_path: Path
