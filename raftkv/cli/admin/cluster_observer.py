@@ -109,8 +109,8 @@ class ClusterEvent:
     - "leader": a leader was seen for the first time in its term, or is back.
     - "leaderless": no leader responds.
     - "election": a node started an election or a pre-vote.
-    - "lost": a node, or another group of a sharded store, went down.
-    - "returned": it came back.
+    - "lost": a node, or another group of a sharded store, went down, or the log got stuck.
+    - "returned": it recovered.
     """
 
     at_s: float
@@ -138,6 +138,19 @@ def find_unpolled_leader_id(nodes: Sequence[ObservedNode]) -> str | None:
     return next(
         (str(leader_id) for leader_id in reported_leaders if leader_id and leader_id not in polled_ids), None
     )
+
+
+def has_leader(nodes: Sequence[ObservedNode]) -> bool:
+    """Return whether there is a leader, polled or not."""
+    return find_leader(nodes) is not None or find_unpolled_leader_id(nodes) is not None
+
+
+def is_log_stuck(nodes: Sequence[ObservedNode]) -> bool:
+    """Return whether the leader can't commit its entries. If it wasn't polled, its followers report that."""
+    leader = find_leader(nodes)
+    highest_term = max((node.term for node in nodes), default=0)
+    reporters = [leader] if leader else [node for node in nodes if node.term == highest_term]
+    return any(node.report.get("log_stuck") for node in reporters if node.report)
 
 
 def compute_apply_lag(node: ObservedNode, leader: ObservedNode | None) -> int | None:
@@ -178,6 +191,7 @@ class ClusterObserver:
 
         self._leader_seen_at_s = now_s
         self._is_leaderless = False
+        self._was_log_stuck = False
         self.events: deque[ClusterEvent] = deque(maxlen=MAX_EVENTS)
 
     @property
@@ -219,7 +233,7 @@ class ClusterObserver:
             events.append(
                 ClusterEvent(now_s, "election", f"{node_id} {action}, term {after.get_reported_int('term')}")
             )
-        return self._record_events(events + self._track_leader_change(now_s))
+        return self._record_events(events + self._track_leader_change(now_s) + self._track_stuck_log(now_s))
 
     def record_unreachable(self, endpoint: str, reason: str, now_s: float) -> list[ClusterEvent]:
         before = self._nodes_by_endpoint[endpoint]
@@ -273,6 +287,17 @@ class ClusterObserver:
             # The gap is only as accurate as the polling interval.
             text += f" ({previous.name} was last seen as leader {gap_s:.1f} s ago)"
         return [ClusterEvent(now_s, "leader", text)]
+
+    def _track_stuck_log(self, now_s: float) -> list[ClusterEvent]:
+        """Return an event if the log got stuck or recovered. Losing the leader isn't a recovery."""
+        nodes = self.nodes
+        is_stuck = is_log_stuck(nodes)
+        if is_stuck == self._was_log_stuck or not has_leader(nodes):
+            return []
+        self._was_log_stuck = is_stuck
+        if is_stuck:
+            return [ClusterEvent(now_s, "lost", "the log is stuck, and writes time out")]
+        return [ClusterEvent(now_s, "returned", "the log is no longer stuck")]
 
     def _record_events(self, events: list[ClusterEvent]) -> list[ClusterEvent]:
         self.events.extend(events)

@@ -20,6 +20,7 @@ from raftkv.cli.admin.cluster_observer import (
     compute_apply_lag,
     find_leader,
     find_unpolled_leader_id,
+    is_log_stuck,
 )
 from raftkv.cli.output import format_columns
 
@@ -61,6 +62,8 @@ EVENT_STYLES = {
 
 # Nodes are polled at slightly different times, so a smaller lag is just noise.
 LAG_WARNING_ENTRIES = 1_000
+
+_STUCK_LOG_MESSAGE = "The log is stuck, and writes time out."
 
 
 def format_plain_table(nodes: Sequence[ObservedNode], now_s: float) -> str:
@@ -120,7 +123,10 @@ def render_quorum_summary(nodes: Sequence[ObservedNode]) -> Text:
     leader = find_leader(nodes)
     responding_count = sum(1 for node in nodes if node.is_reachable)
     if leader is None and (leader_id := find_unpolled_leader_id(nodes)):
-        return Text(f"Leader {leader_id}, which was not queried. To see all nodes, add --discover")
+        text = f"Leader {leader_id}, which was not queried. "
+        if is_log_stuck(nodes):
+            return Text(text + _STUCK_LOG_MESSAGE, style="bold red")
+        return Text(f"{text}To see all nodes, add --discover")
     if leader is None:
         return Text(f"No leader. {responding_count} of {len(nodes)} nodes respond", style="bold red")
     members = {leader.name, *(link.peer_id for link in leader.peer_links)}
@@ -137,11 +143,13 @@ def render_quorum_summary(nodes: Sequence[ObservedNode]) -> Text:
     advice = f" Start or reconnect {', '.join(sorted(disconnected))}." if disconnected else ""
     if spare_voters < 0:
         return Text(f"{text}No quorum.{advice}", style="bold red")
-    if leader.report is not None and leader.report.get("log_stuck"):
-        return Text(f"{text}The log is stuck, and writes time out.{advice}", style="bold red")
-    tolerated = (
-        f"{format_count(spare_voters, 'more node')} may fail." if spare_voters else "No more nodes may fail."
-    )
+    if is_log_stuck(nodes):
+        return Text(text + _STUCK_LOG_MESSAGE + advice, style="bold red")
+    if spare_voters:
+        noun = "more node" if disconnected else "node"
+        tolerated = f"The cluster tolerates the loss of {format_count(spare_voters, noun)}."
+    else:
+        tolerated = "No more nodes may fail."
     return Text(text + tolerated + advice, style="green" if spare_voters and not disconnected else "yellow")
 
 
@@ -154,11 +162,13 @@ def _count_voters_beyond_majority(voters: set[str], connected: set[str]) -> int:
 def render_plain_footer(nodes: Sequence[ObservedNode]) -> list[Text]:
     """Return the lines below ``format_plain_table``.
 
-    They contain the warnings, preceded by the summary if the leader is disconnected from a peer.
+    They contain the warnings, preceded by the summary if the log is stuck or the leader has lost a peer.
     """
     leader = find_leader(nodes)
     is_node_down = leader is not None and not all(link.is_connected for link in leader.peer_links)
-    return [render_quorum_summary(nodes), *render_warnings(nodes)] if is_node_down else render_warnings(nodes)
+    if is_node_down or is_log_stuck(nodes):
+        return [render_quorum_summary(nodes), *render_warnings(nodes)]
+    return render_warnings(nodes)
 
 
 def render_warnings(nodes: Sequence[ObservedNode]) -> list[Text]:

@@ -50,6 +50,15 @@ def test_commit_progress_alone_emits_no_event(steady: ObserverHarness) -> None:
     assert len(steady.events) == 1
 
 
+def test_stuck_log_emits_one_event_and_recovers_only_with_leader(steady: ObserverHarness) -> None:
+    steady.see("n1", "leader", 3, "n1", log_stuck=True)
+    steady.see("n2", "follower", 3, "n1", log_stuck=True)
+    steady.see("n3", "follower", 4)
+    assert steady.events[1:] == ["the log is stuck, and writes time out", "no leader responds"]
+    steady.see("n3", "leader", 4, "n3")
+    assert steady.events[-1] == "the log is no longer stuck"
+
+
 def test_former_leader_is_not_called_leader_in_unreachable_event(steady: ObserverHarness) -> None:
     steady.see("n1", "follower", 3)
     steady.lose("n1")
@@ -174,7 +183,7 @@ def test_live_view_fits_80_columns_and_shows_newest_events(steady: ObserverHarne
 @pytest.mark.parametrize(
     ("down", "expected"),
     [
-        ((), "Leader n1, term 3. 3 of 3 nodes up. 1 more node may fail."),
+        ((), "Leader n1, term 3. 3 of 3 nodes up. The cluster tolerates the loss of 1 node."),
         (("n2",), "Leader n1, term 3. 2 of 3 nodes up. No more nodes may fail. Start or reconnect n2."),
         (("n2", "n3"), "Leader n1, term 3. 1 of 3 nodes up. No quorum. Start or reconnect n2, n3."),
     ],
@@ -188,8 +197,13 @@ def test_quorum_summary_states_how_many_more_nodes_may_fail(down: tuple[str, ...
 @pytest.mark.parametrize(
     ("voters", "outgoing", "down", "expected"),
     [
-        ("n1 n2 n3", "", "", "5 of 5 nodes up. 1 more node may fail."),
-        ("n1 n2 n3", "", "n4 n5", "3 of 5 nodes up. 1 more node may fail. Start or reconnect n4, n5."),
+        ("n1 n2 n3", "", "", "5 of 5 nodes up. The cluster tolerates the loss of 1 node."),
+        (
+            "n1 n2 n3",
+            "",
+            "n4 n5",
+            "3 of 5 nodes up. The cluster tolerates the loss of 1 more node. Start or reconnect n4, n5.",
+        ),
         ("n1 n2 n3", "", "n2 n3", "3 of 5 nodes up. No quorum. Start or reconnect n2, n3."),
         ("n1 n2 n4", "n1 n2 n3", "n3", "4 of 5 nodes up. No more nodes may fail. Start or reconnect n3."),
     ],

@@ -80,6 +80,23 @@ def test_status_exits_0_if_only_client_cannot_reach_leader(reporting: Reporting)
     assert run_at(f"{DEAD_URL},{reporting(follower)}", "status").exit_code == 0
 
 
+@pytest.mark.parametrize("report", [LEADER, FOLLOWER], ids=["leader", "follower"])
+def test_stuck_log_is_reported_in_pipe_and_exits_4(reporting: Reporting, report: dict[str, Any]) -> None:
+    endpoint = reporting(report | {"log_stuck": True})
+    result = run_at(endpoint, "status")
+    assert result.exit_code == 4
+    assert "The log is stuck, and writes time out." in result.stderr
+    result = run_at(endpoint, "status", "--output", "json")
+    assert result.exit_code == 4
+    assert json.loads(result.stdout)[0]["log_stuck"]
+
+
+@pytest.mark.parametrize("current", [LEADER, make_status_report("n3", "follower", 4, "n1")])
+def test_outdated_report_of_stuck_log_is_ignored(reporting: Reporting, current: dict[str, Any]) -> None:
+    result = run_at(reporting(current, FOLLOWER | {"log_stuck": True}), "status")
+    assert (result.exit_code, result.stderr) == (0, "")
+
+
 def test_bootstrapping_and_rejected_nodes_are_reported_with_reason(reporting: Reporting) -> None:
     rejected = make_status_report("n4", "follower", 3, None) | {"rejected_by": {"n1": "older copy"}}
     result = run_at(reporting(LEADER, BOOTSTRAPPING | {"node": "n2"}, rejected), "status")
