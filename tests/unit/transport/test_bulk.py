@@ -17,6 +17,7 @@ from tests.support.transport.nodes import (
     make_peer_pair,
     running_peers,
 )
+from tests.support.virtual_time import advance
 from tests.support.waiting import until
 
 N1 = NodeId("n1")
@@ -44,6 +45,7 @@ class Relay:
         self.is_open = asyncio.Event()
         self.address = ""
         self.bulk: list[asyncio.StreamWriter] = []
+        self.bulk_bytes = 0
 
     async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         head = await reader.readuntil(b"\r\n\r\n")
@@ -61,6 +63,8 @@ class Relay:
         with contextlib.suppress(OSError):
             while data := await reader.read(4096):
                 passed += len(data)
+                if is_bulk:
+                    self.bulk_bytes += len(data)
                 if is_bulk and passed > 4096:  # after the hello
                     await self.is_open.wait()
                 writer.write(data)
@@ -94,6 +98,23 @@ async def test_small_messages_are_not_blocked_by_stalled_large_message() -> None
         assert received_sizes(receiver) == []
         relay.is_open.set()
         await until(lambda: received_sizes(receiver) == [4 << 20])
+
+
+async def test_keepalives_flow_on_idle_connection_and_do_not_close_stalled_connection() -> None:
+    sender = RecordingPeer("n1", {})
+    receiver = RecordingPeer("n2", {"n1": UNREACHABLE_ADDRESS})
+    async with running_peers(receiver, sender), relayed(receiver) as relay:
+        sender.network.set_peers({N2: relay.address})
+        await until(lambda: sender.bulk_up)
+        for _ in range(2):
+            bytes_before = relay.bulk_bytes
+            await advance(6_000)
+            assert relay.bulk_bytes > bytes_before
+        sender.network.send([bulk_envelope(1 << 20)])
+        await advance(20_000)
+        relay.is_open.set()
+        await until(lambda: received_sizes(receiver) == [1 << 20])
+        assert sender.bulk_up == [N2]
 
 
 async def test_large_messages_arrive_in_order() -> None:
