@@ -3,12 +3,15 @@
 Only the first waiter watches the stored jobs. When one is available, that waiter leaves to claim it. The next
 waiter takes over, and waits until there are more jobs than in-flight claims. A job thus triggers one claim
 per node, however many workers are waiting.
+
+A worker with several queues sends *observers* instead: requests that wait for a job without claiming it. A
+job wakes one observer. If no claim follows promptly, because that worker is busy or gone, it wakes them all.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections import OrderedDict
+from collections import OrderedDict, deque
 from collections.abc import Callable, Coroutine, Iterable
 from contextlib import suppress
 from typing import Any, TypeVar
@@ -21,6 +24,9 @@ T = TypeVar("T")
 
 # Maximum time before a waiter recomputes its delay, because the clocks may have been adjusted.
 _CLOCK_CHECK_INTERVAL_S = 10.0
+
+# How long a job is left to the worker whose observer it has woken.
+_OBSERVER_HEAD_START_S = 0.02
 
 
 class _JobWaiter:
@@ -41,6 +47,10 @@ class WorkerWaitQueue:
 
         # An ordered set, like the other dicts below whose values are None.
         self._waiters = OrderedDict[_JobWaiter, None]()
+        self._observers = OrderedDict[_JobWaiter, None]()
+
+        # For each woken observer whose claim hasn't arrived, the loop time at which its head start ends.
+        self._head_start_deadlines = deque[float]()
 
         # The last sort position (see ``keys.py``) that this node allocated for each priority. Its job may not
         # be stored yet.
@@ -69,6 +79,8 @@ class WorkerWaitQueue:
         task = asyncio.create_task(write)
         self._claim_tasks[task] = None
         task.add_done_callback(self._on_claim_done)
+        if self._head_start_deadlines:
+            self._head_start_deadlines.popleft()
         return task
 
     def _on_claim_done(self, task: asyncio.Task[Any]) -> None:
@@ -102,22 +114,57 @@ class WorkerWaitQueue:
     async def enqueue_and_wait(
         self, get_time_to_next_job_s: Callable[[], float], deadline: float, *, in_front: bool = False
     ) -> int | None:
-        """Wait to become the first waiter, and then for a job, as in ``wait_for_available_job``.
+        """Wait to become the first waiter, and then for a job, at most until the loop time ``deadline``.
 
-        ``in_front`` skips ahead of the other waiters.
+        ``get_time_to_next_job_s`` returns 0 if a job is available. It is called again whenever the jobs or
+        the permissions change, and when the time that it returned has elapsed. ``in_front`` skips ahead of
+        the other waiters. Raises ``ShuttingDown``.
 
         If ``wake_for_incoming_jobs`` ends the wait, return the job's size in bytes, which the caller can't
         look up because the job isn't stored yet. Otherwise, return None.
         """
+        return await self._wait_among(self._waiters, get_time_to_next_job_s, deadline, in_front=in_front)
+
+    async def observe(self, get_time_to_job_s: Callable[[int], float], deadline: float) -> None:
+        """Wait as in ``enqueue_and_wait``, but for a job that a later request will claim.
+
+        ``get_time_to_job_s`` takes the number of jobs to leave to the observers that were already woken.
+        """
+        head_starts = self._head_start_deadlines
+
+        def get_wait_s() -> float:
+            if (wait_s := get_time_to_job_s(0)) > 0:
+                # No job is left for the woken observers, so expect no claims from them.
+                head_starts.clear()
+                return wait_s
+            now_s = asyncio.get_running_loop().time()
+            if head_starts and head_starts[0] <= now_s:
+                return 0.0  # A claim is overdue.
+            if head_starts and get_time_to_job_s(len(head_starts)) > 0:
+                return head_starts[0] - now_s
+            head_starts.append(now_s + _OBSERVER_HEAD_START_S)
+            return 0.0
+
+        # The newest observer goes first, because its worker is the most likely to be idle still.
+        await self._wait_among(self._observers, get_wait_s, deadline, in_front=True)
+
+    async def _wait_among(
+        self,
+        waiters: OrderedDict[_JobWaiter, None],
+        get_time_to_next_job_s: Callable[[], float],
+        deadline: float,
+        *,
+        in_front: bool,
+    ) -> int | None:
         waiter = _JobWaiter()
-        self._waiters[waiter] = None
-        self._waiters.move_to_end(waiter, last=not in_front)
+        waiters[waiter] = None
+        waiters.move_to_end(waiter, last=not in_front)
         try:
             with suppress(TimeoutError):
                 async with asyncio.timeout_at(deadline):
                     while waiter.incoming_job_bytes is None:
                         waiter.wakeup.clear()
-                        if waiter is not self._first_waiter:
+                        if waiter is not next(iter(waiters)):
                             await waiter.wakeup.wait()
                         elif (wait_s := get_time_to_next_job_s()) > 0:
                             await self._wait_for_change(waiter.wakeup, wait_s)
@@ -125,29 +172,12 @@ class WorkerWaitQueue:
                             # A job is available.
                             break
         finally:
-            self._waiters.pop(waiter, None)
+            waiters.pop(waiter, None)
 
             # Wake the waiter that is now first, unless it is already watching the job queue.
-            if (first := self._first_waiter) is not None and first.wakeup not in self._change_events:
+            if (first := next(iter(waiters), None)) is not None and first.wakeup not in self._change_events:
                 first.wakeup.set()
         return waiter.incoming_job_bytes
-
-    @property
-    def _first_waiter(self) -> _JobWaiter | None:
-        return next(iter(self._waiters), None)
-
-    async def wait_for_available_job(
-        self, get_time_to_next_job_s: Callable[[], float], deadline: float
-    ) -> None:
-        """Wait until a job is available, or until the loop time ``deadline``. Raises ``ShuttingDown``.
-
-        ``get_time_to_next_job_s`` returns 0 if a job is available. It is called again whenever the jobs or
-        the permissions change, and when the time that it returned has elapsed.
-        """
-        with suppress(TimeoutError):
-            async with asyncio.timeout_at(deadline):
-                while (wait_s := get_time_to_next_job_s()) > 0:
-                    await self._wait_for_change(asyncio.Event(), wait_s)
 
     async def _wait_for_change(self, event: asyncio.Event, timeout_s: float) -> None:
         """Wait at most ``timeout_s`` for the job queue to change, a claim to finish, or ``event``."""
