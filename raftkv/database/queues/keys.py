@@ -123,6 +123,11 @@ def priority_position_range(priority: int) -> range:
     return range(start, start + _BAND_WIDTH)
 
 
+def due_position_ranges(now_us: int) -> tuple[range, range, range]:
+    """Return the positions of the due jobs in delivery order: positive, zero and negative priority."""
+    return range(_NEGATIVE_BANDS_START), range(_BANDS_END, now_us), range(_NEGATIVE_BANDS_START, _BANDS_END)
+
+
 class QueueKeyLayout:
     """The keys and ranges of one queue."""
 
@@ -159,6 +164,13 @@ class QueueKeyLayout:
         zero = (negative_end, self.position_start_key(now_us))
         negative = (negative_start, negative_end)
         return positive, zero, negative
+
+    def job_range(self, positions: range) -> KeyRange:
+        return self.position_start_key(positions.start), self.position_start_key(positions.stop)
+
+    def delayed_priority_range(self, positions: range) -> KeyRange:
+        prefix = self.delayed_priority_prefix
+        return b"%b%017d" % (prefix, positions.start), b"%b%017d" % (prefix, positions.stop)
 
     def worker_name_key(self, lease: int) -> bytes:
         return b"%bworkers/%d" % (self.prefix, lease)

@@ -58,6 +58,9 @@ class WorkerWaitQueue:
 
         # Held while delayed jobs that have become due are moved to the key ranges of their priorities.
         self.promotion_lock = asyncio.Lock()
+        # The number of writes that have done so, and the task that moves the jobs that no request waits for.
+        self.promotion_write_count = 0
+        self.promotion_task: asyncio.Task[None] | None = None
 
         # In-flight writes, each of which may claim a job.
         self._claim_tasks: dict[asyncio.Task[Any], None] = {}
