@@ -163,7 +163,11 @@ class RaftkvJobStore(BaseJobStore):  # type: ignore[misc]
                 return
 
     def remove_all_jobs(self) -> None:
-        self._client.delete_prefix(self._prefix)
+        try:
+            # Prefer an atomic deletion, which keeps the jobs and their index consistent.
+            self._client.delete_range(prefix=self._prefix)
+        except raftkv.WorkBudgetExceeded:
+            self._client.delete_prefix(self._prefix)
 
     def get_due_jobs(self, now: datetime) -> list[Job]:
         """Try to claim a batch of due jobs, and return the jobs that were claimed."""

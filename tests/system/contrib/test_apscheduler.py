@@ -193,6 +193,15 @@ def test_added_modified_and_removed_jobs_are_visible_to_other_scheduler(
     assert not list(client.scan("apscheduler/{default}/"))
 
 
+def test_all_jobs_are_removed_in_one_revision(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("raftkv.client.requests.DELETE_PAGE_SIZE", 1)
+    monkeypatch.setattr("raftkv.client.requests.DELETE_PAGING_THRESHOLD", 1)
+    client.put("apscheduler/{default}/jobs/a", "")
+    revision = client.put("apscheduler/{default}/jobs/b", "").revision
+    RaftkvJobStore(client=client).remove_all_jobs()
+    assert client.page(prefix="apscheduler/{default}/").revision == revision + 1
+
+
 def test_each_due_job_runs_once_across_two_schedulers(
     pair: tuple[SteppedScheduler, SteppedScheduler],
 ) -> None:

@@ -12,6 +12,8 @@ from pathlib import Path
 
 import pytest
 
+from raftkv.cli.output import ExitCode
+from raftkv.errors import PermissionDenied
 from raftkv.state_machine.commands.cost import OPERATION_COST, RANGE_COST
 from tests.support.api.node import RestNode
 from tests.support.cli.faults import StartNode, build_node_response
@@ -152,10 +154,10 @@ def test_prefix_delete_removes_matching_keys_and_rejects_empty_prefix(node: Rest
     [(30, (), 6), (29, (), 8), (30, ("--ttl", "1h"), 8)],
     ids=["at once", "too many", "too many with leases"],
 )
-def test_prefix_delete_is_idempotent_and_uses_batches_only_over_work_limit(
+def test_prefix_delete_is_idempotent_and_uses_batches_over_work_limit(
     node: RestNode, monkeypatch: pytest.MonkeyPatch, steps: int, options: tuple[str, ...], revision: int
 ) -> None:
-    monkeypatch.setattr("raftkv.cli.data.kv.DELETE_BATCH_KEYS", 2)
+    monkeypatch.setattr("raftkv.cli.data.kv.DELETE_PAGE_SIZE", 2)
     node.service.machine.work_limit = OPERATION_COST + RANGE_COST + steps
     for number in range(5):
         run(node, "put", f"a/{number}", "v", *options)
@@ -177,8 +179,49 @@ def test_prefix_delete_advances_progress_bar_per_batch(
         yield progress.append
 
     monkeypatch.setattr("raftkv.cli.data.kv.show_progress_bar", bar)
-    monkeypatch.setattr("raftkv.cli.data.kv.DELETE_BATCH_KEYS", 2)
+    monkeypatch.setattr("raftkv.cli.data.kv.DELETE_PAGE_SIZE", 2)
     node.service.machine.work_limit = OPERATION_COST + RANGE_COST + 29
     node.store.apply_writes([(b"a/%d" % number, b"v", None) for number in range(5)])
     run(node, "delete", "a/", "--prefix")
     assert progress == [5, 2, 2, 1]
+
+
+@pytest.fixture
+def small_pages(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("raftkv.cli.data.kv.DELETE_PAGE_SIZE", 2)
+    monkeypatch.setattr("raftkv.cli.data.kv.DELETE_PAGING_THRESHOLD", 4)
+
+
+@pytest.mark.usefixtures("small_pages")
+@pytest.mark.parametrize("new_count", [1, 5])
+@pytest.mark.parametrize(("count", "revision"), [(4, 5), (5, 8)])
+def test_large_prefix_is_deleted_in_pages_and_repetition_spares_new_keys(
+    node: RestNode, count: int, revision: int, new_count: int
+) -> None:
+    for key_count in (count, new_count):
+        node.store.apply_writes([(b"a/%d" % number, b"v", None) for number in range(key_count)])
+        result = run(node, "delete", "a/", "--prefix", "--idempotency-key", "key")
+        assert result.stdout == f"deleted {count} keys (revision {revision})\n"
+        assert ("starting at revision 6" in result.stderr) == (count == 5)
+    assert len(node.store) == new_count
+
+
+@pytest.mark.usefixtures("small_pages")
+def test_prefix_delete_that_fails_halfway_reports_progress_and_unknown_outcome(node: RestNode) -> None:
+    node.store.apply_writes([(b"a/%d" % number, b"v", None) for number in range(5)])
+    run(node, "put", "other", "v", "--idempotency-key", "key/2")
+    result = run(node, "delete", "a/", "--prefix", "--idempotency-key", "key")
+    assert "at least 2 keys, starting at revision 7" in result.stderr
+    assert result.exit_code == ExitCode.UNKNOWN
+
+
+@pytest.mark.usefixtures("small_pages")
+def test_prefix_delete_uses_one_request_if_counting_is_denied(
+    node: RestNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def deny(*_: object, **__: object) -> None:
+        raise PermissionDenied("no read permission")
+
+    monkeypatch.setattr("raftkv.Client.page", deny)
+    node.store.apply_writes([(b"a/%d" % number, b"v", None) for number in range(5)])
+    assert run(node, "delete", "a/", "--prefix").stdout == "deleted 5 keys (revision 6)\n"

@@ -174,10 +174,20 @@ async def test_response_without_results_raises_results_not_kept_with_applied_out
 
 async def test_expensive_prefix_delete_is_paged_with_distinct_idempotency_keys() -> None:
     pages = [StubResponse({"deleted": 3, "more": more, "revision": 7 + more}) for more in (True, True, False)]
-    async with StubNode([make_problem(413, "too_costly"), *pages]) as node, AsyncClient(node.url) as client:
+    count = StubResponse({"items": [], "cursor": None, "revision": 6, "count": 9})
+    async with (
+        StubNode([count, make_problem(413, "too_costly"), *pages]) as node,
+        AsyncClient(node.url) as client,
+    ):
         page_counts: list[int] = []
         done = await client.delete_prefix("jobs/", on_page=page_counts.append)
         assert (done.deleted, done.revision, page_counts) == (9, 7, [3, 3, 3])
         assert {request.query["prefix"] for request in node.requests} == {"jobs/"}
-        assert [request.query.get("limit") for request in node.requests] == [None, "1000", "1000", "1000"]
-        assert len({request.headers["Idempotency-Key"] for request in node.requests}) == 4
+        assert [request.query.get("limit") for request in node.requests] == [
+            "0",
+            None,
+            "1000",
+            "1000",
+            "1000",
+        ]
+        assert len({request.headers["Idempotency-Key"] for request in node.requests[1:]}) == 4

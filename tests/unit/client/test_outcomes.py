@@ -209,17 +209,6 @@ async def test_group_removal_rejected_after_lost_response_has_unknown_outcome() 
         assert caught.value.outcome == Outcome.UNKNOWN
 
 
-async def test_partially_completed_delete_prefix_has_unknown_outcome() -> None:
-    page = StubResponse({"deleted": 3, "revision": 7, "more": True})
-    async with (
-        StubNode([page, make_problem(403, "permission_denied")]) as node,
-        AsyncClient(node.url) as client,
-    ):
-        with pytest.raises(RaftkvError, match="first 3 keys were deleted") as caught:
-            await client.delete_prefix("k")
-        assert caught.value.outcome == Outcome.UNKNOWN
-
-
 async def test_account_import_ignores_already_exists_only_after_lost_response() -> None:
     exists = StubResponse({"code": 9, "message": "etcdserver: user name already exists"}, 400)
     async with StubNode([CONNECTION_LOST, exists]) as node, AsyncClient(node.url) as client:
