@@ -25,8 +25,9 @@ T = TypeVar("T")
 # Maximum time before a waiter recomputes its delay, because the clocks may have been adjusted.
 _CLOCK_CHECK_INTERVAL_S = 10.0
 
-# How long a job is left to the worker whose observer it has woken.
-_OBSERVER_HEAD_START_S = 0.02
+# How long a job is left to the worker whose observer it has woken. On a busy machine, a shorter time often
+# ends before that worker's claim arrives.
+_OBSERVER_HEAD_START_S = 0.05
 
 
 class _JobWaiter:
