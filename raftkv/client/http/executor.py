@@ -132,20 +132,18 @@ class RequestExecutor:
         # Identifies this call to the limiter.
         ticket = object()
         try:
-            if limiter.try_acquire(ticket):
-                return await self._send_admitted_request(request, timeout_s)
-            # The call has to queue. Only such calls adjust the limit, by reporting their latency.
-            request, timeout_s = await limiter.acquire(ticket, request, timeout_s)
+            was_queued = not limiter.try_acquire(ticket)
+            if was_queued:
+                request, timeout_s = await limiter.acquire(ticket, request, timeout_s)
             admitted_at_s = self.runtime.time()
             try:
                 response = await self._send_admitted_request(request, timeout_s)
             except RaftkvError as error:
-                # An infinite latency tells the limiter that the cluster was unavailable.
-                limiter.adjust_limit(
-                    inf if is_cluster_unavailable_error(error) else self.runtime.time() - admitted_at_s
+                limiter.record_finished_call(
+                    admitted_at_s, was_queued=was_queued, was_unavailable=is_cluster_unavailable_error(error)
                 )
                 raise
-            limiter.adjust_limit(self.runtime.time() - admitted_at_s)
+            limiter.record_finished_call(admitted_at_s, was_queued=was_queued, was_unavailable=False)
             return response
         finally:
             limiter.release(ticket)

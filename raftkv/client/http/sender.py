@@ -24,6 +24,7 @@ from raftkv.client.http.availability import AvailabilityTracker
 from raftkv.client.http.credentials import Credentials
 from raftkv.client.http.discovery import EndpointDiscovery
 from raftkv.client.http.endpoints import EndpointPool
+from raftkv.client.http.hedge_budget import HedgeBudget
 from raftkv.client.http.limits import ClientSemaphores
 from raftkv.client.http.session import HttpSession
 from raftkv.client.http.tls import TlsContextLoader, TlsSettings
@@ -85,6 +86,7 @@ class RequestSender:
         self.availability = AvailabilityTracker()
         self.discovery = EndpointDiscovery(runtime, endpoints, self.send_http_request, enabled=discover)
         self.limits = ClientSemaphores(runtime, self.discovery.group_name_for)
+        self.hedge_budget = HedgeBudget(runtime.time, self.discovery.group_name_for)
         get_tls_context = TlsContextLoader(tls).get_context
         self.websockets = WebSocketDispatcher(runtime, transport, get_tls_context, enabled=websocket)
         self._session = HttpSession(

@@ -778,6 +778,54 @@ def test_renewing_200_leases_uses_fewer_than_100_threads(url: str, patches: bool
     run(url, program, beginning="")
 
 
+def test_threads_share_hedge_budget_and_child_gets_its_own(url: str) -> None:
+    run(
+        url,
+        """
+        from concurrent.futures import ThreadPoolExecutor
+        from queue import SimpleQueue
+        from raftkv.client.http import attempts, hedge_budget, retries
+
+        def plan_attempt(request, endpoint, *arguments, **options):
+            attempt = attempts.plan_attempt(request, endpoint, *arguments, **options)
+            attempt.overdue_at_s = attempt.started_at_s + (600 if endpoint == URL else 0)
+            return attempt
+
+        retries.plan_attempt = plan_attempt
+        hanging = socket.create_server(("127.0.0.1", 0))
+        endpoints = [f"http://127.0.0.1:{hanging.getsockname()[1]}", URL]
+        client = raftkv.Client(endpoints, timeout=600, learn=False)
+        budget = client._executor.sender.hedge_budget
+        denials = SimpleQueue()
+
+        def try_acquire(*arguments):
+            is_allowed = hedge_budget.HedgeBudget.try_acquire(budget, *arguments)
+            if not is_allowed:
+                denials.put(arguments)
+            return is_allowed
+
+        def read_from_hung_node():
+            client._executor.endpoints.current = endpoints[0]
+            return client.get("absent")
+
+        # The budget returns only when its clock advances.
+        budget._clock = lambda: 0
+        budget.is_responsive = lambda *_: False
+        budget.try_acquire = try_acquire
+        with ThreadPoolExecutor() as pool:
+            for _ in range(hedge_budget.MAX_UNANSWERED_HEDGES):
+                read_from_hung_node()
+            waiting = pool.submit(read_from_hung_node)
+            denied = denials.get()
+            budget._clock = lambda: 600
+            assert waiting.result() is None
+        while try_acquire(*denied):
+            pass
+        assert in_child(lambda: try_acquire(*denied)) == "True"
+        """,
+    )
+
+
 def test_in_flight_call_of_parent_does_not_count_against_call_limit_in_child(url: str) -> None:
     run(
         url,

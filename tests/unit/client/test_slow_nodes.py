@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 
 import pytest
 
 from raftkv import AsyncClient, Get, Outcome, Put, RaftkvError, ResultsNotKept, Unreachable
+from raftkv.client.http.hedge_budget import MAX_UNANSWERED_HEDGES
+from raftkv.client.requests import Request
 from tests.support.client.stub import HANGS, ScriptStep, SlowResponse, StubNode, StubResponse, make_problem
+from tests.support.virtual_time import advance
 from tests.support.waiting import until
 
 PUT = StubResponse({"key": "k", "revision": 7, "version": 1, "created": True})
@@ -19,6 +22,7 @@ GENERIC_RESPONSE = StubResponse(
     {**PUT.document, "value": "v", "create_revision": 7, "mod_revision": 7, "items": [], "deleted": 1}
 )
 LARGE = bytes(1_000_000)
+CALLS = 16
 
 Call = Callable[[AsyncClient], Awaitable[object]]
 
@@ -150,3 +154,81 @@ async def test_hung_attempt_task_ends_after_call_returns() -> None:
         attempt_name = client._executor.sender.send_attempt.__qualname__
         assert any(attempt_name in repr(task) for task in asyncio.all_tasks()), "the cancelled attempt"
         await until(lambda: not any(attempt_name in repr(task) for task in asyncio.all_tasks()))
+
+
+# -- the hedge budget ----------------------------------------------------------------------------------------
+
+
+async def time_concurrent_puts(client: AsyncClient, timeout_s: float = 10) -> list[float]:
+    """Return the seconds until each of ``CALLS`` writes succeeded or failed, in ascending order."""
+    began_s = now_s()
+
+    async def time_put() -> float:
+        with suppress(RaftkvError):
+            await client.put("k", "v", timeout=timeout_s)
+        return now_s() - began_s
+
+    return sorted(await asyncio.gather(*(time_put() for _ in range(CALLS))))
+
+
+async def test_paused_cluster_gets_few_hedges_per_node_and_hedge_delay() -> None:
+    async with nodes(SlowResponse(PUT, 5), HANGS, HANGS) as (client, stubs):
+        await time_concurrent_puts(client)
+        assert [len(stub.requests) for stub in stubs] == [
+            CALLS,
+            2 * MAX_UNANSWERED_HEDGES,
+            MAX_UNANSWERED_HEDGES,
+        ]
+
+
+async def test_client_returns_to_first_node_after_pause() -> None:
+    async with nodes(SlowResponse(PUT, 5), HANGS, HANGS) as (client, stubs):
+        await time_concurrent_puts(client)
+        assert client._executor.endpoints.current == stubs[0].url
+
+
+async def test_late_response_does_not_release_waiting_hedges() -> None:
+    async with nodes(SlowResponse(PUT, 5), SlowResponse(PUT, 2.5), HANGS) as (client, stubs):
+        await time_concurrent_puts(client)
+        assert len(stubs[1].requests) == 2 * MAX_UNANSWERED_HEDGES
+
+
+@pytest.mark.parametrize(("timeout_s", "hedge_delay_s"), [(10, 2), (1, 0.5)])
+@pytest.mark.parametrize(
+    "second_node",
+    [PUT, make_problem(507, "disk_full"), make_problem(503, "no_quorum")],
+    ids=["succeeds", "rejects", "unavailable"],
+)
+async def test_all_calls_leave_one_hung_node_promptly(
+    second_node: ScriptStep, timeout_s: float, hedge_delay_s: float
+) -> None:
+    async with nodes(HANGS, second_node, PUT) as (client, _):
+        assert max(await time_concurrent_puts(client, timeout_s)) < hedge_delay_s + 0.1
+
+
+async def test_one_slow_hedge_does_not_hold_up_other_calls() -> None:
+    async with nodes(HANGS, PUT) as (client, stubs):
+        stubs[1].script.insert(0, SlowResponse(PUT, 1))
+        assert (await time_concurrent_puts(client))[-2] < 2.1
+
+
+async def test_failed_hedges_are_refunded() -> None:
+    async with nodes(HANGS, PUT) as (client, stubs):
+        stubs[1].script[:0] = [make_problem(503, "no_quorum")] * MAX_UNANSWERED_HEDGES
+        assert max((await time_concurrent_puts(client))[:-MAX_UNANSWERED_HEDGES]) < 2.2
+
+
+async def test_waiting_hedges_do_not_follow_other_calls_back_to_hung_node() -> None:
+    async with nodes(HANGS, SlowResponse(PUT, 0.5)) as (client, stubs):
+        asyncio.get_running_loop().call_later(2.2, client._executor.endpoints.fail_over_from, stubs[1].url)
+        await time_concurrent_puts(client)
+        assert [len(stub.requests) for stub in stubs] == [CALLS, CALLS]
+
+
+async def test_lease_renewals_are_hedged_without_budget() -> None:
+    renewal = Request("POST", "/renewal", is_lease_renewal=True)
+    async with nodes(HANGS, SlowResponse(PUT, 0.1)) as (client, stubs):
+        renewals = asyncio.gather(*(client._executor.call(renewal, 1) for _ in range(8)))
+        await advance(270)
+        assert len(stubs[1].requests) == 8
+        await renewals
