@@ -5,12 +5,11 @@ would only multiply their work. To tell these cases apart, only a few hedges go 
 responsive. The other overdue calls keep waiting for their earlier attempts.
 
 Threads share the budget without a lock, because a signal handler may make a call at any time. At worst, a
-race allows a few extra hedges. Spent budget returns with time, so an interrupted call has nothing to release.
+race allows a few extra hedges.
 """
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Callable
 from math import inf
 
@@ -19,9 +18,12 @@ from raftkv.client.http.attempts import RequestAttempt
 from raftkv.client.http.limits import classify_request
 from raftkv.client.requests import Request
 
-# How many hedges an endpoint that isn't responsive gets per hedge delay. With only one, a call that is slow
+# How many calls at a time may hedge to an endpoint that isn't responsive. With only one, a call that is slow
 # on every node would hold up the others.
 MAX_UNANSWERED_HEDGES = 2
+
+# An older hedge no longer counts, because its connection may be dead, and its call may have a long timeout.
+_HEDGE_EXPIRY_S = 10.0
 
 
 class _EndpointHistory:
@@ -30,15 +32,15 @@ class _EndpointHistory:
     def __init__(self) -> None:
         # The newest attempt that the node has served.
         self.served_attempt_started_at_s = -inf
-        # The latest hedges that were charged to the budget, oldest first.
-        self.hedges_started_at_s = deque([-inf] * MAX_UNANSWERED_HEDGES, maxlen=MAX_UNANSWERED_HEDGES)
+        # The hedges that are charged to the budget, by their call's ticket.
+        self.hedges_started_at_s: dict[object, float] = {}
 
 
 class HedgeBudget:
     """Decides whether an overdue attempt may be hedged now.
 
     Each combination of endpoint and group has its own budget, because a healthy node may be forwarding to a
-    group that is down.
+    group that is down. A call is identified by a ticket, which can be any unique object.
     """
 
     def __init__(self, clock: Callable[[], float], get_group_name: Callable[[Request], str]) -> None:
@@ -50,7 +52,7 @@ class HedgeBudget:
     def after_fork(self) -> None:
         self._histories = {}
 
-    def try_acquire(self, overdue: RequestAttempt, endpoint: str) -> bool:
+    def try_acquire(self, ticket: object, overdue: RequestAttempt, endpoint: str) -> bool:
         """Return whether ``overdue`` may be hedged to ``endpoint``, and charge the budget if necessary."""
         # A lease renewal can't wait. Polls and slow requests take long on a healthy node too, so they
         # wouldn't show the waiting calls whether it is responsive.
@@ -59,10 +61,20 @@ class HedgeBudget:
             return True
         now_s = self._clock()
         started_at_s = self._get_or_create_history(overdue.request, endpoint).hedges_started_at_s
-        if now_s < started_at_s[0] + overdue.hedge_delay_s:
+        other_hedge_count = sum(
+            holder is not ticket and now_s < hedged_at_s + _HEDGE_EXPIRY_S
+            for holder, hedged_at_s in started_at_s.copy().items()
+        )
+        if other_hedge_count >= MAX_UNANSWERED_HEDGES:
             return False
-        started_at_s.append(now_s)
+        started_at_s[ticket] = now_s
         return True
+
+    def release(self, ticket: object, endpoint: str | None = None) -> None:
+        """Refund a call's hedge to ``endpoint``, or all of its hedges. The call needn't have any."""
+        for (hedged_endpoint, _), history in self._histories.copy().items():
+            if endpoint in (None, hedged_endpoint):
+                history.hedges_started_at_s.pop(ticket, None)
 
     def is_responsive(self, overdue: RequestAttempt, endpoint: str) -> bool:
         """Return whether ``endpoint`` has served an attempt that is younger than ``overdue``'s hedge delay.
@@ -76,10 +88,6 @@ class HedgeBudget:
         """Record that a node has executed or rejected the attempt's request."""
         history = self._get_or_create_history(attempt.request, attempt.endpoint)
         history.served_attempt_started_at_s = max(history.served_attempt_started_at_s, attempt.started_at_s)
-
-    def record_unavailable(self, attempt: RequestAttempt) -> None:
-        """Refund the oldest hedge after a failed attempt, because an election may end at any time."""
-        self._get_or_create_history(attempt.request, attempt.endpoint).hedges_started_at_s[0] = -inf
 
     def _get_or_create_history(self, request: Request, endpoint: str) -> _EndpointHistory:
         key = endpoint, self._get_group_name(request)

@@ -131,6 +131,7 @@ class RequestSender:
                 return await self.finish_websocket_attempt(switched.call, started_at_s, attempt)
         except (RequestNotSent, NoResponse) as failure:
             return _to_client_error(failure, request, endpoint)
+        self.websockets.record_rest_response(endpoint)
         # If the request carried no cluster id, the node couldn't check it, so the client does. The first id
         # that the client sees is pinned, and all later ones must match it.
         must_verify = not expected_cluster_id and response.status < 500

@@ -811,17 +811,18 @@ def test_threads_share_hedge_budget_and_child_gets_its_own(url: str) -> None:
         # The budget returns only when its clock advances.
         budget._clock = lambda: 0
         budget.is_responsive = lambda *_: False
+        budget.release = lambda *_: None
         budget.try_acquire = try_acquire
         with ThreadPoolExecutor() as pool:
             for _ in range(hedge_budget.MAX_UNANSWERED_HEDGES):
                 read_from_hung_node()
             waiting = pool.submit(read_from_hung_node)
-            denied = denials.get()
+            _, *denied = denials.get()
             budget._clock = lambda: 600
             assert waiting.result() is None
-        while try_acquire(*denied):
+        while try_acquire(object(), *denied):
             pass
-        assert in_child(lambda: try_acquire(*denied)) == "True"
+        assert in_child(lambda: try_acquire(object(), *denied)) == "True"
         """,
     )
 

@@ -9,6 +9,7 @@ from contextlib import AsyncExitStack, asynccontextmanager, suppress
 import pytest
 
 from raftkv import AsyncClient, Get, Outcome, Put, RaftkvError, ResultsNotKept, Unreachable
+from raftkv.client.http.admission import INITIAL_CALL_LIMIT
 from raftkv.client.http.hedge_budget import MAX_UNANSWERED_HEDGES
 from raftkv.client.requests import Request
 from tests.support.client.stub import HANGS, ScriptStep, SlowResponse, StubNode, StubResponse, make_problem
@@ -171,12 +172,12 @@ async def time_concurrent_puts(client: AsyncClient, timeout_s: float = 10) -> li
     return sorted(await asyncio.gather(*(time_put() for _ in range(CALLS))))
 
 
-async def test_paused_cluster_gets_few_hedges_per_node_and_hedge_delay() -> None:
+async def test_paused_cluster_gets_few_hedges_per_node() -> None:
     async with nodes(SlowResponse(PUT, 5), HANGS, HANGS) as (client, stubs):
         await time_concurrent_puts(client)
         assert [len(stub.requests) for stub in stubs] == [
             CALLS,
-            2 * MAX_UNANSWERED_HEDGES,
+            MAX_UNANSWERED_HEDGES,
             MAX_UNANSWERED_HEDGES,
         ]
 
@@ -210,6 +211,35 @@ async def test_one_slow_hedge_does_not_hold_up_other_calls() -> None:
     async with nodes(HANGS, PUT) as (client, stubs):
         stubs[1].script.insert(0, SlowResponse(PUT, 1))
         assert (await time_concurrent_puts(client))[-2] < 2.1
+
+
+async def test_backlog_of_outage_is_not_hedged_early() -> None:
+    async with nodes(SlowResponse(PUT, 1.5), HANGS) as (client, stubs):
+        await client.put("k", "v")
+        stubs[0].script[:0] = [SlowResponse(PUT, 7.5)] * INITIAL_CALL_LIMIT
+        await asyncio.gather(
+            *(client.put("k", "v") for _ in range(INITIAL_CALL_LIMIT)),
+            *(client.put("queued", "v") for _ in range(CALLS)),
+            return_exceptions=True,
+        )
+        assert [any("queued" in request.path for request in stub.requests) for stub in stubs] == [True, False]
+
+
+async def test_unanswered_hedges_expire() -> None:
+    async with nodes(HANGS, PUT) as (client, stubs):
+        stubs[1].script[:0] = [HANGS] * MAX_UNANSWERED_HEDGES
+        # Their large bodies keep these calls from hedging again in the meantime.
+        stuck = asyncio.gather(*(client.put("k", LARGE, timeout=60) for _ in range(MAX_UNANSWERED_HEDGES)))
+        await advance(9000)
+        assert min(await time_concurrent_puts(client, 60)) == pytest.approx(11, abs=0.2)
+        await stuck
+
+
+async def test_cancelled_hedges_are_refunded() -> None:
+    async with nodes(SlowResponse(PUT, 3), HANGS) as (client, stubs):
+        await time_concurrent_puts(client)
+        await time_concurrent_puts(client)
+        assert len(stubs[1].requests) == 2 * MAX_UNANSWERED_HEDGES
 
 
 async def test_failed_hedges_are_refunded() -> None:

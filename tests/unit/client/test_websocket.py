@@ -308,6 +308,23 @@ async def test_new_call_bypasses_stalled_websocket(relay: ClientRelay, client: A
     await first
 
 
+async def test_only_probe_and_lease_renewals_bypass_stalled_websocket_until_rest_responds(
+    relay: ClientRelay, client: AsyncClient
+) -> None:
+    lease = (await client.grant(1)).lease
+    relay.sockets[0].drop()
+    first = asyncio.create_task(client.get("k"))
+    await advance(1000 * STALL_TIMEOUT_S + 10)
+    probe = asyncio.create_task(client.get("k"))
+    concurrent = asyncio.create_task(client.get("k"))
+    renewal = asyncio.create_task(client.keep_alive(lease))
+    await advance(10)
+    later = asyncio.create_task(client.get("k"))
+    await advance(10)
+    assert [call.done() for call in (probe, concurrent, renewal, later)] == [True, False, True, True]
+    await asyncio.gather(first, probe, concurrent, renewal, later)
+
+
 async def test_long_idle_websocket_is_not_reused(relay: ClientRelay, client: AsyncClient) -> None:
     relay.sockets[0].drop()
     await advance(20_000)

@@ -187,6 +187,9 @@ class BlockingWebSocketPool:
             socket.send(request, target, headers)
             return socket
 
+    def record_rest_response(self) -> None:
+        """Do nothing: each socket carries one call, so a stalled socket gets no others anyway."""
+
     def maybe_open_socket(self) -> None:
         """Send the handshake for one more socket, if the limits and the backoff allow it."""
         free_list = self._free_list

@@ -102,6 +102,9 @@ class WebSocketPool(Protocol):
     def send(self, request: Request, target: str, headers: Mapping[str, str]) -> WebSocketCall | None:
         """Send ``request`` to ``target`` (its path and query). Return None if no socket is ready."""
 
+    def record_rest_response(self) -> None:
+        """Record that the node responds over REST, so that a stalled socket gets no more calls."""
+
     def maybe_open_socket(self) -> None:
         """Start opening a socket, unless another socket is currently unnecessary or not allowed."""
 
@@ -226,6 +229,10 @@ class WebSocketDispatcher:
             cached = self._replace_pool(endpoint, credentials.get_headers(), cluster_id)
         if cached is not None:
             cached.pool.maybe_open_socket()
+
+    def record_rest_response(self, endpoint: str) -> None:
+        if (cached := self._pools.get(endpoint)) is not None:
+            cached.pool.record_rest_response()
 
     def record_socket_offer(self, request: Request, response: BufferedResponse) -> None:
         """Record the socket offer in a successful REST response, if there is one."""
