@@ -105,6 +105,13 @@ class WorkBudget:
             raise BudgetExceeded
         self.remaining_steps -= steps
 
+    def spend_on_rows(self, row_count: int, steps_per_row: int) -> None:
+        """Charge for several rows, with the same effect as one ``spend`` per row."""
+        if row_count * steps_per_row > self.remaining_steps:
+            self.remaining_steps %= steps_per_row
+            raise BudgetExceeded
+        self.remaining_steps -= row_count * steps_per_row
+
     def exhaust_and_make_error(self) -> BudgetExceeded:
         """Use up the remaining budget, and return the exception for the caller to raise."""
         self.remaining_steps = 0

@@ -65,6 +65,7 @@ from raftkv.state_machine.commands.results import (
     RejectionCode,
     TxnResult,
 )
+from raftkv.state_machine.engine.claim_scan import ClaimScan
 from raftkv.state_machine.engine.overlay import RowsByKey, ScanPage, TxnOverlay
 from raftkv.state_machine.store.fair_share import NO_USER, format_share_exhausted_message
 from raftkv.state_machine.store.lease import MAX_LEASES, MIN_TTL_MS, LeaseTable
@@ -133,6 +134,8 @@ class TxnExecutor:
         self._initial_next_lease_id = leases.next_id
         # The existing leases that this transaction attaches keys to.
         self._attached_lease_ids: set[int] = set()
+        # The scan of the latest operation, if that was a claim.
+        self._claim_scan: ClaimScan | None = None
 
     @property
     def revision(self) -> int:
@@ -194,6 +197,8 @@ class TxnExecutor:
     def execute(self, operation: Operation) -> Sliced[OperationResult]:
         """Execute one operation, which may be a nested transaction, against the overlay."""
         self._budget.spend(operation.cost)
+        if self._claim_scan is not None and operation != self._claim_scan.claim:
+            self._claim_scan = None
         match operation:
             case Put():
                 return self._put(operation)
@@ -342,20 +347,9 @@ class TxnExecutor:
         return ClaimResult((key, without_value(item)), self.revision)
 
     def _find_unclaimed_key(self, claim: Claim) -> Sliced[tuple[bytes, Item] | None]:
-        """Return the key and item of the first unclaimed job whose marker key would also be in the range."""
-        for page in self._iter_pages_metered(claim.start, claim.end):
-            for key, row in page:
-                self._budget.spend(_COST_PER_READ_ROW)
-                if key.endswith(CLAIM_SUFFIX):
-                    continue
-                marker_key = key + CLAIM_SUFFIX
-                is_claimed = self._overlay.get_row(marker_key) is not None
-                if is_claimed or key.startswith((claim.waiter_prefix, claim.receipt_prefix)):
-                    continue
-                if claim.end is None or marker_key < claim.end:
-                    return key, unpack_item(row)
-            yield from self._budget.maybe_yield(uncharged_steps=SCAN_PAGE_ROWS)
-        return None
+        if self._claim_scan is None or not self._claim_scan.is_resumable:
+            self._claim_scan = ClaimScan(claim, self._overlay, self._budget)
+        return self._claim_scan.find_unclaimed_key()
 
     def _write_claim(self, key: bytes, item: Item, lease_id: int) -> Item:
         """Write the marker key for ``key``, rewrite ``key`` to raise its version, and return its new item."""
