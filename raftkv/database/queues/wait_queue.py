@@ -63,8 +63,8 @@ class WorkerWaitQueue:
         self.promotion_write_count = 0
         self.promotion_task: asyncio.Task[None] | None = None
 
-        # In-flight writes, each of which may claim a job.
-        self._claim_tasks: dict[asyncio.Task[Any], None] = {}
+        # In-flight writes, and how many jobs each may claim.
+        self._claim_tasks: dict[asyncio.Task[Any], int] = {}
 
         # These events are set when the stored jobs change or a claim finishes.
         self._change_events: dict[asyncio.Event, None] = {}
@@ -72,16 +72,16 @@ class WorkerWaitQueue:
     @property
     def pending_claim_count(self) -> int:
         """The number of this node's in-flight claims, each of which is expected to get a job."""
-        return len(self._claim_tasks)
+        return sum(self._claim_tasks.values())
 
     @property
     def has_no_waiters(self) -> bool:
         return not self._waiters
 
-    def start_claim(self, write: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
-        """Start a write that may claim a job, in a task that continues if the request is cancelled."""
+    def start_claim(self, write: Coroutine[Any, Any, T], job_count: int = 1) -> asyncio.Task[T]:
+        """Start a write that may claim jobs, in a task that continues if the request is cancelled."""
         task = asyncio.create_task(write)
-        self._claim_tasks[task] = None
+        self._claim_tasks[task] = job_count
         task.add_done_callback(self._on_claim_done)
         if self._head_start_deadlines:
             self._head_start_deadlines.popleft()

@@ -72,3 +72,9 @@ class RestQueueClient:
         """Return the number of jobs by state, omitting empty states."""
         stats = self.request_ok("GET")
         return {state: stats[state] for state in ("waiting", "delayed", "running", "dead") if stats[state]}
+
+    def take_batch(self, count: int) -> dict[str, Any]:
+        """Take jobs with one lease, and return the body that acknowledges them all and takes the next."""
+        first = self.take()
+        also = [self.take(lease=first["lease"])["receipt"] for _ in range(count - 1)]
+        return {"receipt": first["receipt"], "also": also, "next": {"lease": first["lease"]}}

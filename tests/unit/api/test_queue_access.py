@@ -107,3 +107,16 @@ def test_anonymous_waiters_get_401_after_authentication_is_enabled(node: RestNod
     node.loop.call(node.service.database.accounts.set_root_tokens, [ROOT_TOKEN])
     RestQueueClient(node, headers=tuple(bearer(ROOT_TOKEN))).put("a")
     assert [request.read_response().status for request in waiting] == [401, 401]
+
+
+def test_batch_cannot_acknowledge_job_of_another_queue_or_write_forbidden_key(root: RestQueueClient) -> None:
+    user = user_with(root, "read,write")
+    other = replace(root, name="other")
+    other.put("secret")
+    root.put(*"abcd")
+    batch = user.take_batch(2)
+    assert user.request_error_code("POST /ack", **batch | {"also": [other.take()["receipt"]]}) == "job_lost"
+    then = [{"put": {"key": "secret", "value": ""}}]
+    assert user.request_error_code("POST /ack", **batch, then=then) == "permission_denied"
+    user.request_ok("POST /ack", **batch)
+    assert (root.counts(), other.counts()) == ({"running": 2}, {"running": 1})

@@ -109,3 +109,13 @@ def test_queue_request_with_write_or_lease_in_another_shard_fails_with_cross_sha
     )
     assert curl.request_error_code("POST /take", lease=lease) == "cross_shard"
     assert curl.counts() == {"waiting": 1, "running": 1}
+
+
+def test_batch_that_is_retried_after_shard_move_gets_same_jobs(groups: GroupPair) -> None:
+    curl = RestQueueClient(groups.home)
+    curl.put(*"abcdefg", value="v" * 1000)
+    batch = curl.take_batch(3)
+    response = curl.with_idempotency_key("ack").request_ok("POST /ack", **batch)
+    groups.move("g2")
+    assert curl.with_idempotency_key("ack").request_ok("POST /ack", **batch) == response
+    assert curl.counts() == {"waiting": 1, "running": 3}
