@@ -8,10 +8,12 @@ import threading
 from collections.abc import Callable
 from datetime import UTC, datetime
 from pathlib import Path
+from typing import Any
 
 import pytest
 
-from raftkv import Client, DuplicateJob, Job, JobLost, Put
+from raftkv import Client, DuplicateJob, Increment, Job, JobLost, Put
+from raftkv.client.recipes.queues.ack_batcher import AckBatcher
 from raftkv.client.runtime import threads
 from tests.support.api.node import RestNode
 from tests.support.cli.run_commands import spawn_cli
@@ -252,3 +254,45 @@ with raftkv.Client({list(client.endpoints)!r}, timeout={DEADLINE_S}) as client:
         [sys.executable, "-c", program], capture_output=True, timeout=DEADLINE_S, check=True
     )
     assert b"in <lambda>" in result.stderr
+
+
+@pytest.mark.parametrize("fault", ["none", "interrupt_before", "interrupt_after", "no_thread"])
+def test_threads_finish_their_batch_despite_fault_in_thread_that_starts_it(
+    client: Client, monkeypatch: pytest.MonkeyPatch, fault: str
+) -> None:
+    slots = 16
+    spawn = threads.ThreadRuntime.spawn
+    faults = iter([fault])
+    barrier = threading.Barrier(slots, timeout=DEADLINE_S)
+    started = set[str]()
+    acknowledged = list[str]()
+    interrupted = list[str]()
+
+    def spawn_with_fault(runtime: threads.ThreadRuntime, work: Any) -> Any:
+        if work.__name__ != AckBatcher._run_batch.__name__ or next(faults, "none") == "none":
+            return spawn(runtime, work)
+        if fault == "interrupt_after":
+            spawn(runtime, work)
+        else:
+            work.close()
+        raise RuntimeError if fault == "no_thread" else KeyboardInterrupt
+
+    def run(job: Job) -> None:
+        if job.id in started:
+            return
+        started.add(job.id)
+        barrier.wait()
+        try:
+            job._ack_and_prefetch(Increment(f"done/{job.id}"))
+        except KeyboardInterrupt:
+            interrupted.append(job.id)
+        else:
+            acknowledged.append(job.id)
+
+    monkeypatch.setattr(threads.ThreadRuntime, "spawn", spawn_with_fault)
+    queue = client.queue("q", ttl=TTL_S)
+    queue.put_many([""] * slots)
+    client.work({queue: run}, concurrency=slots, until_empty=True)
+    counters = {item.key: item.text for item in client.scan("done/")}
+    assert len(interrupted) == fault.count("interrupt")
+    assert [counters[f"done/{job_id}"] for job_id in acknowledged] == ["1"] * (slots - len(interrupted))

@@ -4,6 +4,7 @@
 - ``worker`` runs a function for each job. Each ``slot`` runs one job at a time, and ``fetcher`` claims jobs
   for idle slots.
 - ``claimed_job`` holds a job's internal state. ``job_limits`` limits how many jobs a slot claims.
+- ``ack_batcher`` combines the acknowledgements of slots that finish together.
 - ``worker_lease`` manages the leases whose expiry returns a dead process's jobs to their queues.
 - ``isolation`` runs a job alone if it may crash its process.
 - ``tracebacks`` formats the tracebacks that are stored with failed jobs.

@@ -10,6 +10,7 @@ from __future__ import annotations
 import os
 import socket
 import time
+from collections import defaultdict
 from contextlib import suppress
 from enum import Enum, auto
 from math import inf
@@ -19,6 +20,7 @@ from raftkv.client.calls.leases import AsyncKeptLease, LeaseClientProtocol
 from raftkv.client.calls.queues import QueueApiClient
 from raftkv.client.forks import CLONE_SUSPECTED_AFTER_S
 from raftkv.client.recipes.permissions import annotate_permission_error
+from raftkv.client.recipes.queues.ack_batcher import MIN_RUNNING_JOBS, AckBatcher
 from raftkv.client.requests import Request, build_query
 from raftkv.client.runtime.interface import NextStepTiming, Notifier, Runtime, Task
 from raftkv.errors import JobLost, RaftkvError
@@ -75,6 +77,12 @@ class WorkerLease:
         # Deliveries that the last reconciliation found, but that this process hadn't received.
         self._unknown_receipts: set[str] = set()
         self._reconcile_task: Task[None] | None = None
+        # Keyed by ``max_attempts``, the only field besides the lease in which claims can differ.
+        self.ack_batchers = defaultdict[int, AckBatcher](lambda: AckBatcher(pool.api))
+
+    @property
+    def should_batch_acks(self) -> bool:
+        return len(self._delivery_states) >= MIN_RUNNING_JOBS
 
     def start_reconciling(self) -> None:
         self._reconcile_task = self._pool.runtime.spawn_periodic(
