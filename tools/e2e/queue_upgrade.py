@@ -1,7 +1,8 @@
 """Upgrade a queue's nodes, workers and producers from the last release while jobs are being enqueued.
 
 Authentication is enabled. Old and new workers and producers run together against old, mixed and new nodes.
-Later, the queue is paused.
+Later, the queue is paused. A second queue always has a backlog, and an old and a new worker with 16 slots.
+The new worker must acknowledge in batches once the nodes support them.
 
 No job may be lost, become a dead letter, or start before it is due. Each job's acknowledgement increments a
 counter, whose final value must be 1. Workers must not claim jobs during the pause.
@@ -17,6 +18,7 @@ import secrets
 import tempfile
 import time
 from asyncio.subprocess import Process
+from collections import Counter
 from collections.abc import Callable, Sequence
 from contextlib import AsyncExitStack, suppress
 from dataclasses import dataclass, field
@@ -24,16 +26,26 @@ from itertools import product
 from pathlib import Path
 from typing import Any
 
-from raftkv import AsyncClient, Permission, QueueStats
+from raftkv import AsyncClient, AsyncQueue, Permission, QueueStats
 from raftkv.client.http.credentials import TOKEN_VARIABLE
 from tests.support.cluster import access
 from tools.bench.common.harness import Cluster, echo, make_parser, report_verdict, run_main
 from tools.e2e.builds import Build, running_build_cluster
 from tools.e2e.clients import queue_program
-from tools.e2e.clients.queue_program import COUNTERS, DEADLINE_S, DELAY_S, PRIORITIES, QUEUE
+from tools.e2e.clients.queue_program import (
+    BACKLOG_COUNTERS,
+    BACKLOG_QUEUE,
+    COUNTERS,
+    DEADLINE_S,
+    DELAY_S,
+    PRIORITIES,
+    QUEUE,
+)
 
 PREFIX = f"queues/{{{QUEUE}}}/"
+BACKLOG_PREFIX = f"queues/{{{BACKLOG_QUEUE}}}/"
 JOBS_PER_STEP = 4
+MIN_BATCHES = 10
 
 # Delays use cluster time, which may differ from the system clock by this much after elections.
 CLOCK_ERROR_S = 1.0
@@ -84,6 +96,7 @@ class QueueUpgrade:
         self._cluster = cluster
         self._admin = admin
         self._queue = admin.queue(QUEUE)
+        self._backlog_queue = admin.queue(BACKLOG_QUEUE)
         self._token = token
         self._stack = stack
         self._workers: list[QueueProcess] = []
@@ -97,6 +110,9 @@ class QueueUpgrade:
         new_worker = await self._start_worker(new)
         new_producer = await self._start_producer(new)
         await self._until_all_job_kinds("add a new worker and a new producer", new_worker)
+        backlog_producer = await self._start_producer(old, "produce-backlog")
+        backlog_workers = [await self._start_worker(build, "work-backlog") for build in (old, new)]
+        await self._until_working("add workers with a backlog", *backlog_workers)
 
         for node in self._cluster.nodes:
             await node.terminate()
@@ -105,7 +121,16 @@ class QueueUpgrade:
             await self._cluster.until_serving(node)
             new.check_node(node)
             await self._cluster.until_caught_up(node)
-            await self._until_working(f"upgrade {node.name}", old_worker, new_worker)
+            await self._until_working(f"upgrade {node.name}", old_worker, new_worker, *backlog_workers)
+
+        await self._until(
+            "acknowledge in batches", lambda: _count_batches(backlog_workers[-1]) >= MIN_BATCHES
+        )
+        await self._until_working("run the old worker beside batches", *backlog_workers)
+        await backlog_producer.stop()
+        await self._until_stats(self._backlog_queue, "the backlog ends", _is_drained)
+        for worker in backlog_workers:
+            await worker.stop()
 
         await self._until_all_job_kinds("run the old worker on new nodes", old_worker)
         await self._check_pause(old_worker, new_worker)
@@ -113,16 +138,14 @@ class QueueUpgrade:
         await old_producer.stop()
         await self._until_all_job_kinds("go on with only the new build", new_worker)
         await new_producer.stop()
-        await self._until_stats(
-            "all jobs end", lambda stats: not stats.waiting + stats.delayed + stats.running
-        )
+        await self._until_stats(self._queue, "all jobs end", _is_drained)
         await new_worker.stop()
         await self._check_jobs()
 
     async def _check_pause(self, *workers: QueueProcess) -> None:
         await self._queue.pause()
         first = (await self._admin.put("pause", "has begun")).revision
-        await self._until_stats("jobs gather", lambda stats: stats.waiting >= JOBS_PER_STEP)
+        await self._until_stats(self._queue, "jobs gather", lambda stats: stats.waiting >= JOBS_PER_STEP)
         last = (await self._admin.put("pause", "ends")).revision
         await self._queue.resume()
         await self._until_working("resume", *workers)
@@ -131,13 +154,13 @@ class QueueUpgrade:
         ]
         assert not claimed, f"workers have taken jobs during the pause: {claimed}"
 
-    async def _start_worker(self, build: Build) -> QueueProcess:
-        self._workers.append(await self._start(f"worker{len(self._workers)}", build, "work"))
+    async def _start_worker(self, build: Build, role: str = "work") -> QueueProcess:
+        self._workers.append(await self._start(f"worker{len(self._workers)}", build, role))
         return self._workers[-1]
 
-    async def _start_producer(self, build: Build) -> QueueProcess:
+    async def _start_producer(self, build: Build, role: str = "produce") -> QueueProcess:
         name = f"producer{len(self._producers)}"
-        self._producers.append(await self._start(name, build, "produce"))
+        self._producers.append(await self._start(name, build, role))
         return self._producers[-1]
 
     async def _start(self, name: str, build: Build, *arguments: str) -> QueueProcess:
@@ -185,17 +208,23 @@ class QueueUpgrade:
         await self._cluster.until(is_satisfied, f"the end of the step {step!r}")
         echo(f"{time.monotonic() - self._started_s:6.1f} s  {step:40} {len(self._jobs())} jobs")
 
-    async def _until_stats(self, description: str, condition: Callable[[QueueStats], bool]) -> None:
+    async def _until_stats(
+        self, queue: AsyncQueue, description: str, condition: Callable[[QueueStats], bool]
+    ) -> None:
         async def is_satisfied() -> bool:
-            return condition(await self._queue.stats())
+            return condition(await queue.stats())
 
         await self._cluster.until(is_satisfied, description)
 
     async def _check_jobs(self) -> None:
         jobs = self._jobs()
-        letters = await self._queue.dead_letters()
+        letters = [*await self._queue.dead_letters(), *await self._backlog_queue.dead_letters()]
         assert not letters, f"{len(letters)} jobs have become dead letters, such as {letters[0]}"
-        counts = {item.key.removeprefix(COUNTERS): item.text async for item in self._admin.scan(COUNTERS)}
+        counts = {
+            item.key.removeprefix(prefix): item.text
+            for prefix in (COUNTERS, BACKLOG_COUNTERS)
+            async for item in self._admin.scan(prefix)
+        }
         wrong = {
             job_id: counts.get(job_id) for job_id in jobs.keys() | counts.keys() if counts.get(job_id) != "1"
         }
@@ -205,11 +234,21 @@ class QueueUpgrade:
             for report in worker.reports:
                 early_s = jobs[report["id"]]["due_s"] - report["began_s"]
                 assert early_s < CLOCK_ERROR_S, f"{worker.name} has begun a job {early_s:.1f} s too early"
-        leftover_keys = [item.key async for item in self._admin.scan(PREFIX)]
+        leftover_keys = [item.key async for item in self._admin.scan("queues/")]
 
         # A 0.2.0 node doesn't know about these keys, so it doesn't delete them.
         leftover_keys = [key for key in leftover_keys if not key.startswith(f"{PREFIX}failures/")]
         assert not leftover_keys, f"the empty queue has keys: {leftover_keys}"
+
+
+def _is_drained(stats: QueueStats) -> bool:
+    return not stats.waiting + stats.delayed + stats.running
+
+
+def _count_batches(worker: QueueProcess) -> int:
+    """Count the writes that have claimed several jobs, which only a batch of acknowledgements does."""
+    job_counts = Counter(report["revision"] for report in worker.reports)
+    return sum(count > 1 for count in job_counts.values())
 
 
 def format_endpoints(cluster: Cluster) -> str:
@@ -217,8 +256,11 @@ def format_endpoints(cluster: Cluster) -> str:
 
 
 async def create_user(admin: AsyncClient) -> str:
-    """Create a user that can access only the queue and the counters, and return its token."""
-    permissions = [Permission(("read", "write", "watch"), prefix=prefix) for prefix in (PREFIX, COUNTERS)]
+    """Create a user that can access only the queues and the counters, and return its token."""
+    permissions = [
+        Permission(("read", "write", "watch"), prefix=prefix)
+        for prefix in (PREFIX, COUNTERS, BACKLOG_PREFIX, BACKLOG_COUNTERS)
+    ]
     await admin.roles.set("mailer", permissions)
     await admin.users.set("mailer", roles=["mailer"])
     token = (await admin.tokens.create("mailer")).token

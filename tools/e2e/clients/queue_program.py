@@ -1,6 +1,6 @@
-"""A queue worker or producer: ``python queue_program.py URLS work|produce``.
+"""A queue worker or producer: ``python queue_program.py URLS work|produce|work-backlog|produce-backlog``.
 
-It also runs with the last release's client, so it uses only that release's public API. It runs until SIGTERM,
+It also runs with the last release's client, so it uses only that release's API. It runs until SIGTERM,
 and prints a JSON line for each job that it enqueues or starts.
 """
 
@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 import logging
+import os
 import secrets
 import signal
 import sys
@@ -18,6 +19,8 @@ from raftkv import Client, Increment, Job
 
 QUEUE = "mail"
 COUNTERS = "sent/{mail}/"
+BACKLOG_QUEUE = "news"
+BACKLOG_COUNTERS = "sent/{news}/"
 DELAY_S = 3.0
 PRIORITIES = (0, 100, -100)
 
@@ -31,9 +34,15 @@ _PRODUCE_INTERVAL_S = 0.3
 # Without this limit, slow workers might starve the lowest-priority jobs.
 _MAX_WAITING_JOBS = 10
 
+_BACKLOG_JOBS = 100
+_BACKLOG_SLOTS = 16
+# Jobs of the backlog finish at multiples of this time, so that many finish together.
+_TICK_S = 0.25
+
 
 def report(**fields: object) -> None:
-    print(json.dumps(fields), flush=True)
+    # One system call, so that the lines of several threads don't mix.
+    os.write(sys.stdout.fileno(), f"{json.dumps(fields)}\n".encode())
 
 
 def send_mail(job: Job) -> None:
@@ -67,11 +76,34 @@ def produce(client: Client) -> None:
             report(id=job_id, priority=priority, delay_s=delay_s, due_s=due_s)
 
 
+def send_news(job: Job) -> None:
+    report(id=job.id, began_s=time.time(), revision=job.fencing_token)
+    time.sleep(_TICK_S - time.time() % _TICK_S)
+    # Acknowledge like a Django task, because ``ack`` is never batched.
+    job._ack_and_prefetch(Increment(BACKLOG_COUNTERS + job.id))
+
+
+def produce_backlog(client: Client) -> None:
+    """Keep enough jobs waiting for all slots."""
+    queue = client.queue(BACKLOG_QUEUE)
+    signals = list[int]()
+    signal.signal(signal.SIGTERM, lambda number, _: signals.append(number))
+    while not signals:
+        if queue.stats().waiting < _BACKLOG_JOBS:
+            for job_id in queue.put_many([""] * _BACKLOG_JOBS):
+                report(id=job_id, due_s=0)
+        time.sleep(_PRODUCE_INTERVAL_S)
+
+
 def main(urls: str, role: str) -> None:
     logging.basicConfig()
     with Client(urls, timeout=DEADLINE_S) as client:
         if role == "work":
             client.queue(QUEUE, ttl=DEADLINE_S).work(send_mail)
+        elif role == "work-backlog":
+            client.work({client.queue(BACKLOG_QUEUE, ttl=DEADLINE_S): send_news}, concurrency=_BACKLOG_SLOTS)
+        elif role == "produce-backlog":
+            produce_backlog(client)
         else:
             produce(client)
 
