@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from datetime import UTC, datetime
 from functools import partial
@@ -101,6 +101,12 @@ class Producer:
         job = self._new_job(name, _SMALL)
         await self._client.queue(name).put(job.value, id=job.id, timeout=timeout_s)
         return job
+
+    async def put_backlog(self, name: str, count: int) -> None:
+        """Put small jobs of one priority with no delay. Raises ``RaftkvError``."""
+        priority = self._random.choice(QUEUES[name])
+        jobs = [self._new_job(name, _SMALL, priority) for _ in range(count)]
+        await self._client.queue(name).put_many({job.id: job.value for job in jobs}, priority=priority)
 
     async def pause(self, name: str, duration_s: float) -> None:
         """Pause a queue and resume it later. If a call fails, the queue may stay paused."""
@@ -261,14 +267,16 @@ class WorkerProcess:
             delivery.is_ack_requested = True
             delivery.writes = draw < 0.6
             if delivery.writes:
-                await self._acknowledge(received, job, delivery)
+                # Django tasks use ``ack_and_prefetch``, which may claim the next job.
+                acknowledge = self._random.choice((received.ack, received._claimed.ack_and_prefetch))
+                await self._acknowledge(acknowledge, job, delivery)
 
-    async def _acknowledge(self, received: AsyncJob, job: ModelJob, delivery: ModelDelivery) -> None:
+    async def _acknowledge(
+        self, acknowledge: Callable[[Put], Awaitable[object]], job: ModelJob, delivery: ModelDelivery
+    ) -> None:
         def is_applied() -> bool:
             return job.final_state == "acknowledged" and job.deliveries[-1] is delivery
 
-        # Django tasks use ``ack_and_prefetch``, which may claim the next job.
-        acknowledge = self._random.choice((received.ack, received._claimed.ack_and_prefetch))
         try:
             await acknowledge(Put(job.key("done"), str(delivery.token)))
         except RaftkvError as error:

@@ -107,11 +107,7 @@ class QueueSimulation(RealClientSimulation):
                 disable_coroutine_finalizers()
 
     async def run_scenario(self) -> None:
-        if self.plan.adds_second_group:
-            await self.operators.add_second_group()
-        token = (
-            str((await self._retry_while_unavailable(self._create_token)).token) if self.is_secured else ""
-        )
+        token = await self._prepare_store()
 
         # In one of five seeds, the workers have no WebSockets.
         if self.seed % 5 == 4:
@@ -133,6 +129,12 @@ class QueueSimulation(RealClientSimulation):
         await self._drain(client)
         await self._retry_while_unavailable(partial(self._check_remaining_keys, client))
         await client.close()
+
+    async def _prepare_store(self) -> str:
+        """Add the second group if the plan has one. Return the clients' token, or "" if they need none."""
+        if self.plan.adds_second_group:
+            await self.operators.add_second_group()
+        return str((await self._retry_while_unavailable(self._create_token)).token) if self.is_secured else ""
 
     # -- the faults ----------------------------------------------------------------------------------------
 

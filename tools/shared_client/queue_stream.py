@@ -21,8 +21,6 @@ _BURST_JOBS = 200
 _SINGLE_JOBS = 8
 _IDLE_S = 0.3
 _TIMEOUT_S = 30.0
-
-# A much larger put would be applied in slices, which the checks of these runs don't support.
 _JOBS_PER_PUT = 20
 
 

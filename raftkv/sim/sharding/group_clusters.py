@@ -157,15 +157,27 @@ class ReplicaAgreementChecker(ReferenceModelChecker):
     def _summarize_state(self, machine: KvMachine) -> tuple[int, int, int]:
         return machine.store.revision, machine.checksum, machine.time_ms
 
+    def ensure_batch_replayed(
+        self, batch_index: int, time_ms: int, data: bytes, is_first_occurrence: bool = True
+    ) -> None:
+        """Apply a new batch to the checker's state machine, which detects duplicates itself."""
+        if batch_index == len(self._batch_results):
+            self._batch_results.append(self.machine.apply(time_ms, data))
+            self._state_summaries.append(self._summarize_state(self.machine))
+            self._on_change()
+
+    def check_no_partial_command_visible(self, node_name: str, batch_count: int, machine: KvMachine) -> None:
+        """Check only the revision, because this checker doesn't keep the states within a batch."""
+        (before, _, _), (after, _, _) = self._state_summaries[batch_count : batch_count + 2]
+        revision = machine.store.revision
+        if not before <= revision <= after:
+            raise InvariantViolation(f"{node_name} is at revision {revision} within batch {batch_count}")
+
     def check_and_record_batch_results(
         self, batch_index: int, time_ms: int, data: bytes, apply_result: ApplyResult | None
     ) -> None:
         """Check a node's result for the batch at ``batch_index`` (counted from 0)."""
-        is_first_to_apply = batch_index == len(self._batch_results)
-        if is_first_to_apply:
-            self._batch_results.append(self.machine.apply(time_ms, data))
-            self._state_summaries.append(self._summarize_state(self.machine))
-            self._on_change()
+        self.ensure_batch_replayed(batch_index, time_ms, data)
         if apply_result != self._batch_results[batch_index]:
             raise InvariantViolation(
                 f"batch {batch_index} gave {apply_result}, but {self._batch_results[batch_index]} elsewhere"

@@ -8,6 +8,7 @@ from itertools import count
 import pytest
 
 from tests.support.scale import scaled
+from tools.shared_client.queue_backlog import BATCH_PROBE, simulate_backlog
 from tools.shared_client.queue_fairness import simulate_queue_fairness
 from tools.shared_client.queue_run import PROBES, play
 from tools.shared_client.queue_stream import simulate_job_stream
@@ -38,3 +39,11 @@ def test_queue_simulations_match_model_and_hit_every_queue_coverage_probe() -> N
 def test_queue_with_backlog_does_not_starve_other_queues(seed: int) -> None:
     report = simulate_queue_fairness(seed)
     assert report.failure is None, f"{report.failure}\n{report.trace}"
+
+
+@pytest.mark.deep
+@pytest.mark.parametrize("seed", range(FIRST_SEED, FIRST_SEED + scaled(4)))
+def test_workers_with_16_slots_acknowledge_backlog_in_batches_and_match_model(seed: int) -> None:
+    report = simulate_backlog(seed)
+    assert report.failure is None, f"{report.failure}\n{report.trace}"
+    assert report.probes[BATCH_PROBE]
