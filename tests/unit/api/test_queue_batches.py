@@ -59,3 +59,11 @@ def test_jobs_with_same_fencing_token_get_different_backoffs(curl: RestQueueClie
         curl.request_ok("POST /fail", receipt=job["receipt"], backoff="1000h")
     due_times = [datetime.fromisoformat(job["time"]) for job in curl.request_ok("GET /jobs")["jobs"]]
     assert max(due_times) - min(due_times) > timedelta(minutes=1)
+
+
+def test_claim_in_attached_operations_is_not_delivered_as_next_job(curl: RestQueueClient) -> None:
+    curl.put(*"abc")
+    batch = curl.take_batch(2)
+    curl.request_ok("PUT /paused")
+    then = [{"claim": {"prefix": "queues/{k}/jobs/", **batch["next"]}}]
+    assert curl.request_ok("POST /ack", **batch, then=then)["job"] is None
