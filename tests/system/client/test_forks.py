@@ -827,6 +827,36 @@ def test_threads_share_hedge_budget_and_child_gets_its_own(url: str) -> None:
     )
 
 
+def test_acknowledgement_in_child_does_not_wait_for_batches_of_parent(url: str) -> None:
+    run(
+        url,
+        """
+        from types import SimpleNamespace
+        from raftkv.client.recipes.queues.ack_batcher import AckBatcher
+
+        client = raftkv.Client(URL)
+        runtime = client._executor.runtime
+        sent = threading.Semaphore(0)
+
+        async def send(path, document, timeout):
+            if document["receipt"] == "parent":
+                sent.release()
+                await runtime.sleep(600)
+            return {"job": document["receipt"]}
+
+        async def ack_in_child():
+            async with runtime.timeout(10):
+                return (await batcher.ack({"receipt": "child"}, None))["job"]
+
+        batcher = AckBatcher(SimpleNamespace(executor=client._executor, report_job_outcome=send))
+        for _ in range(2):
+            runtime.spawn(batcher.ack({"receipt": "parent"}, None))
+            sent.acquire()
+        assert in_child(lambda: runtime.run(ack_in_child())) == "child"
+        """,
+    )
+
+
 def test_in_flight_call_of_parent_does_not_count_against_call_limit_in_child(url: str) -> None:
     run(
         url,

@@ -22,6 +22,7 @@ from raftkv.base.durations import Duration
 from raftkv.base.queues import MAX_JOBS_PER_ACK
 from raftkv.client.calls.queues import QueueApiClient, is_unknown_field_error
 from raftkv.client.errors import Unreachable
+from raftkv.client.forks import register_fork_listener
 from raftkv.client.http.failures import is_cluster_unavailable_error
 from raftkv.client.runtime.interface import Event, Task
 from raftkv.errors import Outcome, RaftkvError
@@ -69,10 +70,15 @@ class AckBatcher:
     def __init__(self, api: QueueApiClient) -> None:
         self._api = api
         self._runtime = api.executor.runtime
+        self._paused_until_s = -inf
+        self.after_fork()
+        register_fork_listener(self)
+
+    def after_fork(self) -> None:
+        """Start empty. A forked child must neither send nor wait for its parent's acknowledgements."""
         self._waiting: deque[_PendingAck] = deque()
         self._inflight: set[_PendingAck] = set()
         self._tasks: dict[_Batch, Task[None]] = {}
-        self._paused_until_s = -inf
 
     async def ack(self, document: Mapping[str, Any], timeout: Duration | None) -> dict[str, Any]:
         """Acknowledge a job, and return a response with this slot's next ``job``. Raises ``RaftkvError``.
