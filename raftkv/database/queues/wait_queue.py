@@ -12,12 +12,12 @@ from __future__ import annotations
 
 import asyncio
 from collections import OrderedDict, deque
-from collections.abc import Callable, Coroutine, Iterable
-from contextlib import suppress
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterable
+from contextlib import asynccontextmanager, suppress
 from typing import Any, TypeVar
 
 from raftkv.database.queues.keys import QueueKeyLayout
-from raftkv.errors import ShuttingDown
+from raftkv.errors import NoQuorum, ShuttingDown
 from raftkv.state_machine.store.watch import WatchHub
 
 T = TypeVar("T")
@@ -58,7 +58,7 @@ class WorkerWaitQueue:
         self.last_position_by_priority: dict[int, int] = {}
 
         # Held while delayed jobs that have become due are moved to the key ranges of their priorities.
-        self.promotion_lock = asyncio.Lock()
+        self._promotion_lock = asyncio.Lock()
         # The number of writes that have done so, and the task that moves the jobs that no request waits for.
         self.promotion_write_count = 0
         self.promotion_task: asyncio.Task[None] | None = None
@@ -77,6 +77,19 @@ class WorkerWaitQueue:
     @property
     def has_no_waiters(self) -> bool:
         return not self._waiters
+
+    @asynccontextmanager
+    async def lock_promotion(self, deadline: float) -> AsyncIterator[None]:
+        """Exclude other promotions. Raises ``NoQuorum`` if they last until the loop time ``deadline``."""
+        try:
+            async with asyncio.timeout_at(deadline):
+                await self._promotion_lock.acquire()
+        except TimeoutError:
+            raise NoQuorum("an earlier write to this queue wasn't committed in time") from None
+        try:
+            yield
+        finally:
+            self._promotion_lock.release()
 
     def start_claim(self, write: Coroutine[Any, Any, T], job_count: int = 1) -> asyncio.Task[T]:
         """Start a write that may claim jobs, in a task that continues if the request is cancelled."""

@@ -6,6 +6,8 @@ from datetime import datetime, timedelta
 
 import pytest
 
+from raftkv.database.queues.queue import JobQueue
+from raftkv.errors import DiskFull
 from tests.support.api.node import RestNode
 from tests.support.api.queues import RestQueueClient
 
@@ -35,6 +37,22 @@ def test_batch_with_lost_job_changes_nothing_and_names_that_job(curl: RestQueueC
     assert error["code"] == "job_lost"
     assert f"the job {lost_id!r}" in error["detail"]
     assert curl.counts() == {"waiting": 1, "running": 2}
+
+
+def test_job_that_cannot_become_dead_letter_does_not_withhold_other_jobs(
+    curl: RestQueueClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def reject(*_: object) -> None:
+        raise DiskFull("no space")
+
+    curl.put(*"abcdef")
+    batch = curl.take_batch(3)
+    batch["next"]["max_attempts"] = 1
+    for _ in range(2):
+        curl.request_ok("POST /release", receipt=curl.take()["receipt"], crashed=True)
+    monkeypatch.setattr(JobQueue, "_move_to_dead_letters", reject)
+    response = curl.request_ok("POST /ack", **batch)
+    assert [job["id"] for job in (response["job"], *response["also"])] == ["e", "f"]
 
 
 def test_repeated_or_too_many_receipts_are_rejected(curl: RestQueueClient) -> None:
