@@ -1,0 +1,83 @@
+"""Tests for the warnings of ``raftkv serve`` about environment variables that have no effect."""
+
+from __future__ import annotations
+
+import os
+import re
+from pathlib import Path
+from unittest.mock import patch
+
+import pytest
+from click.testing import CliRunner
+
+from raftkv.cli import main
+from raftkv.cli.ambient_options import find_unknown_env_vars
+from raftkv.cli.node.serve import serve
+from raftkv.server import process
+from tests.support.cli.contexts import ALL_CONTEXTS
+
+ROOT = Path(__file__).parents[3]
+
+
+def run_serve(*arguments: str, **variables: str) -> None:
+    with patch.object(process, "serve"), patch("raftkv.base.logs.configure_logging"):
+        result = CliRunner().invoke(main, ["serve", "--data-dir", "unused", *arguments], env=variables)
+    assert result.exit_code == 0, result.output
+
+
+def find_unknown(variables: set[str], value: str = "1") -> list[str]:
+    with patch.dict(os.environ, dict.fromkeys(variables, value), clear=True):
+        return find_unknown_env_vars([str(option.envvar) for option in serve.params])
+
+
+def test_unknown_variables_are_logged_without_values(caplog: pytest.LogCaptureFixture) -> None:
+    run_serve(RAFTKV_ROOT_TOKEN="secret", RAFTKV_BANANA="secret", RAFTKV_QUOTA_BYTES="1GiB")
+    assert [set(re.findall(r"RAFTKV_\w+", message)) for message in caplog.messages] == [
+        {"RAFTKV_BANANA"},
+        {"RAFTKV_ROOT_TOKEN", "RAFTKV_ROOT_TOKEN_FILE"},
+    ]
+    assert "secret" not in caplog.text
+
+
+def test_empty_root_token_variable_warns_unless_overridden(
+    caplog: pytest.LogCaptureFixture, tmp_path: Path
+) -> None:
+    (tmp_path / "token").write_text("0123456789abcdef0123")
+    run_serve()
+    run_serve("--root-token-file", str(tmp_path / "token"), RAFTKV_ROOT_TOKEN_FILE="")
+    assert not caplog.messages
+    run_serve(RAFTKV_ROOT_TOKEN_FILE="")
+    assert "RAFTKV_ROOT_TOKEN_FILE is empty" in caplog.text
+
+
+def test_variables_of_all_commands_are_known() -> None:
+    variables = {str(option.envvar) for context in ALL_CONTEXTS for option in context.command.params}
+    assert "RAFTKV_NODES" in variables
+    assert find_unknown(variables) == []
+
+
+@pytest.mark.parametrize(
+    "pattern",
+    [
+        *("Dockerfile", "docker-compose*.yml", "deploy/*.service", "deploy/chart/templates/*"),
+        *("raftkv/client/**/*.py", "raftkv/cli/coordination/*.py", "raftkv/testing/*.py"),
+        *("scripts/test", "tests/support/cluster/*.py"),
+    ],
+)
+def test_variables_of_deployments_clients_and_test_clusters_are_known(pattern: str) -> None:
+    text = "\n".join(path.read_text(encoding="utf-8") for path in ROOT.glob(pattern))
+    variables = set(re.findall(r"\bRAFTKV_\w+", text))
+    assert variables
+    assert find_unknown(variables) == []
+
+
+@pytest.mark.parametrize("service", ["RAFTKV", "RAFTKV_EU_BACKUP"])
+def test_kubernetes_service_links_are_known(service: str) -> None:
+    suffixes = ["SERVICE_HOST", "SERVICE_PORT", "SERVICE_PORT_CLIENT_API"]
+    suffixes += [f"PORT_8000_TCP{part}" for part in ("", "_ADDR", "_PORT", "_PROTO")]
+    assert find_unknown({f"{service}_{suffix}" for suffix in suffixes}) == []
+    assert find_unknown({f"{service}_PORT"}, "tcp://192.0.2.1:8000") == []
+
+
+def test_port_number_is_not_mistaken_for_service_link() -> None:
+    assert find_unknown({"RAFTKV_PEER_PORT"}, "9000") == ["RAFTKV_PEER_PORT"]
