@@ -47,6 +47,8 @@ const STATES = {
   retrying: { title: "Retrying", tone: "warn", headings: ["Error", "Worker", "Due", "Attempts"] },
   dead: { title: "Failed", tone: "bad", headings: ["Error", "Worker", "Failed", "Attempts"] },
 };
+// Any list gets these columns if one of its jobs has failed before.
+const RETRY_HEADINGS = ["Error", "Attempts"];
 const COUNTED_STATES = ["waiting", "delayed", "running", "dead"];
 const COLUMNS = {
   Attempts: (job) => formatNumber(job.attempts),
@@ -126,6 +128,15 @@ export function jobsView(container, signal, { queue: name, state, job, cursor, s
 const pauseButton = (queue, { paused }, actionButton) =>
   queue.mayChange && actionButton(paused ? "Resume" : "Pause", queue.title, () => queue.setPaused(!paused));
 
+function retriesLink(queue, { failing, waiting, delayed }) {
+  const label = `${formatNumber(failing)} being retried`;
+  return link(
+    label,
+    { queue: queue.name, state: waiting || delayed ? "retrying" : "running" },
+    { class: "badge warn", "aria-label": `${label} in ${queue.title}` },
+  );
+}
+
 async function queueList(cursor, actionButton) {
   const page = await read("/v1/queues", { limit: QUEUES_PER_PAGE, cursor });
   const rows = page.queues.map((stats) => {
@@ -144,6 +155,7 @@ async function queueList(cursor, actionButton) {
       [
         link(queue.title, { queue: queue.name, state: COUNTED_STATES.findLast((state) => stats[state]) }),
         stats.paused && [" ", badge("warn", "paused")],
+        stats.failing > 0 && [" ", retriesLink(queue, stats)],
       ],
       ...COUNTED_STATES.map(countLink),
       stats.waiting > 0 && formatDuration(stats.oldest_age_s),
@@ -176,7 +188,9 @@ async function jobList(queue, state, cursor, actionButton) {
       { "aria-current": tabState === state && "page" },
     ),
   );
-  const { title, headings } = STATES[state];
+  const { title, headings: stateHeadings } = STATES[state];
+  const hasRetries = page.jobs.some((job) => job.error || displayState(job) === "retrying");
+  const headings = [...new Set([...stateHeadings, ...(hasRetries ? RETRY_HEADINGS : [])])];
   const rows = page.jobs.map((job) => {
     const [id, task] = [getBytesField(job, "id"), parseDjangoTask(job)];
     return [

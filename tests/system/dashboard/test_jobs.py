@@ -94,7 +94,7 @@ def test_queue_page_lists_jobs_by_state_and_supports_cancel_and_pause(page: Page
     queue.get().retry(delay="2.5h", error="no scanner")
     queue.get()
     visit(page, client)
-    expect(rows(page, "Queues")).to_contain_text("bücher/neu1210")
+    expect(rows(page, "Queues")).to_contain_text("bücher/neu 1 being retried1210")
     click(page, "bücher/neu")
     expect(rows(page, "Running jobs")).to_have_text(re.compile(rf"hangs.*:{os.getpid()}\d+ \w+ ago"))
     click(page, "Retrying")
@@ -109,6 +109,27 @@ def test_queue_page_lists_jobs_by_state_and_supports_cancel_and_pause(page: Page
         click(page, f"{name} bücher/neu")
         expect_text(page, f"{name}d bücher/neu.")
         assert queue.stats().paused == is_paused
+
+
+def test_retries_show_in_overview_and_with_error_and_attempts_in_lists(
+    page: Page, client: Client, check_access: Check
+) -> None:
+    queue = client.queue("mail", ttl=3600)
+    queue.put("x", id="a")
+    queue.get().retry(delay=0, error="refused")
+    job = queue.get()
+    visit(page, client)
+    click(page, "1 being retried in mail")
+    expect(rows(page, "Running jobs")).to_contain_text("2refused")
+
+    job.retry(delay="1h", error=MARKUP)
+    click(page, "Delayed 1")
+    expect(rows(page, "Delayed jobs")).to_contain_text(f"{MARKUP}2")
+    click(page, "All queues")
+    expect(rows(page, "Queues")).to_contain_text("mail 1 being retried0100")
+    check_access()
+    click(page, "1 being retried in mail")
+    expect(rows(page, "Retrying jobs")).to_contain_text(MARKUP)
 
 
 @pytest.mark.parametrize(
