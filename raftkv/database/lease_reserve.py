@@ -71,7 +71,7 @@ class TtlLeaseLimiter:
         lease_pool = "the leases" if user == NO_USER else f"the leases that user {user} may have"
         return TooManyLeases(
             f"each key with a TTL needs a lease, and the rest of {lease_pool} is reserved for locks and "
-            "workers. Let many keys share one lease, give them shorter TTLs, or delete some",
+            "workers (a fixed limit). Let many keys share one lease, give them shorter TTLs, or delete some",
             extra={"reserved_leases": RESERVED_LEASES},
         )
 

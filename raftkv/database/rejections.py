@@ -46,6 +46,12 @@ _ERROR_BY_REASON: dict[RejectionCode, type[RaftkvError]] = {
     RejectionCode.NO_SUCH_KEY: errors.KeyNotFound,
     RejectionCode.IMPORTING: errors.ImportConflict,
 }
+_FIXED_LIMIT_REASONS = {
+    RejectionCode.ANSWER_TOO_LARGE,
+    RejectionCode.TOO_MANY_LEASES,
+    RejectionCode.TOO_MANY_IDEMPOTENCY_KEYS,
+    RejectionCode.TOO_MANY_CLIENTS,
+}
 
 
 def rejection_to_error(result: FailureResult) -> RaftkvError:
@@ -56,7 +62,9 @@ def rejection_to_error(result: FailureResult) -> RaftkvError:
         case MalformedResult():
             error = BadRequest(f"The command was rejected: {result.reason}")
         case RejectedResult():
-            error = _ERROR_BY_REASON[result.reason](result.detail, extra={"revision": result.revision})
+            error = _ERROR_BY_REASON[result.reason](
+                _add_limit_hint(result), extra={"revision": result.revision}
+            )
         case _:
             assert_never(result)
     error.result = result
@@ -85,6 +93,18 @@ def with_condition_detail(error: RaftkvError, command: object) -> RaftkvError:
     if isinstance(command, Put | Delete) and isinstance(unmet := error.result, ConditionNotMet):
         return make_condition_error(unmet.mod_revision, unmet.revision, command.condition)
     return error
+
+
+def _add_limit_hint(result: RejectedResult) -> str:
+    """Return the rejection's message, and say whether an option raises the limit that it reports, if any.
+
+    The state machine must not add this: its messages are stored, so they are identical in all releases.
+    """
+    if result.reason in _FIXED_LIMIT_REASONS:
+        return f"{result.detail}. This is a fixed limit"
+    if result.reason is RejectionCode.WORK_BUDGET_EXCEEDED and "--work-budget" not in result.detail:
+        return f"{result.detail}, or start the nodes with a larger --work-budget"
+    return result.detail
 
 
 def _describe_condition(condition: Condition | None) -> str:

@@ -275,7 +275,8 @@ class WriteAdmission:
             key_count = sum(self._store.count(*bounds) for bounds in ranges)
             raise WorkBudgetExceeded(
                 f"{key_count} keys are too many to delete atomically: the limit is about "
-                f"{cost.format_deletion_limits(self._machine.work_limit)}. Nothing was deleted. "
+                f"{cost.format_deletion_limits(self._machine.work_limit)}, set by --work-budget. "
+                "Nothing was deleted. "
                 "To delete them in pages, use raftkv delete --prefix or Client.delete_prefix, or repeat "
                 f'DELETE /v1/kv?prefix=...&limit={cost.DELETE_PAGE_KEYS} until "more" is false',
                 extra={"keys": key_count},

@@ -52,7 +52,7 @@ async def import_part(request: Request) -> Response:
     etcd = request.database.etcd
     etcd.require_admin()
     body = await request.read_body(
-        request.limits.max_request_bytes + _OVERHEAD_BYTES, "the part (--max-request-bytes)"
+        request.limits.max_request_bytes + _OVERHEAD_BYTES, "the part", "--max-request-bytes"
     )
     try:
         command = decode_etcd_import(body)

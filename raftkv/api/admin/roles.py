@@ -122,7 +122,8 @@ async def put_role(request: Request) -> Response:
     requested = (await request.parse_body(PutRoleRequest, _MAX_DOCUMENT_BYTES)).permissions
     if len(requested) > MAX_ROLE_PERMISSIONS:
         raise BadRequest(
-            f"permissions must be a list of at most {MAX_ROLE_PERMISSIONS}: grant prefixes, not each key"
+            f"permissions must be a list of at most {MAX_ROLE_PERMISSIONS} (a fixed limit): "
+            "grant prefixes, not each key"
         )
     role = account_rows.Role(name, tuple(_parse_permission(permission) for permission in requested))
     is_new = await accounts.put_role(name, role.permissions, deadline=request.deadline)

@@ -252,8 +252,9 @@ def _make_invalid_body_error(reason: str, cls: type[Struct]) -> BadRequest:
     # Reword the message for a list that is too short or too long.
     if match := re.fullmatch(r"Expected `array` of length (.)= (\d+) - at `\$\.(.+)`", reason):
         comparison, limit, field_path = match.groups()
-        bound = "at least" if comparison == ">" else "at most"
-        return BadRequest(f"{field_path} must have {bound} {format_count(int(limit), 'item')}")
+        items = format_count(int(limit), "item")
+        bound = f"at least {items}" if comparison == ">" else f"at most {items} (a fixed limit)"
+        return BadRequest(f"{field_path} must have {bound}")
 
     # List the fields of the invalid object. If it is nested, the message ends with a path: `$.ops[3].put`.
     _, _, error_path = reason.partition(" - at `$")

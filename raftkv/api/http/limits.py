@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from raftkv.base.text import format_size
+
 
 @dataclass(frozen=True, slots=True)
 class ApiLimits:
@@ -55,3 +57,12 @@ class ApiLimits:
     # A node closes its watches once it has had no leader, or has lagged behind the leader, for this long.
     # Watches with ``consistency=stale`` are exempt.
     max_watch_staleness_ms: float = 10_000.0
+
+
+def format_size_hint(option: str, size_bytes: int, ceiling_bytes: int) -> str:
+    """Name the ``option`` that limits a size ("" for none), and its ceiling if even that is too small."""
+    if not option:
+        return "a fixed limit"
+    if size_bytes > ceiling_bytes:
+        return f"{option} can't exceed {format_size(ceiling_bytes)}"
+    return option

@@ -57,7 +57,10 @@ class UsageLimiter:
         """Check and count a request on ``connection``. ``now_s`` is the event loop's time."""
         limit = self.limits.connections
         if limit and connection not in self._connections and len(self._connections) >= limit:
-            raise UserLimitExceeded(f"the user has {limit} connections to this node, and may not have more")
+            raise UserLimitExceeded(
+                f"the user has {limit} connections to this node, and may not have more "
+                "(raftkv user set --max-connections)"
+            )
         rate = self.limits.requests_per_s
         if rate:
             self._bucket_tokens = min(rate, self._bucket_tokens + (now_s - self._refilled_at_s) * rate)
@@ -65,7 +68,8 @@ class UsageLimiter:
             if self._bucket_tokens < 1:
                 wait_ms = max(1, round((1 - self._bucket_tokens) / rate * 1000))
                 raise UserLimitExceeded(
-                    f"the user may send {rate} requests per second", retry_after_ms=wait_ms
+                    f"the user may send {rate} requests per second (raftkv user set --max-requests-per-s)",
+                    retry_after_ms=wait_ms,
                 )
             self._bucket_tokens -= 1
         self._connections.add(connection)
@@ -78,7 +82,10 @@ class UsageLimiter:
         """Count a watch towards the user's limit for the duration of the ``with`` block."""
         limit = self.limits.watches
         if limit and self._watch_count >= limit:
-            raise UserLimitExceeded(f"the user has {limit} watches on this node, and may not have more")
+            raise UserLimitExceeded(
+                f"the user has {limit} watches on this node, and may not have more "
+                "(raftkv user set --max-watches)"
+            )
         self._watch_count += 1
         try:
             yield

@@ -45,7 +45,10 @@ def test_invalid_body_returns_400_without_starting_transfer(
 def test_body_over_4_kib_returns_413(node: RestNode, client: Connection, length: int) -> None:
     reply = client.request("POST", PATH, body=b" " * length)
     assert (reply.status, reply.json["code"]) == (413, "too_large")
-    assert reply.json["detail"] == f"the body is {format_size(length - 4096)} over the limit of 4.0 KiB"
+    assert (
+        reply.json["detail"]
+        == f"the body is {format_size(length - 4096)} over the limit of 4.0 KiB (a fixed limit)"
+    )
     assert client.request("POST", PATH, body=b" " * 4096).status == 200
 
 
