@@ -19,6 +19,7 @@ For example, take the fixed time ``30 2 * * *`` and the interval ``30 * * * *``:
 
 from __future__ import annotations
 
+import re
 from bisect import bisect_left
 from datetime import UTC, datetime, timedelta
 from math import floor, inf
@@ -31,6 +32,8 @@ _DAY_S = 86_400
 
 # cronsim has the same limit.
 _MAX_SEARCH_YEARS = 50
+# The number of values in each field: second, minute, hour, day, month and weekday.
+_FIELD_SIZES = (60, 60, 24, 31, 12, 7)
 _ALIASES = {
     "@yearly": "0 0 1 1 *",
     "@annually": "0 0 1 1 *",
@@ -55,9 +58,14 @@ class _LocalTimeOccurrences(NamedTuple):
 
 
 class CronExpression:
-    """A cron expression in a time zone. Raises ``ValueError`` if either is invalid."""
+    """A cron expression in a time zone. Raises ``ValueError`` or ``TypeError`` if either is invalid."""
 
     def __init__(self, expression: str, timezone: str) -> None:
+        if not isinstance(expression, str):
+            raise TypeError(
+                f"a schedule needs a cron expression, got {expression!r}: give text, like '*/5 * * * *' for "
+                "every five minutes"
+            )
         self.expression = _ALIASES.get(expression, expression)
         self.timezone = timezone
         try:
@@ -74,6 +82,16 @@ class CronExpression:
             ) from None
         *_, minute, hour, _day, _month, _weekday = self.expression.split()
         self._is_interval = minute.startswith("*") or hour.startswith("*")
+
+    @property
+    def has_oversized_step(self) -> bool:
+        """Whether a step exceeds its field's number of values, like ``*/90`` for the minute."""
+        fields = self.expression.split()
+        return any(
+            int(step) > size
+            for field, size in zip(fields, _FIELD_SIZES[-len(fields) :], strict=True)
+            for step in re.findall(r"/(\d+)", field)
+        )
 
     def to_local_time(self, instant: float) -> datetime:
         return datetime.fromtimestamp(instant, self._zone)

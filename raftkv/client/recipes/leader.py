@@ -55,14 +55,7 @@ async def campaign_until_stopped(
         # Retry even before the first success, because this process may start before its cluster.
         retry_state.retries_transient_errors_at_startup = True
         leadership._campaign_retry_state = retry_state
-        try:
-            await _run_campaign_loop(runtime, activity, leadership, work, retry_state)
-        except RaftkvError as error:
-            is_async_client = not runtime.has_threads
-            if is_async_client:
-                # An asyncio task's exception goes unnoticed until the task is awaited.
-                logger.error("The campaign for %s has ended: %s", leadership, error)
-            raise
+        await _run_campaign_loop(runtime, activity, leadership, work, retry_state)
 
 
 async def _run_campaign_loop(

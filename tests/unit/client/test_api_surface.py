@@ -189,3 +189,19 @@ async def test_acquire_timeout_limits_waiting_unless_wait_is_given(loop: MemoryL
             with pytest.raises((raftkv.LockHeld, raftkv.RateLimited)):
                 await waiting
             assert loop.time() - began_s == pytest.approx(wait_s, abs=0.5)
+
+
+async def test_public_types_with_subscripts_support_iteration_and_membership() -> None:
+    for name in raftkv.__all__:
+        cls = getattr(raftkv, name)
+        if inspect.isclass(cls) and hasattr(cls, "__getitem__"):
+            assert hasattr(cls, "__iter__"), name
+            assert hasattr(cls, "__contains__"), name
+
+
+async def test_members_iterate_and_contain_ids() -> None:
+    members = raftkv.Members((raftkv.Member("n1", "127.0.0.1:9001", "voter", 1, 0, healthy=True),))
+    assert tuple(members) == members.members
+    assert members.members[0] in members
+    assert members.members[0].id in members
+    assert "unknown" not in members
