@@ -7,43 +7,78 @@ from contextlib import asynccontextmanager
 
 from fastapi import FastAPI, HTTPException, Request
 from fastapi.responses import JSONResponse
+from pydantic import BaseModel, PositiveInt
 
 import raftkv
+from raftkv.settings import LiveSettings
 
 logging.basicConfig(level=logging.INFO, format="[%(process)d] %(levelname)s %(message)s")
 log = logging.getLogger(__name__)
 
+
+class Settings(BaseModel):
+    greeting: str = "hello"  # the key config/greeting
+    price_cents: PositiveInt = 500
+
+
+class Shop:
+    """The service without HTTP, so that a test can run it with any client."""
+
+    def __init__(self, client: raftkv.AsyncClient) -> None:
+        self.client = client
+        self.settings = LiveSettings(Settings, client, "config/")
+        self.settings.view.on_change(lambda _: log.info("Settings: %s", self.settings.current))
+        self.orders = client.queue("orders")
+
+    async def place_order(self, order_id: str) -> None:
+        await self.orders.put({"cents": self.settings.current.price_cents}, id=order_id)
+
+    async def write_invoice(self, job: raftkv.AsyncJob) -> None:
+        """Give each order one invoice, numbered without gaps."""
+        key = f"invoices/{job.id}"
+        async with self.client.lock("invoice-number", ttl=5) as lock:
+            if await self.client.get(key):
+                return  # the order was placed or delivered twice
+            last = await self.client.get("invoice-number")
+            number = int(last.text) + 1 if last else 1
+            invoice = {"number": number, "cents": job.json()["cents"]}
+            writes = [raftkv.Put(key, invoice), raftkv.Put("invoice-number", str(number))]
+            result = await self.client.txn().when(lock.held()).then(*writes).commit()
+            if not result.succeeded:
+                raise raftkv.LockLost("the lock has expired")  # the queue retries the job
+
+    async def poll_feed(self, leadership: raftkv.AsyncLeadership) -> None:
+        """Poll in one process at a time. The task is cancelled if that process loses leadership."""
+        while True:
+            log.info("Polling with token %d", leadership.fencing_token)
+            await asyncio.sleep(0.5)
+
+    async def clean_up(self, run: raftkv.Run) -> None:
+        """Clean up. Each scheduled run happens in only one process."""
+        log.info("Cleaning up for %s", run.due.isoformat())
+
+    async def work(self) -> None:
+        await asyncio.gather(
+            self.orders.work(self.write_invoice),
+            self.client.run_as_leader("feed", self.poll_feed, ttl=5),
+            self.client.schedule("clean-up", "*/2 * * * * *", self.clean_up, ttl=5),
+        )
+
+
 client = raftkv.AsyncClient()
-config = client.view("config/")
-
-
-@config.on_change
-def log_settings(items: dict[str, raftkv.Item]) -> None:
-    log.info("Settings: %s", {key: item.text for key, item in items.items()})
-
-
-async def poll_feed(leadership: raftkv.AsyncLeadership) -> None:
-    """Poll in one worker at a time. The task is cancelled if that worker loses leadership."""
-    while True:
-        log.info("Polling with token %d", leadership.fencing_token)
-        await asyncio.sleep(0.5)
-
-
-async def clean_up(run: raftkv.Run) -> None:
-    """Clean up. Each scheduled run happens in only one worker."""
-    log.info("Cleaning up for %s", run.due.isoformat())
+shop = Shop(client)
 
 
 @asynccontextmanager
 async def lifespan(app: FastAPI) -> AsyncIterator[None]:
-    async with client, config:
-        tasks = [
-            asyncio.create_task(client.run_as_leader("feed", poll_feed, ttl=5)),
-            asyncio.create_task(client.schedule("clean-up", "*/2 * * * * *", clean_up, ttl=5)),
-        ]
+    async with client, shop.settings:
+        work = asyncio.create_task(shop.work())
+        await asyncio.wait([work], timeout=1)
+        if work.done():
+            work.result()  # fails the startup if the work couldn't start
         yield
-        client.stop()  # finishes a run and resigns, so another worker takes over immediately
-        await asyncio.gather(*tasks)
+        client.stop()  # finishes current work and resigns, so another process takes over immediately
+        await work
 
 
 app = FastAPI(lifespan=lifespan)
@@ -51,7 +86,12 @@ app = FastAPI(lifespan=lifespan)
 
 @app.get("/")
 async def home() -> dict[str, str]:
-    return {"greeting": config.value("config/greeting", b"hello").decode()}
+    return {"greeting": shop.settings.current.greeting}
+
+
+@app.put("/orders/{order_id}", status_code=202)
+async def place_order(order_id: int) -> None:
+    await shop.place_order(str(order_id))
 
 
 @app.get("/search")

@@ -3,21 +3,42 @@
 from __future__ import annotations
 
 import os
+import shutil
 import signal
+import subprocess
+import sys
+from pathlib import Path
 
 import pytest
 
 from raftkv.client.recipes.base import build_recipe_prefix
-from tests.support.examples.programs import ExampleSite, requires_program
+from tests.support.examples.programs import EXAMPLES, ExampleSite, requires_program
 from tests.support.waiting import DEADLINE_S, until
 
-pytestmark = [pytest.mark.deep, requires_program("nginx")]
+pytestmark = pytest.mark.deep
 
 QUOTA = 50
 POLLING = r"\[(\d+)\] INFO Polling with token (\d+)"
 CLEANING = r"Cleaning up for (\S+)"
 
 
+def test_fastapi_example_passes_its_own_tests(tmp_path: Path) -> None:
+    # A copy runs without this project's pytest settings, as it would for a user.
+    for name in ("fastapi_app.py", "test_fastapi_app.py"):
+        shutil.copy(EXAMPLES / name, tmp_path)
+    subprocess.run([sys.executable, "-m", "pytest", "-p", "no:schemathesis"], cwd=tmp_path, check=True)
+
+
+async def test_fastapi_example_fails_at_startup_if_its_schedule_cannot_start(site: ExampleSite) -> None:
+    example = site.cluster.directory / "fastapi_app.py"
+    example.write_text(example.read_text().replace("clean_up,", 'clean_up, timezone="Europe/Berln",'))
+    uvicorn = site.start(f"uvicorn --port {site.app_port} fastapi_app:app")
+    await until(lambda: uvicorn.process.poll() is not None, "uvicorn exits")
+    assert "Application startup failed" in uvicorn.log
+    assert "'Europe/Berln' is not a time zone" in uvicorn.log
+
+
+@requires_program("nginx")
 async def test_fastapi_example_enforces_request_quota_and_keeps_single_leader_despite_crashes(
     site: ExampleSite,
 ) -> None:
@@ -29,6 +50,10 @@ async def test_fastapi_example_enforces_request_quota_and_keeps_single_leader_de
     await uvicorn.wait_for_log(r"\[(\d+)\] INFO Settings", 2)
     await site.wait_until_serving("/", "hello")
     await uvicorn.wait_for_log(CLEANING)
+    await until(lambda: len(uvicorn.find_in_log("startup complete")) == 2, "both workers serve")
+    async with site.cluster.session.put(f"{site.url}/orders/7") as response:
+        assert response.status == 202
+    await until(lambda: site.client.get("invoices/7"), "the order has an invoice")
 
     # Each node, the leader first, dies in the middle of one customer's quota.
     leader = await site.cluster.leader()
