@@ -10,8 +10,10 @@ from typing import Any
 import pytest
 
 from raftkv import Node
+from raftkv.base.exit_codes import EXIT_CONFIG
 from raftkv.config import Config
 from raftkv.errors import FatalNodeError, RaftkvError, ShuttingDown
+from raftkv.storage.custom_state_marker import CUSTOM_STATE_MARKER_NAME
 from tests.support.server.embedded import make_configs
 from tests.support.state_machine.words import WordListMachine
 from tests.support.virtual_time import deadline_after
@@ -155,10 +157,34 @@ async def test_node_without_custom_state_machine_reports_skipped_commands_once(
     async with Node(config, WordListMachine()) as node:
         await node.propose(b"one")
         await node.propose(b"two")
+    (config.data_dir / CUSTOM_STATE_MARKER_NAME).unlink()
     async with Node(config) as node:
         await node.barrier()
     assert await words_after_restart(config) == ["one", "two"]
     assert capsys.readouterr().err.count("skips custom commands") == 1
+
+
+async def test_node_refuses_to_start_without_its_custom_state_machine(tmp_path: Path) -> None:
+    (config,) = make_configs(tmp_path, 1)
+    async with Node(config, WordListMachine()) as node:
+        await node.propose(b"one")
+    with pytest.raises(FatalNodeError, match="this node has a custom state machine") as refusal:
+        async with Node(config):
+            pass
+    assert refusal.value.exit_code == EXIT_CONFIG
+    assert await words_after_restart(config) == ["one"]
+
+
+async def test_stray_custom_command_prevents_neither_restart_nor_snapshot(tmp_path: Path) -> None:
+    (config,) = make_configs(tmp_path, 1)
+    async with Node(config, WordListMachine()) as node:
+        await node.propose(b"stray")
+    (config.data_dir / CUSTOM_STATE_MARKER_NAME).unlink()
+    async with Node(config) as node:
+        await node.barrier()
+    async with Node(config) as node:
+        await node.barrier()
+        assert await node._started_runtime.service.take_snapshot(deadline_after(DEADLINE_S))
 
 
 def test_node_rejects_class_as_state_machine(tmp_path: Path) -> None:
