@@ -77,6 +77,23 @@ def test_revoked_lease_stops_command_unless_relist_option_is_set(
     assert (list_queued_leases(node, WEB), len(node.service.machine.leases)) == ([], 0)
 
 
+@pytest.mark.parametrize("backup_has_lease", [False, True])
+def test_command_continues_and_registers_again_after_quick_restore(
+    node: RestNode, children: FakeChildren, backup_has_lease: bool
+) -> None:
+    async def program() -> int:
+        if not backup_has_lease:
+            await node.service.propose(encode_revoke(1))
+        node.service.previous_cluster_ids = (node.service.cluster_id,)
+        node.service.cluster_id = "00000000000000aa"
+        await until(lambda: list_queued_leases(node, WEB) == [2])
+        return 7
+
+    children.program = program
+    result = run(node, *REGISTER, "--ttl", "6s", "--", "work")
+    assert result.exit_code == 7, result.stderr
+
+
 def test_removed_instance_registers_again_while_command_runs(node: RestNode, children: FakeChildren) -> None:
     async def program() -> int:
         async with AsyncClient(node.url, learn=False) as operator:
