@@ -4,25 +4,32 @@ Calls are recorded in the run's human-readable timeline, and in a history that t
 linearizability. The nodes' state machine is observed too, to detect a write that is applied although the
 client has reported otherwise.
 
+Recipes need no observers of their own. All their requests pass through ``RequestExecutor.call``, where faults
+are triggered by default, so a new recipe or method can't be forgotten.
+
 Each ``_observe_...`` function receives the original function and its arguments, and must call it.
 """
 
 from __future__ import annotations
 
+import asyncio
 import inspect
 import sys
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
+from contextvars import ContextVar
 from functools import cache, partial, wraps
 from itertools import tee
 from typing import Any
 
 from raftkv.client.async_client import AsyncClient, AsyncTxnBuilder
 from raftkv.client.calls.leases import AsyncKeptLease
+from raftkv.client.http.executor import RequestExecutor
 from raftkv.client.http.retries import RetryingCall
 from raftkv.client.recipes import lifecycle
 from raftkv.client.recipes.locks import BaseLock
 from raftkv.client.recipes.partitions import AsyncPartitions
+from raftkv.client.requests import Request
 from raftkv.errors import Outcome, RaftkvError
 from raftkv.sim.programs.faults import ProgramWrite
 from raftkv.sim.programs.formatting import format_call, format_error_suffix, format_result_suffix, short_repr
@@ -47,7 +54,7 @@ _NOT_WAITING = float("inf")
 # The trigger for faults that are aimed at a process while it holds a lock.
 _HOLDING_LOCK_TRIGGER = "holding"
 
-# These methods aren't observed, because they aren't single requests for the store's data.
+# These methods aren't recorded as calls, because they aren't single requests for the store's data.
 _IGNORED_METHODS = {
     "close",
     "partition_table",
@@ -63,6 +70,14 @@ _IGNORED_METHODS = {
     "remove_member",
     "move_member",
 }
+# These methods run a recipe, whose requests trigger faults individually.
+_WORKER_METHODS = {"work", "schedule", "run_as_leader"}
+
+# Background lease requests are so frequent that they would draw most faults away from the program's steps.
+_LEASES_PATH = "/v1/leases"
+
+# The task whose current call triggers faults as a whole. A flag would be inherited by background tasks.
+_observed_task: ContextVar[object] = ContextVar("observed_task", default=None)
 _cached_signature = cache(inspect.signature)
 
 
@@ -79,6 +94,7 @@ def observe_client_calls() -> Iterator[None]:
         (BaseLock, "release", _observe_lock_release),
         (AsyncKeptLease, "start", _observe_lease_start),
         (AsyncPartitions, "changed", _observe_partition_rebalance),
+        (RequestExecutor, "call", _observe_recipe_request),
         (RetryingCall, "run", _observe_retrying_call),
     ]
     for cls in (AsyncClient, AsyncTxnBuilder):
@@ -156,7 +172,8 @@ async def _observe_request(
     if is_write:
         run.writes_in_flight[recorded_call] = ProgramWrite(process_loop, call_text)
     try:
-        result = await request_coroutine
+        with nullcontext() if method_name in _WORKER_METHODS else _treat_as_one_step():
+            result = await request_coroutine
     except BaseException as error:
         run.history.record_result(recorded_call, error)
         process_loop.add_to_timeline(f"calls {call_text}{format_error_suffix(error)}")
@@ -167,6 +184,50 @@ async def _observe_request(
     process_loop.add_to_timeline(f"calls {call_text}{format_result_suffix(result)}")
     await run.faults.maybe_inject_fault_around_request(process_loop)
     return result
+
+
+@contextmanager
+def _treat_as_one_step() -> Iterator[None]:
+    """Hide this task's requests from ``_observe_recipe_request``, because the caller triggers the faults."""
+    previous_task = _observed_task.get()
+    _observed_task.set(asyncio.current_task())
+    try:
+        yield
+    finally:
+        _observed_task.set(previous_task)
+
+
+async def _observe_recipe_request(
+    process_loop: ProgramLoop,
+    original: Method,
+    executor: RequestExecutor,
+    request: Request,
+    *args: Any,
+    **options: Any,
+) -> Any:
+    """Allow faults before, during and after a request that no other observer covers. Record writes."""
+    if _observed_task.get() is asyncio.current_task() or request.path.startswith(_LEASES_PATH):
+        return await original(executor, request, *args, **options)
+    run = get_program_run(process_loop)
+    request_text = f"{request.method} {request.path}"
+    is_write = request.method != "GET"
+    write_id = object()
+    await run.faults.maybe_inject_fault_around_request(process_loop)
+    # An idle long poll would attract the faults that are aimed at other processes' commits.
+    if is_write and not request.wait_s:
+        run.writes_in_flight[write_id] = ProgramWrite(process_loop, request_text)
+    try:
+        response = await original(executor, request, *args, **options)
+    except RaftkvError as error:
+        if is_write:
+            process_loop.add_to_timeline(f"sends {request_text}{format_error_suffix(error)}")
+        raise
+    finally:
+        run.writes_in_flight.pop(write_id, None)
+    if is_write:
+        process_loop.add_to_timeline(f"sends {request_text}")
+    await run.faults.maybe_inject_fault_around_request(process_loop)
+    return response
 
 
 async def _observe_retrying_call(process_loop: ProgramLoop, original: Method, call: RetryingCall[Any]) -> Any:
@@ -228,7 +289,8 @@ async def _observe_lock_acquire(
 ) -> int:
     process_loop.waiting_for_lock_since_ms = get_program_run(process_loop).world.now_ms
     try:
-        token: int = await original(lock, **options)
+        with _treat_as_one_step():
+            token: int = await original(lock, **options)
     except RaftkvError as error:
         process_loop.add_to_timeline(f"doesn't get {lock}{format_error_suffix(error)}")
         raise

@@ -23,7 +23,6 @@ from raftkv.consensus.types import NodeId
 from raftkv.errors import PermissionDenied, Unauthenticated
 from raftkv.sim.node.server import SimServer
 from raftkv.sim.programs.cluster import ProgramClusterSimulation
-from raftkv.sim.programs.history import RecordedClientCall
 from raftkv.sim.programs.host import ProgramLoop
 from raftkv.sim.programs.processes import SimProcess
 from raftkv.sim.world.plan import ScheduledFault
@@ -128,7 +127,7 @@ class ProgramRunProtocol(Protocol):
     sockets: SocketNetwork
     cluster: ProgramClusterSimulation
     processes: dict[str, SimProcess]
-    writes_in_flight: dict[RecordedClientCall, ProgramWrite]
+    writes_in_flight: dict[object, ProgramWrite]
 
 
 class ProgramFaultInjector:
