@@ -3,8 +3,8 @@
 ``raftkv local``, the fixtures, the benchmarks and raftkv's own tests all launch their nodes with this module.
 It imports only the standard library, because ``raftkv local`` must start fast.
 
-Each node is detached from the terminal (``setsid``), so that Ctrl-C reaches only the parent program, which
-then shuts its nodes down gracefully.
+Each node runs outside its parent's process group, so that Ctrl-C reaches only the parent program, which then
+shuts its nodes down gracefully.
 """
 
 from __future__ import annotations
@@ -70,6 +70,8 @@ class NodeProcess:
     program: tuple[str, ...] = field(init=False)
     log_path: Path = field(init=False)
     process: subprocess.Popen[bytes] | None = field(init=False, default=None)
+    # The process group that the node joins. None means a session of its own.
+    _process_group: int | None = field(init=False, default=None, repr=False)
 
     def __post_init__(self) -> None:
         self.program = PROGRAM
@@ -174,7 +176,8 @@ class NodeProcess:
             stdin=subprocess.DEVNULL,
             stdout=output,
             stderr=subprocess.STDOUT,
-            start_new_session=True,
+            start_new_session=self._process_group is None,
+            process_group=self._process_group,
         )
 
     def signal(self, number: int) -> None:

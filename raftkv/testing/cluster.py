@@ -7,6 +7,7 @@ import shutil
 import tempfile
 import time
 from collections.abc import Sequence
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Any, Self
 
@@ -14,6 +15,7 @@ from raftkv.client.async_client import AsyncClient
 from raftkv.client.sync.client import Client
 from raftkv.launcher import NodeProcess, kill_all
 from raftkv.testing import isolation
+from raftkv.testing.watchdog import run_watchdog
 
 _START_TIMEOUT_S = 60.0
 _ELECTION_WAIT_S = 10.0
@@ -28,6 +30,8 @@ class LocalCluster:
 
         with LocalCluster(nodes=3) as cluster, cluster.client() as client:
             client.put("greeting", "hello")
+
+    If this process is killed, the nodes exit too, and a temporary directory is deleted.
 
     Attributes:
         directory: The directory with the nodes' data and logs.
@@ -47,6 +51,7 @@ class LocalCluster:
         self.directory = Path(tempfile.mkdtemp(prefix="raftkv-")) if directory is None else directory
         self.directory.mkdir(parents=True, exist_ok=True)
         self.nodes = NodeProcess.plan_cluster(self.directory, nodes, options=options)
+        self._watchdog: ExitStack | None = None
 
     @property
     def endpoints(self) -> str:
@@ -74,6 +79,7 @@ class LocalCluster:
             RuntimeError: A node has exited, or wasn't ready within 60 seconds. The message has the logs.
         """
         atexit.register(self._kill_nodes)
+        self._ensure_watchdog()
         # Let clients reach these nodes even if the pytest plugin restricts them to test clusters.
         isolation.allow_test_cluster(self.endpoints)
         for node in self.nodes:
@@ -162,8 +168,19 @@ class LocalCluster:
         if self._is_temporary:
             shutil.rmtree(self.directory, ignore_errors=True)
 
+    def _ensure_watchdog(self) -> None:
+        if self._watchdog is None:
+            self._watchdog = ExitStack()
+            group = self._watchdog.enter_context(run_watchdog(self.directory if self._is_temporary else None))
+            for node in self.nodes:
+                node._process_group = group
+                self._watchdog.callback(setattr, node, "_process_group", None)
+
     def _kill_nodes(self) -> None:
         kill_all(self.nodes)
+        if self._watchdog is not None:
+            self._watchdog.close()
+            self._watchdog = None
 
     def __enter__(self) -> Self:
         try:

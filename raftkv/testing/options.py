@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import re
 import sys
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import NamedTuple
 
@@ -51,6 +52,10 @@ class ReplaySpec(NamedTuple):
         return f"{self.seed}{faults}@python{PYTHON_VERSION}"
 
 
+def _print_to_stderr(line: str) -> None:
+    sys.stderr.write(f"{line}\n")
+
+
 @dataclass(slots=True)
 class SimulationOptions:
     """The ``--raftkv-*`` options of pytest. Unless None, each overrides its counterpart in ``simulate``."""
@@ -62,6 +67,8 @@ class SimulationOptions:
     record_dir: str | None = None
     # The pytest argument (``path::name``) that selects the running test. Empty unless that test is simulated.
     test_selector: str = ""
+    # Shows a line about the progress of a long simulation.
+    show_progress: Callable[[str], None] = _print_to_stderr
 
 
 current = SimulationOptions()

@@ -9,9 +9,11 @@ Every pytest run loads this module if raftkv is installed, so slow imports are d
 from __future__ import annotations
 
 import os
+import sys
 from collections.abc import Generator, Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, nullcontext
 from dataclasses import replace
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import pytest
@@ -117,7 +119,17 @@ def pytest_configure(config: pytest.Config) -> None:
         )
     except ValueError as error:
         raise pytest.UsageError(f"--raftkv-replay: {error}") from None
+    options.current.show_progress = partial(_show_progress, config)
     config.add_cleanup(lambda: setattr(options, "current", previous_options))
+
+
+def _show_progress(config: pytest.Config, line: str) -> None:
+    """Write a line to the real stderr, because pytest shows captured output only after the test."""
+    capture = config.pluginmanager.get_plugin("capturemanager")
+    with nullcontext() if capture is None else capture.global_and_fixture_disabled():
+        # The cursor is in pytest's line of results, which continues after this text.
+        sys.stderr.write(f"\n{line} ")
+        sys.stderr.flush()
 
 
 @pytest.hookimpl(hookwrapper=True)

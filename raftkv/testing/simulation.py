@@ -13,6 +13,7 @@ import inspect
 import os
 import re
 import shlex
+import time
 import traceback
 import warnings
 from collections.abc import Awaitable, Callable
@@ -42,6 +43,7 @@ __all__ = ["NotSimulated", "ServiceError", "Sim", "SimulationFailed", "simulate"
 
 AsyncTestFunction = Callable[..., Awaitable[object]]
 
+_PROGRESS_INTERVAL_S = 10.0
 _REPORT_WIDTH = 100
 # A longer story is abridged to its last steps, its first state changes (such as a process going down), and
 # the steps around each fault.
@@ -129,14 +131,14 @@ def simulate(
             __tracebackhide__ = True
             arguments = outer_signature.bind(*args, **kwargs).arguments
             cli_options = options.current
-            runner = _SimulatedTestRunner(
-                lambda sim: function(**arguments, **{sim_parameter: sim}), duration_ms
-            )
             # The selector is pytest's ``path::name`` of the running test, or "" outside of pytest.
             title = cli_options.test_selector.rpartition("/")[2] or function.__name__
+            runner = _SimulatedTestRunner(
+                lambda sim: function(**arguments, **{sim_parameter: sim}), duration_ms, title
+            )
             # A replay takes precedence over a seed count, and the command line over the decorator.
             count_or_replay = cli_options.replay or replay_spec or cli_options.seed_count or seeds
-            failure = runner.run_seeds_or_replay(count_or_replay, cli_options.record_dir or record, title)
+            failure = runner.run_seeds_or_replay(count_or_replay, cli_options.record_dir or record)
             if failure is not None:
                 raise failure
 
@@ -161,12 +163,14 @@ def _extract_sim_parameter(function: AsyncTestFunction) -> tuple[str, inspect.Si
 class _SimulatedTestRunner:
     """Runs one test with many seeds, and minimizes and reports its first failure."""
 
-    def __init__(self, test: SimTestFunction, duration_ms: float | None) -> None:
+    def __init__(self, test: SimTestFunction, duration_ms: float | None, title: str) -> None:
         self._test = test
         self._duration_ms = duration_ms
+        self._title = title
+        self._progress_due_at_s = time.monotonic() + _PROGRESS_INTERVAL_S
 
     def run_seeds_or_replay(
-        self, count_or_replay: int | ReplaySpec, record_dir: str | os.PathLike[str] | None, title: str
+        self, count_or_replay: int | ReplaySpec, record_dir: str | os.PathLike[str] | None
     ) -> SimulationFailed | None:
         """Run a number of seeds, or one replay. Return the error to raise, or None if all runs pass."""
         __tracebackhide__ = True
@@ -187,7 +191,7 @@ class _SimulatedTestRunner:
         is_repeatable = _get_failure_kind(run) == _get_failure_kind(original_run)
         run = run if is_repeatable else original_run
         if record_dir is not None:
-            _save_trace_and_history(run, Path(record_dir), title)
+            _save_trace_and_history(run, Path(record_dir), self._title)
         if run.failure is None:
             for warning in _collect_inconclusive_run_warnings(run, count_or_replay):
                 warnings.warn(warning, stacklevel=3)
@@ -224,13 +228,22 @@ class _SimulatedTestRunner:
                     return run
                 # Drop the reference, so that the next ``_run_seed`` can free this run.
                 del run
+                self._show_progress_if_due(f"{seed + 1} of {seed_count} seeds passed")
             return self._run_seed(seed_count - 1)
+
+    def _show_progress_if_due(self, progress: str) -> None:
+        """Report ``progress``, at most once per interval. Call this between runs, where the clock is real."""
+        now_s = time.monotonic()
+        if now_s >= self._progress_due_at_s:
+            self._progress_due_at_s = now_s + _PROGRESS_INTERVAL_S
+            options.current.show_progress(f"{self._title}: {progress}")
 
     def _rerun_with_minimal_faults(self, failed_run: ProgramRun) -> ProgramRun:
         """Rerun the seed without the faults that its failure turns out not to need, and return that run."""
 
         def try_faults(fault_numbers: frozenset[int]) -> list[int] | None:
             """Return the faults that were actually injected, or None unless the run fails in the same way."""
+            self._show_progress_if_due(f"seed {failed_run.seed} failed, minimizing its faults")
             run = self._run_seed(failed_run.seed, fault_numbers)
             if _get_failure_kind(run) != _get_failure_kind(failed_run):
                 return None

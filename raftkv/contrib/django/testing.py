@@ -4,9 +4,7 @@ from __future__ import annotations
 
 import atexit
 import os
-import subprocess
-from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack
 from typing import Any
 
 from django.test.runner import DiscoverRunner, ParallelTestSuite
@@ -14,21 +12,6 @@ from django.test.runner import DiscoverRunner, ParallelTestSuite
 from raftkv.contrib.django.conf import TEST_WORKER_VARIABLE, current_client
 from raftkv.testing import LocalCluster
 from raftkv.testing.isolation import isolate_clients
-
-
-@contextmanager
-def _run_cleanup_watchdog(cluster: LocalCluster) -> Iterator[None]:
-    """Kill the node and delete its data if this process dies in the block, e.g. when an IDE stops it."""
-    [node] = cluster.nodes
-
-    # ``read`` returns when the pipe closes, which also happens after SIGKILL.
-    script = 'read -r line; kill -KILL "$1"; rm -rf -- "$2"'
-    command = ["/bin/sh", "-c", script, "raftkv-watchdog", str(node.pid), str(cluster.directory)]
-    with subprocess.Popen(command, stdin=subprocess.PIPE, start_new_session=True) as watchdog:
-        try:
-            yield
-        finally:
-            watchdog.kill()
 
 
 def _init_worker_with_own_namespace(*args: Any, **kwargs: Any) -> None:
@@ -52,7 +35,6 @@ class TestRunner(DiscoverRunner):
     def setup_test_environment(self, **kwargs: Any) -> None:
         with ExitStack() as stack:
             cluster = stack.enter_context(LocalCluster(1))
-            stack.enter_context(_run_cleanup_watchdog(cluster))
             stack.enter_context(isolate_clients(cluster.endpoints, dict(os.environ)))
             stack.enter_context(current_client())
             super().setup_test_environment(**kwargs)
