@@ -1,7 +1,7 @@
 """A watchdog that detects whether the archive thread, which writes the history file, is hung or just busy.
 
 The thread is *stalled* while it has work but makes no progress, and *hung* once that has lasted for
-``HANG_TIMEOUT_S``. See docs/decisions/67-the-archive.md.
+``HANG_TIMEOUT_S``. See docs/decisions/archive.md.
 """
 
 from __future__ import annotations

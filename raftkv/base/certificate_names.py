@@ -1,7 +1,7 @@
 """Distinguishes node certificates from user certificates, which may be signed by the same CA.
 
 Only a node certificate has ``NODE_URI`` among its subject alternative names. In a user certificate, the
-common name is the user name. See docs/decisions/36-security.md.
+common name is the user name. See docs/decisions/security.md.
 """
 
 from __future__ import annotations

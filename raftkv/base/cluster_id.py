@@ -29,7 +29,8 @@ the group that responded.
 SNAPSHOT_GROUP_HEADER = "Raftkv-Snapshot-Group"
 """In a snapshot response that covers only one group of a sharded store: the name of that group."""
 
-# The following headers are used between the groups of a sharded store (decision 38).
+# The following headers are used between the groups of a sharded store
+# (docs/decisions/requests-between-groups.md).
 
 # In requests and responses: the identity of the sending group.
 SENDER_HEADER = "Raftkv-Sender"

@@ -1,7 +1,9 @@
-"""Packing of a response's ``Raftkv-`` headers into one header, for clients that opt in (decision 1).
+"""Packing of a response's ``Raftkv-`` headers into one header, for clients that opt in.
 
 ``Raftkv-Revision: 7`` and ``Raftkv-Node: n1`` become ``Raftkv-Packed: revision=7 node=n1``. The values are
 numbers, ids and names, so they never contain spaces.
+
+See docs/decisions/http-server.md.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The WebSocket protocol at ``/v1/socket``, which multiplexes REST requests as *calls* (decision 130).
+"""The WebSocket protocol at ``/v1/socket``, which multiplexes REST requests as *calls*.
 
 All messages are binary msgpack:
 
@@ -7,6 +7,8 @@ All messages are binary msgpack:
   number, just as closing the connection cancels an HTTP request.
 - Each later node message is a list of ``CallResponse`` items, in any order. Every call gets exactly one
   response.
+
+See docs/decisions/websocket.md.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Queues commands and groups them into batches, one per log entry (docs/decisions/17-work-budget.md).
+"""Queues commands and groups them into batches, one per log entry (docs/decisions/work-budget.md).
 
 The state machine limits the work per batch, counted in steps of one to two microseconds
 (``state_machine/commands/cost.py``). Commands beyond that budget, except for some cheap ones, are postponed

@@ -1,10 +1,12 @@
-"""Waiting until every member has applied a write and has it on disk (``?replicated=all``, decision 107).
+"""Waiting until every member has applied a write and has it on disk (``?replicated=all``).
 
 The node that serves the client queries each member directly, and only while a request is waiting. A committed
 index identifies the same entry in every term, so this is independent of leaders and elections.
 
 Once all have confirmed, even a stale (local) read on any member sees the write. A member that restarts serves
 no such reads until it has reapplied the entry (``FollowerHandler._maybe_mark_up_to_date``).
+
+See docs/decisions/replicated-all.md.
 """
 
 from __future__ import annotations

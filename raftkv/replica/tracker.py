@@ -3,9 +3,9 @@
 After a turn's input has arrived, the replica calls ``before_ready``, takes the consensus node's output (a
 ``Ready``), applies committed entries, and calls ``after_apply``.
 
-Only active trackers are called, so an unused kind of request costs nothing (decision 128). A tracker
-registers as active when it receives a request. The replica unregisters it after the turn in which it becomes
-idle.
+Only active trackers are called, so an unused kind of request costs nothing (docs/decisions/event-loop.md). A
+tracker registers as active when it receives a request. The replica unregisters it after the turn in which it
+becomes idle.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Detection of a node's memory limit, and its division into budgets (decision 65)."""
+"""Detection of a node's memory limit, and its division into budgets (docs/decisions/memory.md)."""
 
 from __future__ import annotations
 

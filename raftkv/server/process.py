@@ -158,11 +158,13 @@ async def _run_node(
 
 
 async def run_periodic_gc(count_keys: Callable[[], int]) -> None:
-    """Run a full garbage collection once a minute until cancelled, unless it could be slow (decision 65).
+    """Run a full garbage collection once a minute until cancelled, unless it could be slow.
 
     aiohttp leaves a closed WebSocket in a reference cycle, together with its buffers. Python triggers
     collections by object count, not by size, so a quiet node could accumulate thousands of such connections
     before its first full collection.
+
+    See docs/decisions/memory.md.
     """
     # Each stored key accounts for two bytes objects: the key and its row (the encoded value and metadata). Up
     # to Python 3.13, the collector skips them, because it doesn't track a dict that contains only bytes.

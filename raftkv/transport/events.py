@@ -61,7 +61,8 @@ class PeerCallbacks:
     - ``on_envelopes`` receives the envelopes of each frame, in order. If it raises, the link is closed and
       the error goes to the event loop's exception handler.
     - ``on_peer_lost`` is called when an established main link to or from a peer breaks, and not again until a
-      new one is up. If the peer has restarted, the call precedes the new process's envelopes (decision 139).
+      new one is up. If the peer has restarted, the call precedes the new process's envelopes
+      (docs/decisions/follower-reads.md).
     - ``on_bulk_link_up`` is called for each new outgoing bulk link (``link.py``). Earlier bulk messages may
       have been lost.
     - ``on_link_change`` receives the node, the direction ("in" or "out"), and whether that main link is up.

@@ -1,8 +1,10 @@
-"""``FrameSender`` writes the frames of a ``SendQueue`` to a peer's WebSocket (decision 129).
+"""``FrameSender`` writes the frames of a ``SendQueue`` to a peer's WebSocket.
 
 - On an idle connection, ``flush`` sends immediately, without creating a task or yielding to the event loop.
 - A task is created only if ``send_bytes`` has to wait for a slow peer. Meanwhile, new messages accumulate in
   the bounded queue, and are later batched into frames.
+
+See docs/decisions/peer-messages.md.
 """
 
 from __future__ import annotations

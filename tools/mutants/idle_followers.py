@@ -26,7 +26,7 @@ from tools.mutants.mutant import Mutant
 
 _TIMING = RaftTiming(pace_ms=5.0, idle_after_ms=300.0)
 
-# Maximum lag of a follower that isn't idle (decision 129).
+# Maximum lag of a follower that isn't idle (docs/decisions/peer-messages.md).
 _MAX_ACTIVE_LAG_MS = 10.0
 
 # Long enough for a follower to become idle again.

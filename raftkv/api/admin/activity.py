@@ -3,7 +3,7 @@
 The node that receives the request queries all other nodes with the user's credentials, and merges their
 reports. In a sharded store, this includes the nodes of all *groups*, the clusters among which the keys are
 divided. The CLI and the dashboard therefore need to reach only one node, even behind a load balancer
-(decision 119).
+(docs/decisions/monitoring.md).
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
 """Parsing of conditional requests (RFC 9110 section 13). A key's ETag is its ``mod_revision`` in quotes.
 
 A proxy that compresses a response may weaken the ETag (``W/"42"``) or append the content coding
-(``"42-gzip"``). Such an ETag still identifies the revision, so it matches even in ``If-Match`` (decision 1).
+(``"42-gzip"``). Such an ETag still identifies the revision, so it matches even in ``If-Match``
+(docs/decisions/http-server.md).
 """
 
 from __future__ import annotations

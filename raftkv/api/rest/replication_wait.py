@@ -1,10 +1,12 @@
-"""Support for ``?replicated=all``: waiting until every member has applied a write (decision 107).
+"""Support for ``?replicated=all``: waiting until every member has applied a write.
 
 These functions run after the write has been applied, so they report a missing confirmation as
 ``NotReplicated`` with the outcome ``applied``.
 
 A *group* is one of the Raft clusters of a sharded store. In an unsharded store, ``local_shard_state`` is
 None, and "this group" is the whole cluster.
+
+See docs/decisions/replicated-all.md.
 """
 
 from __future__ import annotations

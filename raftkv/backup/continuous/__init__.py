@@ -1,4 +1,4 @@
-"""Continuous backups for point-in-time recovery (see docs/decisions/66-backups.md).
+"""Continuous backups for point-in-time recovery (see docs/decisions/backups.md).
 
 Each cluster's log and periodic snapshots are copied to an object store or a directory. Importing this package
 raises ``NotInstalled`` if raftkv was installed without the "backup" extra.

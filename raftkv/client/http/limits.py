@@ -12,7 +12,7 @@ Of the calls that wait for a lock or a change, only the oldest ``MAX_LONG_POLLS`
 on the node. The others send periodic *short polls*, to which the node responds immediately.
 
 Threads share the limits without a lock, because a signal handler may make a call at any time. For the
-rationale, see docs/decisions, no. 126.
+rationale, see docs/decisions/client-limits.md.
 """
 
 from __future__ import annotations

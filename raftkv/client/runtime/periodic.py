@@ -17,7 +17,7 @@ from raftkv.client.runtime.interface import NextStepTiming, Notifier, Runtime
 from raftkv.client.runtime.suspends import SUSPEND_CHECK_INTERVAL_S, time_since_boot_s
 
 # Each ``NextStepTiming.pool_key`` has its own thread pool, so that hung steps don't delay those of other
-# pools (docs/decisions/126-clients-limit-their-connections.md).
+# pools (docs/decisions/client-limits.md).
 MAX_THREADS_PER_POOL = 16
 
 # The pool for steps that got no thread within their ``max_delay_s``. Such a step must return without

@@ -1,6 +1,6 @@
 """Memory accounting for the rows (stored values with metadata) that an etcd response holds until it is sent.
 
-See docs/decisions/72-large-responses.md.
+See docs/decisions/large-responses.md.
 """
 
 from __future__ import annotations

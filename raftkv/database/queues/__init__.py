@@ -1,1 +1,1 @@
-"""Job queues, built from ordinary keys, transactions and leases (decision 131)."""
+"""Job queues, built from ordinary keys, transactions and leases (docs/decisions/queues.md)."""

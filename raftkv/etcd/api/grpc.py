@@ -5,7 +5,7 @@ nghttp2 implements all of HTTP/2, and replies to pings however frequent they are
 framing: a five-byte prefix before each message, and a status after the last message. It also charges requests
 and responses to the node's memory budget (``--max-buffer-bytes``).
 
-See https://github.com/grpc/grpc/blob/master/doc/PROTOCOL-HTTP2.md and docs/decisions/71-etcds-api.md.
+See https://github.com/grpc/grpc/blob/master/doc/PROTOCOL-HTTP2.md and docs/decisions/etcd-api.md.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""A minimal blocking gRPC client. Each call sends one request over a new connection (decision 71)."""
+"""A minimal blocking gRPC client. Each call sends one request over a new connection.
+
+See docs/decisions/etcd-api.md.
+"""
 
 from __future__ import annotations
 

@@ -2,7 +2,7 @@
 
 Without ``--join``, a node whose ``--cluster`` lists only itself has no peer to ask whether its cluster
 already exists, so it bootstraps a new one after losing its disk. The only evidence is that the members of the
-original cluster keep connecting to it (decision 16).
+original cluster keep connecting to it (docs/decisions/members.md).
 """
 
 from __future__ import annotations

@@ -4,7 +4,7 @@ A new member fetches older history from its peers in the background, and every m
 archive reaches. Suppose that n1's reaches back to revision 100, and the others only to 900. The leader then
 delays the removal of n1 until another member has fetched back to revision 100, or all have stopped fetching.
 
-See docs/decisions/82-history-and-undo.md.
+See docs/decisions/history-and-undo.md.
 """
 
 from __future__ import annotations

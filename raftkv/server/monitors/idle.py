@@ -1,4 +1,4 @@
-"""Idle follower detection, which lets the leader send entries less often to unused nodes (decision 129).
+"""Idle follower detection, which lets the leader send entries less often to unused nodes.
 
 If the quorum doesn't need a follower, the leader defers its entries, and sends them together once per pacing
 interval (``RaftTiming.pace_ms``). An idle follower gets them even less often. An interval of 0 disables
@@ -10,6 +10,8 @@ pacing and idle detection.
   barrier (ReadIndex), which every release understands. The barrier completes when the node has caught up.
 - Writes and linearizable reads need no tracking here, because they reach the leader anyway.
 - A node that sends no report is never considered idle.
+
+See docs/decisions/peer-messages.md.
 """
 
 from __future__ import annotations

@@ -4,7 +4,7 @@ A command is encoded when it is proposed, and remains opaque bytes until the sta
 ``tag`` identifies its type in the log, and ``spans`` returns the key ranges that it accesses.
 
 ``operations.py``, ``etcd.py`` and ``steps.py`` define further commands. Adding a command requires a new
-feature level (``features.py``). See docs/decisions/10-state-machine.md.
+feature level (``features.py``). See docs/decisions/state-machine.md.
 """
 
 from __future__ import annotations
@@ -269,7 +269,7 @@ def _decode_or_raise_value_error(decoder: Decoder[T], data: bytes | memoryview) 
 
 
 class BatchId(NamedTuple):
-    """A command batch's unique id (docs/decisions/02-exactly-once.md)."""
+    """A command batch's unique id (docs/decisions/exactly-once.md)."""
 
     # The id of the proposer's data directory, or its node id if the replica wasn't given a directory id.
     node: str

@@ -13,7 +13,7 @@ corrected 20 minutes later::
     10:30       10:30       11:30
 
 The timeline is replicated state, so all members agree on it, no matter how much history each of them retains
-(docs/decisions/82-history-and-undo.md).
+(docs/decisions/history-and-undo.md).
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
 A user may add to a table only while that user's usage is less than the table's free capacity. As a result,
 one user can fill about half of the table, the next user half of the remainder, and light users still find
-space. The rule needs no configuration, and never evicts anything (docs/decisions/36-security.md).
+space. The rule needs no configuration, and never evicts anything (docs/decisions/security.md).
 """
 
 from __future__ import annotations

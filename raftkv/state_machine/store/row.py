@@ -26,7 +26,7 @@ from struct import Struct
 from typing import NamedTuple
 
 # The stored form of the smallest client key, a single NUL byte. Lower keys are reserved for accounts, locks,
-# elections, services and shards (docs/decisions/10-state-machine.md).
+# elections, services and shards (docs/decisions/state-machine.md).
 FIRST_CLIENT_KEY = b"\x00\xff"
 # The prefix of users, roles and tokens.
 ACCOUNTS_PREFIX = b"\x00auth/"

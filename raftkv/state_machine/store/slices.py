@@ -1,6 +1,6 @@
 """Splits long-running work into time slices of a few milliseconds, to keep the node responsive.
 
-The work is a generator that yields at the end of each slice (docs/decisions/17-work-budget.md). Its result
+The work is a generator that yields at the end of each slice (docs/decisions/work-budget.md). Its result
 never depends on the slice boundaries, so nodes don't need to agree on them. At every yield, readers must see
 the store at a complete revision.
 """

@@ -3,7 +3,7 @@
 ``TlsConnection`` acts as the asyncio protocol of the socket, and as the transport of the application
 protocol. It replaces the event loop's built-in TLS layer, which would break the server's guarantees to
 clients: that layer hides part of the data that a client hasn't read yet, and waits for the client when
-closing. See decision 36.
+closing. See docs/decisions/security.md.
 """
 
 from __future__ import annotations

@@ -15,7 +15,7 @@ import raftkv
 CONTRIB = Path(raftkv.__file__).parent / "contrib"
 PUBLIC = {*raftkv.__all__, "contrib", "settings", "testing"}
 
-# The reasons are in docs/decisions/131-nodes-implement-queues.md.
+# The reasons are in docs/decisions/queues.md.
 EXCEPTIONS = {
     # Attributes of APScheduler's jobs, which a job store must set.
     "apscheduler.py": {"_jobstore_alias", "_scheduler"},

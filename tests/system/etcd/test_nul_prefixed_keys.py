@@ -1,4 +1,7 @@
-"""Tests that NUL-prefixed keys behave as in etcd, even if they look like reserved rows (decision 10)."""
+"""Tests that NUL-prefixed keys behave as in etcd, even if they look like reserved rows.
+
+See docs/decisions/state-machine.md.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Tests for when a follower's read request confirms the leader without a heartbeat round (decision 139)."""
+"""Tests for when a follower's read request confirms the leader without a heartbeat round.
+
+See docs/decisions/follower-reads.md.
+"""
 
 from __future__ import annotations
 

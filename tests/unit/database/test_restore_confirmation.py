@@ -1,4 +1,7 @@
-"""Tests for restored groups, copies of a sharded store, and group address changes (decision 48)."""
+"""Tests for restored groups, copies of a sharded store, and group address changes.
+
+See docs/decisions/identity-of-groups.md.
+"""
 
 from __future__ import annotations
 

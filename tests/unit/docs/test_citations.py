@@ -10,7 +10,6 @@ from tests.support.pages import DOCS, ROOT, read_doc_page
 
 DIRECTORIES = (".ci", "deploy", "docs", "examples", "findings", "raftkv", "scripts", "tests", "tools")
 SUFFIXES = {".js", ".md", ".py", ".sh", ".toml", ".txt", ".yaml", ".yml"}
-RECORDS = {int(path.name.partition("-")[0]) for path in DOCS.glob("decisions/[0-9]*.md")}
 
 
 def iter_text_files() -> Iterator[Path]:
@@ -23,10 +22,8 @@ def iter_text_files() -> Iterator[Path]:
 
 
 def dead_citations(text: str) -> Iterator[str]:
-    """Yield the citations of decision records and internals pages that don't exist."""
-    for number in re.findall(r"[Dd]ecision[\s#]+(\d+)", text):
-        if int(number) not in RECORDS:
-            yield f"decision {number}"
+    """Yield the citations of decision records and internals pages that don't exist, or aren't paths."""
+    yield from re.findall(r"[Dd]ecisions?(?:, no\.)?[\s#]+\d+", text)
     for page in re.findall(r"docs/(?:decisions|internals)/[\w.-]+\.md", text):
         if not (ROOT / page).is_file():
             yield page
@@ -41,8 +38,24 @@ def test_cited_decision_records_and_internals_pages_exist() -> None:
 
 
 def test_citation_check_reports_missing_decision_and_page() -> None:
-    text = "# See decision 1, docs/internals/wal.md, docs/internals/lost.md and decision\n# 9999."
-    assert list(dead_citations(text)) == ["decision 9999", "docs/internals/lost.md"]
+    text = "# See docs/decisions/queues.md, docs/decisions/lost.md and docs/internals/lost.md."
+    assert list(dead_citations(text)) == ["docs/decisions/lost.md", "docs/internals/lost.md"]
+
+
+def test_citation_check_reports_decisions_cited_by_number() -> None:
+    text = "# See docs/decisions, no. 31, and decision\n# 1."
+    assert list(dead_citations(text)) == ["decisions, no. 31", "decision\n# 1"]
+
+
+def test_decision_index_lists_each_record_once_by_title() -> None:
+    index = DOCS / "decisions/index.md"
+    records = []
+    for path in set(DOCS.glob("decisions/*.md")) - {index}:
+        header = re.match(r"# (\D.+)\n\nDate: \S+", path.read_text("utf-8"))
+        assert header, f"{path} must begin with '# Title', an empty line, and 'Date: DATE'"
+        records.append((header[1], path.name))
+    listed = re.findall(r"^- \[(.+)\]\((.+)\)$", index.read_text("utf-8"), re.MULTILINE)
+    assert sorted(listed) == sorted(records)
 
 
 def test_rules_cited_in_consensus_code_are_listed_on_conformance_page() -> None:

@@ -1,6 +1,6 @@
 """Tests for long-running etcd calls and streams during outages, backpressure, shutdown and auth changes.
 
-They must stay open whenever etcd's do, because many clients never resume them (decision 71).
+They must stay open whenever etcd's do, because many clients never resume them (docs/decisions/etcd-api.md).
 """
 
 from __future__ import annotations

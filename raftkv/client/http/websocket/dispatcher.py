@@ -1,4 +1,4 @@
-"""Decides which requests are sent over a WebSocket, and when to open one (decision 130).
+"""Decides which requests are sent over a WebSocket, and when to open one (docs/decisions/websocket.md).
 
 A *call* is one request and its response on a WebSocket, or *socket* for short.
 
