@@ -12,7 +12,7 @@ from typing import Any, TypeVar
 from raftkv.server.os_environment import create_client_acceptor
 from raftkv.transport.acceptor import TcpAcceptor
 from raftkv.transport.tls.reloading import CertificateReloader
-from tests.support.waiting import DEADLINE_S
+from tools.harness.waiting import DEADLINE_S
 
 T = TypeVar("T")
 

@@ -13,7 +13,7 @@ from urllib.request import urlopen
 import pytest
 
 from raftkv.launcher import reserve_ports
-from tests.support.waiting import block_until
+from tools.harness.waiting import block_until
 
 BUCKET = "s3://backups"
 _USER = "raftkv"

@@ -15,7 +15,7 @@ from urllib.request import urlopen
 import pytest
 
 from raftkv.testing import LocalCluster
-from tests.support.waiting import DEADLINE_S
+from tools.harness.waiting import DEADLINE_S
 
 # At the end of each run, one worker holds the lock, and the others wait for it.
 SIMULATED_TEST = """

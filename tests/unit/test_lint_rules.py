@@ -35,10 +35,10 @@ IMPURE_BUILTINS = frozenset({"breakpoint", "eval", "exec", "hash", "id", "input"
 
 # System tests wait for conditions, not for time. Only these files may sleep, for the reasons given.
 SLEEP_ALLOWLIST = {
-    "tests/support/waiting.py": "conditions are polled, with a deadline",
+    "tools/harness/waiting.py": "conditions are polled, with a deadline",
     "tests/support/virtual_time.py": "the time is virtual",
     "tests/support/cluster/buggy.py": "a planted fault makes a node's disk hang until the test ends it",
-    "tests/support/cluster/load.py": "writes are sent at a given rate",
+    "tools/harness/load.py": "writes are sent at a given rate",
     "tests/system/programs/test_sandbox.py": "the sandbox must reject the call",
 }
 
@@ -188,8 +188,8 @@ RULES: list[tuple[Rule, tuple[str, ...]]] = [
             "tests/unit/scripts/README.md",
         ),
     ),
-    (sleeps, ("tests",)),
-    (imported_tests, ("tests", "tools")),
+    (sleeps, ("tests", "tools/harness")),
+    (imported_tests, ("tests",)),
 ]
 
 

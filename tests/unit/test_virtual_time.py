@@ -8,7 +8,7 @@ import itertools
 import pytest
 
 from tests.support.virtual_time import WINDOW_BYTES, MemoryLoop, MemoryServer
-from tests.support.waiting import until
+from tools.harness.waiting import until
 
 StreamPair = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 

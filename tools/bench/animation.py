@@ -16,9 +16,9 @@ from playwright.sync_api import Page
 
 from raftkv import Client
 from raftkv.testing import LocalCluster
-from tests.support.dashboard.browser import CHROMIUM, chromium, expect_text
-from tests.support.pages import DOCS
 from tools.bench.common.harness import RunError, echo, run_main
+from tools.harness.browser import CHROMIUM, chromium, expect_text
+from tools.harness.pages import DOCS
 
 GIF_PATH = DOCS / "images" / "failover.gif"
 FRAME_S = 0.4

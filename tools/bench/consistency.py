@@ -20,7 +20,6 @@ from pathlib import Path
 
 import aiohttp
 
-from tests.support.cluster.harness import HarnessNode
 from tools.bench.common.document import write_section
 from tools.bench.common.harness import RunError, echo, make_parser, run_main, running_cluster
 from tools.bench.common.open_loop import percentile
@@ -28,6 +27,7 @@ from tools.bench.common.preload import write_keys
 from tools.bench.common.process_stats import load_average
 from tools.bench.common.wrk import LoadResult, require_tools
 from tools.bench.throughput.bench import run_load
+from tools.harness.cluster import HarnessNode
 
 PAGE = Path(__file__).parents[2] / "docs" / "guide" / "consistency.md"
 LOAD_POLL_S = 5.0

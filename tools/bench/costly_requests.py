@@ -23,15 +23,6 @@ from raftkv.etcd.api import server  # noqa: F401 - declares the methods
 from raftkv.etcd.api.calls import JSON_METHODS
 from raftkv.etcd.formats.json_format import JsonCodec
 from raftkv.state_machine.engine.machine import KvMachine
-from tests.support.cluster.harness import HarnessNode
-from tests.support.costs.requests import (
-    ExpensiveRequest,
-    StoreSizes,
-    fill_store,
-    generate_etcd_requests,
-    generate_final_requests,
-    generate_rest_requests,
-)
 from tools.bench.common.harness import (
     Cluster,
     RunError,
@@ -43,6 +34,15 @@ from tools.bench.common.harness import (
 )
 from tools.bench.common.process_stats import load_average
 from tools.bench.snapshot_stall import Latencies, cancel_all, fetch_terms, write_snapshots
+from tools.harness.cluster import HarnessNode
+from tools.harness.expensive_requests import (
+    ExpensiveRequest,
+    StoreSizes,
+    fill_store,
+    generate_etcd_requests,
+    generate_final_requests,
+    generate_rest_requests,
+)
 
 GOAL_MS = 50.0
 PROBE_INTERVAL_S = 0.005

@@ -19,11 +19,11 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from tests.support.cluster.harness import HarnessNode
 from tools.bench.common.harness import Cluster, RunError, echo, make_parser, run_main, running_cluster
 from tools.bench.common.preload import write_keys
 from tools.bench.common.process_stats import cpu_seconds
 from tools.bench.common.wrk import capture_output, require_tools, run_wrk
+from tools.harness.cluster import HarnessNode
 
 REQUESTS = {"PUT": "put", "GET": "get", "stale GET": "stale"}  # operations of requests.lua
 CONNECTIONS = 64

@@ -17,14 +17,6 @@ import aiohttp
 from playwright.sync_api import Browser, Locator, Page
 
 from raftkv.testing import LocalCluster
-from tests.support.dashboard.browser import (
-    CHROMIUM,
-    chromium,
-    click,
-    expect_text,
-    get_displayed_leader,
-    playground,
-)
 from tools.bench.common.harness import (
     RunError,
     echo,
@@ -35,6 +27,14 @@ from tools.bench.common.harness import (
 )
 from tools.bench.common.process_stats import cpu_seconds
 from tools.bench.common.wrk import require_tools, run_wrk
+from tools.harness.browser import (
+    CHROMIUM,
+    chromium,
+    click,
+    expect_text,
+    get_displayed_leader,
+    playground,
+)
 
 DOCS = Path(__file__).parents[2] / "docs"
 PAGES = 10

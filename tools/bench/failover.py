@@ -18,8 +18,6 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
-from tests.support.cluster.harness import HarnessNode
-from tests.support.cluster.load import PutFunction, WriteLoad, WriteOutcomes, raftkv_put
 from tools.bench.common.document import require_matplotlib
 from tools.bench.common.etcd import etcd_put, running_etcd_cluster
 from tools.bench.common.harness import (
@@ -35,6 +33,8 @@ from tools.bench.common.harness import (
 from tools.bench.failover_metrics import AFTER_S, BEFORE_S, RoundMetrics, compute_round_metrics
 from tools.bench.failover_report import format_table, plot, write_document
 from tools.bench.faults import FAULTS, PartitionableNetwork, inject_fault, repair_fault, running_network
+from tools.harness.cluster import HarnessNode
+from tools.harness.load import PutFunction, WriteLoad, WriteOutcomes, raftkv_put
 from tools.nemesis.network import namespace_skip_reason
 
 RECOVERY_DEADLINE_S = 20.0

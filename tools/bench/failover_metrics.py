@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from itertools import pairwise
 from statistics import median
 
-from tests.support.cluster.load import AcknowledgedWrite
+from tools.harness.load import AcknowledgedWrite
 
 BIN_S = 0.01
 # The plotted time window around the fault.

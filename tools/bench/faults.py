@@ -14,8 +14,8 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
-from tests.support.cluster.harness import HarnessNode
 from tools.bench.common.harness import Host
+from tools.harness.cluster import HarnessNode
 from tools.nemesis.hosts import make_hosts
 from tools.nemesis.network import NamespaceNetwork
 

@@ -14,10 +14,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from statistics import median
 
-from tests.support.cluster.harness import HarnessNode
 from tools.bench.common.document import BENCHMARKS, describe_environment, write_section
 from tools.bench.common.harness import Cluster, Host, RunError, echo, make_parser, run_main, running_cluster
 from tools.bench.delayed_links import running_sites
+from tools.harness.cluster import HarnessNode
 from tools.nemesis.hosts import make_hosts
 from tools.nemesis.network import bidirectional_pairs
 

@@ -24,7 +24,6 @@ from raftkv.state_machine.commands.operations import Put
 from raftkv.state_machine.engine.machine import KvMachine
 from raftkv.storage.bootstrap import write_restored_data
 from raftkv.storage.disk import OsFileSystem
-from tests.support.cluster.harness import HarnessNode
 from tools.bench.common.harness import (
     Cluster,
     RunError,
@@ -36,6 +35,7 @@ from tools.bench.common.harness import (
 )
 from tools.bench.common.open_loop import percentile
 from tools.bench.common.process_stats import load_average, resident_bytes
+from tools.harness.cluster import HarnessNode
 
 GOAL_P99_MS = 50.0
 GOAL_RESTART_S = 15.0

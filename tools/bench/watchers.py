@@ -14,13 +14,13 @@ from contextlib import asynccontextmanager
 
 import aiohttp
 
-from tests.support.cluster.harness import HarnessNode
-from tests.support.waiting import until
 from tools.bench.common.harness import RunError, echo, make_parser, run_main, running_cluster
 from tools.bench.common.preload import write_keys
 from tools.bench.common.process_stats import CpuMeter, load_average, resident_bytes
 from tools.bench.common.wrk import LoadResult, require_tools
 from tools.bench.throughput.bench import run_load
+from tools.harness.cluster import HarnessNode
+from tools.harness.waiting import until
 
 CONNECT_BATCH = 100
 IDLE_PERCENT = 25  # of a core

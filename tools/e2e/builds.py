@@ -20,9 +20,9 @@ from pathlib import Path
 from typing import Any
 
 from scripts.release import REPOSITORY, ReleaseError, find_release_commit, previous_release
-from tests.support.cluster.harness import HarnessNode
 from tools.bench.common.harness import Cluster, RunError, running_cluster
 from tools.bench.common.old_build import cached_build, run_step
+from tools.harness.cluster import HarnessNode
 
 CLIENT_PROGRAM = Path(__file__).parent / "clients/python_program.py"
 

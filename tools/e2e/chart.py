@@ -31,8 +31,8 @@ from typing import Any
 
 from raftkv import Client, RaftkvError
 from raftkv.launcher import reserve_ports
-from tests.support.pages import ROOT, extract_section, find_code_blocks, read_doc_page
 from tools.bench.common.harness import echo, make_parser, make_temp_directory, report_verdict, run_main
+from tools.harness.pages import ROOT, extract_section, find_code_blocks, read_doc_page
 
 PAGE = "docs/operations/kubernetes.md"
 WRITE_INTERVAL_S = 0.1

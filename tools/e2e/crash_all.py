@@ -21,8 +21,6 @@ from contextlib import ExitStack, asynccontextmanager
 from dataclasses import dataclass, field
 
 from raftkv.launcher import PROGRAM
-from tests.support.cluster.harness import HarnessNode
-from tests.support.cluster.load import WriteLoad, WriteOutcomes
 from tools.bench.common.harness import (
     Cluster,
     RunError,
@@ -34,6 +32,8 @@ from tools.bench.common.harness import (
     running_cluster,
 )
 from tools.e2e.loop_disks import FILE_SYSTEMS, LoopDisk, loop_disk
+from tools.harness.cluster import HarnessNode
+from tools.harness.load import WriteLoad, WriteOutcomes
 
 PREFIX = "crash/"
 WITHOUT_SYNCS = (sys.executable, "-m", "tools.e2e.without_syncs")

@@ -19,12 +19,12 @@ import time
 from collections.abc import Sequence
 from pathlib import Path
 
-from tests.support.cluster.harness import HarnessNode
-from tests.support.waiting import until
 from tools.bench.common.etcd import etcd_call
 from tools.bench.common.harness import Cluster, echo, make_parser, report_verdict, run_main, running_cluster
 from tools.bench.common.wrk import require_tools
 from tools.e2e.programs import Program, ProgramRunner
+from tools.harness.cluster import HarnessNode
+from tools.harness.waiting import until
 
 SOURCES = Path(__file__).resolve().with_name("clients")
 DEBIAN_GOPATH = "/usr/share/gocode"  # has etcd's client after: apt install golang-etcd-server-dev

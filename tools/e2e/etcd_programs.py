@@ -15,7 +15,6 @@ from contextlib import suppress
 import aiohttp
 
 from raftkv.launcher import HOST, reserve_ports
-from tests.support.waiting import until
 from tools.bench.common.etcd import encode_base64, etcd_call
 from tools.bench.common.harness import (
     Cluster,
@@ -27,6 +26,7 @@ from tools.bench.common.harness import (
     running_cluster,
 )
 from tools.e2e.programs import Program, ProgramRunner
+from tools.harness.waiting import until
 
 DEADLINE_S = 120
 

@@ -15,9 +15,6 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from raftkv.testing import LocalCluster
-from tests.support.cluster.prometheus import FakePrometheus
-from tests.support.dashboard.browser import CHROMIUM, chromium, click, expect_text
-from tests.support.waiting import DEADLINE_S, block_until
 from tools.bench.common.harness import (
     RunError,
     echo,
@@ -29,6 +26,9 @@ from tools.bench.common.harness import (
 from tools.e2e.django_project import DjangoProject
 from tools.e2e.postgres import Postgres
 from tools.e2e.programs import ProgramRunner
+from tools.harness.browser import CHROMIUM, chromium, click, expect_text
+from tools.harness.prometheus import FakePrometheus
+from tools.harness.waiting import DEADLINE_S, block_until
 
 TASKS_MODULE = Path(__file__).parent / "clients/invoice_tasks.py"
 TASKS = 300

@@ -21,8 +21,6 @@ from typing import Any
 import aiohttp
 
 from raftkv.launcher import HOST, reserve_ports
-from tests.support.certificates import node_files, user_files
-from tests.support.waiting import until
 from tools.bench.common.harness import (
     Cluster,
     RunError,
@@ -36,6 +34,8 @@ from tools.bench.common.harness import (
 )
 from tools.e2e.etcd_programs import DEADLINE_S, kill_leader, until_ok
 from tools.e2e.programs import Program, ProgramRunner
+from tools.harness.certificates import node_files, user_files
+from tools.harness.waiting import until
 
 NAMESPACE = "/api/v1/namespaces/default"
 SECRETS = f"{NAMESPACE}/secrets"

@@ -17,7 +17,6 @@ from dataclasses import dataclass, field
 import aiohttp
 
 from raftkv.launcher import reserve_ports
-from tests.support.cluster.harness import HarnessNode
 from tools.bench.common.harness import (
     Cluster,
     RunError,
@@ -28,6 +27,7 @@ from tools.bench.common.harness import (
     run_main,
     running_cluster,
 )
+from tools.harness.cluster import HarnessNode
 
 PREFIX = "life/"
 VALUE_BYTES = 64

@@ -10,8 +10,8 @@ import tempfile
 from collections.abc import Mapping
 from pathlib import Path
 
-from tests.support.cluster.harness import HarnessNode, NodeResponse, ProcessCluster
-from tests.support.cluster.relays import running_with_relays
+from tools.harness.cluster import HarnessNode, NodeResponse, ProcessCluster
+from tools.harness.relays import running_with_relays
 
 LEASE_MS = 200
 MAX_STALENESS = "max_staleness=1s"

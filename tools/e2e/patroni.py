@@ -20,7 +20,6 @@ from contextlib import aclosing, suppress
 from typing import Any
 
 from raftkv.launcher import HOST, reserve_ports
-from tests.support.waiting import until
 from tools.bench.common.harness import (
     Cluster,
     echo,
@@ -32,6 +31,7 @@ from tools.bench.common.harness import (
 from tools.bench.common.wrk import require_tools
 from tools.e2e.postgres import ACCOUNT, postgres_directory
 from tools.e2e.programs import Program, ProgramRunner
+from tools.harness.waiting import until
 
 TTL_S = 30  # Patroni's default TTL for the primary's lease
 DEADLINE_S = 180

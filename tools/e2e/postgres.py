@@ -8,9 +8,9 @@ import signal
 from pathlib import Path
 
 from raftkv.launcher import reserve_ports
-from tests.support.waiting import DEADLINE_S, block_until
 from tools.bench.common.harness import RunError
 from tools.e2e.programs import Program, ProgramRunner
+from tools.harness.waiting import DEADLINE_S, block_until
 
 # PostgreSQL refuses to run as root.
 ACCOUNT = {"user": "postgres", "group": "postgres", "extra_groups": []} if os.getuid() == 0 else {}

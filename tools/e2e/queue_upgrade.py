@@ -28,7 +28,6 @@ from typing import Any
 
 from raftkv import AsyncClient, AsyncQueue, Permission, QueueStats
 from raftkv.client.http.credentials import TOKEN_VARIABLE
-from tests.support.cluster import access
 from tools.bench.common.harness import Cluster, echo, make_parser, report_verdict, run_main
 from tools.e2e.builds import Build, running_build_cluster
 from tools.e2e.clients import queue_program
@@ -41,6 +40,7 @@ from tools.e2e.clients.queue_program import (
     PRIORITIES,
     QUEUE,
 )
+from tools.harness import access
 
 PREFIX = f"queues/{{{QUEUE}}}/"
 BACKLOG_PREFIX = f"queues/{{{BACKLOG_QUEUE}}}/"

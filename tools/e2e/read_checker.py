@@ -11,10 +11,10 @@ from collections.abc import Sequence
 from contextlib import closing, suppress
 from typing import Self
 
-from tests.support.cluster.connection import NoResponse, RawHttpConnection, RequestNotSent
-from tests.support.cluster.harness import HarnessNode
-from tests.support.cluster.load import WriteOutcomes
-from tests.support.waiting import DEADLINE_S, until
+from tools.harness.cluster import HarnessNode
+from tools.harness.connection import NoResponse, RawHttpConnection, RequestNotSent
+from tools.harness.load import WriteOutcomes
+from tools.harness.waiting import DEADLINE_S, until
 
 RETRY_S = 0.02
 

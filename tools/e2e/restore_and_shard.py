@@ -19,8 +19,6 @@ from pathlib import Path
 from raftkv import AsyncClient
 from raftkv.launcher import PROGRAM
 from raftkv.state_machine.store.ring import shard_of_key
-from tests.support.cluster import access
-from tests.support.waiting import DEADLINE_S
 from tools.bench.common.harness import echo, make_parser, make_temp_directory, report_verdict, run_main
 from tools.e2e.builds import Build, check_logs
 from tools.e2e.clients.shop_program import BILLED, NAME, PAYMENTS, PRICE, REVENUE, SALES
@@ -29,6 +27,8 @@ from tools.e2e.soak.run import SoakDurations
 from tools.e2e.soak.shop import BACKUP, Shop
 from tools.e2e.soak.site import SoakDeployment
 from tools.e2e.web_servers import find_executable
+from tools.harness import access
+from tools.harness.waiting import DEADLINE_S
 
 # The application's processes, with the kind of work that each reports.
 _APPLICATION = {"cashier": "order", "payer": "payment", "invoicer": "run"}

@@ -18,9 +18,9 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from raftkv.launcher import STOP_TIMEOUT_S
-from tests.support.cluster.harness import HarnessNode
-from tests.support.cluster.load import ReconnectingLoad, WriteOutcomes
 from tools.bench.common.harness import Cluster, echo, make_parser, report_verdict, run_main, running_cluster
+from tools.harness.cluster import HarnessNode
+from tools.harness.load import ReconnectingLoad, WriteOutcomes
 
 GOAL_MS = 50.0
 WARM_UP_ACKS = 20  # per writer

@@ -30,9 +30,6 @@ import aiohttp
 from raftkv import AsyncClient, Client
 from raftkv.launcher import HOST, reserve_ports
 from scripts.release import REPOSITORY
-from tests.support.examples.programs import DJANGO_APP, NGINX_MAIN, PATH, read_with_long_timeouts
-from tests.support.metrics import sum_metric
-from tests.support.waiting import until
 from tools.bench.common.harness import (
     Cluster,
     RunError,
@@ -44,6 +41,9 @@ from tools.bench.common.harness import (
 )
 from tools.bench.common.old_build import cached_build
 from tools.e2e.programs import ProgramRunner
+from tools.harness.metrics import sum_metric
+from tools.harness.waiting import until
+from tools.harness.web_servers import DJANGO_APP, NGINX_MAIN, PATH, read_with_long_timeouts
 
 NGINX_EXAMPLE = REPOSITORY / "examples/nginx.conf"
 WSGI_PROGRAM = Path(__file__).parent / "clients/wsgi_program.py"

@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from tests.support.cluster.disk_faults import mount_tmpfs, probe_strace_failure, unmount
+from tools.harness.disk_faults import mount_tmpfs, probe_strace_failure, unmount
 from tools.nemesis.network import NamespaceNetwork, RelayNetwork, namespace_skip_reason
 from tools.nemesis.plan import (
     GROUP_FAULTS,

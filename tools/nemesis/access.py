@@ -14,7 +14,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from raftkv.verify.history import RecordedOutcome
-from tests.support.cluster.harness import ProcessCluster
+from tools.harness.cluster import ProcessCluster
 from tools.nemesis.client import WorkloadClient
 from tools.nemesis.final_state import ItemsByKey
 from tools.nemesis.http_client import kv_path

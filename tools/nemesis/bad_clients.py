@@ -12,9 +12,9 @@ import socket
 import time
 from contextlib import ExitStack, closing, suppress
 
-from tests.support.cluster.access import get_auth_headers, get_tls_context
-from tests.support.cluster.connection import NoResponse, RawHttpConnection, RequestNotSent
-from tests.support.cluster.harness import HarnessNode
+from tools.harness.access import get_auth_headers, get_tls_context
+from tools.harness.cluster import HarnessNode
+from tools.harness.connection import NoResponse, RawHttpConnection, RequestNotSent
 from tools.nemesis.bank import ACCOUNTS, KEYS
 from tools.nemesis.http_client import UNAVAILABLE
 from tools.nemesis.pause import pause

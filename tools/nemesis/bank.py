@@ -16,7 +16,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from raftkv.verify.history import RecordedOutcome
-from tests.support.cluster.harness import ProcessCluster
+from tools.harness.cluster import ProcessCluster
 from tools.nemesis.change_log import Change, ChangeLog
 from tools.nemesis.client import WorkloadClient
 from tools.nemesis.final_state import ItemsByKey

@@ -10,7 +10,7 @@ from types import TracebackType
 from typing import Self
 
 from raftkv.cli.admin.certificates import CertificateAuthority
-from tests.support.cluster.access import CA_VARIABLE, TOKEN_VARIABLE
+from tools.harness.access import CA_VARIABLE, TOKEN_VARIABLE
 from tools.nemesis.hosts import Host
 
 

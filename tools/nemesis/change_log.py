@@ -17,8 +17,8 @@ from typing import Any
 import aiohttp
 
 from raftkv.verify.history import Delete, DeleteResult, History, Put, RecordedOutcome, WriteResult
-from tests.support.cluster.access import get_auth_headers, get_tls_context
-from tests.support.cluster.harness import HarnessNode
+from tools.harness.access import get_auth_headers, get_tls_context
+from tools.harness.cluster import HarnessNode
 from tools.nemesis.request_log import FIRST_KEY, RevisionTimes
 
 READ_TIMEOUT_S = 60.0

@@ -14,7 +14,7 @@ from typing import Any
 from urllib.parse import urlencode
 
 from raftkv.verify.history import RecordedOutcome
-from tests.support.cluster.connection import NoResponse, RawHttpConnection, RequestNotSent
+from tools.harness.connection import NoResponse, RawHttpConnection, RequestNotSent
 from tools.nemesis.http_client import EXTRA_TIMEOUT_S, UNAVAILABLE, UnexpectedResponse
 from tools.nemesis.pause import pause
 from tools.nemesis.request_log import LoggedRequest, RequestRecorder

@@ -8,9 +8,9 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
 
-from tests.support.cluster.disk_faults import build_strace_options
-from tests.support.cluster.harness import HarnessNode
-from tests.support.waiting import until
+from tools.harness.cluster import HarnessNode
+from tools.harness.disk_faults import build_strace_options
+from tools.harness.waiting import until
 
 DETACH_DEADLINE_S = 10.0
 

@@ -22,9 +22,9 @@ from raftkv.verify.history import (
     RecordedOutcome,
     WriteResult,
 )
-from tests.support.cluster.connection import RawHttpConnection
-from tests.support.cluster.harness import HarnessNode, ProcessCluster
-from tests.support.waiting import until
+from tools.harness.cluster import HarnessNode, ProcessCluster
+from tools.harness.connection import RawHttpConnection
+from tools.harness.waiting import until
 from tools.nemesis.http_client import perform_action
 from tools.nemesis.membership import fetch_voters
 from tools.nemesis.request_log import FIRST_KEY

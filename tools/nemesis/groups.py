@@ -20,8 +20,8 @@ import aiohttp
 
 from raftkv.launcher import kill_all
 from raftkv.state_machine.store.ring import shard_of_key
-from tests.support.cluster.harness import HarnessNode, ProcessCluster
-from tests.support.waiting import until
+from tools.harness.cluster import HarnessNode, ProcessCluster
+from tools.harness.waiting import until
 from tools.nemesis.fault_log import FaultLog
 from tools.nemesis.hosts import Host
 from tools.nemesis.http_client import EXTRA_TIMEOUT_S, UNAVAILABLE

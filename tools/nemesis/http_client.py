@@ -31,7 +31,7 @@ from raftkv.verify.history import (
     Result,
     WriteResult,
 )
-from tests.support.cluster.connection import NoResponse, RawHttpConnection, RawResponse, RequestNotSent
+from tools.harness.connection import NoResponse, RawHttpConnection, RawResponse, RequestNotSent
 
 # The client's timeout is longer than the server's, which should respond first.
 EXTRA_TIMEOUT_S = 1.0

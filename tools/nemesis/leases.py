@@ -13,7 +13,7 @@ from collections import Counter, defaultdict
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 
-from tests.support.cluster.harness import ProcessCluster
+from tools.harness.cluster import ProcessCluster
 from tools.nemesis.change_log import ChangeLog
 from tools.nemesis.client import WorkloadClient
 from tools.nemesis.final_state import ItemsByKey

@@ -18,7 +18,7 @@ from typing import Any
 
 import aiohttp
 
-from tests.support.cluster.harness import HarnessNode, ProcessCluster
+from tools.harness.cluster import HarnessNode, ProcessCluster
 from tools.nemesis.certificates import RoundCredentials
 from tools.nemesis.hosts import Host
 from tools.nemesis.http_client import EXTRA_TIMEOUT_S, UNAVAILABLE

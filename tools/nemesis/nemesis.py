@@ -21,8 +21,8 @@ from contextlib import asynccontextmanager, nullcontext, suppress
 import aiohttp
 
 from raftkv.base.exit_codes import EXIT_CORRUPT, EXIT_DISK
-from tests.support.cluster.harness import HarnessNode, ProcessCluster
-from tests.support.waiting import until
+from tools.harness.cluster import HarnessNode, ProcessCluster
+from tools.harness.waiting import until
 from tools.nemesis.bad_clients import leak_connections, send_over_budget_commands
 from tools.nemesis.disks import fdatasync_fault, fill_disk, has_reserve
 from tools.nemesis.fault_log import FaultLog

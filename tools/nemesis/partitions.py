@@ -22,7 +22,7 @@ from subprocess import PIPE
 from raftkv import AsyncClient, Put, RaftkvError
 from raftkv.client.recipes.partitions import AsyncPartitions
 from raftkv.verify.history import RecordedOutcome
-from tests.support.cluster.access import CA_VARIABLE, TOKEN_VARIABLE, build_node_url
+from tools.harness.access import CA_VARIABLE, TOKEN_VARIABLE, build_node_url
 from tools.nemesis.change_log import ChangeLog
 from tools.nemesis.final_state import ItemsByKey
 from tools.nemesis.http_client import UnexpectedResponse

@@ -13,8 +13,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from raftkv.verify.history import Get, History, Put, RecordedOutcome
-from tests.support.cluster.connection import NoResponse, RawHttpConnection, RequestNotSent
-from tests.support.cluster.harness import HarnessNode
+from tools.harness.cluster import HarnessNode
+from tools.harness.connection import NoResponse, RawHttpConnection, RequestNotSent
 from tools.nemesis.http_client import perform_action
 from tools.nemesis.pause import pause
 

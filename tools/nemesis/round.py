@@ -24,10 +24,10 @@ from raftkv.launcher import kill_all
 from raftkv.verify import report as pictures
 from raftkv.verify import write_history
 from raftkv.verify.history import History, ListResult, Operation
-from tests.support.cluster.access import TOKEN_VARIABLE, get_tls_context
-from tests.support.cluster.disk_faults import mount_tmpfs, unmount
-from tests.support.cluster.harness import ProcessCluster
-from tests.support.waiting import DEADLINE_S
+from tools.harness.access import TOKEN_VARIABLE, get_tls_context
+from tools.harness.cluster import ProcessCluster
+from tools.harness.disk_faults import mount_tmpfs, unmount
+from tools.harness.waiting import DEADLINE_S
 from tools.nemesis import access, bank, leases, workloads
 from tools.nemesis.bad_clients import MAX_CONNECTIONS
 from tools.nemesis.certificates import RoundCredentials

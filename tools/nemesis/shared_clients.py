@@ -18,8 +18,8 @@ from typing import Any
 
 from raftkv import AsyncClient, Client
 from raftkv.verify.history import Operation, RecordedOutcome
-from tests.support.client.websocket_counter import WebSocketCallCounter
-from tests.support.cluster.access import CA_VARIABLE, TOKEN_VARIABLE, build_node_url
+from tools.harness.access import CA_VARIABLE, TOKEN_VARIABLE, build_node_url
+from tools.harness.websocket_counter import WebSocketCallCounter
 from tools.nemesis.client import FAILURE_PAUSE_S
 from tools.nemesis.pause import pause
 from tools.nemesis.request_log import PREFIX, LoggedRequest, RequestRecorder, select_requests

@@ -20,7 +20,7 @@ from typing import Any
 import aiohttp
 
 from raftkv.verify.history import RecordedOutcome
-from tests.support.cluster.access import build_node_url, get_auth_headers, get_tls_context
+from tools.harness.access import build_node_url, get_auth_headers, get_tls_context
 from tools.nemesis.change_log import Change, ChangeLog
 from tools.nemesis.client import FAILURE_PAUSE_S, NodeSwitchingClient
 from tools.nemesis.http_client import UNAVAILABLE, UnexpectedResponse

@@ -16,7 +16,7 @@ from urllib.parse import quote
 from raftkv.state_machine.store.ring import shard_of_key
 from tests.support.administration.machines import ROOT_TOKEN, JsonResponse, send_request, wait_until_resolved
 from tests.support.administration.model import ANY_HOLDER, NO_TOKEN, TAGS, StoreModel, Token
-from tests.support.cluster.harness import HarnessNode
+from tools.harness.cluster import HarnessNode
 
 KEYS_PER_TAG = 4  # beyond that, the oldest is deleted
 WRITE_INTERVAL_S = 0.01

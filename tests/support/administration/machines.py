@@ -19,8 +19,8 @@ from click.testing import CliRunner
 
 from raftkv.cli import main
 from raftkv.launcher import PEER_PORT_OFFSET, kill_all, reserve_ports
-from tests.support.cluster.harness import HarnessNode
-from tests.support.waiting import DEADLINE_S, block_until
+from tools.harness.cluster import HarnessNode
+from tools.harness.waiting import DEADLINE_S, block_until
 
 ROOT_TOKEN = "0123456789abcdef" * 4
 NO_RESPONSE = 0

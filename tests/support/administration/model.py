@@ -10,7 +10,7 @@ from copy import deepcopy
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from tests.support.cluster.harness import HarnessNode
+from tools.harness.cluster import HarnessNode
 
 HOME = "g1"
 TAGS = ("{ant}", "{bee}", "{cow}", "{dog}", "{elk}")

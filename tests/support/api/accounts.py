@@ -11,7 +11,7 @@ from raftkv.database.auth.passwords import _scrypt
 from raftkv.database.auth.permissions import Action, Permission
 from raftkv.state_machine.commands.commands import encode
 from tests.support.api.node import RestNode
-from tests.support.state_machine.encoded import encode_txn
+from tools.harness.encoded import encode_txn
 
 ROOT_TOKEN = "0123456789abcdef0123456789abcdef"
 PASSWORD = "correct horse"

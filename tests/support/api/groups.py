@@ -13,9 +13,10 @@ from raftkv.database.sharding.mover import ShardMover
 from raftkv.server.sharding.group_transport import HttpGroupTransport
 from raftkv.state_machine.store.ring import shard_of_key
 from tests.support.api.client import Connection, Reply, encode_http_request
-from tests.support.api.node import LIMITS, RestNode
+from tests.support.api.node import RestNode
 from tests.support.loop_thread import LoopThread
 from tests.support.virtual_time import MemoryLoop
+from tools.harness.api_limits import LIMITS
 
 JSON = [("Content-Type", "application/json")]
 KEY = "k"  # a key in the shard that moves

@@ -19,7 +19,7 @@ from raftkv.api.http.events import NDJSON, SSE
 from raftkv.api.http.openapi import build_openapi_document
 from raftkv.api.route_list import ROUTES
 from raftkv.base.durations import DURATION_PATTERN
-from tests.support.waiting import DEADLINE_S
+from tools.harness.waiting import DEADLINE_S
 
 DOCUMENT = build_openapi_document(ROUTES)
 SCHEMA = schemathesis.openapi.from_dict(DOCUMENT)

@@ -7,8 +7,8 @@ from typing import Any
 
 from tests.support.api.client import Headers, encode_http_request
 from tests.support.api.node import RestNode
-from tests.support.state_machine.encoded import encode_compact
 from tests.support.virtual_time import MemoryLoop
+from tools.harness.encoded import encode_compact
 
 
 class RawWatchStream:

@@ -8,7 +8,7 @@ from click.testing import CliRunner, Result
 
 from raftkv.cli import main
 from tests.support.backup.files import CLUSTER
-from tests.support.waiting import DEADLINE_S
+from tools.harness.waiting import DEADLINE_S
 
 
 def run_cli(*arguments: object) -> Result:

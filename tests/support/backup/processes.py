@@ -8,8 +8,8 @@ import sys
 from pathlib import Path
 from typing import Any
 
-from tests.support.cluster.harness import HarnessNode, ProcessCluster
-from tests.support.waiting import DEADLINE_S
+from tools.harness.cluster import HarnessNode, ProcessCluster
+from tools.harness.waiting import DEADLINE_S
 
 
 async def run_raftkv_json(*arguments: object) -> dict[str, Any]:

@@ -29,8 +29,8 @@ from raftkv.state_machine.engine.machine import KvMachine
 from raftkv.state_machine.store.slices import Sliced
 from raftkv.storage.backup import check_backup
 from raftkv.storage.segment import OwningNode
-from tests.support.state_machine.encoded import encode_put
-from tests.support.waiting import block_until
+from tools.harness.encoded import encode_put
+from tools.harness.waiting import block_until
 
 START_MS = 1_800_000_000_000
 HOUR_MS = 3_600_000

@@ -17,7 +17,7 @@ from unittest.mock import patch
 
 from raftkv import launcher
 from raftkv.cli import main
-from tests.support.waiting import DEADLINE_S
+from tools.harness.waiting import DEADLINE_S
 
 ROOT = Path(__file__).resolve().parents[3]
 

@@ -14,7 +14,7 @@ from click.testing import CliRunner, Result
 from raftkv.cli import main
 from tests.support.api.node import RestNode
 from tests.support.cli.faults import DEAD_URL
-from tests.support.waiting import DEADLINE_S
+from tools.harness.waiting import DEADLINE_S
 
 RAFTKV = (sys.executable, "-m", "raftkv")
 

@@ -7,9 +7,10 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import replace
 
-from tests.support.api.node import LIMITS, FakeService
-from tests.support.state_machine.encoded import encode_tick
+from tests.support.api.node import FakeService
 from tests.support.virtual_time import advance
+from tools.harness.api_limits import LIMITS
+from tools.harness.encoded import encode_tick
 
 REALISTIC_LIMITS = replace(LIMITS, max_key_bytes=1024, max_value_bytes=1 << 20, max_request_bytes=4 << 20)
 

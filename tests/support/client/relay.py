@@ -11,7 +11,7 @@ from hashlib import sha1
 from typing import Self
 
 from tests.support.virtual_time import settle
-from tests.support.waiting import until
+from tools.harness.waiting import until
 
 _REQUEST_LINE = re.compile(rb"([A-Z]+ /\S*?)(\?\S*)? HTTP/1\.1\r\n")
 _WEBSOCKET_KEY = re.compile(rb"Sec-WebSocket-Key: (\S+)")

@@ -8,7 +8,7 @@ from typing import Any
 import msgspec
 
 from raftkv import AsyncClient, Event
-from tests.support.waiting import DEADLINE_S
+from tools.harness.waiting import DEADLINE_S
 
 
 def format_change_event(event_id: str | None, revision: int, key: str, kind: str = "put", **more: Any) -> str:

@@ -14,7 +14,7 @@ from raftkv.client.http.tls import TlsContextProvider
 from raftkv.client.requests import Request
 from raftkv.client.runtime.event_loop import EventLoopRuntime
 from raftkv.client.sync.runner import CoroutineRunner
-from tests.support.waiting import DEADLINE_S
+from tools.harness.waiting import DEADLINE_S
 
 FetchFunction = Callable[[Request, str, float], Awaitable[tuple[int, Mapping[str, str], bytes]]]
 

@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.cluster.disk_faults import build_strace_options, mount_tmpfs, probe_strace_failure, unmount
-from tests.support.cluster.harness import HarnessNode
+from tools.harness.cluster import HarnessNode
+from tools.harness.disk_faults import build_strace_options, mount_tmpfs, probe_strace_failure, unmount
 
 FILLER_FILE = "other-data"
 

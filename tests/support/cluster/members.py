@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from raftkv.launcher import reserve_ports
-from tests.support.cluster.harness import HarnessNode, NodeResponse, ProcessCluster
+from tools.harness.cluster import HarnessNode, NodeResponse, ProcessCluster
 
 
 def start_new_node(cluster: ProcessCluster, name: str, by: HarnessNode, *options: str) -> HarnessNode:

@@ -153,10 +153,10 @@ def _write_process_log(logger: object, level: str, event: EventDict) -> EventDic
 def processes_in_memory(loop: MemoryLoop, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     """Make the harness start a ``MemoryProcess`` per node. To enable, import this into a ``conftest.py``."""
     started: list[MemoryProcess] = []
-    monkeypatch.setattr("tests.support.cluster.harness.ForkedNode", partial(MemoryProcess, loop, started))
+    monkeypatch.setattr("tools.harness.cluster.ForkedNode", partial(MemoryProcess, loop, started))
     monkeypatch.setattr(process, "gc", Mock(callbacks=[]))
     # Otherwise, each second of virtual time would have thousands of writes.
-    monkeypatch.setattr("tests.support.cluster.load._Writers.pause_s", 0.05)
+    monkeypatch.setattr("tools.harness.load._Writers.pause_s", 0.05)
     with redirect_logs(_write_process_log):
         yield
         loop.run_until(lambda: all(node.has_exited for node in started), within_s=60)

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from tests.support.cluster.harness import HarnessNode, ProcessCluster
-from tests.support.cluster.load import WriteLoad, WriteOutcomes
+from tools.harness.cluster import HarnessNode, ProcessCluster
+from tools.harness.load import WriteLoad, WriteOutcomes
 
 FREQUENT_SNAPSHOT_OPTIONS = (
     "--segment-bytes",

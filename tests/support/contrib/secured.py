@@ -9,7 +9,7 @@ from raftkv import Client, Permission
 from tests.support.api.groups import GroupPair
 from tests.support.logs import capture_logs
 from tests.support.loop_thread import LoopThread
-from tests.support.waiting import DEADLINE_S
+from tools.harness.waiting import DEADLINE_S
 
 ROOT_TOKEN = "the root token of the plug-ins' tests"
 

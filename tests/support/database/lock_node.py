@@ -17,8 +17,8 @@ from raftkv.state_machine.commands.features import FEATURE_LEVEL
 from raftkv.state_machine.engine.machine import KvMachine
 from raftkv.state_machine.store.locks import LOCK, LockEntry, LockId, LockQueue
 from raftkv.state_machine.store.watch import WatchHub
-from tests.support.state_machine.encoded import encode_grant, encode_level
 from tests.support.virtual_time import settle
+from tools.harness.encoded import encode_grant, encode_level
 
 JOB = LockId(LOCK, b"job")
 TIMEOUT_MS = 1_000.0  # for each write and read barrier

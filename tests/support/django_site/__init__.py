@@ -12,8 +12,8 @@ import django
 from django.conf import settings
 
 from tests.support.examples.programs import Program
-from tests.support.pages import ROOT
-from tests.support.waiting import DEADLINE_S
+from tools.harness.pages import ROOT
+from tools.harness.waiting import DEADLINE_S
 
 BACKEND = "raftkv.contrib.django.tasks.TaskBackend"
 LONG_TIMEOUTS = {"TIMEOUT": DEADLINE_S, "RATE_LIMIT_TIMEOUT": DEADLINE_S}

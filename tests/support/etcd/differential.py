@@ -17,7 +17,7 @@ import grpc
 from raftkv.testing import LocalCluster
 from tests.support.etcd.grpc_client import GrpcClient, get_message_types
 from tests.support.etcd.servers import GatewayClient, run_etcd
-from tests.support.waiting import DEADLINE_S
+from tools.harness.waiting import DEADLINE_S
 
 Fields = dict[str, Any]
 NO_WATCH = -1

@@ -12,7 +12,7 @@ import pytest
 import raftkv.etcd.api.server  # noqa: F401 - declares the methods
 from raftkv.etcd.api.calls import GRPC_METHODS
 from raftkv.etcd.formats.messages import get_message_class
-from tests.support.waiting import DEADLINE_S
+from tools.harness.waiting import DEADLINE_S
 
 METHODS = {
     path.decode().rpartition("/")[2]: method for path, method in GRPC_METHODS.items() if not method.is_probe

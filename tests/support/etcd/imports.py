@@ -6,7 +6,7 @@ import subprocess
 
 from raftkv.launcher import PROGRAM
 from tests.support.etcd.servers import GatewayClient
-from tests.support.waiting import DEADLINE_S
+from tools.harness.waiting import DEADLINE_S
 
 ALL_KEYS = {"key": b"\0", "range_end": b"\0"}
 

@@ -9,11 +9,12 @@ from typing import Any
 
 import pytest
 
-from tests.support.api.node import LIMITS, RestNode
+from tests.support.api.node import RestNode
 from tests.support.api.statuses import FOLLOWER_STATUS
 from tests.support.logs import capture_logs
 from tests.support.loop_thread import LoopThread
 from tests.support.virtual_time import MemoryLoop
+from tools.harness.api_limits import LIMITS
 
 
 @contextmanager

@@ -21,7 +21,7 @@ import pytest
 from raftkv.launcher import PEER_PORT_OFFSET, reserve_ports
 from raftkv.testing import LocalCluster
 from tests.support.virtual_time import MemoryLoop
-from tests.support.waiting import DEADLINE_S, block_until
+from tools.harness.waiting import DEADLINE_S, block_until
 
 VERSIONS = ("3.4", "3.5")
 

@@ -9,7 +9,6 @@ import shlex
 import shutil
 import signal
 import subprocess
-import sys
 from collections import Counter
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
@@ -20,43 +19,24 @@ import pytest
 
 from raftkv import AsyncClient, Holder
 from raftkv.launcher import reserve_ports
-from tests.support.cluster.harness import ProcessCluster
-from tests.support.pages import ROOT
-from tests.support.waiting import DEADLINE_S, until
+from tools.harness.cluster import ProcessCluster
+from tools.harness.pages import ROOT
+from tools.harness.waiting import DEADLINE_S, until
+from tools.harness.web_servers import (
+    DJANGO_APP,
+    NGINX_MAIN,
+    PATH,
+    read_with_long_timeouts,
+)
 
 EXAMPLES = Path(__file__).parents[3] / "examples"
-DJANGO_APP = EXAMPLES.parent / "tools/e2e/clients/django_app.py"
-PATH = os.pathsep.join([str(Path(sys.executable).parent), os.environ["PATH"], "/usr/sbin"])
 ERROR_PATTERN = re.compile(
     r"ERROR|CRITICAL|Traceback|Fatal Python error|Exception ignored|was sent SIG|Monkey"
 )
-# Timeouts that even a busy machine won't exceed. Tests expire_leases leases with
-# ``ExampleSite.expire_leases``.
-TIMEOUT_REPLACEMENTS = {
-    "Client()": f"Client(timeout={DEADLINE_S})",
-    "ttl=5": 'ttl="1h"',
-    "wait=20": 'wait="1h", ttl="1h"',
-}
-NGINX_MAIN = """
-daemon off; master_process off; pid nginx.pid; events {}
-http {
-    access_log off; client_body_temp_path body; proxy_temp_path proxy;
-    fastcgi_temp_path fastcgi; scgi_temp_path scgi; uwsgi_temp_path uwsgi;
-    include site.conf;
-}
-"""
 
 
 def requires_program(program: str) -> pytest.MarkDecorator:
     return pytest.mark.skipif(shutil.which(program, path=PATH) is None, reason=f"{program} isn't installed")
-
-
-def read_with_long_timeouts(example: Path) -> str:
-    """Return the example's source with longer timeouts and TTLs."""
-    text = example.read_text()
-    for original, replacement in TIMEOUT_REPLACEMENTS.items():
-        text = text.replace(original, replacement)
-    return text
 
 
 class Program:

@@ -28,7 +28,7 @@ from raftkv.replica.replica import Replica, ReplicaLimits
 from raftkv.state_machine.commands.commands import BatchId, encode_batch
 from raftkv.state_machine.engine.machine import KvMachine
 from raftkv.transport.wire.codec import decode_envelopes, encode_envelopes
-from tests.support.state_machine.encoded import encode_put
+from tools.harness.encoded import encode_put
 
 LOCAL_NODE = NodeId("n1")
 PEERS = (NodeId("n2"), NodeId("n3"))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from raftkv.state_machine.commands.features import FEATURE_LEVEL
 from tests.support.replica.harness import ReplicaCluster, ReplicaServer
-from tests.support.state_machine.encoded import encode_batch_command, encode_increment, encode_level
+from tools.harness.encoded import encode_batch_command, encode_increment, encode_level
 
 INCREMENTS = 200  # 5,600 steps, so two such commands exceed the work budget of one entry
 

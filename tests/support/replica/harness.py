@@ -30,7 +30,7 @@ from raftkv.replica.replica import Replica
 from raftkv.state_machine.commands.interface import SnapshotRestorer
 from raftkv.state_machine.commands.results import Result
 from raftkv.state_machine.engine.machine import KvMachine
-from tests.support.state_machine.encoded import encode_put
+from tools.harness.encoded import encode_put
 
 Snapshot = tuple[SnapshotMeta, tuple[bytes, ...]]
 

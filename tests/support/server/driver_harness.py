@@ -27,8 +27,8 @@ from raftkv.consensus.types import Entry, EntryKind, Index, Membership, NodeId, 
 from raftkv.replica.replica import Replica
 from raftkv.server.driver import Driver
 from raftkv.state_machine.engine.machine import KvMachine
-from tests.support.state_machine.encoded import encode_put
 from tests.support.virtual_time import advance, deadline_after, settle
+from tools.harness.encoded import encode_put
 
 N1 = NodeId("n1")
 Heartbeat = HeartbeatMessage

@@ -31,9 +31,9 @@ from raftkv.storage.bootstrap import InitialClusterState, initialize_log, load_o
 from raftkv.storage.disk import OsFileSystem
 from raftkv.storage.files import AppendFile
 from tests.support.server.in_memory import FakeIoThread, FakeWalWriter
-from tests.support.state_machine.encoded import encode_put
 from tests.support.virtual_time import deadline_after
-from tests.support.waiting import until
+from tools.harness.encoded import encode_put
+from tools.harness.waiting import until
 
 
 class SnapshotFaultFileSystem(OsFileSystem):

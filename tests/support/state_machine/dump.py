@@ -13,7 +13,7 @@ import msgpack
 from raftkv.state_machine.commands.commands import BatchId
 from raftkv.state_machine.commands.operations import Condition, ConditionKind
 from raftkv.state_machine.engine.machine import KvMachine
-from tests.support.state_machine.encoded import encode_delete, encode_put
+from tools.harness.encoded import encode_delete, encode_put
 
 
 def get_visible_state(machine: KvMachine) -> Any:

@@ -7,7 +7,7 @@ from typing import Any
 from raftkv.state_machine.commands.commands import BatchId
 from raftkv.state_machine.commands.features import FEATURE_LEVEL
 from raftkv.state_machine.engine.machine import KvMachine
-from tests.support.state_machine.encoded import encode_level
+from tools.harness.encoded import encode_level
 
 
 class StateMachineHarness:

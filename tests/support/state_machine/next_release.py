@@ -29,5 +29,7 @@ def next_release(*new: type[CommandStruct]) -> Iterator[None]:
 
 def _patch_feature_level(level: int) -> None:
     for name, module in list(sys.modules.items()):
-        if name.startswith(("raftkv.", "tests.support.")) and "FEATURE_LEVEL" in vars(module):
+        if name.startswith(("raftkv.", "tests.support.", "tools.harness.")) and "FEATURE_LEVEL" in vars(
+            module
+        ):
             vars(module)["FEATURE_LEVEL"] = level

@@ -11,7 +11,7 @@ from raftkv.state_machine.commands.commands import BatchId
 from raftkv.state_machine.commands.features import FEATURE_LEVEL
 from raftkv.state_machine.engine.machine import KvMachine
 from raftkv.state_machine.engine.snapshot import VERSION
-from tests.support.state_machine.encoded import (
+from tools.harness.encoded import (
     encode_delete,
     encode_grant,
     encode_idempotent,

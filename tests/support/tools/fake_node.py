@@ -9,7 +9,7 @@ from typing import Any
 
 from aiohttp import web
 
-from tests.support.cluster.connection import RawHttpConnection
+from tools.harness.connection import RawHttpConnection
 
 PORT = 8001
 Handler = Callable[[web.BaseRequest], Awaitable[web.StreamResponse]]

@@ -20,7 +20,7 @@ from raftkv.transport.network import PeerNetwork
 from raftkv.transport.tls.reloading import CertificateReloader
 from raftkv.transport.wire.control_frames import Hello, encode_hello
 from raftkv.transport.wire.frames import PROTOCOL_VERSION
-from tests.support.waiting import DEADLINE_S
+from tools.harness.waiting import DEADLINE_S
 
 # Links reconnect quickly, and don't time out on a busy machine.
 FAST_RETRY_LIMITS = LinkLimits(

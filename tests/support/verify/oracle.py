@@ -22,7 +22,7 @@ from raftkv.verify.history import (
     Result,
     WriteResult,
 )
-from tests.support.state_machine.encoded import encode_delete, encode_put
+from tools.harness.encoded import encode_delete, encode_put
 
 
 class SequentialOracle:

@@ -16,9 +16,9 @@ from raftkv import Node
 from raftkv.base.socket_messages import SOCKET_PATH, CallResponse
 from raftkv.config import Address
 from raftkv.launcher import reserve_ports
-from tests.support.certificates import user_files
-from tests.support.server.embedded import make_client_cert_configs, make_role_body, put_json
-from tests.support.waiting import DEADLINE_S
+from tools.harness.certificates import user_files
+from tools.harness.embedded import make_client_cert_configs, make_role_body, put_json
+from tools.harness.waiting import DEADLINE_S
 
 encode = msgspec.msgpack.encode
 decode = msgspec.msgpack.Decoder(list[CallResponse]).decode

@@ -23,7 +23,7 @@ from tests.support.api.openapi_conformance import (
 )
 from tests.support.loop_thread import LoopThread
 from tests.support.scale import examples, sample_cases
-from tests.support.waiting import block_until
+from tools.harness.waiting import block_until
 
 # The 5xx responses that a healthy node may return: (method and path, code).
 ALLOWED_SERVER_ERRORS = {

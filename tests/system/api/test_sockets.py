@@ -14,9 +14,10 @@ import pytest
 import uvloop
 
 from tests.support.api.client import Connection, encode_http_request
-from tests.support.api.node import LIMITS, RestNode
+from tests.support.api.node import RestNode
 from tests.support.loop_thread import LoopThread
-from tests.support.waiting import DEADLINE_S
+from tools.harness.api_limits import LIMITS
+from tools.harness.waiting import DEADLINE_S
 
 PUT = encode_http_request("PUT", "/v1/kv/a", body=b"v")
 

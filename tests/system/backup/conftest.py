@@ -11,7 +11,7 @@ from tests.support.api.node import RestNode
 from tests.support.backup.files import SAMPLE_KEY_COUNT
 from tests.support.logs import capture_logs
 from tests.support.loop_thread import LoopThread
-from tests.support.waiting import DEADLINE_S
+from tools.harness.waiting import DEADLINE_S
 
 
 @pytest.fixture(scope="module")

@@ -18,7 +18,7 @@ from tests.support.api.node import BACKUP_META, OWNER, RestNode
 from tests.support.backup.commands import run_backup, run_cli
 from tests.support.backup.files import SAMPLE_KEY_COUNT, encode_backup, make_sample_machine
 from tests.support.loop_thread import LoopThread
-from tests.support.waiting import DEADLINE_S
+from tools.harness.waiting import DEADLINE_S
 
 # No program listens at this port.
 DEAD_URL = "http://127.0.0.1:1"

@@ -27,7 +27,7 @@ from tests.support.api.node import BACKUP_META, OWNER, RestNode
 from tests.support.backup.commands import run_cli
 from tests.support.backup.files import CLUSTER, SAMPLE_KEY_COUNT, make_failing_syscall, write_tar_backup
 from tests.support.s3 import BUCKET, s3_server
-from tests.support.waiting import DEADLINE_S
+from tools.harness.waiting import DEADLINE_S
 
 
 @pytest.fixture(scope="module")

@@ -18,7 +18,7 @@ from tests.support.api.node import OWNER, RestNode
 from tests.support.backup.commands import run_cli
 from tests.support.backup.world import BackupWorld, copy_pending
 from tests.support.loop_thread import LoopThread
-from tests.support.waiting import DEADLINE_S, block_until
+from tools.harness.waiting import DEADLINE_S, block_until
 
 
 @pytest.fixture

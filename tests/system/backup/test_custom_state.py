@@ -7,8 +7,8 @@ from pathlib import Path
 
 from raftkv import Node
 from tests.support.backup.commands import run_cli
-from tests.support.server.embedded import make_configs
-from tests.support.state_machine.words import WordListMachine
+from tools.harness.embedded import make_configs
+from tools.harness.word_list import WordListMachine
 
 
 async def test_custom_state_is_backed_up_verified_and_restored(tmp_path: Path) -> None:

@@ -11,7 +11,7 @@ from pathlib import Path
 from raftkv import Client, backup
 from tests.support.api.node import RestNode
 from tests.support.backup.files import SAMPLE_KEY_COUNT, encode_backup, load_restored_state
-from tests.support.waiting import DEADLINE_S
+from tools.harness.waiting import DEADLINE_S
 
 PAGE = Path(__file__).parents[3] / "docs" / "operations" / "backups.md"
 

@@ -14,8 +14,8 @@ from raftkv.errors import FatalNodeError
 from tests.support.backup.files import encode_backup, make_sample_machine
 from tests.support.cluster.disks import FILLER_FILE, fill_filesystem, small_filesystem
 from tests.support.logs import capture_logs
-from tests.support.server.embedded import make_configs
-from tests.support.waiting import until
+from tools.harness.embedded import make_configs
+from tools.harness.waiting import until
 
 
 async def test_startup_restore_fails_while_backup_is_missing_and_succeeds_once_file_exists(

@@ -13,8 +13,8 @@ import pytest
 
 from raftkv.backup import BackupError, s3
 from raftkv.backup.continuous.bucket import BackupBucket
-from tests.support.certificates import node_files
 from tests.support.s3 import use_s3_at
+from tools.harness.certificates import node_files
 
 CONTENT = os.urandom(300_000)
 

@@ -21,7 +21,7 @@ from tests.support.api.node import RestNode
 from tests.support.backup.commands import run_cli
 from tests.support.backup.files import SAMPLE_KEY_COUNT
 from tests.support.s3 import BUCKET, use_s3_at
-from tests.support.waiting import DEADLINE_S
+from tools.harness.waiting import DEADLINE_S
 
 CONTENT = os.urandom(2 << 20)
 OBJECT = f"{BUCKET}/one"

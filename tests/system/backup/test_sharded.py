@@ -19,7 +19,7 @@ from tests.support.api.node import FakeService
 from tests.support.backup.commands import run_backup, run_cli, run_restore
 from tests.support.loop_thread import LoopThread
 from tests.support.pipes import open_text_pipe
-from tests.support.waiting import DEADLINE_S
+from tools.harness.waiting import DEADLINE_S
 
 UNMOVED_KEY = "stays"  # a key of a shard that doesn't move
 

@@ -15,14 +15,14 @@ from raftkv.state_machine.commands.commands import BatchId
 from raftkv.state_machine.commands.features import FEATURE_LEVEL
 from tests.support.backup.commands import run_cli
 from tests.support.backup.files import encode_backup, make_sample_machine
-from tests.support.state_machine.encoded import (
+from tools.harness.encoded import (
     encode_delete,
     encode_grant,
     encode_idempotent,
     encode_level,
     encode_put,
 )
-from tests.support.waiting import DEADLINE_S
+from tools.harness.waiting import DEADLINE_S
 
 KEYS = 1_000  # excluding the leased key
 

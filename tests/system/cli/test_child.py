@@ -25,8 +25,8 @@ from tests.support.cli.lock_holders import JOB, list_queued_leases
 from tests.support.cli.processes import list_child_pids
 from tests.support.cli.run_commands import build_cli_environment, read_output_line, spawn_cli
 from tests.support.scale import sample_case_rows, sample_cases
-from tests.support.state_machine.encoded import encode_revoke
-from tests.support.waiting import DEADLINE_S, block_until
+from tools.harness.encoded import encode_revoke
+from tools.harness.waiting import DEADLINE_S, block_until
 
 TTL = "1h"
 ENDLESS_LEASE = (sys.executable, "-m", "tests.support.cli.endless_lease")

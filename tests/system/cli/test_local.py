@@ -20,7 +20,7 @@ from raftkv.launcher import reserve_ports
 from tests.support.cli.local import ROOT, running_local_cluster
 from tests.support.cli.run_commands import run_at
 from tests.support.scale import sample_cases
-from tests.support.waiting import DEADLINE_S, block_until
+from tools.harness.waiting import DEADLINE_S, block_until
 
 STOPPED = "Stopped"
 

@@ -12,7 +12,7 @@ import pytest
 from raftkv import Client
 from tests.support.api.node import RestNode
 from tests.support.cli.run_commands import run, spawn_cli
-from tests.support.waiting import DEADLINE_S
+from tools.harness.waiting import DEADLINE_S
 
 WORK = ("queue", "work", "mail", "--ttl", "1h", "--max-attempts", "1")
 

@@ -18,7 +18,7 @@ from raftkv import Client, Get, Txn
 from raftkv.errors import TooLarge
 from raftkv.testing import LocalCluster
 from tests.support.cli.run_commands import run_at
-from tests.support.waiting import DEADLINE_S, block_until
+from tools.harness.waiting import DEADLINE_S, block_until
 
 KEYS = ["a/b", ".", "..", "a/../b", "//", "ke y", "100%", "é", "\udcff\udcfe", "?x=1", "#", "%2F"]
 LONG_TIMEOUT_OPTIONS = ("--request-timeout", "60s")

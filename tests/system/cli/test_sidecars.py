@@ -11,7 +11,7 @@ import pytest
 from tests.support.api.node import RestNode
 from tests.support.cli.lock_holders import WEB, list_queued_leases
 from tests.support.cli.run_commands import read_output_line, run, spawn_cli
-from tests.support.waiting import DEADLINE_S
+from tools.harness.waiting import DEADLINE_S
 
 
 def test_exec_passes_keys_as_environment_and_restarts_command_on_change(node: RestNode) -> None:

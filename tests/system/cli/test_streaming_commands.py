@@ -10,7 +10,7 @@ from tests.support.api.node import LoopThread, RestNode
 from tests.support.cli.faults import CLOSE_BEFORE_EXECUTING, faulty_nodes
 from tests.support.cli.reports import make_status_report
 from tests.support.cli.run_commands import read_output_line, run, spawn_cli
-from tests.support.waiting import DEADLINE_S
+from tools.harness.waiting import DEADLINE_S
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM], ids=["SIGINT", "SIGTERM"])

@@ -17,7 +17,7 @@ from raftkv.state_machine.store.locks import LockId
 from tests.support.api.node import RestNode
 from tests.support.cli.lock_holders import CRON, JOB, WEB, acquire_as_other_client, list_queued_leases
 from tests.support.cli.run_commands import read_output_line, run, spawn_cli
-from tests.support.waiting import DEADLINE_S
+from tools.harness.waiting import DEADLINE_S
 
 LOCK = ("lock", "job", "--ttl", "1h", "--")
 CAMPAIGN = ("election", "campaign", "cron", "--ttl", "1h", "--")

@@ -18,7 +18,7 @@ from raftkv import RaftkvError
 from raftkv.testing import LocalCluster
 from tests.support.cli.run_commands import run_at
 from tests.support.etcd.grpc_client import GrpcClient
-from tests.support.waiting import DEADLINE_S, block_until
+from tools.harness.waiting import DEADLINE_S, block_until
 
 
 @pytest.fixture

@@ -15,7 +15,7 @@ from tests.support.api.node import RestNode
 from tests.support.client.node import REALISTIC_LIMITS
 from tests.support.client.transports import FetchFunction, fetch_async, fetch_blocking
 from tests.support.loop_thread import LoopThread
-from tests.support.waiting import DEADLINE_S
+from tools.harness.waiting import DEADLINE_S
 
 
 @pytest.fixture(autouse=True)

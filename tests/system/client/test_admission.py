@@ -17,7 +17,7 @@ from raftkv.client.http import admission
 from raftkv.client.http.admission import INITIAL_CALL_LIMIT, AdaptiveConcurrencyLimiter
 from raftkv.client.requests import Request
 from raftkv.client.runtime.threads import ThreadRuntime
-from tests.support.waiting import DEADLINE_S, block_until
+from tools.harness.waiting import DEADLINE_S, block_until
 
 
 @pytest.mark.parametrize("stop_at", range(12))

@@ -16,7 +16,7 @@ from raftkv import Client, ConnectionState, Item, Unreachable
 from raftkv.client import requests
 from tests.support.api.node import RestNode
 from tests.support.client.stub import StubNode, StubResponse
-from tests.support.waiting import DEADLINE_S, block_until, until
+from tools.harness.waiting import DEADLINE_S, block_until, until
 
 NOWHERE = "http://127.0.0.1:1"
 TTL_S = 3600

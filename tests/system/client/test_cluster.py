@@ -12,7 +12,7 @@ import pytest
 from raftkv import AsyncClient, Client, Event, Put, QuotaExceeded
 from raftkv.launcher import NodeProcess
 from raftkv.testing import LocalCluster
-from tests.support.waiting import DEADLINE_S
+from tools.harness.waiting import DEADLINE_S
 
 TASKS = 8
 

@@ -9,7 +9,7 @@ import pytest
 
 from raftkv import AsyncClient
 from tests.support.api.node import RestNode
-from tests.support.waiting import DEADLINE_S
+from tools.harness.waiting import DEADLINE_S
 
 
 @pytest.mark.filterwarnings(

@@ -11,7 +11,7 @@ import pytest
 
 from tests.support.api.node import RestNode
 from tests.support.loop_thread import LoopThread
-from tests.support.waiting import DEADLINE_S
+from tools.harness.waiting import DEADLINE_S
 
 PREAMBLE = """
 import asyncio, gc, os, socket, sys, threading, weakref

@@ -16,8 +16,8 @@ import pytest
 
 from raftkv import Client
 from raftkv.testing import LocalCluster
-from tests.support import pages
-from tests.support.waiting import DEADLINE_S
+from tools.harness import pages
+from tools.harness.waiting import DEADLINE_S
 
 DOCUMENT = Path(__file__).parents[3] / "docs" / "guide" / "clients.md"
 ENDPOINTS = "http://127.0.0.1:8001,http://127.0.0.1:8002"

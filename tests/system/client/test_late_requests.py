@@ -11,7 +11,7 @@ import pytest
 from raftkv import Client
 from raftkv.errors import Outcome, RaftkvError
 from raftkv.testing import LocalCluster
-from tests.support.waiting import block_until
+from tools.harness.waiting import block_until
 
 TIMEOUT_S = 1.0
 

@@ -12,7 +12,7 @@ import pytest
 
 from raftkv import Client, Run
 from tests.support.api.node import RestNode
-from tests.support.waiting import DEADLINE_S, block_until
+from tools.harness.waiting import DEADLINE_S, block_until
 
 PROGRAM = """
 import asyncio, signal, sys, raftkv

@@ -17,7 +17,7 @@ from raftkv.settings import LiveSettings
 from tests.support.api.groups import KEY, GroupPair
 from tests.support.api.node import RestNode
 from tests.support.loop_thread import LoopThread
-from tests.support.waiting import DEADLINE_S, block_until
+from tools.harness.waiting import DEADLINE_S, block_until
 
 UNREACHABLE_URL = "http://127.0.0.1:1"
 

@@ -17,10 +17,10 @@ from raftkv.client.http import aiohttp_transport, pending_connections, urllib3_t
 from raftkv.client.http.pending_connections import MAX_CONCURRENT_CONNECTS
 from raftkv.client.http.transport import NoResponse, RequestNotSent
 from raftkv.client.requests import Request
-from tests.support.certificates import node_files
 from tests.support.client.raw_server import serve_raw_bytes
 from tests.support.client.transports import FetchFunction, open_transport
-from tests.support.waiting import DEADLINE_S, until
+from tools.harness.certificates import node_files
+from tools.harness.waiting import DEADLINE_S, until
 
 GET = Request("GET", "/")
 OK = b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n"

@@ -12,7 +12,7 @@ import pytest
 from raftkv.client.runtime.interface import NextStepTiming
 from raftkv.client.runtime.periodic import MAX_THREADS_PER_POOL
 from raftkv.client.runtime.threads import ThreadRuntime
-from tests.support.waiting import DEADLINE_S, until
+from tools.harness.waiting import DEADLINE_S, until
 
 
 @pytest.fixture

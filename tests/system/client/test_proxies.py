@@ -18,7 +18,7 @@ from raftkv.client.http.transport import RequestNotSent
 from raftkv.client.requests import Request
 from tests.support.client.raw_server import serve_raw_bytes
 from tests.support.client.transports import FetchFunction
-from tests.support.waiting import DEADLINE_S
+from tools.harness.waiting import DEADLINE_S
 
 OK = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok"
 CREDENTIALS = b"\r\nProxy-Authorization: Basic bWU6c0BjcmV0\r\n"  # me:s@cret

@@ -17,7 +17,7 @@ from raftkv.client.recipes.queues.ack_batcher import AckBatcher
 from raftkv.client.runtime import threads
 from tests.support.api.node import RestNode
 from tests.support.cli.run_commands import spawn_cli
-from tests.support.waiting import DEADLINE_S, block_until
+from tools.harness.waiting import DEADLINE_S, block_until
 
 TTL_S = 3600
 

@@ -17,7 +17,7 @@ import pytest
 
 from raftkv import Client
 from raftkv.testing import LocalCluster
-from tests.support.waiting import DEADLINE_S
+from tools.harness.waiting import DEADLINE_S
 
 TEXT = (Path(__file__).parents[3] / "docs" / "guide" / "recipes.md").read_text()
 SECTIONS = {

@@ -13,7 +13,7 @@ from raftkv.client.runtime import threads
 from raftkv.client.sync.iterators import BlockingIterator
 from raftkv.client.sync.runner import CoroutineRunner
 from tests.support.client.stub import StubNode, StubResponse
-from tests.support.waiting import until
+from tools.harness.waiting import until
 
 
 def test_closing_iterator_with_pending_fetch_runs_generator_cleanup() -> None:

@@ -22,9 +22,9 @@ from raftkv.client.http.tls import describe_tls_error
 from raftkv.client.http.transport import BadEndpoint
 from raftkv.client.requests import Request
 from tests.support.api.node import RestNode
-from tests.support.certificates import ca, certificates, node_files, user_files
 from tests.support.loop_thread import LoopThread
-from tests.support.waiting import DEADLINE_S
+from tools.harness.certificates import ca, certificates, node_files, user_files
+from tools.harness.waiting import DEADLINE_S
 
 CLUSTER_CA = str(node_files().ca)
 

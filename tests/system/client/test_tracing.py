@@ -19,7 +19,7 @@ from raftkv import AsyncClient, Client
 from tests.support.api.node import RestNode
 from tests.support.client.relay import ClientRelay
 from tests.support.client.stub import CONNECTION_LOST, StubNode, StubResponse
-from tests.support.waiting import DEADLINE_S
+from tools.harness.waiting import DEADLINE_S
 
 
 @pytest.fixture

@@ -21,10 +21,10 @@ from raftkv.client.requests import Request
 from raftkv.client.runtime.event_loop import EventLoopRuntime
 from raftkv.client.runtime.threads import ThreadRuntime
 from raftkv.errors import BadRequest
-from tests.support.certificates import node_files
 from tests.support.client.raw_server import serve_raw_bytes
 from tests.support.client.transports import FetchFunction, create_aiohttp_session, fetch_blocking
-from tests.support.waiting import DEADLINE_S
+from tools.harness.certificates import node_files
+from tools.harness.waiting import DEADLINE_S
 
 GET = Request("GET", "/v1/kv/k", (("prefix", b"\xff/"),), {"X": "y"})
 CHUNKED = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n"

@@ -12,7 +12,7 @@ import pytest
 from raftkv import Client
 from raftkv.client.runtime import threads
 from raftkv.testing import LocalCluster
-from tests.support.waiting import DEADLINE_S
+from tools.harness.waiting import DEADLINE_S
 
 
 @pytest.fixture(autouse=True)

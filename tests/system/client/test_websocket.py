@@ -26,11 +26,11 @@ from raftkv.client.http.websocket.dispatcher import MAX_CALL_BYTES
 from raftkv.client.http.websocket.protocol import SansIoWebSocket
 from raftkv.errors import Outcome
 from tests.support.api.node import RestNode
-from tests.support.certificates import certificates, user_files
 from tests.support.client.relay import BAD_HANDSHAKE_RESPONSES, ClientRelay
-from tests.support.client.websocket_counter import WebSocketCallCounter
 from tests.support.loop_thread import LoopThread
-from tests.support.waiting import DEADLINE_S, block_until, until
+from tools.harness.certificates import certificates, user_files
+from tools.harness.waiting import DEADLINE_S, block_until, until
+from tools.harness.websocket_counter import WebSocketCallCounter
 
 BOTH_CLIENTS = pytest.mark.parametrize("kind", [Client, AsyncClient])
 
@@ -245,7 +245,7 @@ PREAMBLE = """
 import asyncio, gc, os, signal, socket, sys, threading, time
 from contextlib import suppress
 import raftkv
-from tests.support.client.websocket_counter import WebSocketCallCounter
+from tools.harness.websocket_counter import WebSocketCallCounter
 
 client = raftkv.Client(sys.argv[1], timeout=600, learn=False)
 carried = WebSocketCallCounter(client)

@@ -7,7 +7,7 @@ from io import BytesIO
 from pathlib import Path
 from typing import Any
 
-from tests.support.cluster.harness import ProcessCluster, launch_cluster
+from tools.harness.cluster import ProcessCluster, launch_cluster
 
 QUOTA_BYTES = 100_000
 

@@ -6,8 +6,8 @@ from pathlib import Path
 from typing import Any
 
 from raftkv import AsyncClient, Put
-from tests.support.cluster.harness import HarnessNode, ProcessCluster, launch_cluster
-from tests.support.waiting import DEADLINE_S
+from tools.harness.cluster import HarnessNode, ProcessCluster, launch_cluster
+from tools.harness.waiting import DEADLINE_S
 
 OPTIONS = ("--history-retention", "1ms", "--snapshot-margin-bytes", "0", "--max-kept-log-bytes", "1")
 LARGE = "x" * 300_000  # fills a block of the history in memory

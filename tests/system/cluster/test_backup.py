@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from tests.support.backup.processes import back_up_cluster, restore_node
-from tests.support.cluster.harness import launch_cluster
-from tests.support.cluster.load import WriteLoad, WriteOutcomes
+from tools.harness.cluster import launch_cluster
+from tools.harness.load import WriteLoad, WriteOutcomes
 
 KEYS = 10_000
 WRITERS = 48

@@ -16,8 +16,8 @@ from tests.support.cluster.disks import (
     limit_file_size,
     small_filesystem,
 )
-from tests.support.cluster.harness import ERROR_PREFIX, HarnessNode, ProcessCluster, launch_cluster
-from tests.support.cluster.load import WriteLoad, WriteOutcomes
+from tools.harness.cluster import ERROR_PREFIX, HarnessNode, ProcessCluster, launch_cluster
+from tools.harness.load import WriteLoad, WriteOutcomes
 
 EXIT_DISK = 74
 

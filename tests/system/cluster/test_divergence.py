@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from raftkv.base.exit_codes import EXIT_DIVERGED
-from tests.support.cluster.harness import HarnessNode, launch_cluster
+from tools.harness.cluster import HarnessNode, launch_cluster
 
 
 async def test_diverged_node_exits_and_other_nodes_raise_alarm(tmp_path: Path) -> None:

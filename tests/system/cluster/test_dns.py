@@ -25,7 +25,7 @@ from raftkv.base.addresses import Address
 from raftkv.database.sharding.locator import ForwardedRequest
 from raftkv.server.sharding.group_connections import GroupConnectionPool
 from raftkv.transport.acceptor import TcpAcceptor
-from tests.support.cluster.harness import HarnessNode, ProcessCluster, launch_cluster
+from tools.harness.cluster import HarnessNode, ProcessCluster, launch_cluster
 
 # The PID namespace ends all nodes if a scenario is killed.
 UNSHARE = ("unshare", "--map-root-user", "--net", "--mount-proc", "--pid", "--kill-child")

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from raftkv.launcher import reserve_ports
-from tests.support.cluster.harness import ERROR_PREFIX, HarnessNode, ProcessCluster, launch_cluster
+from tools.harness.cluster import ERROR_PREFIX, HarnessNode, ProcessCluster, launch_cluster
 
 
 async def stop_nodes(*nodes: HarnessNode, by: signal.Signals = signal.SIGKILL) -> None:

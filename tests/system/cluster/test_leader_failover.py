@@ -8,7 +8,7 @@ from pathlib import Path
 import aiohttp
 import pytest
 
-from tests.support.cluster.harness import HarnessNode, ProcessCluster, launch_cluster
+from tools.harness.cluster import HarnessNode, ProcessCluster, launch_cluster
 
 
 @pytest.mark.deep

@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from raftkv.launcher import PROGRAM
-from tests.support.cluster.harness import HarnessNode, launch_cluster
-from tests.support.waiting import DEADLINE_S, until
+from tools.harness.cluster import HarnessNode, launch_cluster
+from tools.harness.waiting import DEADLINE_S, until
 
 
 async def lock(node: HarnessNode, script: str) -> asyncio.subprocess.Process:

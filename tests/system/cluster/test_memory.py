@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from raftkv.server.memory import MemoryBudget
-from tests.support.cluster.harness import HarnessNode, NodeResponse, ProcessCluster, launch_cluster
+from tools.harness.cluster import HarnessNode, NodeResponse, ProcessCluster, launch_cluster
 
 MIB = 1 << 20
 MEMORY_LIMIT_WRAPPER = ("sh", "-c", f'ulimit -d {300 << 10} && exec "$@"', "sh")

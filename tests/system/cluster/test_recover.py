@@ -12,9 +12,9 @@ from typing import Any
 import pytest
 
 from raftkv.launcher import reserve_ports
-from tests.support.cluster.harness import HarnessNode, ProcessCluster, launch_cluster
-from tests.support.cluster.load import WriteLoad, WriteOutcomes
 from tests.support.cluster.members import add_member, start_new_node, until_voters
+from tools.harness.cluster import HarnessNode, ProcessCluster, launch_cluster
+from tools.harness.load import WriteLoad, WriteOutcomes
 
 BUMP_REVISION = 1_000_000
 OPTIONS = ("--snapshot-bytes", "20000", "--snapshot-margin-bytes", "1000")

@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from tests.support.cluster.disks import corrupt_wal
-from tests.support.cluster.harness import ERROR_PREFIX, HarnessNode, ProcessCluster, launch_cluster
+from tools.harness.cluster import ERROR_PREFIX, HarnessNode, ProcessCluster, launch_cluster
 
 EXIT_CORRUPT = 65
 

@@ -11,9 +11,9 @@ from pathlib import Path
 import pytest
 
 from raftkv import AsyncClient
-from tests.support.cluster.harness import ProcessCluster, launch_cluster
-from tests.support.cluster.load import WriteLoad, WriteOutcomes
-from tests.support.waiting import DEADLINE_S
+from tools.harness.cluster import ProcessCluster, launch_cluster
+from tools.harness.load import WriteLoad, WriteOutcomes
+from tools.harness.waiting import DEADLINE_S
 
 
 async def crash_all(cluster: ProcessCluster, rng: random.Random) -> None:

@@ -9,8 +9,8 @@ import pytest
 
 from raftkv import AsyncClient, RevisionCompacted
 from tests.support.backup.processes import back_up_cluster, restore_node, run_raftkv_json
-from tests.support.cluster.harness import launch_cluster
-from tests.support.waiting import DEADLINE_S
+from tools.harness.cluster import launch_cluster
+from tools.harness.waiting import DEADLINE_S
 
 
 @pytest.mark.parametrize(

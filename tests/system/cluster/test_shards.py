@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from tests.support.cluster.harness import HarnessNode, launch_cluster
-from tests.support.cluster.load import WriteLoad, WriteOutcomes
+from tools.harness.cluster import HarnessNode, launch_cluster
+from tools.harness.load import WriteLoad, WriteOutcomes
 
 
 async def test_rebalance_to_new_group_survives_leader_kill_without_losing_writes(tmp_path: Path) -> None:

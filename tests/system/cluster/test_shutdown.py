@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.cluster.harness import launch_cluster
-from tests.support.cluster.load import WriteLoad, WriteOutcomes
+from tools.harness.cluster import launch_cluster
+from tools.harness.load import WriteLoad, WriteOutcomes
 
 
 @pytest.mark.parametrize("size", [1, 5])

@@ -7,10 +7,10 @@ from pathlib import Path
 import pytest
 
 from tests.support.cluster.disks import limit_file_size
-from tests.support.cluster.harness import launch_cluster
-from tests.support.cluster.load import WriteLoad, WriteOutcomes
 from tests.support.cluster.members import add_member, fetch_member_roles, start_new_node, until_voters
 from tests.support.cluster.snapshots import FREQUENT_SNAPSHOT_OPTIONS, write_until_compacted
+from tools.harness.cluster import launch_cluster
+from tools.harness.load import WriteLoad, WriteOutcomes
 
 
 @pytest.mark.deep

@@ -8,9 +8,9 @@ from tempfile import NamedTemporaryFile
 
 import pytest
 
-from tests.support.cluster.forked import ForkedNode
-from tests.support.cluster.harness import ERROR_PREFIX, HarnessNode, launch_cluster
-from tests.support.waiting import until
+from tools.harness.cluster import ERROR_PREFIX, HarnessNode, launch_cluster
+from tools.harness.forked import ForkedNode
+from tools.harness.waiting import until
 
 USAGE = 2
 UNUSABLE = 73

@@ -13,8 +13,8 @@ from typing import Any
 
 import aiohttp
 
-from tests.support.cluster.harness import HarnessNode, ProcessCluster, launch_cluster
 from tests.support.cluster.snapshots import FREQUENT_SNAPSHOT_OPTIONS
+from tools.harness.cluster import HarnessNode, ProcessCluster, launch_cluster
 
 WRITERS = 4
 Changes = dict[str, str | None]  # keys with their values; None: deleted

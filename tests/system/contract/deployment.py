@@ -28,12 +28,12 @@ from typing import IO, Any, TypeVar
 from raftkv.cli.admin.certificates import CertificateAuthority
 from raftkv.cli.node.serve import serve
 from raftkv.launcher import HOST, NodeProcess, kill_all, reserve_ports
-from tests.support.cluster.forked import ForkedNode, fork_command
-from tests.support.metrics import sum_metric
-from tests.support.waiting import DEADLINE_S, until
 from tests.system.contract import front_ends, program
 from tests.system.contract.configurations import Api, Configuration, Security, Topology
 from tests.system.contract.front_ends import LONG_TTL_S, Endpoint, Failure, FrontEnd, Rest, User
+from tools.harness.forked import ForkedNode, fork_command
+from tools.harness.metrics import sum_metric
+from tools.harness.waiting import DEADLINE_S, until
 
 TAG = "{contract}"  # common prefix that puts all checks' keys in one shard
 SHARD = zlib.crc32(TAG[1:-1].encode()) >> 24

@@ -31,9 +31,9 @@ import aiohttp
 import grpc
 
 import raftkv
-from tests.support.client.websocket_counter import WebSocketCallCounter
 from tests.support.etcd.grpc_client import get_message_types
-from tests.support.waiting import DEADLINE_S
+from tools.harness.waiting import DEADLINE_S
+from tools.harness.websocket_counter import WebSocketCallCounter
 
 LONG_TTL_S = 3600  # longer than any check runs
 APPLIED = "applied"

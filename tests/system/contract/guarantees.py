@@ -10,7 +10,6 @@ from contextlib import suppress
 import pytest
 
 from raftkv.launcher import kill_all
-from tests.support.waiting import DEADLINE_S, until
 from tests.system.contract.configurations import Api, Configuration, Origin
 from tests.system.contract.front_ends import (
     APPLIED,
@@ -25,6 +24,7 @@ from tests.system.contract.front_ends import (
 from tests.system.contract.origins import EARLIER, EARLIER_LOCK, LEASED_KEY, Store
 from tests.system.contract.pages import Page, expect_rejection
 from tests.system.contract.workloads import Register, Writers
+from tools.harness.waiting import DEADLINE_S, until
 
 PAGE = Page("docs/reference/guarantees.md")
 guarantee = PAGE.guarantee

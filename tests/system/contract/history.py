@@ -6,13 +6,13 @@ from datetime import UTC, datetime
 from functools import partial
 from typing import Any
 
-from tests.support.waiting import until
 from tests.system.contract import front_ends
 from tests.system.contract.configurations import Api, Origin, Topology
 from tests.system.contract.deployment import make_permission
 from tests.system.contract.front_ends import LONG_TTL_S, Change, User
 from tests.system.contract.origins import EARLIER, Store
 from tests.system.contract.pages import Page, expect_rejection
+from tools.harness.waiting import until
 
 PAGE = Page("docs/guide/history.md")
 guarantee = PAGE.guarantee

@@ -11,13 +11,13 @@ from typing import Any
 import pytest
 
 from raftkv import BarrierBroken, Increment, Put
-from tests.support.waiting import DEADLINE_S
 from tests.system.contract import front_ends
 from tests.system.contract.configurations import Api, Configuration
 from tests.system.contract.deployment import TAG, make_permission
 from tests.system.contract.front_ends import LONG_TTL_S, User
 from tests.system.contract.origins import Store
 from tests.system.contract.pages import Page, expect_rejection
+from tools.harness.waiting import DEADLINE_S
 
 PAGE = Page("docs/guide/coordination.md")
 QUEUES_PAGE = Page("docs/guide/queues.md")

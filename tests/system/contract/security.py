@@ -10,7 +10,6 @@ from functools import partial
 
 import pytest
 
-from tests.support.waiting import until
 from tests.system.contract.configurations import Api, Origin, Security
 from tests.system.contract.deployment import SHARD, TAG, make_permission
 from tests.system.contract.front_ends import (
@@ -25,6 +24,7 @@ from tests.system.contract.front_ends import (
 )
 from tests.system.contract.origins import EARLIER, PASSWORD, Store
 from tests.system.contract.pages import Page, expect_rejection
+from tools.harness.waiting import until
 
 PAGE = Page("docs/operations/security.md")
 guarantee = partial(PAGE.guarantee, when=lambda c: c.is_secured)

@@ -11,11 +11,11 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.waiting import DEADLINE_S
 from tests.system.contract.configurations import BEFORE_EACH_COMMIT, IN_DEPTH, SUPPORTED, Configuration
 from tests.system.contract.deployment import TAG
 from tests.system.contract.origins import deployed
 from tests.system.contract.suite import GUARANTEES
+from tools.harness.waiting import DEADLINE_S
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:

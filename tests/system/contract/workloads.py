@@ -11,9 +11,9 @@ from collections.abc import Awaitable, Sequence
 from itertools import count
 from typing import Any, Self
 
-from tests.support.waiting import until
 from tests.system.contract.deployment import Deployment, Node
 from tests.system.contract.front_ends import NOT_APPLIED, UNAVAILABLE, Entry, Failure, FrontEnd
+from tools.harness.waiting import until
 
 CLIENTS = 3
 CALLERS = 5  # concurrent callers per Python client

@@ -23,7 +23,7 @@ from raftkv import Client, Permission, TooLarge, Unreachable
 from raftkv.contrib.apscheduler import RaftkvJobStore
 from tests.support.contrib.restores import fake_restore
 from tests.support.contrib.secured import ROOT_TOKEN, restricted_client
-from tests.support.waiting import DEADLINE_S, block_until, until
+from tools.harness.waiting import DEADLINE_S, block_until, until
 
 START = datetime(2030, 1, 1, tzinfo=UTC)
 HOUR = timedelta(hours=1)

@@ -40,7 +40,7 @@ from raftkv.launcher import reserve_ports
 from raftkv.testing import LocalCluster
 from raftkv.testing.isolation import isolate_clients
 from tests.support.django_site import BACKEND, LONG_TIMEOUTS, run_management_commands, set_up
-from tests.support.waiting import DEADLINE_S, block_until
+from tools.harness.waiting import DEADLINE_S, block_until
 
 set_up()
 

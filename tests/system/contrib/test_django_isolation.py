@@ -17,7 +17,7 @@ import raftkv
 from raftkv.launcher import is_port_free
 from raftkv.testing import LocalCluster
 from tests.support.django_site import LONG_TIMEOUTS, SETTINGS
-from tests.support.waiting import DEADLINE_S, block_until
+from tools.harness.waiting import DEADLINE_S, block_until
 
 RUNNER = "raftkv.contrib.django.testing.TestRunner"
 

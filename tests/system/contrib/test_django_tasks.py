@@ -37,7 +37,7 @@ from raftkv.testing import LocalCluster
 from tests.support.cli.local import running_local_cluster
 from tests.support.client.recording import record_calls
 from tests.support.django_site import LONG_TIMEOUTS, make_tasks_setting, run_management_commands, set_up
-from tests.support.waiting import DEADLINE_S, block_until
+from tools.harness.waiting import DEADLINE_S, block_until
 
 set_up()
 

@@ -13,8 +13,8 @@ from datetime import datetime
 import pytest
 
 from tests.support.examples.programs import ExampleSite, Program, requires_program
-from tests.support.waiting import until
 from tests.system.examples.conftest import site as site  # noqa: PLC0414 - a fixture
+from tools.harness.waiting import until
 
 pytestmark = pytest.mark.deep
 

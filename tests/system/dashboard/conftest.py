@@ -12,8 +12,8 @@ import pytest
 from playwright.sync_api import Browser, Page
 
 from raftkv.testing import LocalCluster
-from tests.support.dashboard.browser import CHROMIUM, chromium
-from tests.support.waiting import DEADLINE_S
+from tools.harness.browser import CHROMIUM, chromium
+from tools.harness.waiting import DEADLINE_S
 
 AXE = "axe-core@4.14.1"
 

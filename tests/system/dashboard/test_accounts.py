@@ -10,8 +10,8 @@ import pytest
 from playwright.sync_api import Page, expect
 
 from raftkv.testing import LocalCluster
-from tests.support.dashboard.browser import click, expect_text
 from tests.support.etcd.servers import GatewayClient
+from tools.harness.browser import click, expect_text
 
 pytestmark = pytest.mark.deep
 

@@ -16,9 +16,9 @@ from playwright.sync_api import Page, Route, expect
 from raftkv import __version__
 from raftkv.launcher import PROGRAM
 from raftkv.testing import LocalCluster
-from tests.support.dashboard.browser import click, expect_text, find_node_row
 from tests.support.etcd.servers import GatewayClient
-from tests.support.waiting import DEADLINE_S
+from tools.harness.browser import click, expect_text, find_node_row
+from tools.harness.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.deep
 

@@ -8,8 +8,8 @@ from __future__ import annotations
 from playwright.sync_api import Page, expect
 
 from raftkv.testing import LocalCluster
-from tests.support.dashboard.browser import click
-from tests.support.waiting import DEADLINE_S
+from tools.harness.browser import click
+from tools.harness.waiting import DEADLINE_S
 
 
 def test_dashboard_fails_over_when_serving_node_dies_after_first_poll(

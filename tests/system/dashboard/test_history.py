@@ -11,9 +11,9 @@ from playwright.sync_api import Page, expect
 
 from raftkv import Client
 from raftkv.testing import LocalCluster
-from tests.support.dashboard.browser import click, expect_text
 from tests.support.etcd.servers import GatewayClient
-from tests.support.waiting import DEADLINE_S
+from tools.harness.browser import click, expect_text
+from tools.harness.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.deep
 

@@ -13,8 +13,8 @@ from playwright.sync_api import Locator, Page, expect
 
 from raftkv import Client, Job, Permission
 from raftkv.testing import LocalCluster
-from tests.support.dashboard.browser import click, expect_text
-from tests.support.waiting import DEADLINE_S
+from tools.harness.browser import click, expect_text
+from tools.harness.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.deep
 

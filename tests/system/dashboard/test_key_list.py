@@ -10,8 +10,8 @@ from playwright.sync_api import Page, expect
 
 from raftkv import Client
 from raftkv.testing import LocalCluster
-from tests.support.dashboard.browser import click, expect_text
-from tests.support.waiting import DEADLINE_S
+from tools.harness.browser import click, expect_text
+from tools.harness.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.deep
 

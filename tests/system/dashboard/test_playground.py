@@ -14,14 +14,14 @@ from playwright.sync_api import Page, expect
 from raftkv import Client
 from raftkv.launcher import PROGRAM
 from raftkv.playground.stories import STORIES
-from tests.support.dashboard.browser import (
+from tools.harness.browser import (
     click,
     expect_text,
     find_node_row,
     get_displayed_leader,
     playground,
 )
-from tests.support.waiting import DEADLINE_S
+from tools.harness.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.deep
 

@@ -11,8 +11,8 @@ from playwright.sync_api import Locator, Page, Route, expect
 
 from raftkv import Client
 from raftkv.testing import LocalCluster
-from tests.support.dashboard.browser import expect_text, find_node_row, playground
-from tests.support.waiting import DEADLINE_S, block_until
+from tools.harness.browser import expect_text, find_node_row, playground
+from tools.harness.waiting import DEADLINE_S, block_until
 
 pytestmark = pytest.mark.deep
 

@@ -24,12 +24,12 @@ from raftkv import AsyncClient
 from raftkv.launcher import reserve_ports
 from tests.support.api.accounts import ROOT_TOKEN
 from tests.support.api.schedules import schedule_keys
-from tests.support.cluster.access import TOKEN_VARIABLE, get_auth_headers
 from tests.support.cluster.disks import corrupt_wal
-from tests.support.cluster.harness import HarnessNode, ProcessCluster, launch_cluster
-from tests.support.cluster.prometheus import FakePrometheus, ScrapeTarget, scrape
 from tests.support.long_timeouts import patient_nodes  # noqa: F401
-from tests.support.waiting import DEADLINE_S, until
+from tools.harness.access import TOKEN_VARIABLE, get_auth_headers
+from tools.harness.cluster import HarnessNode, ProcessCluster, launch_cluster
+from tools.harness.prometheus import FakePrometheus, ScrapeTarget, scrape
+from tools.harness.waiting import DEADLINE_S, until
 
 pytestmark = pytest.mark.skipif(
     shutil.which("promtool") is None, reason="promtool isn't installed (Debian: prometheus)"

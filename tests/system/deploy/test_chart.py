@@ -18,7 +18,7 @@ from click.testing import CliRunner
 from raftkv import __version__
 from raftkv.cli import main
 from raftkv.cli.node import serve
-from tests.support.pages import ROOT, read_doc_page
+from tools.harness.pages import ROOT, read_doc_page
 
 pytestmark = pytest.mark.skipif(
     shutil.which("helm") is None, reason="helm isn't installed (conda-forge: kubernetes-helm)"

@@ -15,7 +15,7 @@ import pytest
 import yaml
 
 from raftkv import Client
-from tests.support.waiting import DEADLINE_S
+from tools.harness.waiting import DEADLINE_S
 from tools.nemesis.hosts import Host
 from tools.nemesis.network import NamespaceNetwork, namespace_skip_reason
 

@@ -18,10 +18,10 @@ import yaml
 from raftkv import Client, Permission
 from raftkv.launcher import reserve_ports
 from tests.support.api.accounts import ROOT_TOKEN
-from tests.support.certificates import node_files
-from tests.support.cluster.harness import HarnessNode
-from tests.support.pages import find_code_blocks, read_doc_page
-from tests.support.waiting import DEADLINE_S, block_until
+from tools.harness.certificates import node_files
+from tools.harness.cluster import HarnessNode
+from tools.harness.pages import find_code_blocks, read_doc_page
+from tools.harness.waiting import DEADLINE_S, block_until
 
 # Debian changes the defaults of these options.
 PATH_OPTIONS = ("--config.file=prometheus.yml", "--storage.tsdb.path=series")

@@ -8,7 +8,7 @@ import subprocess
 
 import pytest
 
-from tests.support.pages import find_code_blocks, read_doc_page
+from tools.harness.pages import find_code_blocks, read_doc_page
 
 INVALID_REQUEST_CODES = ("bad_request", "not_found", "method_not_allowed", "unsupported_media_type")
 # Streams and long polls stay open, so curl times out and exits with 28.

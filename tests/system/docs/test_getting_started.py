@@ -12,9 +12,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.cluster.harness import ProcessCluster, launch_cluster
-from tests.support.pages import find_code_blocks, read_doc_page
-from tests.support.waiting import DEADLINE_S
+from tools.harness.cluster import ProcessCluster, launch_cluster
+from tools.harness.pages import find_code_blocks, read_doc_page
+from tools.harness.waiting import DEADLINE_S
 
 # The examples rely on default timeouts, which a busy machine could exceed.
 LONG_TIMEOUTS = [f"--{name}-timeout={DEADLINE_S}s" for name in ("request", "max-request")]

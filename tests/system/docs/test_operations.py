@@ -11,9 +11,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.cluster.harness import HarnessNode, ProcessCluster, launch_cluster
-from tests.support.pages import extract_section, find_code_blocks, read_doc_page
-from tests.support.waiting import DEADLINE_S
+from tools.harness.cluster import HarnessNode, ProcessCluster, launch_cluster
+from tools.harness.pages import extract_section, find_code_blocks, read_doc_page
+from tools.harness.waiting import DEADLINE_S
 
 
 @pytest.fixture(autouse=True)

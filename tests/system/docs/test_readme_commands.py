@@ -18,8 +18,8 @@ from pathlib import Path
 import pytest
 
 from raftkv.launcher import reserve_ports
-from tests.support.pages import ROOT, extract_section, find_code_blocks, read_doc_page
-from tests.support.waiting import DEADLINE_S, block_until
+from tools.harness.pages import ROOT, extract_section, find_code_blocks, read_doc_page
+from tools.harness.waiting import DEADLINE_S, block_until
 
 README = read_doc_page("README.md")
 WITH_DOCKER, WITHOUT_DOCKER = find_code_blocks(extract_section(README, "Quick start"), "sh")

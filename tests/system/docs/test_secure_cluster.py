@@ -14,8 +14,8 @@ from pathlib import Path
 import pytest
 
 from raftkv import Client
-from tests.support.pages import find_code_blocks, read_doc_page
-from tests.support.waiting import DEADLINE_S
+from tools.harness.pages import find_code_blocks, read_doc_page
+from tools.harness.waiting import DEADLINE_S
 from tools.nemesis.hosts import Host
 from tools.nemesis.network import NamespaceNetwork, namespace_skip_reason
 

@@ -14,8 +14,8 @@ from pathlib import Path
 import pytest
 
 from raftkv import Client
-from tests.support.pages import extract_section, find_code_blocks, read_doc_page
-from tests.support.waiting import DEADLINE_S, block_until
+from tools.harness.pages import extract_section, find_code_blocks, read_doc_page
+from tools.harness.waiting import DEADLINE_S, block_until
 
 SECTION = extract_section(read_doc_page("docs/guide/queues.md"), "With curl")
 NODE = "http://127.0.0.1:8001"

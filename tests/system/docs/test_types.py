@@ -13,7 +13,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from textwrap import dedent
 
-from tests.support.pages import DOCS, ROOT
+from tools.harness.pages import DOCS, ROOT
 
 # The internals pages quote raftkv's source, which mypy already checks.
 PAGES = [ROOT / "README.md", *(page for page in DOCS.rglob("*.md") if page.parent.name != "internals")]

@@ -13,7 +13,7 @@ from tests.support.etcd.node import etcd_node
 from tests.support.etcd.servers import GatewayClient
 from tests.support.long_timeouts import patient_nodes  # noqa: F401
 from tests.support.loop_thread import LoopThread
-from tests.support.waiting import DEADLINE_S
+from tools.harness.waiting import DEADLINE_S
 
 
 @pytest.fixture(autouse=True)

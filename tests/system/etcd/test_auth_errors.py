@@ -13,11 +13,11 @@ import grpc
 import pytest
 
 from raftkv import Node
-from tests.support.certificates import user_files
 from tests.support.etcd.grpc_client import GrpcClient, raises_rpc_error
 from tests.support.etcd.servers import run_etcd
-from tests.support.server.embedded import make_client_cert_configs
-from tests.support.waiting import DEADLINE_S
+from tools.harness.certificates import user_files
+from tools.harness.embedded import make_client_cert_configs
+from tools.harness.waiting import DEADLINE_S
 
 Call = tuple[str, dict[str, Any]]
 KEY = {"key": b"k"}

@@ -13,8 +13,8 @@ from raftkv.state_machine.commands import steps
 from tests.support.api.node import RestNode
 from tests.support.etcd.grpc_client import METHODS, GrpcClient, raises_rpc_error
 from tests.support.etcd.servers import GatewayClient
-from tests.support.state_machine.encoded import encode_put, encode_step
-from tests.support.waiting import DEADLINE_S
+from tools.harness.encoded import encode_put, encode_step
+from tools.harness.waiting import DEADLINE_S
 
 ALL = {"key": b"\0", "range_end": b"\0"}
 WATCH = {"create_request": ALL}

@@ -12,7 +12,7 @@ import pytest
 
 from tests.support.etcd.servers import GatewayClient, encode_body, run_etcd, run_raftkv, strip_ids
 from tests.support.etcd.workload import EtcdWorkload
-from tests.support.waiting import DEADLINE_S
+from tools.harness.waiting import DEADLINE_S
 
 Pair = tuple[GatewayClient, GatewayClient]
 ALL = {"key": b"\0", "range_end": b"\0"}

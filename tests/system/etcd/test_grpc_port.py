@@ -20,16 +20,16 @@ from raftkv.errors import FatalNodeError
 from raftkv.launcher import reserve_ports
 from raftkv.server.os_environment import build_api_limits
 from raftkv.transport.tls.listener import MAX_HANDSHAKES
-from tests.support.certificates import user_files
 from tests.support.etcd.grpc_client import get_message_types, raises_rpc_error
-from tests.support.server.embedded import (
+from tools.harness.certificates import user_files
+from tools.harness.embedded import (
     CLIENT_CERT_HINT,
     OLD_ROOT_TOKEN,
     make_client_cert_configs,
     make_configs,
     running_node,
 )
-from tests.support.waiting import DEADLINE_S
+from tools.harness.waiting import DEADLINE_S
 
 
 def make_mtls_config(directory: Path, **more: Any) -> tuple[Config, Address]:

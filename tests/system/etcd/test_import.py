@@ -18,13 +18,13 @@ from raftkv import Node
 from raftkv.cli import main
 from raftkv.launcher import PROGRAM, reserve_ports
 from raftkv.testing import LocalCluster
-from tests.support.certificates import node_files, user_files
 from tests.support.etcd.imports import fingerprint_store, get_revision, run_import
 from tests.support.etcd.servers import VERSIONS, GatewayClient, find_etcd_binary, run_etcd, run_raftkv
 from tests.support.etcd.workload import LEASES, EtcdWorkload
 from tests.support.scale import sample_case_rows
-from tests.support.server.embedded import make_client_cert_configs
-from tests.support.waiting import DEADLINE_S, block_until
+from tools.harness.certificates import node_files, user_files
+from tools.harness.embedded import make_client_cert_configs
+from tools.harness.waiting import DEADLINE_S, block_until
 
 
 def fill(server: GatewayClient, seed: int) -> None:

@@ -18,8 +18,8 @@ from raftkv.database.etcd import row_memory
 from tests.support.api.node import RestNode
 from tests.support.etcd.grpc_client import GrpcClient, raises_rpc_error
 from tests.support.etcd.servers import GatewayClient, encode_body
-from tests.support.state_machine.encoded import encode_puts
-from tests.support.waiting import block_until
+from tools.harness.encoded import encode_puts
+from tools.harness.waiting import block_until
 
 ALL = {"key": b"\0", "range_end": b"\0"}
 MIB = 1 << 20

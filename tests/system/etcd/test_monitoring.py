@@ -22,8 +22,8 @@ from tests.support.api.node import RestNode
 from tests.support.api.statuses import scrape_leader_metrics
 from tests.support.etcd.grpc_client import GrpcClient, raises_rpc_error
 from tests.support.etcd.servers import GatewayClient, run_raftkv
-from tests.support.server.embedded import fetch_status_code, make_client_cert_configs, make_configs
-from tests.support.waiting import DEADLINE_S, block_until
+from tools.harness.embedded import fetch_status_code, make_client_cert_configs, make_configs
+from tools.harness.waiting import DEADLINE_S, block_until
 
 REMEDY = "etcdctl alarm disarm"
 

@@ -14,7 +14,7 @@ from raftkv.state_machine.engine.sharding.moves import execute_sharding_step
 from tests.support.api.node import RestNode
 from tests.support.etcd.grpc_client import GrpcClient, raises_rpc_error
 from tests.support.etcd.servers import GatewayClient
-from tests.support.waiting import DEADLINE_S
+from tools.harness.waiting import DEADLINE_S
 
 
 def test_responses_report_etcd_3_6_version_and_include_3_6_fields(

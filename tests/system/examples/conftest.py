@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.cluster.harness import launch_cluster
 from tests.support.examples.programs import ExampleSite
+from tools.harness.cluster import launch_cluster
 
 
 @pytest.fixture

@@ -6,8 +6,9 @@ import re
 
 import pytest
 
-from tests.support.examples.programs import EXAMPLES, ExampleSite, read_with_long_timeouts, requires_program
-from tests.support.waiting import until
+from tests.support.examples.programs import EXAMPLES, ExampleSite, requires_program
+from tools.harness.waiting import until
+from tools.harness.web_servers import read_with_long_timeouts
 
 pytestmark = [pytest.mark.deep, requires_program("redis-server")]
 

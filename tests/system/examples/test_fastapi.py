@@ -13,7 +13,7 @@ import pytest
 
 from raftkv.client.recipes.base import build_recipe_prefix
 from tests.support.examples.programs import EXAMPLES, ExampleSite, requires_program
-from tests.support.waiting import DEADLINE_S, until
+from tools.harness.waiting import DEADLINE_S, until
 
 pytestmark = pytest.mark.deep
 

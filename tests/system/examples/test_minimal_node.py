@@ -21,8 +21,8 @@ from raftkv import verify
 from raftkv.launcher import reserve_ports
 from raftkv.verify.history import Get, Item, Operation, Put, ReadResult, RecordedOutcome, WriteResult
 from tests.support.examples.programs import EXAMPLES, Program
-from tests.support.pages import ROOT
-from tests.support.waiting import DEADLINE_S, until
+from tools.harness.pages import ROOT
+from tools.harness.waiting import DEADLINE_S, until
 
 NODES = ("n1", "n2", "n3")
 

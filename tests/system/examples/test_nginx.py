@@ -9,7 +9,7 @@ import pytest
 from raftkv import AsyncClient, Client, ConnectionState, RaftkvError
 from tests.support.client.stub import CONNECTION_LOST, StubNode, StubResponse
 from tests.support.examples.programs import ExampleSite, requires_program
-from tests.support.waiting import DEADLINE_S, until
+from tools.harness.waiting import DEADLINE_S, until
 
 pytestmark = [pytest.mark.deep, requires_program("nginx")]
 

@@ -36,7 +36,7 @@ from tests.support.transport.nodes import (
     running_peers,
     send_raw_request,
 )
-from tests.support.waiting import DEADLINE_S, until
+from tools.harness.waiting import DEADLINE_S, until
 
 LIMITS = LinkLimits(target_frame_bytes=64 << 10, max_frame_bytes=1 << 20, max_queue_bytes=4 << 20)
 UPGRADE = (

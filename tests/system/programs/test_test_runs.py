@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from raftkv.launcher import is_port_free
-from tests.support.waiting import DEADLINE_S, block_until
+from tools.harness.waiting import DEADLINE_S, block_until
 
 KILLED_RUN = """
 import os, pathlib, signal, sys

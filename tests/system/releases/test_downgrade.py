@@ -11,7 +11,7 @@ from pathlib import Path
 from raftkv import Client
 from raftkv.launcher import PROGRAM, NodeProcess
 from raftkv.state_machine.commands.features import FEATURE_LEVEL
-from tests.support.waiting import DEADLINE_S, block_until
+from tools.harness.waiting import DEADLINE_S, block_until
 
 NEWER_RELEASE = f"""
 from raftkv.state_machine.commands import features

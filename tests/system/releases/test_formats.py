@@ -30,9 +30,9 @@ from raftkv.storage.cluster_conflict import check_no_conflict_marker
 from raftkv.storage.disk import OsFileSystem
 from raftkv.testing import LocalCluster
 from tests.support.releases import is_release_at_least, load_expected, parametrize_stores
-from tests.support.server.embedded import make_configs
-from tests.support.state_machine.words import WordListMachine
-from tests.support.waiting import DEADLINE_S
+from tools.harness.embedded import make_configs
+from tools.harness.waiting import DEADLINE_S
+from tools.harness.word_list import WordListMachine
 from tools.release_files import (
     DJANGO_RUN,
     RETENTION_DAYS,

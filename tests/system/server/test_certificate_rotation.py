@@ -21,10 +21,10 @@ from raftkv.config import Config
 from raftkv.errors import FatalNodeError
 from raftkv.server.secrets import NodeSecrets
 from raftkv.transport.tls.certificates import TlsFiles
-from tests.support.certificates import DAY_S, HOST, MinimalCertificate, install_certificates
 from tests.support.logs import capture_logs
-from tests.support.server.embedded import add_group_and_rebalance, get_secrets, make_configs, running_node
-from tests.support.waiting import DEADLINE_S, until
+from tools.harness.certificates import DAY_S, HOST, MinimalCertificate, install_certificates
+from tools.harness.embedded import add_group_and_rebalance, get_secrets, make_configs, running_node
+from tools.harness.waiting import DEADLINE_S, until
 
 READ = b"GET /v1/kv/k HTTP/1.1\r\nHost: localhost\r\n\r\n"
 WATCH = b"GET /v1/watch?prefix=k HTTP/1.1\r\nHost: localhost\r\n\r\n"

@@ -20,8 +20,8 @@ from raftkv.errors import FatalNodeError
 from raftkv.etcd.api.calls import GRPC_METHODS, JSON_METHODS
 from raftkv.etcd.api.server import HANDLER_MODULES
 from raftkv.server.bootstrap.discovery import open_http_discovery
-from tests.support.certificates import node_files, user_files
-from tests.support.server.embedded import (
+from tools.harness.certificates import node_files, user_files
+from tools.harness.embedded import (
     CLIENT_CERT_HINT,
     add_group_and_rebalance,
     create_token,
@@ -31,7 +31,7 @@ from tests.support.server.embedded import (
     make_role_body,
     put_json,
 )
-from tests.support.waiting import DEADLINE_S
+from tools.harness.waiting import DEADLINE_S
 
 assert HANDLER_MODULES  # importing them populates the method tables
 

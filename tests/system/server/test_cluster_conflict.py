@@ -13,10 +13,10 @@ from raftkv import Node
 from raftkv.errors import FatalNodeError
 from raftkv.transport.hello import LINK_PATH
 from raftkv.transport.wire.control_frames import encode_hello
-from tests.support.certificates import certificates, node_files, user_files
-from tests.support.server.embedded import make_configs
 from tests.support.transport.nodes import make_hello
-from tests.support.waiting import DEADLINE_S
+from tools.harness.certificates import certificates, node_files, user_files
+from tools.harness.embedded import make_configs
+from tools.harness.waiting import DEADLINE_S
 
 
 async def test_cluster_conflict_stops_node_only_if_peer_has_node_certificate(tmp_path: Path) -> None:

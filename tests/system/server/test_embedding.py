@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from raftkv.launcher import reserve_ports
-from tests.support.waiting import DEADLINE_S
+from tools.harness.waiting import DEADLINE_S
 
 # Runs in a subprocess, because pytest has already configured logging in this process.
 LOGGING_PROGRAM = """

@@ -15,7 +15,7 @@ from raftkv.client.http.transport import NoResponse, RequestNotSent
 from raftkv.database.sharding.locator import ForwardedRequest
 from raftkv.server.sharding.group_connections import GroupConnectionPool
 from tests.support.server.other_group import GET, PUT, FakeGroupNode
-from tests.support.waiting import DEADLINE_S, until
+from tools.harness.waiting import DEADLINE_S, until
 
 
 @pytest.fixture

@@ -7,7 +7,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from tests.support.waiting import DEADLINE_S
+from tools.harness.waiting import DEADLINE_S
 
 ROOT = Path(__file__).parents[3]
 # Runs in a subprocess, because configuring logging is global and permanent.

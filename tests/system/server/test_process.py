@@ -9,7 +9,7 @@ import signal
 import pytest
 
 from raftkv.server.process import StopSignalHandler
-from tests.support.waiting import DEADLINE_S
+from tools.harness.waiting import DEADLINE_S
 
 
 async def test_stop_signals_within_debounce_interval_count_once(monkeypatch: pytest.MonkeyPatch) -> None:

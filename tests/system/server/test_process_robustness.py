@@ -16,9 +16,9 @@ import pytest
 
 from raftkv.api.http.audit import AuditLog, AuditRecord
 from raftkv.base import stderr
-from tests.support.cluster.harness import launch_cluster
 from tests.support.logs import capture_logs
-from tests.support.waiting import DEADLINE_S, until
+from tools.harness.cluster import launch_cluster
+from tools.harness.waiting import DEADLINE_S, until
 
 
 @contextmanager

@@ -14,10 +14,10 @@ from raftkv import AsyncClient, Node, node_config
 from raftkv.cli.admin.certificates import CertificateAuthority
 from raftkv.errors import FatalNodeError
 from raftkv.launcher import reserve_ports
-from tests.support.certificates import HOST, ca
 from tests.support.logs import capture_logs
-from tests.support.server.embedded import make_configs
-from tests.support.waiting import DEADLINE_S, until
+from tools.harness.certificates import HOST, ca
+from tools.harness.embedded import make_configs
+from tools.harness.waiting import DEADLINE_S, until
 
 CLIENTS = 2
 LOADED = "Loaded the new certificates"

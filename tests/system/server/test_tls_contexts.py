@@ -15,9 +15,9 @@ from raftkv.cli import main
 from raftkv.client.http.tls import TlsSettings
 from raftkv.etcd.importing.source import EtcdSourceClient
 from raftkv.server.bootstrap.discovery import open_http_discovery
-from tests.support.certificates import MinimalCertificate, install_certificates
-from tests.support.server.embedded import make_configs
-from tests.support.waiting import DEADLINE_S
+from tools.harness.certificates import MinimalCertificate, install_certificates
+from tools.harness.embedded import make_configs
+from tools.harness.waiting import DEADLINE_S
 
 
 @pytest.mark.parametrize("is_intermediate", [False, True])

@@ -9,7 +9,7 @@ from contextlib import closing
 import pytest
 
 from raftkv.server.worker import OsIoThread
-from tests.support.waiting import DEADLINE_S, until
+from tools.harness.waiting import DEADLINE_S, until
 
 
 async def test_io_thread_runs_calls_in_order_even_if_caller_is_cancelled() -> None:

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from raftkv.sim import simulate_seed
-from tests.support.waiting import DEADLINE_S
+from tools.harness.waiting import DEADLINE_S
 from tools.shared_client import queue_run
 from tools.shared_client import run as shared_clients
 

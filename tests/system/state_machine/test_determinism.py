@@ -8,7 +8,7 @@ import sys
 from pathlib import Path
 
 from tests.support.state_machine.dump import dump_random_run
-from tests.support.waiting import DEADLINE_S
+from tools.harness.waiting import DEADLINE_S
 
 
 def test_state_machine_results_do_not_depend_on_python_hash_seed() -> None:

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from raftkv.storage.datadir import lock_data_dir
 from raftkv.storage.disk import OsFileSystem
-from tests.support.waiting import DEADLINE_S
+from tools.harness.waiting import DEADLINE_S
 
 
 def test_locked_data_directory_rejects_second_process_and_reports_holder_pid(tmp_path: Path) -> None:

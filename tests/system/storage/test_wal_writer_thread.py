@@ -27,7 +27,7 @@ from tests.support.storage.samples import (
     make_write,
     open_wal,
 )
-from tests.support.waiting import DEADLINE_S, block_until
+from tools.harness.waiting import DEADLINE_S, block_until
 
 
 class BlockingSyncFiles(FaultyFileSystem):

@@ -13,8 +13,8 @@ from typing import Any
 import pytest
 
 from raftkv.transport.acceptor import TcpAcceptor
-from tests.support.certificates import HOST, certificates
-from tests.support.waiting import DEADLINE_S
+from tools.harness.certificates import HOST, certificates
+from tools.harness.waiting import DEADLINE_S
 
 CLIENTS = 50
 

@@ -33,7 +33,7 @@ from tests.support.transport.nodes import (
     running_peers,
     write_raw,
 )
-from tests.support.waiting import DEADLINE_S, until
+from tools.harness.waiting import DEADLINE_S, until
 
 N1 = NodeId("n1")
 N2 = NodeId("n2")

@@ -10,10 +10,10 @@ import pytest
 
 from raftkv.transport.tls.certificates import TlsFiles
 from raftkv.transport.tls.reloading import CertificateReloader
-from tests.support.certificates import HOST, ca, certificates
 from tests.support.logs import capture_logs
 from tests.support.transport.nodes import UNREACHABLE_ADDRESS, RecordingPeer, make_envelope, running_peers
-from tests.support.waiting import until
+from tools.harness.certificates import HOST, ca, certificates
+from tools.harness.waiting import until
 
 NAME = "n2.peers.test"
 

@@ -28,15 +28,6 @@ from raftkv.transport.tls.connection import TlsConnection
 from raftkv.transport.tls.listener import MAX_HANDSHAKES, TlsProtocolFactory
 from raftkv.transport.tls.reloading import CertificateReloader
 from raftkv.transport.tls.trust import CaBundle
-from tests.support.certificates import (
-    DAY_S,
-    HOST,
-    MinimalCertificate,
-    ca,
-    certificates,
-    install_certificates,
-    user_files,
-)
 from tests.support.logs import capture_logs
 from tests.support.transport.nodes import (
     UNREACHABLE_ADDRESS,
@@ -46,7 +37,16 @@ from tests.support.transport.nodes import (
     running_peers,
     silent_server,
 )
-from tests.support.waiting import DEADLINE_S, until
+from tools.harness.certificates import (
+    DAY_S,
+    HOST,
+    MinimalCertificate,
+    ca,
+    certificates,
+    install_certificates,
+    user_files,
+)
+from tools.harness.waiting import DEADLINE_S, until
 
 Lines = list[MutableMapping[str, Any]]
 FAILED = "Connection to peer failed, retrying"

@@ -9,9 +9,9 @@ import pytest
 
 from tests.support.api.client import Connection
 from tests.support.api.node import RestNode
-from tests.support.certificates import certificates
 from tests.support.logs import capture_logs
 from tests.support.virtual_time import MemoryLoop
+from tools.harness.certificates import certificates
 
 
 @pytest.fixture(params=["plain", "tls"])

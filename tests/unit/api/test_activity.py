@@ -21,10 +21,11 @@ from raftkv.client.async_client import AsyncClient
 from tests.support.api.accounts import ROOT_TOKEN, bearer, create_accounts
 from tests.support.api.client import Connection
 from tests.support.api.groups import KEY, GroupPair
-from tests.support.api.node import LIMITS, RestNode
+from tests.support.api.node import RestNode
 from tests.support.api.statuses import LEADER_STATUS
 from tests.support.api.watch_stream import RawWatchStream
 from tests.support.virtual_time import MemoryLoop
+from tools.harness.api_limits import LIMITS
 
 ROOT = bearer(ROOT_TOKEN)
 JSON = [("Content-Type", "application/json")]

@@ -21,9 +21,10 @@ from raftkv.state_machine.engine.machine import KvMachine
 from raftkv.state_machine.store.store import MAX_OPEN_SNAPSHOTS
 from raftkv.storage.backup import BackupSummary, CorruptBackupError, check_backup
 from tests.support.api.client import Connection, encode_http_request, open_streaming_response
-from tests.support.api.node import BACKUP_META, LIMITS, OWNER, RestNode
+from tests.support.api.node import BACKUP_META, OWNER, RestNode
 from tests.support.state_machine.dump import get_visible_state
 from tests.support.virtual_time import MemoryLoop
+from tools.harness.api_limits import LIMITS
 
 LARGE_KEY_COUNT = 2_000  # more keys than a connection's buffers hold
 Lines = list[MutableMapping[str, Any]]

@@ -10,8 +10,9 @@ import pytest
 
 from raftkv.config import MAX_KEY_BYTES
 from tests.support.api.client import Connection, Headers, encode_chunked, encode_http_request
-from tests.support.api.node import LIMITS, RestNode
+from tests.support.api.node import RestNode
 from tests.support.virtual_time import MemoryLoop
+from tools.harness.api_limits import LIMITS
 
 CHUNKED = [("Transfer-Encoding", "chunked")]
 PROBLEM_FIELDS = {"type", "title", "status", "detail", "code", "outcome"}

@@ -12,8 +12,9 @@ import pytest
 from raftkv.api.http.exchange import HttpExchange
 from raftkv.errors import Outcome, RequestTimeout, ShuttingDown
 from tests.support.api.client import Connection, encode_http_request
-from tests.support.api.node import LIMITS, RestNode
+from tests.support.api.node import RestNode
 from tests.support.virtual_time import MemoryLoop
+from tools.harness.api_limits import LIMITS
 
 pytestmark = pytest.mark.usefixtures("with_and_without_tls")
 

@@ -9,9 +9,10 @@ import pytest
 
 from tests.support.api.barriers import HeldBarriers
 from tests.support.api.client import Connection, encode_http_request
-from tests.support.api.node import LIMITS, RestNode
+from tests.support.api.node import RestNode
 from tests.support.etcd.node import etcd_node
 from tests.support.virtual_time import MemoryLoop
+from tools.harness.api_limits import LIMITS
 
 pytestmark = pytest.mark.usefixtures("with_and_without_tls")
 

@@ -5,7 +5,8 @@ from __future__ import annotations
 import pytest
 
 from tests.support.api.client import Connection, encode_chunked, encode_http_request
-from tests.support.api.node import LIMITS, RestNode
+from tests.support.api.node import RestNode
+from tools.harness.api_limits import LIMITS
 
 pytestmark = pytest.mark.usefixtures("with_and_without_tls")
 

@@ -17,8 +17,9 @@ from raftkv.state_machine.idempotency import numbered_keys as idempotency_number
 from raftkv.state_machine.store.locks import LOCK, LockId, LockQueue
 from tests.support.api.accounts import ROOT_TOKEN, bearer, create_accounts
 from tests.support.api.client import Connection, Reply, encode_http_request
-from tests.support.api.node import LIMITS, RestNode
+from tests.support.api.node import RestNode
 from tests.support.virtual_time import MemoryLoop
+from tools.harness.api_limits import LIMITS
 
 JSON = [("Content-Type", "application/json")]
 TTL = {"ttl": "1h"}

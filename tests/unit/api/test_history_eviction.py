@@ -20,9 +20,9 @@ from raftkv.database.history.reading import KeyChangesQuery, KeyStatesPageQuery
 from tests.support.api.accounts import create_accounts
 from tests.support.api.client import Reply
 from tests.support.api.history import HistoryStore
-from tests.support.api.node import LIMITS
 from tests.support.scale import sample_cases
 from tests.support.virtual_time import MemoryLoop
+from tools.harness.api_limits import LIMITS
 
 JOBS_PREFIX = "queues/{"
 State = dict[str, tuple[str, bool]]  # the value, and whether the key has a lease

@@ -18,8 +18,8 @@ from tests.support.api.accounts import ROOT_TOKEN, bearer
 from tests.support.api.client import Connection, Headers
 from tests.support.api.node import RestNode
 from tests.support.scale import examples
-from tests.support.state_machine.encoded import encode_put
 from tests.support.virtual_time import MemoryLoop
+from tools.harness.encoded import encode_put
 
 HIDDEN = ("b", "own", "own0", "z", "\x01", "\0lock/b\0x", "\0service/b\0x")
 KEYS = st.sampled_from(["own/a", "own/b", "own/", "own/\uffff", "", *HIDDEN])

@@ -9,7 +9,7 @@ from raftkv.errors import NoQuorum
 from raftkv.state_machine.store.lease import MAX_CLIENT_CHOSEN_ID
 from tests.support.api.client import Connection
 from tests.support.api.node import RestNode
-from tests.support.state_machine.encoded import encode_put, encode_tick
+from tools.harness.encoded import encode_put, encode_tick
 
 
 def grant(client: Connection, body: bytes = b'{"ttl": "30s"}') -> int:

@@ -16,8 +16,9 @@ from raftkv.database.rejections import rejection_to_error
 from raftkv.state_machine.commands.cost import MAX_READ_BYTES, format_over_budget_message
 from raftkv.state_machine.commands.results import RejectedResult, RejectionCode
 from tests.support.api.client import Connection, Reply
-from tests.support.api.node import LIMITS, RestNode
+from tests.support.api.node import RestNode
 from tests.support.virtual_time import MemoryLoop
+from tools.harness.api_limits import LIMITS
 
 PUT = {"put": {"key": "k", "value": "v" * 50}}
 

@@ -9,8 +9,8 @@ import pytest
 from raftkv.state_machine.commands.features import FEATURE_LEVEL
 from tests.support.api.client import Connection, Reply
 from tests.support.api.node import RestNode
-from tests.support.state_machine.encoded import encode_level
 from tests.support.virtual_time import MemoryLoop
+from tools.harness.encoded import encode_level
 
 
 @pytest.fixture(autouse=True)

@@ -19,8 +19,8 @@ from raftkv.api.http.routes import RouteTable, json_response_spec
 from raftkv.errors import BadRequest
 from tests.support.api.client import Connection
 from tests.support.api.error_codes import STATUS
-from tests.support.api.node import LIMITS
 from tests.support.api.openapi_conformance import DOCUMENT, SCHEMA
+from tools.harness.api_limits import LIMITS
 
 PATHS: dict[str, dict[str, Any]] = DOCUMENT["paths"]
 OPERATIONS = [(method.upper(), path) for path, methods in PATHS.items() for method in methods]

@@ -15,7 +15,7 @@ from raftkv.api.rest.operations import OperationParser
 from raftkv.api.rest.txn import BatchRequest
 from raftkv.database.batches import BatchPart
 from raftkv.errors import BadRequest, TooLarge
-from tests.support.api.node import LIMITS
+from tools.harness.api_limits import LIMITS
 
 SMALL = replace(LIMITS, max_key_bytes=4, max_value_bytes=6)
 

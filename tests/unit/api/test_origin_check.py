@@ -11,9 +11,10 @@ from raftkv.api.http.origin_check import EXPOSED_HEADERS
 from raftkv.consensus.types import NodeId
 from raftkv.replica.interfaces import PeerView
 from tests.support.api.client import Connection, Reply, open_streaming_response
-from tests.support.api.node import LIMITS, RestNode
+from tests.support.api.node import RestNode
 from tests.support.api.openapi_conformance import DOCUMENT
 from tests.support.virtual_time import MemoryLoop
+from tools.harness.api_limits import LIMITS
 
 APP_ORIGIN = "https://app.example"
 CROSS_SITE_SENDERS = {

@@ -14,8 +14,8 @@ from tests.support.api.accounts import ROOT_TOKEN
 from tests.support.api.client import Connection
 from tests.support.api.groups import KEY, GroupPair
 from tests.support.api.node import RestNode
-from tests.support.state_machine.encoded import encode_tick
 from tests.support.virtual_time import MemoryLoop
+from tools.harness.encoded import encode_tick
 
 ALL = "/v1/prometheus/services"
 

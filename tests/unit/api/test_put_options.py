@@ -11,8 +11,8 @@ from raftkv.state_machine.commands.commands import decode
 from raftkv.state_machine.commands.features import FEATURE_LEVEL
 from tests.support.api.client import Connection
 from tests.support.api.node import RestNode
-from tests.support.state_machine.encoded import encode_grant, encode_level
 from tests.support.virtual_time import MemoryLoop
+from tools.harness.encoded import encode_grant, encode_level
 
 IDEMPOTENCY_HEADERS = [("Idempotency-Key", "0f1e-1")]
 BATCH = b'{"ops": [{"increment": {"key": "n"}}]}'

@@ -8,7 +8,7 @@ import pytest
 from raftkv.database import locks
 from tests.support.api.client import Connection, Reply
 from tests.support.api.node import RestNode
-from tests.support.state_machine.encoded import encode_tick
+from tools.harness.encoded import encode_tick
 
 BODY = b'{"id": "i1", "address": "10.0.0.1:80", "ttl": "10s", "meta": {"zone": "a"}}'
 

@@ -17,9 +17,10 @@ from tests.support.api.barriers import HeldBarriers
 from tests.support.api.call_socket import RawCallSocket
 from tests.support.api.client import Connection
 from tests.support.api.groups import GroupPair
-from tests.support.api.node import LIMITS, RestNode
+from tests.support.api.node import RestNode
 from tests.support.api.paused_call import PausedCall
 from tests.support.virtual_time import MemoryLoop
+from tools.harness.api_limits import LIMITS
 
 GET = (1, "GET", "/v1/kv/k", {}, b"")
 TTL = b'{"ttl": "1h"}'

@@ -11,8 +11,9 @@ from dataclasses import replace
 import pytest
 
 from tests.support.api.client import Connection
-from tests.support.api.node import LIMITS, RestNode
+from tests.support.api.node import RestNode
 from tests.support.virtual_time import MemoryLoop
+from tools.harness.api_limits import LIMITS
 
 SENT_BYTES = 900_000
 

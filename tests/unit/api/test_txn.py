@@ -12,8 +12,9 @@ import msgpack
 import pytest
 
 from tests.support.api.client import Connection, Reply
-from tests.support.api.node import LIMITS, RestNode
+from tests.support.api.node import RestNode
 from tests.support.virtual_time import MemoryLoop
+from tools.harness.api_limits import LIMITS
 
 
 def post(client: Connection, path: str, document: Any, headers: Any = ()) -> Reply:

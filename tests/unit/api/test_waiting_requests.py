@@ -13,9 +13,10 @@ from raftkv.api.http.connection import HttpConnection as ServerConnection
 from raftkv.errors import ShuttingDown
 from tests.support.api.barriers import HeldBarriers
 from tests.support.api.client import Connection, encode_http_request
-from tests.support.api.node import LIMITS, RestNode
-from tests.support.state_machine.encoded import encode_put
+from tests.support.api.node import RestNode
 from tests.support.virtual_time import MemoryLoop, simulate_process_pause
+from tools.harness.api_limits import LIMITS
+from tools.harness.encoded import encode_put
 
 
 def put_sample_keys(node: RestNode) -> None:

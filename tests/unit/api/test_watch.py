@@ -18,10 +18,11 @@ from raftkv.consensus.types import NodeId
 from raftkv.state_machine.store.history import ChangeHistory
 from raftkv.state_machine.store.row import Item
 from tests.support.api.client import Connection, Headers
-from tests.support.api.node import LIMITS, RestNode
+from tests.support.api.node import RestNode
 from tests.support.api.watch_stream import RawWatchStream, compact
-from tests.support.state_machine.encoded import encode_put, encode_txn
 from tests.support.virtual_time import MemoryLoop
+from tools.harness.api_limits import LIMITS
+from tools.harness.encoded import encode_put, encode_txn
 
 Watch = Callable[..., RawWatchStream]
 

@@ -17,9 +17,10 @@ from raftkv.errors import NoQuorum
 from raftkv.state_machine.commands.cost import DELETE_PAGE_KEYS, SHORT_COMMAND_COST
 from raftkv.state_machine.idempotency.numbered_keys import format_sequenced_key
 from tests.support.api.client import Connection, Reply
-from tests.support.api.node import LIMITS, RestNode
-from tests.support.state_machine.encoded import encode_puts
+from tests.support.api.node import RestNode
 from tests.support.virtual_time import MemoryLoop
+from tools.harness.api_limits import LIMITS
+from tools.harness.encoded import encode_puts
 
 KEY_COUNT = 15_000
 

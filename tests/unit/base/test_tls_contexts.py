@@ -9,7 +9,7 @@ from pathlib import Path
 import raftkv
 from raftkv.client.http.tls import TlsContextLoader, TlsSettings
 from raftkv.transport.tls.certificates import load_tls_contexts
-from tests.support.certificates import node_files, to_tls_files
+from tools.harness.certificates import node_files, to_tls_files
 
 
 def test_all_tls_contexts_use_fixed_verify_flags_and_minimum_version() -> None:

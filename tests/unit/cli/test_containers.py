@@ -12,7 +12,7 @@ from click.testing import CliRunner
 from raftkv import cli
 from raftkv.cli.group import LazyCommandGroup
 from raftkv.server import process
-from tests.support.pages import ROOT
+from tools.harness.pages import ROOT
 
 
 @pytest.mark.parametrize(("value", "port"), [("tcp://10.96.0.7:8000", "8001"), ("8005", "8005")])

@@ -24,7 +24,7 @@ from raftkv.errors import BadRequest
 from tests.support.api.node import RestNode
 from tests.support.cli.contexts import ALL_CONTEXTS
 from tests.support.cli.run_commands import run
-from tests.support.pages import DOCS
+from tools.harness.pages import DOCS
 
 COMMANDS = {context.command_path.removeprefix("raftkv "): context for context in ALL_CONTEXTS}
 

@@ -10,8 +10,8 @@ from tests.support.api.node import RestNode
 from tests.support.cli.in_memory import FakeChildren
 from tests.support.cli.lock_holders import CRON, acquire_as_other_client, list_queued_leases
 from tests.support.cli.run_commands import run
-from tests.support.state_machine.encoded import encode_revoke
 from tests.support.virtual_time import MemoryLoop, advance
+from tools.harness.encoded import encode_revoke
 
 
 def test_campaign_runs_command_as_leader_and_then_releases_lease(

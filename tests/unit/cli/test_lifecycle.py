@@ -23,9 +23,9 @@ from tests.support.api.statuses import LEADER_STATUS
 from tests.support.cli.in_memory import FakeChildren, patch_client_schedule
 from tests.support.cli.lock_holders import CRON, JOB, WEB, acquire_as_other_client, list_queued_leases
 from tests.support.cli.run_commands import run
-from tests.support.state_machine.encoded import encode_put, encode_revoke
 from tests.support.virtual_time import MemoryLoop, advance
-from tests.support.waiting import until
+from tools.harness.encoded import encode_put, encode_revoke
+from tools.harness.waiting import until
 
 COMMANDS = {
     "lock": ("lock", "job"),

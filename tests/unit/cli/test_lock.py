@@ -22,8 +22,8 @@ from tests.support.cli.faults import DEAD_URL
 from tests.support.cli.in_memory import FakeChildren
 from tests.support.cli.lock_holders import JOB, acquire_as_other_client, list_queued_leases
 from tests.support.cli.run_commands import run, run_at
-from tests.support.state_machine.encoded import encode_keep_alive, encode_put, encode_revoke, encode_tick
 from tests.support.virtual_time import MemoryLoop, advance
+from tools.harness.encoded import encode_keep_alive, encode_put, encode_revoke, encode_tick
 
 
 def test_command_receives_fencing_token_and_lock_is_released_on_exit(

@@ -16,9 +16,9 @@ from tests.support.api.node import RestNode
 from tests.support.cli.in_memory import FakeChildren
 from tests.support.cli.lock_holders import WEB, list_queued_leases
 from tests.support.cli.run_commands import run
-from tests.support.state_machine.encoded import encode_revoke
 from tests.support.virtual_time import MemoryLoop, advance
-from tests.support.waiting import until
+from tools.harness.encoded import encode_revoke
+from tools.harness.waiting import until
 
 LIST_HEADER = "ID  ADDRESS  LEASE  META\n"
 REGISTER = ("service", "register", "web", "h:80")

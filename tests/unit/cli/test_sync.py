@@ -17,11 +17,12 @@ from raftkv import Client, Item, Put, Txn
 from raftkv.cli.coordination import environment
 from raftkv.errors import NoQuorum
 from tests.support.api.history import HistoryStore
-from tests.support.api.node import LIMITS, RestNode
+from tests.support.api.node import RestNode
 from tests.support.cli.faults import CLOSE_AFTER_EXECUTING, CLOSE_BEFORE_EXECUTING, StartNode
 from tests.support.cli.run_commands import run
 from tests.support.cli.shell import CliShell, extract_suggested_command
 from tests.support.virtual_time import MemoryLoop
+from tools.harness.api_limits import LIMITS
 
 sharded = pytest.mark.parametrize("shell", ["sharded"], indirect=True)
 single_and_sharded = pytest.mark.parametrize("shell", ["single", "sharded"], indirect=True)

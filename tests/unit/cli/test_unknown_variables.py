@@ -61,7 +61,7 @@ def test_variables_of_all_commands_are_known() -> None:
     [
         *("Dockerfile", "docker-compose*.yml", "deploy/*.service", "deploy/chart/templates/*"),
         *("raftkv/client/**/*.py", "raftkv/cli/coordination/*.py", "raftkv/testing/*.py"),
-        *("scripts/test", "tests/support/cluster/*.py"),
+        *("scripts/test", "tools/harness/*.py"),
     ],
 )
 def test_variables_of_deployments_clients_and_test_clusters_are_known(pattern: str) -> None:

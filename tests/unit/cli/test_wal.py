@@ -44,7 +44,8 @@ from raftkv.state_machine.idempotency.numbered_keys import format_sequenced_key
 from raftkv.storage.disk import OsFileSystem
 from raftkv.storage.identity import NodeIdentity, write_identity
 from raftkv.storage.startup import open_storage
-from tests.support.state_machine.encoded import (
+from tests.support.storage.samples import open_wal
+from tools.harness.encoded import (
     encode_as_user,
     encode_batch_command,
     encode_claim,
@@ -65,7 +66,6 @@ from tests.support.state_machine.encoded import (
     encode_tick,
     encode_txn,
 )
-from tests.support.storage.samples import open_wal
 
 
 def run(*arguments: object) -> Result:

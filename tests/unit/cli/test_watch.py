@@ -8,8 +8,8 @@ import pytest
 
 from tests.support.api.node import RestNode
 from tests.support.cli.run_commands import run, run_at
-from tests.support.state_machine.encoded import encode_compact, encode_put
 from tests.support.virtual_time import MemoryLoop, advance
+from tools.harness.encoded import encode_compact, encode_put
 
 
 def test_watch_prints_tab_separated_line_per_matching_event(node: RestNode) -> None:

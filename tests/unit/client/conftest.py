@@ -17,7 +17,7 @@ from tests.support.api.node import RestNode
 from tests.support.client.account import account  # noqa: F401
 from tests.support.client.node import REALISTIC_LIMITS, running_cluster_clock
 from tests.support.virtual_time import MemoryLoop
-from tests.support.waiting import DEADLINE_S
+from tools.harness.waiting import DEADLINE_S
 
 _EPOCH_S = 1_800_000_000
 

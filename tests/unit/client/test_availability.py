@@ -11,7 +11,7 @@ from raftkv import AsyncClient, ConnectionState, LeaseLost, RaftkvError
 from raftkv.client.http.availability import AvailabilityTracker
 from tests.support.client.streams import format_change_event, format_progress_event, read_watch_events
 from tests.support.client.stub import CONNECTION_LOST, StubNode, StubResponse, StubStream, make_problem
-from tests.support.waiting import until
+from tools.harness.waiting import until
 
 CONNECTED = ConnectionState.CONNECTED
 DISCONNECTED = ConnectionState.DISCONNECTED

@@ -8,7 +8,7 @@ import pytest
 
 from raftkv import AsyncClient, LockLost, Put
 from tests.support.api.node import RestNode
-from tests.support.waiting import DEADLINE_S
+from tools.harness.waiting import DEADLINE_S
 
 TASKS = 8
 

@@ -17,7 +17,7 @@ from tests.support.client.stub import (
     StubStream,
     make_problem,
 )
-from tests.support.waiting import DEADLINE_S, until
+from tools.harness.waiting import DEADLINE_S, until
 
 PUT = StubResponse({"key": "k", "revision": 7, "version": 1, "created": True}, 201)
 GRANTED = StubResponse({"lease": 7, "ttl_ms": 6000, "revision": 1}, 201)

@@ -29,7 +29,7 @@ from tests.support.client.stub import (
     make_proxy_response,
 )
 from tests.support.virtual_time import MemoryLoop, advance
-from tests.support.waiting import until
+from tools.harness.waiting import until
 
 PUT = StubResponse({"key": "k", "revision": 7, "version": 1, "created": True}, 201)
 DEAD_URL = "http://127.0.0.1:1"  # nothing listens on this port

@@ -24,7 +24,7 @@ from tests.support.client.stub import (
     make_problem,
 )
 from tests.support.virtual_time import advance
-from tests.support.waiting import DEADLINE_S
+from tools.harness.waiting import DEADLINE_S
 
 GRANTED = StubResponse({"lease": 7, "ttl_ms": 300, "revision": 1}, 201)
 GRANTED_LONG = StubResponse({"lease": 7, "ttl_ms": 60_000, "revision": 1}, 201)

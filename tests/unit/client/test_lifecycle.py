@@ -24,11 +24,11 @@ from raftkv.client.runtime.release_timeout import RELEASE_TIMEOUT_S
 from tests.support.api.node import RestNode
 from tests.support.client.account import Account
 from tests.support.client.memory_footprint import count_client_objects
-from tests.support.cluster import harness
 from tests.support.cluster.members import add_member, start_new_node, until_voters
 from tests.support.cluster.memory_process import processes_in_memory  # noqa: F401
 from tests.support.server.in_memory import nodes_in_memory  # noqa: F401
 from tests.support.virtual_time import MemoryLoop
+from tools.harness import cluster as harness
 
 TTL_S = 3
 EACH_SECOND = "* * * * * *"

@@ -20,7 +20,7 @@ from tests.support.client.stub import (
     make_problem,
     make_proxy_response,
 )
-from tests.support.waiting import until
+from tools.harness.waiting import until
 
 PUT = StubResponse({"key": "k", "revision": 7, "version": 1, "created": True}, 201)
 EVENT = StubStream("id: 1\nevent: put\ndata: {}\n\n")

@@ -19,11 +19,12 @@ from raftkv import AsyncClient, BadRequest, LeaseLost, Unreachable
 from raftkv.api import RestServer
 from raftkv.client.recipes import partitions
 from raftkv.client.recipes.partitions import AsyncPartitions
-from tests.support.api.node import LIMITS, FakeService
+from tests.support.api.node import FakeService
 from tests.support.scale import scaled
-from tests.support.state_machine.encoded import encode_tick
 from tests.support.virtual_time import advance
-from tests.support.waiting import until
+from tools.harness.api_limits import LIMITS
+from tools.harness.encoded import encode_tick
+from tools.harness.waiting import until
 
 COUNT = 16
 TTL_S = 3.0

@@ -26,7 +26,7 @@ from raftkv import (
 )
 from raftkv.client.requests import encode_json
 from tests.support.api.node import RestNode
-from tests.support.waiting import until
+from tools.harness.waiting import until
 
 NAME = "name"
 

@@ -17,7 +17,7 @@ from tests.support.client.account import Account
 from tests.support.client.streams import format_change_event, format_progress_event
 from tests.support.client.stub import StubNode, StubResponse, StubStream, make_problem, make_proxy_response
 from tests.support.virtual_time import MemoryLoop
-from tests.support.waiting import until
+from tools.harness.waiting import until
 
 EMPTY = StubResponse({"items": [], "cursor": None, "revision": 9})
 TTL_S = 3

@@ -14,7 +14,7 @@ from raftkv.client.http.hedge_budget import MAX_UNANSWERED_HEDGES
 from raftkv.client.requests import Request
 from tests.support.client.stub import HANGS, ScriptStep, SlowResponse, StubNode, StubResponse, make_problem
 from tests.support.virtual_time import advance
-from tests.support.waiting import until
+from tools.harness.waiting import until
 
 PUT = StubResponse({"key": "k", "revision": 7, "version": 1, "created": True})
 RESULTS = StubResponse({"succeeded": True, "revision": 7, "results": [{"get": {"item": None}}]})

@@ -21,7 +21,7 @@ from tests.support.client.stub import (
     StubStream,
     make_problem,
 )
-from tests.support.waiting import DEADLINE_S, until
+from tools.harness.waiting import DEADLINE_S, until
 
 
 def keys(events: list[Event]) -> list[tuple[int, str]]:

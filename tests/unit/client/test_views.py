@@ -13,7 +13,7 @@ from raftkv import AsyncClient, Item, PermissionDenied, Put, Unreachable
 from raftkv.client.recipes.view_cache import ViewCacheFile
 from tests.support.client.streams import format_change_event, format_progress_event
 from tests.support.client.stub import StubNode, StubResponse, StubStream, make_problem
-from tests.support.waiting import DEADLINE_S, until
+from tools.harness.waiting import DEADLINE_S, until
 
 UNREACHABLE_URL = "http://127.0.0.1:1"
 DOWN = make_problem(503, "no_quorum")

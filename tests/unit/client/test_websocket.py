@@ -22,9 +22,9 @@ from tests.support.api.node import RestNode
 from tests.support.client.account import Account
 from tests.support.client.node import REALISTIC_LIMITS
 from tests.support.client.relay import BAD_HANDSHAKE_RESPONSES, ClientRelay
-from tests.support.client.websocket_counter import WebSocketCallCounter
 from tests.support.virtual_time import MemoryLoop, advance
-from tests.support.waiting import until
+from tools.harness.waiting import until
+from tools.harness.websocket_counter import WebSocketCallCounter
 
 
 @pytest.fixture

@@ -14,8 +14,8 @@ from raftkv.client.recipes.clock import REFRESH_INTERVAL_S, ClusterWallClock
 from raftkv.client.runtime.event_loop import EventLoopRuntime
 from raftkv.server.os_environment import OsEnvironment
 from tests.support.api.accounts import ROOT_TOKEN, bearer
-from tests.support.cluster.access import TOKEN_VARIABLE
-from tests.support.cluster.harness import launch_cluster
+from tools.harness.access import TOKEN_VARIABLE
+from tools.harness.cluster import launch_cluster
 
 DAY_S = 86_400
 EPOCH_S = 1_800_000_000

@@ -14,9 +14,9 @@ from raftkv.storage.cluster_conflict import CONFLICT_MARKER_NAME
 from raftkv.transport.hello import LINK_PATH, CloseCode
 from raftkv.transport.wire.control_frames import encode_hello
 from tests.support.backup.files import encode_backup, make_sample_machine
-from tests.support.cluster.harness import HarnessNode, ProcessCluster, launch_cluster
 from tests.support.cluster.members import remove_member, start_new_node, until_voters
 from tests.support.transport.nodes import make_hello
+from tools.harness.cluster import HarnessNode, ProcessCluster, launch_cluster
 
 WARNING = "This node would bootstrap a second cluster"
 

@@ -7,10 +7,10 @@ from pathlib import Path
 import pytest
 
 from tests.support.api.accounts import PASSWORD, ROOT_TOKEN, basic
-from tests.support.cluster.access import TOKEN_VARIABLE
-from tests.support.cluster.harness import HarnessNode, ProcessCluster, launch_cluster
-from tests.support.cluster.relays import running_with_relays
 from tests.support.virtual_time import advance
+from tools.harness.access import TOKEN_VARIABLE
+from tools.harness.cluster import HarnessNode, ProcessCluster, launch_cluster
+from tools.harness.relays import running_with_relays
 
 
 @pytest.fixture

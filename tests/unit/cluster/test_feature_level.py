@@ -8,8 +8,8 @@ from unittest.mock import patch
 
 from raftkv.server.monitors.housekeeping import build_version_report
 from raftkv.state_machine.commands.operations import Increment
-from tests.support.cluster.harness import launch_cluster
 from tests.support.state_machine.next_release import NEXT_LEVEL, next_release
+from tools.harness.cluster import launch_cluster
 
 NEW = [{"increment": {"key": "count"}}]
 

@@ -9,8 +9,8 @@ from unittest.mock import Mock
 import pytest
 
 from raftkv.server import process
-from tests.support.cluster.harness import launch_cluster
 from tests.support.virtual_time import advance
+from tools.harness.cluster import launch_cluster
 
 MINUTE_MS = 60_000
 

@@ -6,8 +6,8 @@ import asyncio
 import signal
 from pathlib import Path
 
-from tests.support.cluster.harness import launch_cluster
 from tests.support.virtual_time import advance
+from tools.harness.cluster import launch_cluster
 
 
 async def test_sigterm_fails_requests_waiting_for_quorum_with_shutting_down(tmp_path: Path) -> None:

@@ -14,7 +14,6 @@ import pytest
 from raftkv.archive import backfill
 from raftkv.consensus.types import NodeId
 from raftkv.server.monitors.handover import MemberArchiveCoverage, find_removal_blocker
-from tests.support.cluster.harness import HarnessNode, ProcessCluster, launch_cluster
 from tests.support.cluster.members import (
     add_member,
     fetch_member_roles,
@@ -22,6 +21,7 @@ from tests.support.cluster.members import (
     start_new_node,
     until_voters,
 )
+from tools.harness.cluster import HarnessNode, ProcessCluster, launch_cluster
 
 MINIMAL_RETENTION = ("--snapshot-margin-bytes", "1", "--history-changes", "1")
 SETTLE_S = 2

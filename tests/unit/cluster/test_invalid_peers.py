@@ -12,7 +12,7 @@ from raftkv.consensus.types import NodeId
 from raftkv.transport.hello import LINK_PATH
 from raftkv.transport.wire.control_frames import Hello, encode_hello
 from raftkv.transport.wire.frames import PROTOCOL_VERSION
-from tests.support.cluster.harness import HarnessNode, ProcessCluster, launch_cluster
+from tools.harness.cluster import HarnessNode, ProcessCluster, launch_cluster
 
 UPGRADE = (
     f"GET {LINK_PATH} HTTP/1.1\r\nHost: x\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n"

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.cluster.harness import HarnessNode, ProcessCluster, launch_cluster
-from tests.support.cluster.load import ReconnectingLoad, WriteLoad, WriteOutcomes
+from tools.harness.cluster import HarnessNode, ProcessCluster, launch_cluster
+from tools.harness.load import ReconnectingLoad, WriteLoad, WriteOutcomes
 
 
 async def transfer(cluster: ProcessCluster, through: HarnessNode, to: HarnessNode | None) -> str:

@@ -14,8 +14,8 @@ from random import Random
 import aiohttp
 import pytest
 
-from tests.support.cluster.harness import HarnessNode, NodeResponse, ProcessCluster, launch_cluster
 from tests.support.virtual_time import advance
+from tools.harness.cluster import HarnessNode, NodeResponse, ProcessCluster, launch_cluster
 
 
 def now_s() -> float:

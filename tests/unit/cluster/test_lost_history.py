@@ -11,7 +11,7 @@ import apsw
 import pytest
 
 from raftkv.server.monitors.history import ARCHIVE_NAME
-from tests.support.cluster.harness import HarnessNode, ProcessCluster, launch_cluster
+from tools.harness.cluster import HarnessNode, ProcessCluster, launch_cluster
 
 MINIMAL_RETENTION = ("--snapshot-margin-bytes", "1", "--history-changes", "1")
 SETTLE_S = 5

@@ -9,8 +9,6 @@ import pytest
 
 from raftkv import __version__
 from raftkv.launcher import reserve_ports
-from tests.support.cluster.harness import launch_cluster
-from tests.support.cluster.load import WriteLoad, WriteOutcomes
 from tests.support.cluster.members import (
     add_member,
     fetch_member_roles,
@@ -18,7 +16,9 @@ from tests.support.cluster.members import (
     start_new_node,
     until_voters,
 )
-from tests.support.cluster.relays import running_with_relays
+from tools.harness.cluster import launch_cluster
+from tools.harness.load import WriteLoad, WriteOutcomes
+from tools.harness.relays import running_with_relays
 
 
 @pytest.mark.deep

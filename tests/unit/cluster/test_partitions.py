@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.cluster.harness import launch_cluster
-from tests.support.cluster.load import WriteLoad, WriteOutcomes
-from tests.support.cluster.relays import running_with_relays
+from tools.harness.cluster import launch_cluster
+from tools.harness.load import WriteLoad, WriteOutcomes
+from tools.harness.relays import running_with_relays
 
 
 async def test_deposed_leader_with_half_open_connections_rejects_reads(tmp_path: Path) -> None:

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from raftkv import AsyncClient, AsyncJob
-from tests.support.cluster.harness import launch_cluster
+from tools.harness.cluster import launch_cluster
 
 
 @pytest.mark.parametrize("names", ["q", "qr"])

@@ -6,8 +6,8 @@ import asyncio
 from pathlib import Path
 
 from raftkv import AsyncClient
-from tests.support.cluster.harness import launch_cluster
 from tests.support.cluster.members import add_member, start_new_node, until_voters
+from tools.harness.cluster import launch_cluster
 
 
 async def test_busy_and_idle_clients_keep_discovered_endpoint_through_outage(tmp_path: Path) -> None:

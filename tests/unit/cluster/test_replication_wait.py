@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from raftkv import AsyncClient, BadRequest, ConditionFailed, Get, NotReplicated, Outcome, Put
-from tests.support.cluster.harness import ProcessCluster, launch_cluster
 from tests.support.cluster.members import add_member, remove_member, start_new_node
+from tools.harness.cluster import ProcessCluster, launch_cluster
 
 ALL = "?replicated=all&timeout=3s"
 WRITES: list[tuple[Callable[[AsyncClient], Awaitable[object]], bytes | None]] = [

@@ -15,11 +15,11 @@ import pytest
 from google.protobuf.json_format import MessageToDict
 
 from raftkv.archive import backfill
-from tests.support.cluster.harness import HarnessNode, ProcessCluster, launch_cluster
 from tests.support.cluster.snapshots import FREQUENT_SNAPSHOT_OPTIONS
 from tests.support.etcd.servers import GatewayClient, encode_body
 from tests.support.etcd.stream import GrpcClientStream
 from tests.support.virtual_time import MemoryLoop
+from tools.harness.cluster import HarnessNode, ProcessCluster, launch_cluster
 
 KEYS = {"key": b"w/", "range_end": b"w0"}
 OPTIONS: list[dict[str, Any]] = [{}, {"prev_kv": True}, {"prev_kv": True, "filters": [0]}, {"filters": [1]}]

@@ -16,7 +16,6 @@ from raftkv.config import Address, Config
 from raftkv.consensus.types import NodeId
 from raftkv.launcher import reserve_ports
 from raftkv.server.driver import Driver
-from tests.support.cluster.harness import HarnessNode, ProcessCluster, launch_cluster
 from tests.support.cluster.members import (
     add_member,
     fetch_member_roles,
@@ -24,7 +23,8 @@ from tests.support.cluster.members import (
     start_new_node,
     until_voters,
 )
-from tests.support.cluster.relays import running_with_relays
+from tools.harness.cluster import HarnessNode, ProcessCluster, launch_cluster
+from tools.harness.relays import running_with_relays
 
 DATA_LOST = "This node has lost its data"
 FAILED = "Adding this node to the cluster failed"

@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.cluster.harness import launch_cluster
-from tests.support.cluster.load import WriteLoad, WriteOutcomes
 from tests.support.server.in_memory import FakeWalWriter
+from tools.harness.cluster import launch_cluster
+from tools.harness.load import WriteLoad, WriteOutcomes
 
 
 async def test_slow_fsync_causes_no_election_or_failed_write(

@@ -10,12 +10,12 @@ from typing import cast
 import pytest
 
 from raftkv.storage.snapshot import SnapshotReader
-from tests.support.cluster.harness import HarnessNode, ProcessCluster, launch_cluster
-from tests.support.cluster.load import WriteLoad, WriteOutcomes
 from tests.support.cluster.memory_process import MemoryProcess
 from tests.support.cluster.snapshots import FREQUENT_SNAPSHOT_OPTIONS, write_until_compacted
 from tests.support.server.in_memory import FakeIoThread
 from tests.support.virtual_time import MemoryLoop
+from tools.harness.cluster import HarnessNode, ProcessCluster, launch_cluster
+from tools.harness.load import WriteLoad, WriteOutcomes
 
 THROTTLED_SNAPSHOTS = (*FREQUENT_SNAPSHOT_OPTIONS, "--snapshot-send-bytes-per-s", "150000")
 

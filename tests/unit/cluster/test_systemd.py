@@ -15,7 +15,7 @@ from raftkv.server import systemd
 from raftkv.server.bootstrap import restoring
 from raftkv.server.driver import Driver
 from tests.support.backup.files import encode_backup, make_sample_machine
-from tests.support.cluster.harness import launch_cluster
+from tools.harness.cluster import launch_cluster
 
 
 @pytest.fixture

@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from raftkv.server.monitors import housekeeping
-from tests.support.cluster.harness import launch_cluster
 from tests.support.virtual_time import advance
+from tools.harness.cluster import launch_cluster
 
 
 async def test_only_zab_node_warns_about_zab_and_outdated_peers(

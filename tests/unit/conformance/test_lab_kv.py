@@ -22,7 +22,7 @@ from raftkv.state_machine.commands.results import PutResult
 from tests.support.conformance.lab import LabCluster
 from tests.support.replica.harness import ReplicaCluster, ReplicaServer
 from tests.support.scale import sample_cases, scaled
-from tests.support.state_machine.encoded import encode_compact
+from tools.harness.encoded import encode_compact
 
 SEEDS = max(2, scaled(2))  # faults come at random, and a single run may have none
 HEARTBEAT_MS = RaftTiming().heartbeat_ms

@@ -11,7 +11,9 @@ from raftkv.state_machine.commands.results import EtcdResult
 from raftkv.state_machine.engine.restore import convert_for_new_cluster
 from raftkv.state_machine.engine.sharding.copying import read_metadata_page
 from raftkv.state_machine.store.ring import SHARDS, shard_of_key
-from tests.support.state_machine.encoded import (
+from tests.support.state_machine.harness import StateMachineHarness
+from tests.support.state_machine.snapshots import export_chunks, restore_from_chunks
+from tools.harness.encoded import (
     encode_grant,
     encode_keep_alive,
     encode_put,
@@ -19,8 +21,6 @@ from tests.support.state_machine.encoded import (
     encode_step,
     encode_tick,
 )
-from tests.support.state_machine.harness import StateMachineHarness
-from tests.support.state_machine.snapshots import export_chunks, restore_from_chunks
 
 LEASES = range(1, 2_001)
 TTL_MS = 1_000

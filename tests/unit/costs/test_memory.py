@@ -13,14 +13,14 @@ import pytest
 from raftkv.state_machine.engine.sharding.copying import read_keys_to_delete
 from raftkv.state_machine.store import history
 from raftkv.state_machine.store.ring import shard_of_key
-from tests.support.state_machine.encoded import (
+from tests.support.state_machine.harness import StateMachineHarness
+from tools.harness.encoded import (
     encode_batch_command,
     encode_compact,
     encode_delete_range,
     encode_put,
     encode_tick,
 )
-from tests.support.state_machine.harness import StateMachineHarness
 
 MIB = 1 << 20
 VALUES = 60

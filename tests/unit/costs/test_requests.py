@@ -20,15 +20,15 @@ from raftkv.state_machine.commands.features import FEATURE_LEVEL
 from tests.support.api.client import Connection
 from tests.support.api.node import RestNode
 from tests.support.api.watch_stream import RawWatchStream
-from tests.support.costs.requests import (
+from tests.support.virtual_time import MemoryLoop
+from tools.harness.encoded import encode_delete_range, encode_level, encode_put
+from tools.harness.expensive_requests import (
     LIMITS,
     StoreSizes,
     fill_store,
     generate_etcd_requests,
     generate_rest_requests,
 )
-from tests.support.state_machine.encoded import encode_delete_range, encode_level, encode_put
-from tests.support.virtual_time import MemoryLoop
 
 SIZES = StoreSizes(
     keys=40_000, changes=20_000, folders=400, large_values=8, leases=4_000, services=4_000, waiters=30_000

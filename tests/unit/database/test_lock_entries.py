@@ -19,8 +19,8 @@ from raftkv.errors import (
     Unauthenticated,
 )
 from tests.support.database.lock_node import JOB, FakeLockNode, assert_waiting
-from tests.support.state_machine.encoded import encode_delete, encode_put, encode_tick
 from tests.support.virtual_time import advance, settle
+from tools.harness.encoded import encode_delete, encode_put, encode_tick
 
 
 async def test_timed_out_waiter_raises_lock_held_and_leaves_queue() -> None:

@@ -11,8 +11,8 @@ from raftkv.state_machine.commands.commands import BatchId
 from raftkv.state_machine.engine.machine import KvMachine
 from raftkv.state_machine.store.locks import ELECTION, LOCK, LockId, LockQueue
 from tests.support.database.lock_node import JOB, FakeLockNode, assert_waiting
-from tests.support.state_machine.encoded import encode_delete, encode_revoke, encode_tick
 from tests.support.virtual_time import advance, settle
+from tools.harness.encoded import encode_delete, encode_revoke, encode_tick
 
 
 async def test_lock_is_granted_in_fifo_order_with_increasing_fencing_tokens() -> None:

@@ -19,7 +19,7 @@ from raftkv.state_machine.store.locks import LOCK, LockId
 from raftkv.state_machine.store.ring import shard_of_key
 from tests.support.database.sharded import ShardedStore
 from tests.support.scale import sample_cases, scaled
-from tests.support.state_machine.encoded import encode_step
+from tools.harness.encoded import encode_step
 
 GROUPS = (HOME_GROUP_NAME, "g2", "g3")
 

@@ -23,7 +23,7 @@ from raftkv.state_machine.commands.commands import decode
 from raftkv.state_machine.commands.operations import Compare, CompareOperator, CompareTarget
 from raftkv.state_machine.store.row import FIRST_CLIENT_KEY
 from tests.support.scale import examples
-from tests.support.state_machine import encoded
+from tools.harness import encoded
 
 READ = Action.READ
 WRITE = Action.WRITE

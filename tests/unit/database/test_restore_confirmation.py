@@ -21,8 +21,8 @@ from raftkv.state_machine.store.row import FIRST_CLIENT_KEY
 from tests.support.api.node import FakeService
 from tests.support.database.sharded import GroupBackup, ShardedStore
 from tests.support.scale import sample_cases
-from tests.support.state_machine.encoded import encode_step
 from tests.support.virtual_time import advance
+from tools.harness.encoded import encode_step
 
 GROUPS = (HOME_GROUP_NAME, "g2", "g3")
 COPIES = {"g2": ["copy of g2"], "g3": ["copy of g3"]}

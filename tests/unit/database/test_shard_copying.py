@@ -17,9 +17,9 @@ from raftkv.state_machine.engine.sharding import copying
 from raftkv.state_machine.idempotency.keys import RETENTION_MS
 from tests.support.api.node import FakeService
 from tests.support.database.sharded import KEY, SHARD, ShardedStore, intercept_rpc, move_shard
-from tests.support.state_machine.encoded import encode_step, encode_tick
 from tests.support.state_machine.harness import copy_via_snapshot
 from tests.support.virtual_time import settle
+from tools.harness.encoded import encode_step, encode_tick
 
 SMALL_CHUNK_BYTES = 4_000
 CLIENT = f"client:{'0' * 32}"

@@ -17,8 +17,8 @@ from raftkv.state_machine.engine.machine import KvMachine
 from raftkv.state_machine.store.ring import shard_of_key
 from raftkv.state_machine.store.row import FIRST_CLIENT_KEY, pack_row
 from tests.support.database.sharded import KEY, SHARD, ShardedStore, intercept_rpc, move_shard
-from tests.support.state_machine.encoded import encode_step, encode_tick
 from tests.support.state_machine.harness import copy_via_snapshot
+from tools.harness.encoded import encode_step, encode_tick
 
 TAG = 1  # a hash tag that maps to another shard
 OTHER_SHARD = shard_of_key(b"{%d}" % TAG)

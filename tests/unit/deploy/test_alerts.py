@@ -6,7 +6,7 @@ import re
 
 import yaml
 
-from tests.support.pages import extract_section, read_doc_page
+from tools.harness.pages import extract_section, read_doc_page
 
 
 def alerts() -> set[str]:

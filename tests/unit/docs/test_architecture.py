@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 import tomllib
 
-from tests.support.pages import extract_section, read_doc_page
+from tools.harness.pages import extract_section, read_doc_page
 
 
 def test_package_table_lists_all_packages_in_import_layer_order() -> None:

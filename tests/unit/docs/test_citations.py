@@ -6,7 +6,7 @@ import re
 from collections.abc import Iterator
 from pathlib import Path
 
-from tests.support.pages import DOCS, ROOT, read_doc_page
+from tools.harness.pages import DOCS, ROOT, read_doc_page
 
 DIRECTORIES = (".ci", "deploy", "docs", "examples", "findings", "raftkv", "scripts", "tests", "tools")
 SUFFIXES = {".js", ".md", ".py", ".sh", ".toml", ".txt", ".yaml", ".yml"}

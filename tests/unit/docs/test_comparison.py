@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 
-from tests.support.pages import extract_section, read_doc_page
+from tools.harness.pages import extract_section, read_doc_page
 
 FIGURE = r"\**([\d,]+)"
 

@@ -7,10 +7,10 @@ from itertools import combinations
 
 import pytest
 
-from tests.support.pages import ROOT, find_headings, read_doc_page
 from tests.system.contract import guarantees, unsupported
 from tests.system.contract.configurations import BEFORE_EACH_COMMIT, IN_DEPTH, SUPPORTED, Configuration
 from tests.system.contract.suite import GUARANTEES
+from tools.harness.pages import ROOT, find_headings, read_doc_page
 
 
 def test_contract_suite_covers_every_supported_pair_of_options() -> None:

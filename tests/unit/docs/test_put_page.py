@@ -7,7 +7,7 @@ import re
 
 import pytest
 
-from tests.support.pages import find_code_blocks, read_doc_page
+from tools.harness.pages import find_code_blocks, read_doc_page
 
 # A quote begins with a comment such as "# server/driver.py: Driver.propose".
 QUOTES = [

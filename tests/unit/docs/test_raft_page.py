@@ -7,7 +7,7 @@ import re
 import pytest
 
 from raftkv.consensus.types import RaftTiming
-from tests.support.pages import read_doc_page
+from tools.harness.pages import read_doc_page
 
 PAGE = read_doc_page("docs/raft.md")
 EXCERPTS = re.findall(r'```text title="(.*?)"\n(.*?)```', PAGE, re.DOTALL)

@@ -29,9 +29,9 @@ from tests.support.api.node import FakeService, RestNode
 from tests.support.archive.archived_machine import ArchivedMachine, start_backfill
 from tests.support.etcd.servers import GatewayClient
 from tests.support.etcd.stream import GrpcClientStream
-from tests.support.state_machine.encoded import encode_put
 from tests.support.state_machine.harness import copy_via_snapshot
 from tests.support.virtual_time import MemoryLoop
+from tools.harness.encoded import encode_put
 
 MIB = 1 << 20
 WATCH = {"create_request": {"key": b"k"}}

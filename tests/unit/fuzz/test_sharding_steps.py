@@ -16,7 +16,7 @@ from raftkv.state_machine.idempotency.numbered_keys import ClientSessionRecord, 
 from raftkv.state_machine.store.ring import SHARDS, shard_of_key
 from raftkv.state_machine.store.row import pack_row
 from tests.support.scale import scaled
-from tests.support.state_machine.encoded import (
+from tools.harness.encoded import (
     encode_delete,
     encode_grant,
     encode_level,

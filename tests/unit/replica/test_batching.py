@@ -16,7 +16,7 @@ from raftkv.state_machine.commands.commands import (
 from raftkv.state_machine.commands.operations import DeleteRange, Increment, Put, Txn
 from raftkv.state_machine.commands.results import LeaseResult
 from tests.support.replica.expensive_commands import encode_expensive_command, make_upgraded_cluster, propose
-from tests.support.state_machine.encoded import encode_grant
+from tools.harness.encoded import encode_grant
 
 # About 800 steps in 50 bytes, so an entry applies three.
 SMALL_EXPENSIVE = encode(Txn([], [DeleteRange(b"a", b"b")] * 5, []))

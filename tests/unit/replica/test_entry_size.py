@@ -15,7 +15,7 @@ from raftkv.state_machine.engine.sharding.copying import CHUNK_BYTES
 from raftkv.transport.limits import LinkLimits
 from raftkv.transport.wire.codec import encode_envelope
 from tests.support.replica.harness import ReplicaCluster
-from tests.support.state_machine.encoded import encode_put
+from tools.harness.encoded import encode_put
 
 VALUE_BYTES = MAX_COMMAND_BYTES - (len(encode_put(b"k", bytes(1 << 16))) - (1 << 16))  # the largest
 

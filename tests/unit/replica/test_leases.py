@@ -9,7 +9,7 @@ from raftkv.state_machine.commands.features import FEATURE_LEVEL
 from raftkv.state_machine.commands.results import EmptyResult, LeaseResult, PutResult
 from tests.support.replica.harness import ReplicaCluster, ReplicaServer
 from tests.support.scale import scaled
-from tests.support.state_machine.encoded import (
+from tools.harness.encoded import (
     encode_grant,
     encode_keep_alive,
     encode_level,

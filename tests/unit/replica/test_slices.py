@@ -5,14 +5,14 @@ from __future__ import annotations
 from raftkv.state_machine.commands.results import LeaseResult
 from tests.support.replica.expensive_commands import encode_expensive_command, make_upgraded_cluster, propose
 from tests.support.replica.harness import ReplicaCluster
-from tests.support.state_machine.encoded import (
+from tests.support.state_machine.harness import export_chunks
+from tools.harness.encoded import (
     encode_delete_range,
     encode_grant,
     encode_keep_alive,
     encode_puts,
     encode_tick,
 )
-from tests.support.state_machine.harness import export_chunks
 
 KEYS = 300
 TTL_MS = 1_000

@@ -17,7 +17,7 @@ from tests.support.replica.expensive_commands import (
     propose,
 )
 from tests.support.replica.harness import ReplicaServer
-from tests.support.state_machine.encoded import encode_puts
+from tools.harness.encoded import encode_puts
 
 
 def record_entries_per_turn(server: ReplicaServer) -> list[int]:

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from raftkv.errors import TimedOut
-from tests.support.server.embedded import make_configs, running_node
+from tools.harness.embedded import make_configs, running_node
 
 
 @pytest.mark.parametrize("is_damaged", [False, True])

@@ -15,10 +15,10 @@ from raftkv.errors import FatalNodeError
 from raftkv.server.background import BackgroundTaskSupervisor
 from raftkv.server.monitors.housekeeping import LeaderHousekeeper
 from tests.support.logs import capture_logs
-from tests.support.server.embedded import make_configs
-from tests.support.state_machine.words import WordListMachine
 from tests.support.virtual_time import advance
-from tests.support.waiting import DEADLINE_S
+from tools.harness.embedded import make_configs
+from tools.harness.waiting import DEADLINE_S
+from tools.harness.word_list import WordListMachine
 
 
 class FailingTask:

@@ -13,9 +13,9 @@ import pytest
 from raftkv import AsyncClient, Node, PermissionDenied, Unauthenticated
 from raftkv.errors import FatalNodeError
 from raftkv.server.bootstrap.discovery import open_http_discovery
-from tests.support.server.embedded import create_token, make_configs, make_role_body, put_json
 from tests.support.virtual_time import advance
-from tests.support.waiting import DEADLINE_S
+from tools.harness.embedded import create_token, make_configs, make_role_body, put_json
+from tools.harness.waiting import DEADLINE_S
 
 ROOT_TOKEN = "0123456789abcdef0123456789abcdef"
 

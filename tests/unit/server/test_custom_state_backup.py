@@ -14,8 +14,8 @@ from raftkv.errors import BadRequest, FatalNodeError
 from raftkv.state_machine.engine.custom_chunks import encode_custom_state_chunks
 from raftkv.state_machine.engine.machine import KvMachine
 from raftkv.state_machine.engine.snapshot import SnapshotChecker
-from tests.support.server.embedded import make_configs
-from tests.support.state_machine.words import WordListMachine
+from tools.harness.embedded import make_configs
+from tools.harness.word_list import WordListMachine
 
 
 async def save_backup(directory: Path, machine: WordListMachine | None, words: list[str]) -> Path:

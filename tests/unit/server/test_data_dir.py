@@ -12,8 +12,8 @@ import pytest
 
 from raftkv import Node, node_config
 from raftkv.errors import FatalNodeError, ShuttingDown
-from tests.support.server.embedded import make_configs, running_node
 from tests.support.virtual_time import deadline_after
+from tools.harness.embedded import make_configs, running_node
 
 DETECTION_TIMEOUT_S = 5
 

@@ -9,8 +9,8 @@ import pytest
 from aiohttp import web
 
 from raftkv.server.bootstrap.discovery import open_http_discovery
-from tests.support.server.embedded import make_configs
 from tests.support.virtual_time import advance
+from tools.harness.embedded import make_configs
 
 
 @pytest.fixture

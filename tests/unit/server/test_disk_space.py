@@ -23,8 +23,8 @@ from raftkv.server.monitors.disk_space import (
 )
 from raftkv.storage.files import DiskUsage
 from tests.support.server.standalone_node import SnapshotFaultFileSystem, StandaloneNode, standalone_node
-from tests.support.state_machine.encoded import encode_compact, encode_delete
 from tests.support.virtual_time import deadline_after
+from tools.harness.encoded import encode_compact, encode_delete
 
 FREE_BYTES = {"full": 0, "small": 10, "fine": 100}
 VOTERS = [NodeId(name) for name in ("n1", "n2", "n3")]

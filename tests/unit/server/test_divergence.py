@@ -16,7 +16,7 @@ from raftkv.server.monitors.divergence import DivergenceMonitor
 from raftkv.state_machine.commands.commands import BatchId
 from raftkv.state_machine.engine.machine import KvMachine
 from raftkv.state_machine.store import history
-from tests.support.state_machine.encoded import encode_put
+from tools.harness.encoded import encode_put
 
 N1 = NodeId("n1")
 N2 = NodeId("n2")

@@ -14,10 +14,10 @@ from raftkv import Node, RaftkvError
 from raftkv.errors import BadRequest, FatalNodeError
 from raftkv.server.bootstrap.force_new_cluster import load_surviving_node_state
 from raftkv.storage.disk import OsFileSystem
-from tests.support.server.embedded import make_configs
-from tests.support.state_machine.words import WordListMachine
 from tests.support.virtual_time import deadline_after
-from tests.support.waiting import DEADLINE_S
+from tools.harness.embedded import make_configs
+from tools.harness.waiting import DEADLINE_S
+from tools.harness.word_list import WordListMachine
 
 
 async def test_custom_state_machine_is_replicated_and_recovered_after_restart(tmp_path: Path) -> None:

@@ -16,9 +16,9 @@ from raftkv.server.monitors.housekeeping import LeaderHousekeeper
 from raftkv.state_machine.commands.commands import RaiseFeatureLevel, Tick, TrimHistory
 from raftkv.state_machine.commands.features import FEATURE_LEVEL
 from tests.support.database.lock_node import FakeLockNode
-from tests.support.state_machine.encoded import encode_compact, encode_put, encode_tick
 from tests.support.state_machine.next_release import NEXT_LEVEL, next_release
 from tests.support.virtual_time import advance
+from tools.harness.encoded import encode_compact, encode_put, encode_tick
 
 CONFIG = SimpleNamespace(history_changes=10, history_ms=1000)
 

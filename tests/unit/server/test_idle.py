@@ -8,9 +8,9 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
 
 from raftkv import Node
-from tests.support.server.embedded import make_configs
-from tests.support.state_machine.words import WordListMachine
 from tests.support.virtual_time import deadline_after
+from tools.harness.embedded import make_configs
+from tools.harness.word_list import WordListMachine
 
 # Longer than it takes to become idle and report it.
 LONG_S = 3

@@ -12,8 +12,8 @@ from raftkv import Node
 from raftkv.config import Address
 from raftkv.consensus.types import NodeId
 from raftkv.server.bootstrap.rules import InitialMemberMessage, encode_bootstrap_message
-from tests.support.server.embedded import make_configs
-from tests.support.waiting import until
+from tools.harness.embedded import make_configs
+from tools.harness.waiting import until
 
 
 async def test_host_header_selects_published_or_internal_member_urls(tmp_path: Path) -> None:

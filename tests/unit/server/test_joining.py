@@ -24,7 +24,7 @@ from raftkv.storage.disk import OsFileSystem
 from raftkv.storage.identity import NodeIdentity
 from tests.support.logs import capture_logs
 from tests.support.storage.samples import open_wal
-from tests.support.waiting import DEADLINE_S
+from tools.harness.waiting import DEADLINE_S
 
 CLUSTER = "n1=127.0.0.1:9001,n2=127.0.0.1:9002"
 CLUSTER_ID = "0123456789abcdef"

@@ -17,9 +17,9 @@ from raftkv.consensus.messages import AppendEntries, Envelope
 from raftkv.server.monitors.log_monitor import StuckLogMonitor
 from raftkv.transport.network import PeerNetwork
 from tests.support.replica.harness import ReplicaCluster, ReplicaServer
-from tests.support.server.embedded import make_configs
-from tests.support.state_machine.words import WordListMachine
-from tests.support.waiting import until
+from tools.harness.embedded import make_configs
+from tools.harness.waiting import until
+from tools.harness.word_list import WordListMachine
 
 INTERVAL_S = 0.25
 

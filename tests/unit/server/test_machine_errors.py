@@ -14,10 +14,10 @@ from raftkv.base.exit_codes import EXIT_CONFIG
 from raftkv.config import Config
 from raftkv.errors import FatalNodeError, RaftkvError, ShuttingDown
 from raftkv.storage.custom_state_marker import CUSTOM_STATE_MARKER_NAME
-from tests.support.server.embedded import make_configs
-from tests.support.state_machine.words import WordListMachine
 from tests.support.virtual_time import deadline_after
-from tests.support.waiting import DEADLINE_S
+from tools.harness.embedded import make_configs
+from tools.harness.waiting import DEADLINE_S
+from tools.harness.word_list import WordListMachine
 
 
 def break_method(machine: WordListMachine, method: str, error: Exception) -> WordListMachine:

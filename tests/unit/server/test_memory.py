@@ -31,10 +31,10 @@ from raftkv.state_machine.commands.operations import Delete, Put
 from raftkv.state_machine.engine.machine import KvMachine
 from tests.support.api.node import FakeService
 from tests.support.server.standalone_node import StandaloneNode, make_config, standalone_node
-from tests.support.state_machine.encoded import encode_batch_command, encode_compact, encode_put, encode_tick
 from tests.support.state_machine.harness import StateMachineHarness
 from tests.support.virtual_time import advance, deadline_after
-from tests.support.waiting import until
+from tools.harness.encoded import encode_batch_command, encode_compact, encode_put, encode_tick
+from tools.harness.waiting import until
 
 MIB = 1 << 20
 NO_PEERS: Any = SimpleNamespace(get_peer_views=list)

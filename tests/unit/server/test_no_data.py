@@ -9,7 +9,7 @@ from pathlib import Path
 import aiohttp
 
 from raftkv import AsyncClient, Node
-from tests.support.server.embedded import make_configs
+from tools.harness.embedded import make_configs
 
 
 async def test_empty_node_returns_503_for_member_list_and_client_fails_over(tmp_path: Path) -> None:

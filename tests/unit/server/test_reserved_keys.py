@@ -43,8 +43,8 @@ from raftkv.state_machine.store.locks import shard_of_stored_key
 from raftkv.state_machine.store.ring import shard_of_key
 from raftkv.state_machine.store.row import FIRST_CLIENT_KEY, to_client_key, to_stored_key
 from raftkv.state_machine.store.store import prefix_end
-from tests.support.server.embedded import add_group, make_config_with_token
-from tests.support.waiting import DEADLINE_S, until
+from tools.harness.embedded import add_group, make_config_with_token
+from tools.harness.waiting import DEADLINE_S, until
 
 KEYS = sorted(bytes(byte_values) for size in (1, 2, 3) for byte_values in product(b"\0\1\xff", repeat=size))
 MOVED = {shard_of_key(key) for key in (b"\0", b"\0\xff\1", b"t")}

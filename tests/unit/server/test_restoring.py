@@ -24,8 +24,8 @@ from raftkv.storage.identity import NodeIdentity, read_identity, write_identity
 from raftkv.storage.staging import STAGING_NAME, discard_staged_data, maybe_install_staged_data
 from tests.support.backup.files import OWNER, encode_backup, make_sample_machine
 from tests.support.logs import capture_logs
-from tests.support.server.embedded import make_configs
-from tests.support.waiting import until
+from tools.harness.embedded import make_configs
+from tools.harness.waiting import until
 
 
 class GrowingBackup:

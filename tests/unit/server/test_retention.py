@@ -13,7 +13,7 @@ from raftkv.consensus.types import Index, NodeId
 from raftkv.server.snapshots.retention import STALL_TIMEOUT_S, LogRetention
 from tests.support.logs import capture_logs
 from tests.support.server.standalone_node import StandaloneNode, standalone_node
-from tests.support.waiting import until
+from tools.harness.waiting import until
 
 N2 = NodeId("n2")
 N3 = NodeId("n3")

@@ -14,8 +14,8 @@ from raftkv.server.revisions import RevisionWaiters
 from raftkv.state_machine.commands import steps
 from raftkv.state_machine.commands.commands import encode
 from raftkv.state_machine.store.ring import shard_of_key
-from tests.support.server.embedded import make_configs
 from tests.support.virtual_time import deadline_after, settle
+from tools.harness.embedded import make_configs
 
 
 class Machine:

@@ -13,14 +13,14 @@ from raftkv.client.requests import Request
 from raftkv.database.auth.account_rows import User
 from raftkv.state_machine.commands.etcd import BeginImport, EtcdImport, FollowImport, ImportPart
 from raftkv.state_machine.commands.operations import Delete
-from tests.support.server.embedded import (
+from tools.harness.embedded import (
     OLD_ROOT_TOKEN,
     create_token,
     make_config_with_token,
     put_json,
     running_node,
 )
-from tests.support.waiting import DEADLINE_S
+from tools.harness.waiting import DEADLINE_S
 
 ALARMS = {"alarm for space": 1, "alarm for corruption": 2}
 

@@ -22,10 +22,10 @@ from raftkv.base.cluster_id import (
 )
 from raftkv.server.secrets import NodeSecrets
 from raftkv.state_machine.store.locks import LOCK, LockId
-from tests.support.certificates import HOST
 from tests.support.logs import capture_logs
 from tests.support.pipes import open_text_pipe
-from tests.support.server.embedded import (
+from tools.harness.certificates import HOST
+from tools.harness.embedded import (
     NEW_ROOT_TOKEN,
     OLD_ROOT_TOKEN,
     add_group,
@@ -35,7 +35,7 @@ from tests.support.server.embedded import (
     make_configs,
     running_node,
 )
-from tests.support.waiting import DEADLINE_S, until
+from tools.harness.waiting import DEADLINE_S, until
 
 
 async def rotate(node: Node, file: Path, *tokens: str) -> None:

@@ -8,8 +8,8 @@ import pytest
 
 from raftkv import Node
 from raftkv.storage.disk import WalWriterStatistics
-from tests.support.server.embedded import make_configs
 from tests.support.server.in_memory import FakeWalWriter
+from tools.harness.embedded import make_configs
 
 
 @pytest.mark.parametrize(

@@ -19,7 +19,7 @@ from raftkv.transport.snapshot_transfer import SnapshotTransferError
 from raftkv.transport.wire.snapshot_stream import SnapshotOffer
 from tests.support.server.in_memory import FakeIoThread
 from tests.support.server.standalone_node import StandaloneNode, standalone_node
-from tests.support.waiting import until
+from tools.harness.waiting import until
 
 N2 = NodeId("n2")
 N3 = NodeId("n3")

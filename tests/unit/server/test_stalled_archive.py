@@ -12,8 +12,8 @@ from raftkv import Node
 from raftkv.archive.archive import Archive
 from raftkv.storage.disk import WalWriterStatistics
 from tests.support.logs import capture_logs
-from tests.support.server.embedded import make_configs, running_node
 from tests.support.server.in_memory import FakeIoThread, FakeWalWriter
+from tools.harness.embedded import make_configs, running_node
 
 
 def archive_of(node: Node) -> Archive:

@@ -9,7 +9,7 @@ import msgspec
 from raftkv import Node
 from raftkv.api.admin.cluster import StatusResponse
 from raftkv.database.status import NodeStatus, StatusReportForPeers
-from tests.support.server.embedded import make_configs
+from tools.harness.embedded import make_configs
 
 # The fields of release 0.1.0. New ones may be added, but none of these may be renamed or removed.
 SENT_TO_PEERS = """

@@ -12,7 +12,7 @@ from raftkv.state_machine.commands.features import FEATURE_LEVEL
 from raftkv.state_machine.commands.operations import Compare, CompareOperator, CompareTarget
 from raftkv.state_machine.engine.machine import KvMachine
 from raftkv.state_machine.idempotency.numbered_keys import format_sequenced_key
-from tests.support.state_machine.encoded import (
+from tools.harness.encoded import (
     encode_as_user,
     encode_batch_command,
     encode_claim,

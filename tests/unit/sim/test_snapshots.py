@@ -29,7 +29,7 @@ from raftkv.state_machine.engine.machine import KvMachine
 from raftkv.storage.segment import OwningNode
 from raftkv.storage.snapshot import CorruptSnapshotError, snapshot_file_name
 from raftkv.storage.snapshot_files import SnapshotStore
-from tests.support.state_machine.encoded import encode_delete, encode_put
+from tools.harness.encoded import encode_delete, encode_put
 
 DIRECTORY = Path("/data")
 N1 = NodeId("n1")

@@ -24,7 +24,8 @@ from raftkv.state_machine.idempotency.numbered_keys import format_sequenced_key
 from raftkv.state_machine.store import history
 from raftkv.state_machine.store.ring import shard_of_key
 from tests.support.scale import scaled
-from tests.support.state_machine.encoded import (
+from tests.support.state_machine.harness import StateMachineHarness, export_chunks
+from tools.harness.encoded import (
     encode_as_user,
     encode_batch_command,
     encode_compact,
@@ -36,7 +37,6 @@ from tests.support.state_machine.encoded import (
     encode_step,
     encode_txn,
 )
-from tests.support.state_machine.harness import StateMachineHarness, export_chunks
 
 KEYS = (b"a", b"b", b"c", b"d")
 CLIENT = "c" * 32

@@ -13,7 +13,7 @@ import pytest
 
 from raftkv.state_machine.engine.custom_machine import CustomMachineError
 from raftkv.testing import check_state_machine
-from tests.support.state_machine.words import WordListMachine
+from tools.harness.word_list import WordListMachine
 
 COMMANDS = [b"one", b"two", b"one"]
 

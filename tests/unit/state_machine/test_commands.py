@@ -21,7 +21,7 @@ from raftkv.state_machine.commands.etcd import EtcdCommand, ImportPart
 from raftkv.state_machine.commands.operations import Condition, ConditionKind, Delete, Put
 from raftkv.state_machine.commands.results import MalformedResult, Result, pack_result
 from raftkv.state_machine.commands.steps import ShardingStep
-from tests.support.state_machine.encoded import encode_delete, encode_put
+from tools.harness.encoded import encode_delete, encode_put
 
 GOLDEN = {
     "put": (Put(b"k", b"v"), "97 01 c4016b c40176 c0 c0 00 00"),

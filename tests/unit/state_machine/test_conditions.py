@@ -8,7 +8,7 @@ from raftkv.state_machine.commands.commands import BatchId
 from raftkv.state_machine.commands.operations import Condition, ConditionKind
 from raftkv.state_machine.commands.results import ConditionNotMet, DeleteResult, PutResult
 from raftkv.state_machine.engine.machine import KvMachine
-from tests.support.state_machine.encoded import encode_delete, encode_put
+from tools.harness.encoded import encode_delete, encode_put
 
 # Whether each condition is met, by the key's mod revision (0 if the key is absent).
 TABLE = [

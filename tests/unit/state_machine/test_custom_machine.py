@@ -15,13 +15,13 @@ from raftkv.state_machine.engine.custom_machine import (
     CustomStateMachine,
 )
 from raftkv.state_machine.engine.machine import KvMachine
-from tests.support.state_machine.encoded import (
+from tools.harness.encoded import (
     encode_batch_command,
     encode_custom,
     encode_idempotent,
     encode_put,
 )
-from tests.support.state_machine.words import WordListMachine
+from tools.harness.word_list import WordListMachine
 
 
 class CompositeMachineDriver:

@@ -37,7 +37,8 @@ from raftkv.state_machine.store import history
 from raftkv.state_machine.store.lease import MAX_CLIENT_CHOSEN_ID
 from raftkv.state_machine.store.row import pack_row
 from raftkv.state_machine.store.watch import WatchHub
-from tests.support.state_machine.encoded import (
+from tests.support.state_machine.harness import StateMachineHarness, copy_via_snapshot, export_chunks
+from tools.harness.encoded import (
     encode_delete_range,
     encode_grant,
     encode_increment,
@@ -45,7 +46,6 @@ from tests.support.state_machine.encoded import (
     encode_tick,
     encode_txn,
 )
-from tests.support.state_machine.harness import StateMachineHarness, copy_via_snapshot, export_chunks
 
 FUZZ_VALUES = [None, True, -1, 0, 1, 2, 1 << 63, -(1 << 63), 1.0, "a", b"", b"a", b"a" * 40, [], [[]], {}]
 

@@ -19,7 +19,8 @@ from raftkv.state_machine.idempotency import keys as idempotency_keys
 from raftkv.state_machine.idempotency import numbered_keys as idempotency_numbers
 from raftkv.state_machine.idempotency.numbered_keys import format_sequenced_key
 from raftkv.state_machine.store.fair_share import NO_USER, FairShareQuota
-from tests.support.state_machine.encoded import (
+from tests.support.state_machine.harness import StateMachineHarness, copy_via_snapshot, export_chunks
+from tools.harness.encoded import (
     encode_as_user,
     encode_batch_command,
     encode_delete,
@@ -32,7 +33,6 @@ from tests.support.state_machine.encoded import (
     encode_tick,
     encode_txn,
 )
-from tests.support.state_machine.harness import StateMachineHarness, copy_via_snapshot, export_chunks
 
 COUNT = encode_increment(b"n", 1)
 CAPACITY = 40

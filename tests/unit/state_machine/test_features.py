@@ -25,9 +25,9 @@ from raftkv.state_machine.commands.etcd import EtcdPut, EtcdTxn
 from raftkv.state_machine.commands.features import COMMAND_LEVELS, STABLE_NAMES_BY_CLASS
 from raftkv.state_machine.commands.operations import Increment, Put, Txn
 from raftkv.state_machine.commands.steps import FenceGroup
-from tests.support.state_machine.encoded import encode_level
 from tests.support.state_machine.harness import StateMachineHarness
 from tests.support.state_machine.next_release import NEXT_LEVEL, next_release
+from tools.harness.encoded import encode_level
 
 # Each released level, with a checksum of its commands and their fields. Never change an entry.
 RELEASED_LEVELS = {1: "0d04db56"}

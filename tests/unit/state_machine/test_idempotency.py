@@ -22,7 +22,8 @@ from raftkv.state_machine.idempotency import numbered_keys as idempotency_number
 from raftkv.state_machine.idempotency.numbered_keys import format_sequenced_key, parse_sequenced_key
 from raftkv.state_machine.store.row import Item
 from tests.support.scale import examples
-from tests.support.state_machine.encoded import (
+from tests.support.state_machine.harness import StateMachineHarness, copy_via_snapshot, export_chunks
+from tools.harness.encoded import (
     encode_as_user,
     encode_delete,
     encode_get,
@@ -31,7 +32,6 @@ from tests.support.state_machine.encoded import (
     encode_put,
     encode_txn,
 )
-from tests.support.state_machine.harness import StateMachineHarness, copy_via_snapshot, export_chunks
 
 COUNT = encode_txn([], [encode_increment(b"n", 1)], [])
 CLIENT = "0123456789abcdef" * 2

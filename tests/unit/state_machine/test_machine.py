@@ -16,8 +16,8 @@ from raftkv.state_machine.commands.interface import ApplyResult
 from raftkv.state_machine.commands.results import MalformedResult, PutResult
 from raftkv.state_machine.engine.machine import KvMachine
 from tests.support.state_machine.dump import get_visible_state
-from tests.support.state_machine.encoded import encode_put, encode_step
 from tests.support.state_machine.strategies import COMMANDS, SCALARS, VALUES, discard_unsupported_level
+from tools.harness.encoded import encode_put, encode_step
 
 
 def machine_with_key() -> KvMachine:

@@ -28,7 +28,9 @@ from raftkv.state_machine.store.lease import MAX_CLIENT_CHOSEN_ID, MAX_ID
 from raftkv.state_machine.store.range_reader import RangeReader
 from raftkv.state_machine.store.row import unpack_item
 from tests.support.scale import scaled
-from tests.support.state_machine.encoded import (
+from tests.support.state_machine.harness import StateMachineHarness, copy_via_snapshot, export_chunks
+from tests.support.state_machine.model import StoreModel
+from tools.harness.encoded import (
     encode_batch_command,
     encode_compact,
     encode_delete,
@@ -43,8 +45,6 @@ from tests.support.state_machine.encoded import (
     encode_revoke,
     encode_txn,
 )
-from tests.support.state_machine.harness import StateMachineHarness, copy_via_snapshot, export_chunks
-from tests.support.state_machine.model import StoreModel
 
 KEYS = [b"a", b"a/1", b"a/2", b"b", b"c/x", b"c/y"]
 

@@ -13,7 +13,8 @@ from raftkv.state_machine.commands.results import (
     TxnResult,
 )
 from raftkv.state_machine.store import history
-from tests.support.state_machine.encoded import (
+from tests.support.state_machine.harness import StateMachineHarness
+from tools.harness.encoded import (
     encode_batch_command,
     encode_delete,
     encode_get,
@@ -21,7 +22,6 @@ from tests.support.state_machine.encoded import (
     encode_range,
     encode_txn,
 )
-from tests.support.state_machine.harness import StateMachineHarness
 
 VALUE = b"v" * 100
 

@@ -10,7 +10,6 @@ from raftkv.state_machine.commands.results import PutResult
 from raftkv.state_machine.engine.restore import choose_unused_revision, convert_for_new_cluster
 from raftkv.state_machine.store.row import MAX_REVISION
 from tests.support.state_machine.dump import get_visible_state
-from tests.support.state_machine.encoded import encode_put
 from tests.support.state_machine.snapshots import (
     bump_format_version,
     export_chunks,
@@ -20,6 +19,7 @@ from tests.support.state_machine.snapshots import (
     make_machine_with_sessions,
     restore_from_chunks,
 )
+from tools.harness.encoded import encode_put
 
 
 def test_restored_cluster_keeps_keys_and_drops_node_sessions() -> None:

@@ -19,13 +19,13 @@ from raftkv.state_machine.store import row as row_module
 from raftkv.state_machine.store import store_snapshot
 from raftkv.state_machine.store.store import MAX_OPEN_SNAPSHOTS
 from tests.support.state_machine.dump import get_visible_state
-from tests.support.state_machine.encoded import encode_delete, encode_put
 from tests.support.state_machine.snapshots import (
     export_chunks,
     export_key_chunks,
     make_machine_with_keys,
     restore_from_chunks,
 )
+from tools.harness.encoded import encode_delete, encode_put
 
 KEYS = st.sampled_from([bytes([letter]) for letter in b"abcdefgh"] + [b"", b"a\0", b"\xff"])
 CONDITIONS = st.none() | st.builds(

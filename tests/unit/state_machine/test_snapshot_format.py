@@ -17,7 +17,7 @@ from raftkv.state_machine.commands.results import PutResult
 from raftkv.state_machine.engine.machine import KvMachine
 from raftkv.state_machine.engine.snapshot import VERSION, UnknownSnapshotVersion
 from tests.support.scale import examples
-from tests.support.state_machine.encoded import encode_delete, encode_put
+from tools.harness.encoded import encode_delete, encode_put
 
 GOLDEN = [
     "9e 03 03 02 02 01 00 00 ce7b4c1874 01 00 00 03 00 00",

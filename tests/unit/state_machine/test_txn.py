@@ -19,7 +19,8 @@ from raftkv.state_machine.commands.results import (
     RejectionCode,
     TxnResult,
 )
-from tests.support.state_machine.encoded import (
+from tests.support.state_machine.harness import StateMachineHarness, export_chunks
+from tools.harness.encoded import (
     encode_claim,
     encode_delete,
     encode_delete_range,
@@ -30,7 +31,6 @@ from tests.support.state_machine.encoded import (
     encode_revoke,
     encode_txn,
 )
-from tests.support.state_machine.harness import StateMachineHarness, export_chunks
 
 
 def test_rejected_txn_leaves_store_and_leases_unchanged() -> None:

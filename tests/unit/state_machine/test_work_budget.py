@@ -28,7 +28,8 @@ from raftkv.state_machine.commands.results import (
     TxnResult,
 )
 from raftkv.state_machine.engine.machine import KvMachine
-from tests.support.state_machine.encoded import (
+from tests.support.state_machine.harness import StateMachineHarness, copy_via_snapshot
+from tools.harness.encoded import (
     encode_batch_command,
     encode_compact,
     encode_delete,
@@ -45,7 +46,6 @@ from tests.support.state_machine.encoded import (
     encode_tick,
     encode_txn,
 )
-from tests.support.state_machine.harness import StateMachineHarness, copy_via_snapshot
 
 KEYS = 30_000
 COMPARE_ALL_KEYS = Compare(b"k", CompareTarget.VERSION, CompareOperator.GREATER, 0, b"l")

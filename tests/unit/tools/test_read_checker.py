@@ -7,9 +7,9 @@ from unittest.mock import Mock
 
 import pytest
 
-from tests.support.cluster.connection import RawHttpConnection, RawResponse
-from tests.support.cluster.load import WriteOutcomes
 from tools.e2e.read_checker import ReadChecker
+from tools.harness.connection import RawHttpConnection, RawResponse
+from tools.harness.load import WriteOutcomes
 
 
 @pytest.mark.parametrize(

@@ -18,7 +18,7 @@ from tests.support.transport.nodes import (
     running_peers,
 )
 from tests.support.virtual_time import advance
-from tests.support.waiting import until
+from tools.harness.waiting import until
 
 N1 = NodeId("n1")
 N2 = NodeId("n2")

@@ -15,9 +15,9 @@ from raftkv.base.certificate_names import get_common_name, is_node_certificate
 from raftkv.cli.admin.certificates import CertificateAuthority, CertificatePaths
 from raftkv.transport.tls.certificates import CertificateError, TlsFiles, load_tls_contexts
 from raftkv.transport.tls.reloading import CertificateReloader
-from tests.support.certificates import DAY_S, HOST, MinimalCertificate, ca, install_certificates, to_tls_files
 from tests.support.logs import capture_logs
-from tests.support.waiting import until
+from tools.harness.certificates import DAY_S, HOST, MinimalCertificate, ca, install_certificates, to_tls_files
+from tools.harness.waiting import until
 
 
 def broken_files(directory: Path) -> dict[str, tuple[TlsFiles, str]]:

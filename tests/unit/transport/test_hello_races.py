@@ -22,7 +22,7 @@ from tests.support.transport.nodes import (
     receive_close,
     running_peers,
 )
-from tests.support.waiting import until
+from tools.harness.waiting import until
 
 N2 = NodeId("n2")
 INCARNATION: dict[str, Any] = {"directory_id": "d1", "incarnation_number": 7, "recent_incarnations": {7: "g"}}

@@ -26,7 +26,7 @@ from tests.support.transport.nodes import (
     silent_server,
 )
 from tests.support.virtual_time import MemoryLoop, advance
-from tests.support.waiting import until
+from tools.harness.waiting import until
 
 N1 = NodeId("n1")
 N2 = NodeId("n2")

@@ -25,7 +25,7 @@ from tests.support.transport.nodes import (
     receive_close,
     running_peers,
 )
-from tests.support.waiting import DEADLINE_S, until
+from tools.harness.waiting import DEADLINE_S, until
 
 N1 = NodeId("n1")
 N2 = NodeId("n2")

@@ -26,7 +26,7 @@ from raftkv.transport.wire.control_frames import encode_hello, encode_status
 from raftkv.transport.wire.frames import PROTOCOL_VERSION
 from tests.support.logs import capture_logs
 from tests.support.transport.nodes import RecordingPeer, make_envelope, make_hello, running_peers
-from tests.support.waiting import until
+from tools.harness.waiting import until
 
 N2 = NodeId("n2")
 

@@ -23,7 +23,7 @@ from tests.support.transport.nodes import (
     write_raw,
 )
 from tests.support.virtual_time import advance
-from tests.support.waiting import until
+from tools.harness.waiting import until
 
 
 def heartbeat_reply(number: int, sender: str = "n2") -> bytes:

@@ -33,7 +33,7 @@ from tests.support.transport.nodes import (
     send_raw_request,
 )
 from tests.support.virtual_time import MemoryLoop, advance
-from tests.support.waiting import DEADLINE_S, until
+from tools.harness.waiting import DEADLINE_S, until
 
 REJECTIONS: list[tuple[dict[str, Any], CloseCode, str]] = [
     (

@@ -14,7 +14,7 @@ from raftkv.transport.sender import FrameSender
 from raftkv.transport.wire.codec import decode_envelopes
 from raftkv.transport.wire.frames import PROTOCOL_VERSION
 from tests.support.transport.nodes import make_envelope, make_peer_pair, running_peers
-from tests.support.waiting import until
+from tools.harness.waiting import until
 
 
 class Connection:

@@ -22,7 +22,7 @@ from raftkv.transport.wire.control_frames import Hello
 from raftkv.transport.wire.snapshot_stream import SnapshotOffer, SnapshotStreamEncoder
 from tests.support.transport.nodes import make_hello, set_peer_address
 from tests.support.transport.snapshots import N1, N2, FakeSnapshotReceiver, snapshot_peers
-from tests.support.waiting import DEADLINE_S, until
+from tools.harness.waiting import DEADLINE_S, until
 
 OFFER = SnapshotOffer(Term(7), SnapshotMeta(Index(10), Term(6), 5), b"extra")
 CHUNKS = [b"one", b"two" * 50_000, b"three"]

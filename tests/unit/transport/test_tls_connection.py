@@ -13,8 +13,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raftkv.transport.tls.connection import TlsConnection
-from tests.support.certificates import HOST, certificates
 from tests.support.scale import examples
+from tools.harness.certificates import HOST, certificates
 
 LARGE = 100_000
 TLS_CONTEXTS = certificates().current

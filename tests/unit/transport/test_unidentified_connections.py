@@ -7,7 +7,7 @@ from contextlib import suppress
 
 from raftkv.transport.port import MAX_UNIDENTIFIED_CONNECTIONS
 from tests.support.transport.nodes import UNREACHABLE_ADDRESS, RecordingPeer
-from tests.support.waiting import until
+from tools.harness.waiting import until
 
 
 async def test_excess_unidentified_connections_are_evicted_and_do_not_block_peers() -> None:

@@ -15,7 +15,7 @@ from raftkv.consensus.types import Index, NodeId, Term
 from raftkv.transport.limits import LinkLimits
 from raftkv.transport.queue import SendQueue
 from tests.support.transport.nodes import UNREACHABLE_ADDRESS, RecordingPeer, make_envelope, running_peers
-from tests.support.waiting import until
+from tools.harness.waiting import until
 
 ZAB_MESSAGES = [
     Notification(1, Vote(Term(1), Index(1), NodeId("n1"))),

@@ -15,7 +15,6 @@ from typing import Any
 
 import aiohttp
 
-from tests.support.cluster.harness import HarnessNode
 from tools.bench.common.harness import (
     Cluster,
     Host,
@@ -26,6 +25,7 @@ from tools.bench.common.harness import (
     make_temp_directory,
     running_nodes,
 )
+from tools.harness.cluster import HarnessNode
 
 
 def find_etcd() -> Path:

@@ -15,9 +15,8 @@ from typing import TextIO, TypeVar
 import aiohttp
 
 from raftkv.launcher import stop_all
-from tests.support.cluster import harness
-from tests.support.cluster.harness import HarnessNode
 from tools.bench.common.secured import secure_nodes
+from tools.harness.cluster import HarnessNode, ProcessCluster
 
 POLL_S = 0.02
 # fsync is free on these filesystems, so measurements would be misleading.
@@ -43,7 +42,7 @@ class StandaloneNode(HarnessNode):
 
 
 @dataclass(slots=True)
-class Cluster(harness.ProcessCluster):
+class Cluster(ProcessCluster):
     keep_data: bool = False  # don't remove the data directory at the end
 
 

@@ -6,7 +6,7 @@ import os
 from collections.abc import Sequence
 from pathlib import Path
 
-from tests.support.cluster.harness import HarnessNode
+from tools.harness.cluster import HarnessNode
 
 
 def cpu_seconds(stat: Path) -> float:

@@ -10,7 +10,7 @@ from pathlib import Path
 import aiohttp
 
 from raftkv.cli.admin.certificates import CertificateAuthority
-from tests.support.cluster.harness import HarnessNode, ProcessCluster
+from tools.harness.cluster import HarnessNode, ProcessCluster
 
 
 def secure_nodes(nodes: Sequence[HarnessNode], directory: Path) -> aiohttp.ClientSession:

@@ -10,9 +10,9 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from tests.support.cluster.harness import HarnessNode
 from tools.bench.common.harness import RunError
 from tools.bench.common.process_stats import CpuMeter
+from tools.harness.cluster import HarnessNode
 
 SCRIPT = Path(__file__).with_name("requests.lua")
 ERROR_KINDS = ("refused", "connect", "read", "write", "timeout")

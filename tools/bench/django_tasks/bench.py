@@ -11,7 +11,6 @@ from statistics import median
 
 import raftkv
 from raftkv.testing import LocalCluster
-from tests.support.waiting import DEADLINE_S, block_until
 from tools.bench.common.document import describe_environment, format_measurement, write_section
 from tools.bench.common.harness import (
     RunError,
@@ -24,6 +23,7 @@ from tools.bench.common.harness import (
 from tools.e2e.django_project import DjangoProject
 from tools.e2e.postgres import Postgres
 from tools.e2e.programs import ProgramRunner
+from tools.harness.waiting import DEADLINE_S, block_until
 
 WORKERS = 4
 CASES = ("backlog", "stream")

@@ -14,12 +14,12 @@ from collections.abc import Mapping, Sequence
 
 import aiohttp
 
-from tests.support.cluster.harness import HarnessNode
 from tools.bench.common.harness import RunError, echo, make_parser, run_main, running_cluster
 from tools.bench.common.preload import write_keys
 from tools.bench.common.process_stats import CpuMeter
 from tools.bench.common.wrk import LoadResult, require_tools, run_wrk
 from tools.bench.throughput import scaling, secure
+from tools.harness.cluster import HarnessNode
 
 SETTLE_S = 2.0  # before measuring idle nodes
 

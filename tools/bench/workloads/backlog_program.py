@@ -1,6 +1,6 @@
 """Print the jobs per second at which workers finish a backlog: ``backlog_program.py URL WORKERS JOB_MS``.
 
-Each build runs this file with its own Python, so it must import nothing from the tests.
+Each build runs this file with its own Python, so it must import nothing from ``tools``.
 """
 
 from __future__ import annotations

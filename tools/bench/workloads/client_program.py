@@ -2,7 +2,7 @@
 
 CALLERS is ``one``, ``threads`` or ``tasks``.
 
-Each build runs this file with its own Python, so it must import nothing from the tests.
+Each build runs this file with its own Python, so it must import nothing from ``tools``.
 """
 
 from __future__ import annotations

@@ -16,11 +16,11 @@ from typing import Any
 import grpc
 
 from raftkv.etcd.formats.messages import DESCRIPTOR_POOL, get_message_class
-from tests.support.cluster.harness import HarnessNode
 from tools.bench.common.process_stats import resident_bytes, written_bytes
 from tools.bench.common.wrk import capture_output, require_tools
 from tools.bench.workloads.store import DEADLINE_S, StoreUnderTest
 from tools.bench.workloads.table import WorkloadRow
+from tools.harness.cluster import HarnessNode
 
 RANGE = "etcdserverpb.KV/Range"
 TXN = "etcdserverpb.KV/Txn"

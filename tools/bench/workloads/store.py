@@ -8,9 +8,9 @@ from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
-from tests.support.cluster.harness import HarnessNode
 from tools.bench.common.etcd import running_etcd_cluster
 from tools.bench.common.harness import Cluster, Host, RunError, running_cluster
+from tools.harness.cluster import HarnessNode
 
 NEW = "raftkv"
 OLD = "old"

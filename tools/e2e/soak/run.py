@@ -16,10 +16,6 @@ import aiohttp
 from raftkv import AsyncClient, Put, __version__, backup
 from raftkv.launcher import HOST, PROGRAM, reserve_ports
 from raftkv.state_machine.commands.features import FEATURE_LEVEL
-from tests.support.cluster import access
-from tests.support.cluster.harness import HarnessNode, ProcessCluster
-from tests.support.metrics import sum_metric
-from tests.support.waiting import DEADLINE_S
 from tools.bench.common.document import describe_environment
 from tools.bench.common.harness import echo
 from tools.e2e.builds import Build, check_logs
@@ -37,6 +33,10 @@ from tools.e2e.soak.samples import (
 from tools.e2e.soak.shop import BACKUP, LONG_LIVED_PROCESSES, QUEUE, REDEPLOYED_PROCESSES, Shop
 from tools.e2e.soak.site import SoakDeployment
 from tools.e2e.web_servers import WEBSOCKET_CALLS_METRIC, sum_cluster_metric
+from tools.harness import access
+from tools.harness.cluster import HarnessNode, ProcessCluster
+from tools.harness.metrics import sum_metric
+from tools.harness.waiting import DEADLINE_S
 
 CYCLES = 5
 

@@ -13,7 +13,6 @@ from typing import Any
 
 from raftkv import AsyncClient, Permission
 from raftkv.client.http.credentials import TOKEN_VARIABLE
-from tests.support.waiting import DEADLINE_S
 from tools.e2e.builds import Build
 from tools.e2e.clients import shop_program
 from tools.e2e.clients.shop_program import (
@@ -27,6 +26,7 @@ from tools.e2e.clients.shop_program import (
     RUNS,
 )
 from tools.e2e.queue_upgrade import QueueProcess
+from tools.harness.waiting import DEADLINE_S
 
 ROLES = ("web", "worker", "scheduler")
 

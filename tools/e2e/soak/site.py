@@ -12,10 +12,6 @@ from pathlib import Path
 import aiohttp
 
 from raftkv.launcher import HOST, reserve_ports, stop_all
-from tests.support.cluster import access
-from tests.support.cluster.disk_faults import mount_tmpfs, unmount
-from tests.support.cluster.harness import HarnessNode
-from tests.support.waiting import DEADLINE_S
 from tools.bench.common.harness import Cluster, RunError, StandaloneNode
 from tools.e2e.builds import LONG_TIMEOUT_OPTIONS, Build
 from tools.e2e.programs import ProgramRunner
@@ -26,6 +22,10 @@ from tools.e2e.web_servers import (
     start_nginx,
     until_served,
 )
+from tools.harness import access
+from tools.harness.cluster import HarnessNode
+from tools.harness.disk_faults import mount_tmpfs, unmount
+from tools.harness.waiting import DEADLINE_S
 from tools.nemesis.certificates import RoundCredentials
 from tools.nemesis.disks import fill_disk
 

@@ -21,8 +21,8 @@ from tests.support.api.paused_call import PausedCall
 from tests.support.api.watch_stream import RawWatchStream
 from tests.support.logs import capture_logs
 from tests.support.scale import sample_case_rows
-from tests.support.state_machine.encoded import encode_step
 from tests.support.virtual_time import MemoryLoop
+from tools.harness.encoded import encode_step
 
 QUEUES = {"locks": LockId(LOCK, KEY.encode()), "elections": LockId(ELECTION, KEY.encode())}
 DOWN = NoQuorum("no leader")

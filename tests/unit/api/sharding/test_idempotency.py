@@ -19,11 +19,12 @@ from raftkv.state_machine.idempotency.numbered_keys import format_sequenced_key
 from raftkv.state_machine.store.locks import LOCK, LockId, LockQueue
 from tests.support.api.accounts import ROOT_TOKEN, create_accounts
 from tests.support.api.groups import KEY, GroupPair
-from tests.support.api.node import LIMITS, RestNode
+from tests.support.api.node import RestNode
 from tests.support.scale import sample_cases
-from tests.support.state_machine.encoded import encode_batch_command, encode_increment
 from tests.support.state_machine.harness import copy_via_snapshot
 from tests.support.virtual_time import MemoryLoop
+from tools.harness.api_limits import LIMITS
+from tools.harness.encoded import encode_batch_command, encode_increment
 
 KEYS = ["payment", format_sequenced_key("0" * 32, 1, 1), format_sequenced_key("0" * 32, 5_000, 1)]
 

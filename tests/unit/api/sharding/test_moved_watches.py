@@ -16,8 +16,8 @@ from tests.support.api.client import Connection, encode_http_request
 from tests.support.api.groups import KEY, SHARD, GroupPair
 from tests.support.api.node import RestNode
 from tests.support.api.watch_stream import RawWatchStream
-from tests.support.state_machine.encoded import encode_put, encode_step
 from tests.support.virtual_time import MemoryLoop
+from tools.harness.encoded import encode_put, encode_step
 
 
 def test_watch_resumes_across_shard_moves_without_gaps_or_duplicates(groups: GroupPair) -> None:

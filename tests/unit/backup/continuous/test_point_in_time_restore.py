@@ -26,7 +26,7 @@ from tests.support.backup.world import (
     write_segments,
 )
 from tests.support.state_machine.dump import get_visible_state, random_command
-from tests.support.state_machine.encoded import encode_grant, encode_put, encode_tick
+from tools.harness.encoded import encode_grant, encode_put, encode_tick
 
 
 @pytest.fixture

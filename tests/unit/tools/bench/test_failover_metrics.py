@@ -6,7 +6,6 @@ from collections.abc import Sequence
 
 import pytest
 
-from tests.support.cluster.load import AcknowledgedWrite
 from tools.bench.failover_metrics import (
     AFTER_S,
     BEFORE_S,
@@ -17,6 +16,7 @@ from tools.bench.failover_metrics import (
     count_by_bin,
     longest_gap_s,
 )
+from tools.harness.load import AcknowledgedWrite
 
 STARTED_AT = 100.0
 

@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 from raftkv.playground.relays import TcpRelay
-from tests.support.cluster.harness import HarnessNode
 from tests.support.tools.fake_node import respond_with, serve_fake_node
+from tools.harness.cluster import HarnessNode
 from tools.nemesis.bad_clients import send_over_budget_commands
 from tools.nemesis.hosts import Host
 

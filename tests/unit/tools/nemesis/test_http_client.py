@@ -28,8 +28,8 @@ from raftkv.verify.history import (
     Result,
     WriteResult,
 )
-from tests.support.cluster.connection import RawHttpConnection
 from tests.support.tools.fake_node import PORT, Handler, respond_with, serve_fake_node
+from tools.harness.connection import RawHttpConnection
 from tools.nemesis.client import WorkloadClient, flatten_exceptions
 from tools.nemesis.http_client import UNAVAILABLE, UnexpectedResponse, perform_action
 from tools.nemesis.request_log import LoggedRequest, read_requests, to_json

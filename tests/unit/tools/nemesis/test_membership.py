@@ -9,7 +9,7 @@ from typing import Any, cast
 import aiohttp
 import pytest
 
-from tests.support.cluster.harness import HarnessNode, NodeResponse, ProcessCluster
+from tools.harness.cluster import HarnessNode, NodeResponse, ProcessCluster
 from tools.nemesis import membership as module
 from tools.nemesis.final_state import check_members
 from tools.nemesis.hosts import Host

@@ -20,9 +20,9 @@ from urllib.parse import quote
 import aiohttp
 
 from raftkv.launcher import PROGRAM, NodeProcess, kill_all
-from tests.support.cluster.access import get_auth_headers
-from tests.support.cluster.forked import ForkedNode
-from tests.support.waiting import DEADLINE_S, until
+from tools.harness.access import get_auth_headers
+from tools.harness.forked import ForkedNode
+from tools.harness.waiting import DEADLINE_S, until
 
 PAGE_KEYS = 1_000
 # The only event that may have a traceback.

@@ -21,9 +21,9 @@ from typing import Any, Self
 
 import aiohttp
 
-from tests.support.cluster.connection import NoResponse, RawHttpConnection, RequestNotSent
-from tests.support.cluster.harness import HarnessNode, ProcessCluster
-from tests.support.waiting import DEADLINE_S, until
+from tools.harness.cluster import HarnessNode, ProcessCluster
+from tools.harness.connection import NoResponse, RawHttpConnection, RequestNotSent
+from tools.harness.waiting import DEADLINE_S, until
 
 PutFunction = Callable[[aiohttp.ClientSession, str, str, bytes], Awaitable[tuple[str, str]]]
 """(session, node's URL, new key, value) -> (outcome, error). The outcome is the name of a field of

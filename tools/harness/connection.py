@@ -9,7 +9,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any
 
-from tests.support.cluster.access import get_auth_headers, get_tls_context
+from tools.harness.access import get_auth_headers, get_tls_context
 
 
 class RequestNotSent(Exception):

@@ -7,7 +7,7 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 
 from raftkv.playground.relays import TcpRelay, install_relays
-from tests.support.cluster.harness import HarnessNode, ProcessCluster, launch_cluster
+from tools.harness.cluster import HarnessNode, ProcessCluster, launch_cluster
 
 
 class RelayNetwork:

@@ -15,7 +15,7 @@ from typing import Protocol
 
 import aiohttp
 
-RULES = Path(__file__).parents[3] / "deploy" / "alerts.yml"
+RULES = Path(__file__).parents[2] / "deploy" / "alerts.yml"
 
 # Exclude the alerts that legitimately fire on a busy test machine.
 _FIRING = 'ALERTS{alertstate="firing", alertname!~"RaftkvSlowDisk|RaftkvOverloaded"}'

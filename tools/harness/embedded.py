@@ -14,8 +14,8 @@ from raftkv.client.requests import JSON_HEADERS, Request, build_json_request, en
 from raftkv.config import Config
 from raftkv.launcher import reserve_ports
 from raftkv.server.secrets import NodeSecrets
-from tests.support.certificates import node_files
-from tests.support.waiting import DEADLINE_S, until
+from tools.harness.certificates import node_files
+from tools.harness.waiting import DEADLINE_S, until
 
 
 def make_configs(directory: Path, size: int, **more: Any) -> list[Config]:

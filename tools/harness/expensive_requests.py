@@ -28,8 +28,8 @@ from raftkv.state_machine.engine.machine import KvMachine
 from raftkv.state_machine.store.history import MAX_CHANGES
 from raftkv.state_machine.store.locks import LOCK, SERVICE, LockId
 from raftkv.state_machine.store.store import prefix_end
-from tests.support.api.node import LIMITS
-from tests.support.state_machine.encoded import (
+from tools.harness.api_limits import LIMITS
+from tools.harness.encoded import (
     encode_batch_command,
     encode_delete_range,
     encode_grant,

@@ -15,7 +15,7 @@ from functools import partial
 from pathlib import Path
 
 _context = multiprocessing.get_context("forkserver")
-_context.set_forkserver_preload(["tests.support.cluster.preloaded"])
+_context.set_forkserver_preload(["tools.harness.preloaded"])
 
 
 class ForkedNode(subprocess.Popen[bytes]):

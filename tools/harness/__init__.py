@@ -1,0 +1,1 @@
+"""Code that the tools share with the tests: clusters of processes, load, faults and sample data."""
