@@ -17,7 +17,7 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).resolve().parents[2]
-PATH_BASE_DIRECTORIES = ("", "raftkv", "tests/unit/scripts")  # base directories of file paths in docs
+PATH_BASE_DIRECTORIES = ("", "raftkv", "tests/unit/golden")  # base directories of file paths in docs
 
 # The core imports only data structures and pure computation. Everything else is passed in as an argument.
 # fmt: off
@@ -185,7 +185,7 @@ RULES: list[tuple[Rule, tuple[str, ...]]] = [
             "CONTRIBUTING.md",
             "SECURITY.md",
             "findings/README.md",
-            "tests/unit/scripts/README.md",
+            "tests/unit/golden/README.md",
         ),
     ),
     (sleeps, ("tests", "tools/harness")),

@@ -1,6 +1,6 @@
 """Tests for leader leases (thesis 6.4.1): how a grant binds a voter, and that each rule is necessary.
 
-The golden scripts in ``tests/unit/scripts/leases`` cover the leader's side.
+The golden scripts in ``tests/unit/golden/leases`` cover the leader's side.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from tools.mutants.leases import ALL
 from tools.mutants.mutant import Mutant
 
 LEASES = RaftTiming(lease_ms=200)
-SCRIPTS = sorted((Path(__file__).parents[1] / "scripts" / "leases").glob("*.txt"))
+SCRIPTS = sorted((Path(__file__).parents[1] / "golden" / "leases").glob("*.txt"))
 
 
 def follower() -> NodeHarness:

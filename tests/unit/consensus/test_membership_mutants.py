@@ -14,7 +14,7 @@ from tests.support.consensus.script_runner import render_script
 from tools.mutants.members import ALL
 from tools.mutants.mutant import Mutant
 
-SCRIPTS = sorted((Path(__file__).parents[1] / "scripts" / "members").glob("*.txt"))
+SCRIPTS = sorted((Path(__file__).parents[1] / "golden" / "members").glob("*.txt"))
 
 
 @contextmanager

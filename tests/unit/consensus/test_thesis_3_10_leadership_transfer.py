@@ -1,4 +1,4 @@
-"""Tests for leadership transfer (Raft thesis 3.10). See also tests/unit/scripts/transfer."""
+"""Tests for leadership transfer (Raft thesis 3.10). See also tests/unit/golden/transfer."""
 
 from __future__ import annotations
 

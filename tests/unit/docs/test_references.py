@@ -12,7 +12,7 @@ from tools.mutants.table import MUTANTS
 ROOT = Path(__file__).parents[3]
 
 # Pages name tests and golden scripts relative to one of these directories.
-DIRECTORIES = (ROOT, ROOT / "tests/unit/consensus", ROOT / "tests/unit/scripts")
+DIRECTORIES = (ROOT, ROOT / "tests/unit/consensus", ROOT / "tests/unit/golden")
 
 
 def exists(name: str) -> bool:
