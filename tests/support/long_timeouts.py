@@ -10,7 +10,7 @@ from tools.harness.waiting import DEADLINE_S
 
 
 @pytest.fixture(autouse=True, scope="module")
-def patient_nodes() -> Iterator[None]:
+def long_node_timeouts() -> Iterator[None]:
     """Raise the nodes' request timeout to the test deadline.
 
     To enable this fixture, import it into a ``conftest.py``. Elections may still happen at any time.

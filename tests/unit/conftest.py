@@ -77,7 +77,7 @@ pytest_runtest_call = pytest_runtest_teardown = pytest_runtest_setup
 
 
 @pytest.fixture(autouse=True)
-def _steady_processor() -> Iterator[None]:
+def _deterministic_cpu_time() -> Iterator[None]:
     """Make long computations yield after the same steps on every machine, regardless of load.
 
     They normally measure their work with the real clock, and their yield points determine the task order.
@@ -101,7 +101,7 @@ def pytest_asyncio_loop_factories() -> dict[str, Callable[[], MemoryLoop]]:
 
 
 @pytest.fixture(autouse=True)
-def _finish_the_loop() -> Iterator[None]:
+def _finish_loop() -> Iterator[None]:
     yield
     if _get_test_loop.cache_info().currsize:
         loop = _get_test_loop()

@@ -19,7 +19,7 @@ from tools.harness.waiting import DEADLINE_S
 
 
 @pytest.fixture(autouse=True)
-def _patient_clients(monkeypatch: pytest.MonkeyPatch) -> None:
+def _long_client_timeouts(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(threads, "_CLEANUP_TIMEOUT_S", DEADLINE_S)
     for module in (
         aiohttp_transport,

@@ -334,7 +334,7 @@ class Deployment:
             await self.move_to("g1" if self._group == "g2" else "g2")
             self._moves += 1
 
-    async def after_a_move(self) -> None:
+    async def wait_for_shard_move(self) -> None:
         """In the moving topology, wait until the shard has moved to another group."""
         if (moving := self._moving) is not None:
             target_moves = self._moves + 2  # the current move may be complete already

@@ -113,7 +113,7 @@ async def rejected_write_changes_nothing(store: Store) -> None:
     first = await client.put(key, "first")
     lease = await client.grant(LONG_TTL_S, key)
     await client.revoke(lease)
-    await store.after_a_move()
+    await store.wait_for_shard_move()
     second = await client.put(key, "second", if_revision=first)
     with expect_rejection("condition_failed"):
         await client.put(key, "third", if_revision=first)
@@ -202,7 +202,7 @@ async def write_retried_with_idempotency_key_is_applied_once(store: Store) -> No
     key = store.key()
     idempotency_key = "a write that is repeated"
     revision = await store.connect().put(key, "v", idempotency_key=idempotency_key)
-    await store.after_a_move()
+    await store.wait_for_shard_move()
     (await store.leader()).kill()
     await store.heal()
     for node in store.nodes:
@@ -263,7 +263,7 @@ async def released_lock_skips_cancelled_waiter(store: Store) -> None:
         await until(lambda: has_waiters(1), "a client waits")
         staying = tasks.create_task(wait(store.connect()))
         await until(lambda: has_waiters(2), "two clients wait")
-        await store.after_a_move()
+        await store.wait_for_shard_move()
         gone.cancel()
         await asyncio.wait([gone])
         await leaving.close()
@@ -332,7 +332,7 @@ async def cluster_stays_available_when_leader_crashes(store: Store) -> None:
         leader.kill()
         await patient.progress()
         await register.progress()
-        await store.after_a_move()
+        await store.wait_for_shard_move()
     # otherwise requests may have been forwarded to the leader
     if not store.configuration.is_sharded:
         assert not patient.failures

@@ -88,7 +88,7 @@ async def every_node_lists_all_versions_of_key(store: Store) -> None:
     started_at = datetime.now(UTC)
     await client.put(key, "1")
     first = await get_modification_time(store, key)
-    await store.after_a_move()
+    await store.wait_for_shard_move()
     await client.put(key, "2")
     await client.delete(key)
     history = History(store)
@@ -134,7 +134,7 @@ async def rollback_skips_leased_keys_and_keys_changed_after_preview(store: Store
     await client.put(fixed, "mistake")
     await client.revoke(lease)
     preview = await history.preview(store.key(), before)
-    await store.after_a_move()
+    await store.wait_for_shard_move()
     await client.put(fixed, "new")
     async with store.shard_at_rest(), client.watch(store.key()) as changes:
         for _ in range(2):
@@ -151,7 +151,7 @@ async def purged_version_is_unreadable_on_every_node(store: Store) -> None:
     key = store.key("k")
     await client.put(key, "leaked")
     leaked = await get_modification_time(store, key)
-    await store.after_a_move()
+    await store.wait_for_shard_move()
     await client.put(key, "new")
     await History(store, store.admin).purge(key)
     assert await History(store).values(key) == ["new"]

@@ -61,7 +61,7 @@ async def semaphore_admits_holders_up_to_limit(store: Store) -> None:
     await call(with_higher_limit.acquire)
     await call(with_higher_limit.release)
     waiting = asyncio.create_task(call(third.acquire))
-    await store.after_a_move()
+    await store.wait_for_shard_move()
     await call(second.release)
     assert await waiting > first.fencing_token
     await call(first.release)
@@ -96,11 +96,11 @@ async def job_is_redelivered_until_acknowledged(store: Store) -> None:
     client, call = await connect(store, "queues")
     queue = client.queue(NAME, ttl=LONG_TTL_S)
     waiting = asyncio.create_task(call(queue.get, DEADLINE_S))
-    await store.after_a_move()
+    await store.wait_for_shard_move()
     job_id = await call(queue.put, "work")
     first = await waiting
     await call(first.retry)
-    await store.after_a_move()
+    await store.wait_for_shard_move()
     second = await call(queue.get, DEADLINE_S)
     assert (second.id, second.text, second.attempt) == (job_id, "work", 2)
     assert second.fencing_token > first.fencing_token
@@ -125,7 +125,7 @@ async def paused_queue_delivers_by_priority_after_resume(store: Store) -> None:
     await call(queue.pause)
     for priority in (-1, 0, 1):
         await call(queue.put, "work", priority=priority, writes=[Put(store.key(), str(priority))])
-    await store.after_a_move()
+    await store.wait_for_shard_move()
     assert await call(queue.get, 0) is None
     stats = await call(queue.stats)
     assert (stats.waiting, stats.paused) == (3, True)
@@ -146,11 +146,11 @@ async def jobs_can_be_processed_over_plain_http(store: Store) -> None:
         return await request("POST", f"{QUEUE}/{path}", json=fields)
 
     waiting = asyncio.create_task(request("POST", f"{QUEUE}/take", {"wait": "1h"}, json={"ttl": LONG_TTL_S}))
-    await store.after_a_move()
+    await store.wait_for_shard_move()
     await post("jobs", jobs=[{"id": "a", "value": "first"}, {"id": "b", "value": "second"}])
     first = (await waiting)["job"]
     assert (first["id"], first["value"], first["attempt"]) == ("a", "first", 1)
-    await store.after_a_move()
+    await store.wait_for_shard_move()
 
     count = [{"increment": {"key": store.key()}}]
     worker = {"lease": first["lease"]}
@@ -179,7 +179,7 @@ async def queue_can_be_paused_listed_and_cleared_over_http(store: Store) -> None
     await request("PUT", f"{QUEUE}/paused")
     added = (await request("POST", f"{QUEUE}/jobs", json={"jobs": jobs}))["jobs"]
     assert [job["added"] for job in added] == [True, True, False]
-    await store.after_a_move()
+    await store.wait_for_shard_move()
     assert (await request("POST", f"{QUEUE}/take", json={"ttl": LONG_TTL_S}))["job"] is None
     assert [job["id"] for job in (await request("GET", f"{QUEUE}/jobs"))["jobs"]] == ["b", "a"]
     assert (await request("DELETE", f"{QUEUE}/jobs"))["deleted"] == 2
@@ -209,7 +209,7 @@ async def rate_limiter_rejects_acquire_over_limit(store: Store) -> None:
     client, call = await connect(store, "rate-limiters")
     limiter = client.rate_limiter(NAME, 2, per=LONG_TTL_S)
     assert await call(limiter.acquire) < await call(limiter.acquire)
-    await store.after_a_move()
+    await store.wait_for_shard_move()
     with expect_rejection("rate_limited"):
         await call(limiter.acquire, 0.1)
     assert await call(limiter.retry_after) > 0

@@ -116,7 +116,7 @@ async def permission_allows_only_its_action_on_its_prefix(store: Store) -> None:
     )
     client = store.connect(user)
     app = store.connect()
-    await store.after_a_move()
+    await store.wait_for_shard_move()
     revision = await app.put(f"{readable}k", "v")
     assert await client.scan(readable) == {f"{readable}k": Entry("v", revision, version=1)}
     await client.put(f"{writable}k", "v")

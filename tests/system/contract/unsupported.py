@@ -82,7 +82,7 @@ async def read_at_revision_before_shard_move_fails_as_compacted(store: Store) ->
     old = await client.transact({store.key("a"): "old", store.key("b"): "old"})
     page = await rest.request("GET", "/v1/kv", query)
     await client.put(store.key("b"), "new")
-    await store.after_a_move()
+    await store.wait_for_shard_move()
     with expect_rejection("compacted", saying="before the shard moved"):
         await client.get(store.key("b"), revision=old)
     with expect_rejection("compacted", saying="before the shard moved"):

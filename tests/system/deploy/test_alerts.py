@@ -25,7 +25,7 @@ from raftkv.launcher import reserve_ports
 from tests.support.api.accounts import ROOT_TOKEN
 from tests.support.api.schedules import schedule_keys
 from tests.support.cluster.disks import corrupt_wal
-from tests.support.long_timeouts import patient_nodes  # noqa: F401
+from tests.support.long_timeouts import long_node_timeouts  # noqa: F401
 from tools.harness.access import TOKEN_VARIABLE, get_auth_headers
 from tools.harness.cluster import HarnessNode, ProcessCluster, launch_cluster
 from tools.harness.prometheus import FakePrometheus, ScrapeTarget, scrape

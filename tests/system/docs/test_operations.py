@@ -17,7 +17,7 @@ from tools.harness.waiting import DEADLINE_S
 
 
 @pytest.fixture(autouse=True)
-def patient_commands(monkeypatch: pytest.MonkeyPatch) -> None:
+def long_cli_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
     """The pages' commands have the default timeout, which a busy machine could exceed."""
     monkeypatch.setenv("RAFTKV_TIMEOUT", str(DEADLINE_S))
 

@@ -11,13 +11,13 @@ from tests.support.api.node import RestNode
 from tests.support.etcd.grpc_client import GrpcClient
 from tests.support.etcd.node import etcd_node
 from tests.support.etcd.servers import GatewayClient
-from tests.support.long_timeouts import patient_nodes  # noqa: F401
+from tests.support.long_timeouts import long_node_timeouts  # noqa: F401
 from tests.support.loop_thread import LoopThread
 from tools.harness.waiting import DEADLINE_S
 
 
 @pytest.fixture(autouse=True)
-def _patient_commands(monkeypatch: pytest.MonkeyPatch) -> None:
+def _long_cli_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("RAFTKV_TIMEOUT", f"{DEADLINE_S:g}s")
 
 

@@ -31,7 +31,7 @@ WATCH = b"GET /v1/watch?prefix=k HTTP/1.1\r\nHost: localhost\r\n\r\n"
 
 
 @pytest.fixture(autouse=True)
-def _quickly(monkeypatch: pytest.MonkeyPatch) -> None:
+def _fast_polling(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("raftkv.base.secret_files._POLL_INTERVAL_S", 0.01)
 
 

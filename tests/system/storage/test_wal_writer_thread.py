@@ -31,18 +31,18 @@ from tools.harness.waiting import DEADLINE_S, block_until
 
 
 class BlockingSyncFiles(FaultyFileSystem):
-    """A slow disk: while ``shut`` is set, each sync blocks until the test releases it."""
+    """A slow disk: while ``blocks_syncs`` is set, each sync blocks until the test releases it."""
 
     def __init__(self) -> None:
         super().__init__()
-        self.shut = False
-        self.reached: SimpleQueue[None] = SimpleQueue()
-        self.go: SimpleQueue[None] = SimpleQueue()
+        self.blocks_syncs = False
+        self.started_syncs: SimpleQueue[None] = SimpleQueue()
+        self.sync_permits: SimpleQueue[None] = SimpleQueue()
 
     def consume_sync_errno(self) -> int:
-        if self.shut:
-            self.reached.put(None)
-            self.go.get(timeout=DEADLINE_S)
+        if self.blocks_syncs:
+            self.started_syncs.put(None)
+            self.sync_permits.get(timeout=DEADLINE_S)
         return super().consume_sync_errno()
 
 
@@ -85,13 +85,13 @@ def test_wal_writer_accepts_keyword_argument_names_of_storage_protocol() -> None
 def test_write_callback_is_posted_to_caller_thread_only_after_fsync() -> None:
     files = BlockingSyncFiles()
     owner = WriterHarness(files)
-    files.shut = True
+    files.blocks_syncs = True
     owner.write(1)
-    files.reached.get(timeout=DEADLINE_S)
+    files.started_syncs.get(timeout=DEADLINE_S)
     with pytest.raises(Empty):
         owner.posted.get_nowait()
-    files.shut = False
-    files.go.put(None)
+    files.blocks_syncs = False
+    files.sync_permits.put(None)
     call = owner.posted.get(timeout=DEADLINE_S)
     assert owner.done == [], "the disk's thread only posts"
     call()
@@ -116,15 +116,15 @@ def test_queued_writes_are_batched_into_single_write_and_fsync() -> None:
     files = BlockingSyncFiles()
     owner = WriterHarness(files)
     before = files.writes, files.syncs
-    files.shut = True
+    files.blocks_syncs = True
     owner.write(1)
-    files.reached.get(timeout=DEADLINE_S)
+    files.started_syncs.get(timeout=DEADLINE_S)
     for index in range(2, 101):
         owner.write(index)
     assert owner.disk.statistics().queued_operations == 99
     assert owner.disk.statistics().current_fsync_elapsed_s > 0
-    files.shut = False
-    files.go.put(None)
+    files.blocks_syncs = False
+    files.sync_permits.put(None)
     owner.run_one()
     assert owner.done == [1]
     owner.run_one()
@@ -153,13 +153,13 @@ def test_queued_writes_are_split_into_batches_by_max_batch_bytes() -> None:
     files = BlockingSyncFiles()
     owner = WriterHarness(files, max_batch_bytes=1000)
     before = files.syncs
-    files.shut = True
+    files.blocks_syncs = True
     owner.write(1)
-    files.reached.get(timeout=DEADLINE_S)
+    files.started_syncs.get(timeout=DEADLINE_S)
     for index in range(2, 12):
         owner.write(index, bytes(400))
-    files.shut = False
-    files.go.put(None)
+    files.blocks_syncs = False
+    files.sync_permits.put(None)
     owner.disk.close()
     owner.run_rest()
     assert owner.done == list(range(1, 12))
@@ -237,15 +237,15 @@ def test_compaction_runs_in_queue_order_between_writes() -> None:
     for index in range(1, 4):
         owner.write(index, bytes(300))
         owner.run_one()
-    files.shut = True
+    files.blocks_syncs = True
     owner.write(4, bytes(300))
-    files.reached.get(timeout=DEADLINE_S)
+    files.started_syncs.get(timeout=DEADLINE_S)
     owner.write(5)
     owner.disk.compact_through(Index(5), lambda: owner.done.append(-5))
     owner.write(6)
     assert len(files.list_directory(DIRECTORY)) > 3
-    files.shut = False
-    files.go.put(None)
+    files.blocks_syncs = False
+    files.sync_permits.put(None)
     owner.disk.close()
     owner.run_rest()
     assert owner.done == [1, 2, 3, 4, 5, -5, 6]
@@ -279,14 +279,14 @@ def test_failed_segment_removal_is_reported_and_compaction_never_completes(
 def test_fsync_failure_is_reported_once_for_all_queued_writes() -> None:
     files = BlockingSyncFiles()
     owner = WriterHarness(files, max_batch_bytes=1)
-    files.shut = True
+    files.blocks_syncs = True
     owner.write(1)
-    files.reached.get(timeout=DEADLINE_S)
+    files.started_syncs.get(timeout=DEADLINE_S)
     for index in range(2, 6):
         owner.write(index)
-    files.shut = False
+    files.blocks_syncs = False
     files.fail_sync_at = files.syncs + 1
-    files.go.put(None)
+    files.sync_permits.put(None)
     owner.disk.close()
     owner.run_rest()
     assert (owner.done, len(owner.failures)) == ([], 1)

@@ -39,7 +39,7 @@ def node(loop: MemoryLoop) -> Iterator[RestNode]:
 
 
 @pytest.fixture
-def all_are_slow(monkeypatch: pytest.MonkeyPatch) -> None:
+def zero_slow_threshold(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(request_stats, "SLOW_THRESHOLD_S", 0)
     monkeypatch.setattr(request_stats, "_SLOW_REQUESTS_PER_S", MAX_SLOW_REQUESTS)
 
@@ -90,7 +90,7 @@ ETCD_PUT = {"key": "YS9iL2s=", "value": "dg=="}
         ("POST", "/v3/kv/put", ETCD_PUT, {"a/b/": 1}),
     ],
 )
-@pytest.mark.usefixtures("all_are_slow")
+@pytest.mark.usefixtures("zero_slow_threshold")
 def test_request_is_counted_once_per_user_client_and_prefix(
     node: RestNode, method: str, path: str, body: Any, prefixes: dict[str, int]
 ) -> None:
@@ -139,7 +139,7 @@ def test_forwarding_headers_from_untrusted_client_do_not_change_counted_address(
     assert (activity["users"], activity["clients"]) == ({"writer": 1, "(none)": 1}, {"127.0.0.1": 2})
 
 
-@pytest.mark.usefixtures("all_are_slow")
+@pytest.mark.usefixtures("zero_slow_threshold")
 def test_long_polls_and_watches_are_not_listed_as_slow_requests(node: RestNode) -> None:
     lease = json.loads(send(node, "POST", "/v1/leases", {"ttl": "60s"}).body)["lease"]
     send(node, "GET", "/v1/kv/a/k?wait=1s&since=0")
@@ -154,7 +154,7 @@ def test_long_polls_and_watches_are_not_listed_as_slow_requests(node: RestNode) 
     assert [entry["request"] for entry in activity["slow"]] == ["POST /v1/leases"]
 
 
-@pytest.mark.usefixtures("all_are_slow")
+@pytest.mark.usefixtures("zero_slow_threshold")
 def test_key_and_user_names_appear_in_activity_but_not_in_metrics_or_status(node: RestNode) -> None:
     node.service.status_report = dict(LEADER_STATUS)
     send(node, "PUT", "/v1/kv/hidden/k", 1, create_accounts(node).headers["everywhere"])
@@ -165,7 +165,7 @@ def test_key_and_user_names_appear_in_activity_but_not_in_metrics_or_status(node
 
 
 @pytest.mark.parametrize("token", [None, ROOT_TOKEN])
-@pytest.mark.usefixtures("all_are_slow")
+@pytest.mark.usefixtures("zero_slow_threshold")
 def test_request_forwarded_to_another_group_is_counted_only_on_node_client_contacted(
     loop: MemoryLoop, token: str | None
 ) -> None:

@@ -19,7 +19,7 @@ PROBLEM_FIELDS = {"type", "title", "status", "detail", "code", "outcome"}
 
 
 @pytest.fixture(autouse=True)
-def _node_is_unharmed(
+def _check_node_health(
     node: RestNode, log_lines: list[MutableMapping[str, Any]], caplog: pytest.LogCaptureFixture
 ) -> Iterator[None]:
     """After each test, the node serves other clients and has no connections left. Its log is still empty."""

@@ -27,7 +27,7 @@ def store(request: pytest.FixtureRequest, loop: MemoryLoop, tmp_path: Path) -> I
 
 
 @pytest.fixture
-def apart(loop: MemoryLoop, tmp_path: Path) -> Iterator[HistoryStore]:
+def unjoined(loop: MemoryLoop, tmp_path: Path) -> Iterator[HistoryStore]:
     """Two clusters that have not been joined. Requests go to the home cluster."""
     with closing(HistoryStore(loop, tmp_path, is_sharded=True, is_joined=False)) as store:
         del store.nodes[1]
@@ -93,78 +93,78 @@ def test_time_made_ambiguous_by_clock_jump_is_rejected_only_for_affected_keys(st
     ]
 
 
-def test_earlier_history_of_joining_cluster_is_not_visible(apart: HistoryStore) -> None:
-    assert apart.groups is not None
-    before = apart.set("k", "live")
-    with Connection(apart.groups.other) as trial:
+def test_earlier_history_of_joining_cluster_is_not_visible(unjoined: HistoryStore) -> None:
+    assert unjoined.groups is not None
+    before = unjoined.set("k", "live")
+    with Connection(unjoined.groups.other) as trial:
         for method, key in (("PUT", "k"), ("PUT", "trial"), ("DELETE", "k"), ("DELETE", "trial")):
-            apart.now_ms += 1000
+            unjoined.now_ms += 1000
             assert trial.request(method, f"/v1/kv/{key}", bearer(ROOT_TOKEN), b"").status < 300
         foreign = trial.request("GET", "/v1/diff?prefix=&from=1s", bearer(ROOT_TOKEN)).json["to_moment"]
-    pinned = apart.request("GET /v1/diff", prefix="", from_=before).json["to_moment"]
-    add_second_group(apart)
-    apart.move("g2")
-    apart.set("k", "later")
+    pinned = unjoined.request("GET /v1/diff", prefix="", from_=before).json["to_moment"]
+    add_second_group(unjoined)
+    unjoined.move("g2")
+    unjoined.set("k", "later")
     for moment in (before, format_rfc3339(START_MS + 3000), pinned):
-        assert apart.values(at=moment) == {"k": "live"}
-    assert apart.request("GET /v1/history/deleted", prefix="").json == {
+        assert unjoined.values(at=moment) == {"k": "live"}
+    assert unjoined.request("GET /v1/history/deleted", prefix="").json == {
         "keys": [],
         "cursor": None,
         "since": None,
     }
-    assert apart.request("POST /v1/rollback", prefix="", to=foreign).status == 410
-    first = apart.fetch_all("versions", "GET /v1/history", key="k")[1]["revision"]
-    assert apart.request("POST /v1/rollback", key="k", to=first).json["restored"] == 1
-    assert apart.values() == {"k": "live"}
+    assert unjoined.request("POST /v1/rollback", prefix="", to=foreign).status == 410
+    first = unjoined.fetch_all("versions", "GET /v1/history", key="k")[1]["revision"]
+    assert unjoined.request("POST /v1/rollback", key="k", to=first).json["restored"] == 1
+    assert unjoined.values() == {"k": "live"}
 
 
 @pytest.mark.parametrize("knows_it", [True, False])
-def test_rejoining_group_does_not_bring_back_purged_history(apart: HistoryStore, knows_it: bool) -> None:
-    groups = apart.groups
+def test_rejoining_group_does_not_bring_back_purged_history(unjoined: HistoryStore, knows_it: bool) -> None:
+    groups = unjoined.groups
     assert groups is not None
-    add_second_group(apart)
-    apart.move("g2")
+    add_second_group(unjoined)
+    unjoined.move("g2")
     for value in ("hunter2", "hunter3", None):
-        apart.set("k", value)
-    pinned = apart.request("GET /v1/diff", prefix="", from_="1s").json["to_moment"]
-    apart.move("g1")
-    apart.now_ms += 1000
+        unjoined.set("k", value)
+    pinned = unjoined.request("GET /v1/diff", prefix="", from_="1s").json["to_moment"]
+    unjoined.move("g1")
+    unjoined.now_ms += 1000
     if knows_it:
-        assert apart.request("DELETE /v1/groups/g2").status == 200
+        assert unjoined.request("DELETE /v1/groups/g2").status == 200
         groups.settle()
     else:
         admin = groups.home.service.database.shard_admin
         groups.home.run(admin.change_table(lambda now: now._replace(groups={"g1": now.groups["g1"]}), 1e9))
-    assert apart.request("POST /v1/purge", key="k").json == {"groups": 1}
-    add_second_group(apart)
-    assert apart.fetch_all("versions", "GET /v1/history", key="k") == []
-    assert apart.request("GET /v1/kv", at=pinned).status == 410
-    assert apart.request("GET /v1/history/deleted", prefix="").json["since"] is not None
-    later = apart.set("other", "1")
-    revision = apart.fetch_all("versions", "GET /v1/history", key="other")[0]["revision"]
-    apart.set("other", "2")
-    assert apart.values(at=later) == {"other": "1"}
-    assert apart.request("POST /v1/rollback", key="other", to=revision).json["restored"] == 1
+    assert unjoined.request("POST /v1/purge", key="k").json == {"groups": 1}
+    add_second_group(unjoined)
+    assert unjoined.fetch_all("versions", "GET /v1/history", key="k") == []
+    assert unjoined.request("GET /v1/kv", at=pinned).status == 410
+    assert unjoined.request("GET /v1/history/deleted", prefix="").json["since"] is not None
+    later = unjoined.set("other", "1")
+    revision = unjoined.fetch_all("versions", "GET /v1/history", key="other")[0]["revision"]
+    unjoined.set("other", "2")
+    assert unjoined.values(at=later) == {"other": "1"}
+    assert unjoined.request("POST /v1/rollback", key="other", to=revision).json["restored"] == 1
 
 
 @pytest.mark.parametrize("is_set_back_before", [True, False])
 def test_rollback_to_before_group_removal_gets_410_even_if_clock_is_set_back(
-    apart: HistoryStore, is_set_back_before: bool
+    unjoined: HistoryStore, is_set_back_before: bool
 ) -> None:
-    assert apart.groups is not None
-    apart.set("k", "1")
-    pinned = apart.request("GET /v1/diff", prefix="", from_="0s").json["to_moment"]
-    add_second_group(apart)
-    apart.move("g2")
-    apart.set("k", "2")
-    apart.now_ms -= 3_600_000 * is_set_back_before
-    assert apart.request("DELETE /v1/groups/g2").status == 200
-    apart.groups.settle()
-    apart.now_ms -= 3_600_000 * (not is_set_back_before)
+    assert unjoined.groups is not None
+    unjoined.set("k", "1")
+    pinned = unjoined.request("GET /v1/diff", prefix="", from_="0s").json["to_moment"]
+    add_second_group(unjoined)
+    unjoined.move("g2")
+    unjoined.set("k", "2")
+    unjoined.now_ms -= 3_600_000 * is_set_back_before
+    assert unjoined.request("DELETE /v1/groups/g2").status == 200
+    unjoined.groups.settle()
+    unjoined.now_ms -= 3_600_000 * (not is_set_back_before)
     for _ in range(3):
-        advance_time(apart, 5)
-    apart.set("k", "mistake")
-    assert apart.request("POST /v1/rollback", prefix="", to=pinned).status == 410
-    assert apart.request("POST /v1/rollback", prefix="", to="1m").status == 410
-    assert apart.request("POST /v1/rollback", prefix="", to="2s").json["restored"] == 1
-    assert apart.values() == {"k": "2"}
+        advance_time(unjoined, 5)
+    unjoined.set("k", "mistake")
+    assert unjoined.request("POST /v1/rollback", prefix="", to=pinned).status == 410
+    assert unjoined.request("POST /v1/rollback", prefix="", to="1m").status == 410
+    assert unjoined.request("POST /v1/rollback", prefix="", to="2s").json["restored"] == 1
+    assert unjoined.values() == {"k": "2"}

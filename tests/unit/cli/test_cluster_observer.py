@@ -20,7 +20,7 @@ class ObserverHarness:
         self.now_s = 100.0
         self.observer = ClusterObserver(NODES, self.now_s)
 
-    def see(self, node: str, role: str, term: int, leader: str | None = None, **more: Any) -> None:
+    def report_status(self, node: str, role: str, term: int, leader: str | None = None, **more: Any) -> None:
         self.observer.record_status(node, make_status_report(node, role, term, leader, **more), self.now_s)
 
     def lose(self, node: str) -> None:
@@ -32,49 +32,51 @@ class ObserverHarness:
 
 
 @pytest.fixture
-def steady() -> ObserverHarness:
-    scene = ObserverHarness()
-    scene.see("n1", "leader", 3, "n1")
-    scene.see("n2", "follower", 3, "n1")
-    scene.see("n3", "follower", 3, "n1")
-    return scene
+def stable_cluster() -> ObserverHarness:
+    harness = ObserverHarness()
+    harness.report_status("n1", "leader", 3, "n1")
+    harness.report_status("n2", "follower", 3, "n1")
+    harness.report_status("n3", "follower", 3, "n1")
+    return harness
 
 
-def test_first_poll_emits_single_event_naming_leader(steady: ObserverHarness) -> None:
-    assert steady.events == ["n1 is the leader, term 3"]
+def test_first_poll_emits_single_event_naming_leader(stable_cluster: ObserverHarness) -> None:
+    assert stable_cluster.events == ["n1 is the leader, term 3"]
 
 
-def test_commit_progress_alone_emits_no_event(steady: ObserverHarness) -> None:
+def test_commit_progress_alone_emits_no_event(stable_cluster: ObserverHarness) -> None:
     for role, node in (("leader", "n1"), ("follower", "n2"), ("follower", "n3")):
-        steady.see(node, role, 3, "n1", commit=500)
-    assert len(steady.events) == 1
+        stable_cluster.report_status(node, role, 3, "n1", commit=500)
+    assert len(stable_cluster.events) == 1
 
 
-def test_stuck_log_emits_one_event_and_recovers_only_with_leader(steady: ObserverHarness) -> None:
-    steady.see("n1", "leader", 3, "n1", log_stuck=True)
-    steady.see("n2", "follower", 3, "n1", log_stuck=True)
-    steady.see("n3", "follower", 4)
-    assert steady.events[1:] == ["the log is stuck, and writes time out", "no leader responds"]
-    steady.see("n3", "leader", 4, "n3")
-    assert steady.events[-1] == "the log is no longer stuck"
+def test_stuck_log_emits_one_event_and_recovers_only_with_leader(stable_cluster: ObserverHarness) -> None:
+    stable_cluster.report_status("n1", "leader", 3, "n1", log_stuck=True)
+    stable_cluster.report_status("n2", "follower", 3, "n1", log_stuck=True)
+    stable_cluster.report_status("n3", "follower", 4)
+    assert stable_cluster.events[1:] == ["the log is stuck, and writes time out", "no leader responds"]
+    stable_cluster.report_status("n3", "leader", 4, "n3")
+    assert stable_cluster.events[-1] == "the log is no longer stuck"
 
 
-def test_former_leader_is_not_called_leader_in_unreachable_event(steady: ObserverHarness) -> None:
-    steady.see("n1", "follower", 3)
-    steady.lose("n1")
-    assert steady.events[-1] == "n1 doesn't respond: connection refused"
+def test_former_leader_is_not_called_leader_in_unreachable_event(stable_cluster: ObserverHarness) -> None:
+    stable_cluster.report_status("n1", "follower", 3)
+    stable_cluster.lose("n1")
+    assert stable_cluster.events[-1] == "n1 doesn't respond: connection refused"
 
 
-def test_failover_emits_outage_election_new_leader_and_recovery_events(steady: ObserverHarness) -> None:
-    steady.now_s += 0.25
-    steady.lose("n1")
-    steady.see("n2", "candidate", 4)
-    steady.now_s += 0.25
-    steady.lose("n1")
-    steady.see("n2", "leader", 4, "n2")
-    steady.now_s += 9.5
-    steady.see("n1", "follower", 4, "n2")
-    assert steady.events[1:] == [
+def test_failover_emits_outage_election_new_leader_and_recovery_events(
+    stable_cluster: ObserverHarness,
+) -> None:
+    stable_cluster.now_s += 0.25
+    stable_cluster.lose("n1")
+    stable_cluster.report_status("n2", "candidate", 4)
+    stable_cluster.now_s += 0.25
+    stable_cluster.lose("n1")
+    stable_cluster.report_status("n2", "leader", 4, "n2")
+    stable_cluster.now_s += 9.5
+    stable_cluster.report_status("n1", "follower", 4, "n2")
+    assert stable_cluster.events[1:] == [
         "n1, the leader, doesn't respond: connection refused",
         "no leader responds",
         "n2 started an election, term 4",
@@ -83,77 +85,79 @@ def test_failover_emits_outage_election_new_leader_and_recovery_events(steady: O
     ]
 
 
-def test_leader_with_stale_term_is_shown_as_old_leader(steady: ObserverHarness) -> None:
-    steady.see("n2", "leader", 4, "n2")
-    steady.see("n1", "leader", 3, "n1")
-    leader = find_leader(steady.observer.nodes)
+def test_leader_with_stale_term_is_shown_as_old_leader(stable_cluster: ObserverHarness) -> None:
+    stable_cluster.report_status("n2", "leader", 4, "n2")
+    stable_cluster.report_status("n1", "leader", 3, "n1")
+    leader = find_leader(stable_cluster.observer.nodes)
     assert leader is not None
     assert leader.node_id == "n2"
-    assert "old leader" in format_plain_table(steady.observer.nodes, steady.now_s)
-    assert steady.events[1:] == ["n2 is the leader, term 4 (n1 was last seen as leader 0.0 s ago)"]
+    assert "old leader" in format_plain_table(stable_cluster.observer.nodes, stable_cluster.now_s)
+    assert stable_cluster.events[1:] == ["n2 is the leader, term 4 (n1 was last seen as leader 0.0 s ago)"]
 
 
-def test_no_leader_is_found_once_candidate_has_higher_term(steady: ObserverHarness) -> None:
-    steady.see("n2", "candidate", 4)
-    assert find_leader(steady.observer.nodes) is None
-    assert steady.events[1:] == ["n2 started an election, term 4", "no leader responds"]
+def test_no_leader_is_found_once_candidate_has_higher_term(stable_cluster: ObserverHarness) -> None:
+    stable_cluster.report_status("n2", "candidate", 4)
+    assert find_leader(stable_cluster.observer.nodes) is None
+    assert stable_cluster.events[1:] == ["n2 started an election, term 4", "no leader responds"]
 
 
-def test_looking_node_is_shown_in_table_and_events(steady: ObserverHarness) -> None:
-    steady.see("n2", "looking", 3)
-    assert "looking" in format_plain_table(steady.observer.nodes, steady.now_s)
-    assert steady.events[1:] == ["n2 is looking for a leader, term 3"]
+def test_looking_node_is_shown_in_table_and_events(stable_cluster: ObserverHarness) -> None:
+    stable_cluster.report_status("n2", "looking", 3)
+    assert "looking" in format_plain_table(stable_cluster.observer.nodes, stable_cluster.now_s)
+    assert stable_cluster.events[1:] == ["n2 is looking for a leader, term 3"]
 
 
 def test_node_unreachable_on_first_poll_is_reported() -> None:
-    scene = ObserverHarness()
-    scene.lose("n1")
-    scene.see("n2", "follower", 3, "n3")
-    scene.see("n3", "leader", 3, "n3")
-    assert scene.events == ["n1 doesn't respond: connection refused", "n3 is the leader, term 3"]
+    harness = ObserverHarness()
+    harness.lose("n1")
+    harness.report_status("n2", "follower", 3, "n3")
+    harness.report_status("n3", "leader", 3, "n3")
+    assert harness.events == ["n1 doesn't respond: connection refused", "n3 is the leader, term 3"]
 
 
 def test_no_leader_event_is_emitted_once_across_polls() -> None:
-    scene = ObserverHarness()
+    harness = ObserverHarness()
     for _ in range(2):
         for node in NODES:
-            scene.see(node, "follower", 3)
-    assert scene.events == ["no leader responds"]
+            harness.report_status(node, "follower", 3)
+    assert harness.events == ["no leader responds"]
 
 
-def test_same_leader_is_announced_again_after_outage(steady: ObserverHarness) -> None:
-    steady.lose("n1")
-    steady.now_s += 2
-    steady.see("n1", "leader", 3, "n1")
-    assert steady.events[-2:] == [
+def test_same_leader_is_announced_again_after_outage(stable_cluster: ObserverHarness) -> None:
+    stable_cluster.lose("n1")
+    stable_cluster.now_s += 2
+    stable_cluster.report_status("n1", "leader", 3, "n1")
+    assert stable_cluster.events[-2:] == [
         "n1 is back after 2.0 s",
         "n1 is the leader, term 3 (n1 was last seen as leader 2.0 s ago)",
     ]
 
 
-def test_event_list_is_capped_at_200(steady: ObserverHarness) -> None:
+def test_event_list_is_capped_at_200(stable_cluster: ObserverHarness) -> None:
     for _ in range(500):
-        steady.lose("n2")
-        steady.see("n2", "follower", 3, "n1")
-    assert len(steady.events) == 200
+        stable_cluster.lose("n2")
+        stable_cluster.report_status("n2", "follower", 3, "n1")
+    assert len(stable_cluster.events) == 200
 
 
 @pytest.mark.parametrize(("applied", "expected"), [(10, 0), (4, 6), (12, 0)])
 def test_apply_lag_is_distance_behind_leader_and_never_negative(
-    steady: ObserverHarness, applied: int, expected: int
+    stable_cluster: ObserverHarness, applied: int, expected: int
 ) -> None:
-    steady.see("n2", "follower", 3, "n1", last_applied=applied)
-    views = steady.observer.nodes
+    stable_cluster.report_status("n2", "follower", 3, "n1", last_applied=applied)
+    views = stable_cluster.observer.nodes
     assert compute_apply_lag(views[1], find_leader(views)) == expected
 
 
-def test_plain_table_has_rows_for_reachable_and_unreachable_nodes(steady: ObserverHarness) -> None:
-    steady.lose("n3")
+def test_plain_table_has_rows_for_reachable_and_unreachable_nodes(stable_cluster: ObserverHarness) -> None:
+    stable_cluster.lose("n3")
     links = {"n2": {"connected": True}, "n3": {"connected": False}}
-    steady.see("n1", "leader", 3, "n1", links=links, consensus="paxos", archive={"reach_ms": 650_000_000})
-    steady.see("n2", "follower", 3, "n1", consensus="raft", version="0.1.0")
-    steady.now_s += 7
-    assert format_plain_table(steady.observer.nodes, steady.now_s).splitlines() == [
+    stable_cluster.report_status(
+        "n1", "leader", 3, "n1", links=links, consensus="paxos", archive={"reach_ms": 650_000_000}
+    )
+    stable_cluster.report_status("n2", "follower", 3, "n1", consensus="raft", version="0.1.0")
+    stable_cluster.now_s += 7
+    assert format_plain_table(stable_cluster.observer.nodes, stable_cluster.now_s).splitlines() == [
         "NODE  ROLE         TERM  LEADER  COMMIT  APPLIED  LAST  LAG  REVISION  CONSENSUS  UNDO  "
         "VERSION  LINKS",
         "n1    leader       3     n1      10      10       10    0    9         paxos      7d    "
@@ -165,13 +169,17 @@ def test_plain_table_has_rows_for_reachable_and_unreachable_nodes(steady: Observ
     ]
 
 
-def test_live_view_fits_80_columns_and_shows_newest_events(steady: ObserverHarness) -> None:
+def test_live_view_fits_80_columns_and_shows_newest_events(stable_cluster: ObserverHarness) -> None:
     for _ in range(20):
-        steady.lose("n2")
-        steady.see("n2", "follower", 3, "n1")
-    steady.lose("n3")
+        stable_cluster.lose("n2")
+        stable_cluster.report_status("n2", "follower", 3, "n1")
+    stable_cluster.lose("n3")
     console = Console(width=80, record=True, file=io.StringIO())
-    console.print(render_live_view(steady.observer.nodes, steady.observer.events, steady.now_s, 80, 10))
+    console.print(
+        render_live_view(
+            stable_cluster.observer.nodes, stable_cluster.observer.events, stable_cluster.now_s, 80, 10
+        )
+    )
     lines = console.export_text().splitlines()
     assert lines[0].split() == ["NODE", "ROLE", "TERM", "LEADER", "COMMIT", "LAG", "UNDO", "VERSION", "LINKS"]
     assert lines[1].split()[-4:] == ["n2", "up,", "n3", "up"]

@@ -261,7 +261,7 @@ def test_verify_treats_log_with_torn_tail_as_intact(directory: Path) -> None:
 
 
 @pytest.fixture
-def shortened(directory: Path) -> Path:
+def compacted(directory: Path) -> Path:
     """Add a snapshot at index 2 and an installed snapshot at index 5, so that the log starts after 5."""
     opened = open_storage(OsFileSystem(), directory, "0123456789abcdef", NodeId("n1"), segment_bytes=4096)
     for index in (2, 5):
@@ -274,39 +274,39 @@ def shortened(directory: Path) -> Path:
     return directory
 
 
-def test_dump_prints_snapshot_boundary_record(shortened: Path) -> None:
-    assert "BOUNDARY   index=5 term=2 time_ms=50\n" in run("dump", shortened).stdout
-    records = [json.loads(line) for line in run("dump", shortened, "--output", "json").stdout.splitlines()]
+def test_dump_prints_snapshot_boundary_record(compacted: Path) -> None:
+    assert "BOUNDARY   index=5 term=2 time_ms=50\n" in run("dump", compacted).stdout
+    records = [json.loads(line) for line in run("dump", compacted, "--output", "json").stdout.splitlines()]
     (boundary,) = [record for record in records if record["type"] == "BOUNDARY"]
     assert (boundary["index"], boundary["term"], boundary["time_ms"]) == (5, 2, 50)
 
 
-def test_verify_reports_snapshots_and_log_start_index(shortened: Path) -> None:
-    result = run("verify", shortened)
+def test_verify_reports_snapshots_and_log_start_index(compacted: Path) -> None:
+    result = run("verify", compacted)
     assert result.exit_code == 0
     assert "log: 1 entry, 6 to 6, the last of term 2, after 5 of term 2; in term 2" in result.stdout
     assert "snapshot up to 5 of term 2: 1 chunk, 571 bytes; restored at startup\n" in result.stdout
     assert "snapshot up to 2 of term 2: 1 chunk, 571 bytes\n" in result.stdout
-    report = json.loads(run("verify", shortened, "--output", "json").stdout)
+    report = json.loads(run("verify", compacted, "--output", "json").stdout)
     assert [(row["index"], row["used"], row["damage"]) for row in report["snapshots"]] == [
         (5, True, None), (2, False, None),
     ]  # fmt: skip
     assert report["log"]["begins_after_index"] == 5
 
 
-def test_corrupt_snapshot_fails_verify_only_if_needed_at_startup(shortened: Path) -> None:
-    older, newest = sorted(shortened.glob("snapshot-*"))
+def test_corrupt_snapshot_fails_verify_only_if_needed_at_startup(compacted: Path) -> None:
+    older, newest = sorted(compacted.glob("snapshot-*"))
     older.write_bytes(older.read_bytes()[:-1])
-    result = run("verify", shortened)
+    result = run("verify", compacted)
     assert result.exit_code == 0, "it isn't needed"
     assert f"a snapshot that can't be used: {older}: corrupt at byte 543: the file ends" in result.stdout
     assert "Replace this member" not in result.output
     newest.write_bytes(b"")
-    result = run("verify", shortened)
+    result = run("verify", compacted)
     assert result.exit_code == 1
     assert f"the node would not start. {newest}: corrupt at byte 0" in result.stderr
     assert "intact" not in result.stdout
-    report = json.loads(run("verify", shortened, "--output", "json").stdout)
+    report = json.loads(run("verify", compacted, "--output", "json").stdout)
     assert report["snapshots"][0]["index"] is None
 
 

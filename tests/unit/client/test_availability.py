@@ -20,7 +20,7 @@ DOWN = make_problem(503, "no_quorum")
 
 
 @pytest.fixture(autouse=True)
-def _everything(caplog: pytest.LogCaptureFixture) -> None:
+def _debug_logging(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.DEBUG, "raftkv")
 
 

@@ -43,13 +43,13 @@ class Store(FakeService):
 class Worker:
     """A client, and the node that it uses."""
 
-    def __init__(self, crew: WorkerPool, count: int) -> None:
+    def __init__(self, pool: WorkerPool, count: int) -> None:
         self.gained = 0  # partitions, in total
         self.can_finish = True  # whether it still owned the lost partitions when notified
         self.slow_ms = 0.0  # how long it takes to finish the work on lost partitions
         self.patience_s: float | None = None  # timeout of each changed() call
         self.stall_s: float | None = None
-        self._crew = crew
+        self._crew = pool
         self._count = count
         self._port = 0
         self._client: AsyncClient | None = None
@@ -92,7 +92,7 @@ class Worker:
                     if change is not None:
                         self.gained += len(change.gained)
                         self.can_finish = change.lost <= self.owned.keys()
-                        self._crew.look()
+                        self._crew.check_ownership()
                         await advance(self.slow_ms if change.lost else 0)
 
 
@@ -131,7 +131,7 @@ class WorkerPool:
         await worker.cut_off()
         await self.leave(worker)
 
-    def look(self) -> None:
+    def check_ownership(self) -> None:
         owned = [ownership for worker in self.tasks for ownership in worker.owned.items()]
         if len(dict(owned)) < len(owned):
             self.violations.append(f"a partition has two owners: {sorted(owned)}")
@@ -150,65 +150,65 @@ class WorkerPool:
             await advance(CHECK_INTERVAL_MS)
             if self.store.machine.next_expiry_ms <= asyncio.get_running_loop().time() * 1000 * CLUSTER_TIME:
                 await self.store.propose(encode_tick())
-            self.look()
+            self.check_ownership()
 
 
 @asynccontextmanager
 async def running_workers(workers: int) -> AsyncIterator[WorkerPool]:
     """Start workers, and yield them once the partitions are balanced."""
-    crew = WorkerPool()
-    watching = asyncio.create_task(crew.watch())
+    pool = WorkerPool()
+    watching = asyncio.create_task(pool.watch())
     try:
         for _ in range(workers):
-            await crew.join()
-        await until(lambda: not workers or crew.is_even())
-        yield crew
+            await pool.join()
+        await until(lambda: not workers or pool.is_even())
+        yield pool
     finally:
-        for worker in [*crew.tasks]:
-            await crew.leave(worker)
+        for worker in [*pool.tasks]:
+            await pool.leave(worker)
         watching.cancel()
         await asyncio.gather(watching, return_exceptions=True)
-        assert crew.violations == []
+        assert pool.violations == []
 
 
-def gained(crew: WorkerPool) -> int:
-    return sum(worker.gained for worker in crew.tasks)
+def gained(pool: WorkerPool) -> int:
+    return sum(worker.gained for worker in pool.tasks)
 
 
 async def test_minimal_number_of_partitions_moves_when_worker_joins_leaves_or_dies() -> None:
-    async with running_workers(4) as crew:
-        before = gained(crew)
-        new = await crew.join()
-        await until(crew.is_even)
-        assert gained(crew) - before == 3
-        await crew.leave(new)
-        await until(crew.is_even)
-        assert gained(crew) - before == 3  # without the 3 of the new one
-        dead = next(iter(crew.tasks))
+    async with running_workers(4) as pool:
+        before = gained(pool)
+        new = await pool.join()
+        await until(pool.is_even)
+        assert gained(pool) - before == 3
+        await pool.leave(new)
+        await until(pool.is_even)
+        assert gained(pool) - before == 3  # without the 3 of the new one
+        dead = next(iter(pool.tasks))
         before += 3 - dead.gained
-        await crew.kill(dead)
-        await until(crew.is_even)
-        assert gained(crew) - before == 4
+        await pool.kill(dead)
+        await until(pool.is_even)
+        assert gained(pool) - before == 4
 
 
 async def test_stalled_worker_loses_partitions_until_its_loop_resumes(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    async with running_workers(0) as crew:
-        hung = await crew.join()
+    async with running_workers(0) as pool:
+        hung = await pool.join()
         hung.stall_s = TTL_S
         hung.slow_ms = 6 * TTL_S * 1000
-        await until(crew.is_even)
+        await until(pool.is_even)
         tokens = hung.owned
         await advance(3 * TTL_S * 1000)  # waiting for a change is no stall
-        new = await crew.join()
+        new = await pool.join()
         await advance(0.9 * TTL_S * 1000)
         assert (hung.owned, new.owned) == (tokens, {})
         await advance(1.5 * TTL_S * 1000)
         assert (hung.owned, len(new.owned)) == ({}, COUNT)
         assert "stall_timeout of 3 s" in caplog.text
         hung.slow_ms = 0
-        await until(crew.is_even)
+        await until(pool.is_even)
 
 
 def test_zero_stall_timeout_is_rejected() -> None:
@@ -217,99 +217,99 @@ def test_zero_stall_timeout_is_rejected() -> None:
 
 
 async def test_partitions_move_only_after_old_owner_finishes_working_on_them() -> None:
-    async with running_workers(1) as crew:
-        (slow,) = crew.tasks
+    async with running_workers(1) as pool:
+        (slow,) = pool.tasks
         slow.slow_ms = 10 * TTL_S * 1000
-        new = await crew.join()
+        new = await pool.join()
         await advance(9 * TTL_S * 1000)
         assert (len(slow.owned), len(new.owned)) == (COUNT, 0)
-        await until(crew.is_even)
+        await until(pool.is_even)
 
 
 async def test_disconnected_worker_drops_partitions_before_takeover_and_rejoins() -> None:
-    async with running_workers(2) as crew:
-        isolated, other = crew.tasks
+    async with running_workers(2) as pool:
+        isolated, other = pool.tasks
         await isolated.cut_off()
         await until(lambda: not isolated.owned)
         assert isolated.can_finish
         assert len(other.owned) == COUNT // 2
         await until(lambda: len(other.owned) == COUNT)
         await isolated.connect()
-        await until(crew.is_even)
+        await until(pool.is_even)
 
 
 async def test_worker_rejoins_after_its_registration_is_deleted() -> None:
-    async with running_workers(2) as crew:
-        async with crew.client() as client:
+    async with running_workers(2) as pool:
+        async with pool.client() as client:
             table = await client.partition_table("jobs")
             await client.delete(table.worker_key(min(table.workers)))
-        await until(lambda: gained(crew) > COUNT and crew.is_even())
+        await until(lambda: gained(pool) > COUNT and pool.is_even())
 
 
 @pytest.mark.parametrize("seed", range(scaled(3)))
 async def test_no_partition_has_two_owners_under_random_faults(seed: int) -> None:
     rng = Random(seed)
-    async with running_workers(3) as crew:
+    async with running_workers(3) as pool:
         for _ in range(12):
-            worker = rng.choice([*crew.tasks])
+            worker = rng.choice([*pool.tasks])
             worker.slow_ms = rng.choice((0, 100, 2_000, 8_000))
             worker.patience_s = rng.choice((None, 0.05, 0.2))
             match rng.randrange(5):
-                case 0 | 1 if len(crew.tasks) < 6:
-                    await crew.join()
-                case 2 if len(crew.tasks) > 1:
-                    await crew.leave(worker)
-                case 3 if len(crew.tasks) > 1:
-                    await crew.kill(worker)
+                case 0 | 1 if len(pool.tasks) < 6:
+                    await pool.join()
+                case 2 if len(pool.tasks) > 1:
+                    await pool.leave(worker)
+                case 3 if len(pool.tasks) > 1:
+                    await pool.kill(worker)
                 case _:
                     await worker.cut_off()
                     await advance(rng.choice((100, 2_000, 5_000)))
                     await worker.connect()
             await advance(rng.choice((0, 10, 300, 4_000)))
-        for worker in crew.tasks:
+        for worker in pool.tasks:
             worker.patience_s = None
-        await until(crew.is_even)
+        await until(pool.is_even)
 
 
 async def test_different_partition_count_is_rejected_until_all_workers_leave() -> None:
-    async with running_workers(1) as crew:
-        other = await crew.join(COUNT + 1)
+    async with running_workers(1) as pool:
+        other = await pool.join(COUNT + 1)
         with pytest.raises(BadRequest, match="divided into 16 partitions, not 17"):
-            await crew.tasks.pop(other)
+            await pool.tasks.pop(other)
         await other.cut_off()
-        for worker in [*crew.tasks]:
-            await crew.leave(worker)
-        other = await crew.join(COUNT + 1)
+        for worker in [*pool.tasks]:
+            await pool.leave(worker)
+        other = await pool.join(COUNT + 1)
         await until(lambda: len(other.owned) == COUNT + 1)
 
 
 @pytest.mark.parametrize("counts", [(6, 6, 6), (24, 24, 24), (6, 24, 6, 24)])
 async def test_concurrently_starting_workers_agree_on_new_partition_count(counts: tuple[int, ...]) -> None:
-    async with running_workers(1) as crew:
-        await crew.leave(*crew.tasks)
-        workers = await asyncio.gather(*map(crew.join, counts))
+    async with running_workers(1) as pool:
+        await pool.leave(*pool.tasks)
+        workers = await asyncio.gather(*map(pool.join, counts))
         await until(lambda: any(worker.owned for worker in workers))
         chosen = next(count for worker, count in zip(workers, counts, strict=True) if worker.owned)
         for worker, count in zip(workers, counts, strict=True):
             if count != chosen:
                 with pytest.raises(BadRequest, match=f"divided into {chosen} partitions, not {count}"):
-                    await crew.tasks.pop(worker)
+                    await pool.tasks.pop(worker)
                 await worker.cut_off()
         share = chosen // counts.count(chosen)
-        await until(lambda: all(len(worker.owned) == share for worker in crew.tasks))
+        await until(lambda: all(len(worker.owned) == share for worker in pool.tasks))
 
 
 async def test_partitions_move_only_between_iterations_of_rounds_loop() -> None:
     async with (
-        running_workers(0) as crew,
-        crew.client() as client,
+        running_workers(0) as pool,
+        pool.client() as client,
         client.partitions("jobs", COUNT, ttl=TTL_S) as mine,
     ):
         sizes = []
         async for owned in mine.rounds(pause=0.5):
             sizes.append(len(owned))
             if sizes == [COUNT]:
-                other = await crew.join()
+                other = await pool.join()
                 await advance(2_000)
                 assert mine.owned == owned
             elif len(sizes) == 4:
@@ -319,22 +319,22 @@ async def test_partitions_move_only_between_iterations_of_rounds_loop() -> None:
 
 
 async def test_owner_is_found_by_key_and_held_condition_fences_former_owner() -> None:
-    async with running_workers(2) as crew:
-        worker, other = crew.tasks
+    async with running_workers(2) as pool:
+        worker, other = pool.tasks
         assert worker.partitions is not None
         key = next(key for key in map(str, range(100)) if worker.partitions.partition_of(key) in worker.owned)
         number = worker.partitions.partition_of(key)
         owner = worker.partitions.owner_of(key)
         assert owner is not None
         assert (owner.fencing_token, owner.value) == (worker.owned[number], worker.url.encode())
-        async with crew.client() as client:
+        async with pool.client() as client:
             assert (await client.partition_table("jobs")).owner_of(key) == owner
             mine = worker.partitions.held(number)
             assert (await client.txn().when(mine).commit()).succeeded
             with pytest.raises(LeaseLost, match=f"doesn't own partition {number} of 'jobs'"):
                 other.partitions.held(number)
-            await crew.leave(worker)
-            await until(crew.is_even)
+            await pool.leave(worker)
+            await until(pool.is_even)
             assert not (await client.txn().when(mine).commit()).succeeded
 
 

@@ -33,41 +33,41 @@ ROLES = {"follower": Follower, "pre-candidate": PreCandidate, "candidate": Candi
 
 def in_role(role: str) -> NodeHarness:
     """Return one of five nodes, with log terms 1, 1 and a vote cast. A leader has no recent peer contact."""
-    single = NodeHarness(5, log=[1, 1], term=3, vote="n4")
+    harness = NodeHarness(5, log=[1, 1], term=3, vote="n4")
     match role:
         case "pre-candidate":
-            single.time_out()
+            harness.time_out()
         case "candidate":
-            single.become_candidate()
+            harness.become_candidate()
         case "leader":
-            single.become_leader()
+            harness.become_leader()
             # Time has passed, but without a tick the leader hasn't detected the loss of its quorum.
-            single.now_ms += 301
-            single.node.set_time(single.now_ms)
-    assert isinstance(single.node.role, ROLES[role])
-    return single
+            harness.now_ms += 301
+            harness.node.set_time(harness.now_ms)
+    assert isinstance(harness.node.role, ROLES[role])
+    return harness
 
 
 @pytest.mark.parametrize("role", ROLES)
 def test_vote_for_higher_term_is_granted_and_persisted_in_any_role(role: str) -> None:
-    single = in_role(role)
-    single.instant_disk = False
-    single.receive("n2", RequestVote(Index(9), Term(9)), term=9)
-    assert (single.node.current_term, single.node.voted_for) == (9, "n2")
-    assert isinstance(single.node.role, Follower)
-    assert single.ready.write is not None
-    assert single.ready.write.hard_state == HardState(Term(9), NodeId("n2"))
-    (reply,) = filter_messages(single.complete_write(), RequestVoteReply, "n2")
+    harness = in_role(role)
+    harness.instant_disk = False
+    harness.receive("n2", RequestVote(Index(9), Term(9)), term=9)
+    assert (harness.node.current_term, harness.node.voted_for) == (9, "n2")
+    assert isinstance(harness.node.role, Follower)
+    assert harness.ready.write is not None
+    assert harness.ready.write.hard_state == HardState(Term(9), NodeId("n2"))
+    (reply,) = filter_messages(harness.complete_write(), RequestVoteReply, "n2")
     assert reply.granted
 
 
 @pytest.mark.parametrize("role", ROLES)
 def test_higher_term_vote_request_with_stale_log_is_rejected_but_advances_term(role: str) -> None:
-    single = in_role(role)
-    sent = single.receive("n2", RequestVote(Index(1), Term(1)), term=9)
+    harness = in_role(role)
+    sent = harness.receive("n2", RequestVote(Index(1), Term(1)), term=9)
     assert filter_messages(sent, RequestVoteReply, "n2") == [RequestVoteReply(granted=False)]
-    assert (single.node.current_term, single.node.voted_for) == (9, None)
-    assert isinstance(single.node.role, Follower)
+    assert (harness.node.current_term, harness.node.voted_for) == (9, None)
+    assert isinstance(harness.node.role, Follower)
 
 
 @pytest.mark.parametrize("role", ROLES)
@@ -75,19 +75,19 @@ def test_higher_term_vote_request_with_stale_log_is_rejected_but_advances_term(r
 def test_pre_vote_leaves_term_vote_role_and_timer_unchanged(
     role: str, last: int, last_term: int, granted: bool
 ) -> None:
-    single = in_role(role)
-    single.end_turn()
-    due_ms = single.node.tick_due_at_ms
-    before = (single.node.current_term, single.node.voted_for, single.node.role, single.terms)
+    harness = in_role(role)
+    harness.end_turn()
+    due_ms = harness.node.tick_due_at_ms
+    before = (harness.node.current_term, harness.node.voted_for, harness.node.role, harness.terms)
     if role == "candidate":  # it waits for its own election first
-        single.now_ms = due_ms
-        single.node.set_time(single.now_ms)
-    term = single.node.current_term
-    sent = single.receive("n2", PreVote(Term(9), Index(last), Term(last_term)), term=term)
+        harness.now_ms = due_ms
+        harness.node.set_time(harness.now_ms)
+    term = harness.node.current_term
+    sent = harness.receive("n2", PreVote(Term(9), Index(last), Term(last_term)), term=term)
     assert filter_messages(sent, PreVoteReply, "n2") == [PreVoteReply(Term(9), granted)]
-    assert (single.node.current_term, single.node.voted_for, single.node.role, single.terms) == before
-    assert single.node.tick_due_at_ms == due_ms
-    assert single.ready.write is None
+    assert (harness.node.current_term, harness.node.voted_for, harness.node.role, harness.terms) == before
+    assert harness.node.tick_due_at_ms == due_ms
+    assert harness.ready.write is None
 
 
 @pytest.mark.parametrize("voted_for", [None, "n1", "n2", "n3"])
@@ -96,8 +96,8 @@ def test_pre_vote_leaves_term_vote_role_and_timer_unchanged(
 def test_pre_vote_is_granted_only_for_up_to_date_log_regardless_of_current_vote(
     voted_for: str | None, last: int, last_term: int
 ) -> None:
-    single = NodeHarness(log=[1, 2], term=4, vote=voted_for)
-    sent = single.receive("n2", PreVote(Term(5), Index(last), Term(last_term)), term=4)
+    harness = NodeHarness(log=[1, 2], term=4, vote=voted_for)
+    sent = harness.receive("n2", PreVote(Term(5), Index(last), Term(last_term)), term=4)
     granted = last_term > 2 or (last_term == 2 and last >= 2)
     assert filter_messages(sent, PreVoteReply) == [PreVoteReply(Term(5), granted)]
 
@@ -126,30 +126,30 @@ UNSOLICITED["candidate"] = [UNSOLICITED["follower"][0], *UNSOLICITED["follower"]
     ids=lambda value: value if isinstance(value, str) else type(value).__name__,
 )
 def test_message_that_role_does_not_expect_is_ignored(role: str, message: Message) -> None:
-    single = in_role(role)
-    before = (single.node.current_term, single.node.voted_for, single.terms, single.node.commit_index)
-    state = single.node.role
-    for peer in single.peers:
-        assert single.receive(peer, message) == []
-    after = (single.node.current_term, single.node.voted_for, single.terms, single.node.commit_index)
+    harness = in_role(role)
+    before = (harness.node.current_term, harness.node.voted_for, harness.terms, harness.node.commit_index)
+    state = harness.node.role
+    for peer in harness.peers:
+        assert harness.receive(peer, message) == []
+    after = (harness.node.current_term, harness.node.voted_for, harness.terms, harness.node.commit_index)
     assert after == before
-    assert single.node.role is state
+    assert harness.node.role is state
 
 
 @pytest.mark.parametrize("role", ["follower", "pre-candidate", "candidate"])
 def test_non_leader_sends_nothing_before_timeout_and_then_only_pre_votes(role: str) -> None:
-    single = in_role(role)
-    assert single.wait(single.node.tick_due_at_ms - single.now_ms - 1) == []
-    assert {type(envelope.message) for envelope in single.time_out()} == {PreVote}
+    harness = in_role(role)
+    assert harness.wait(harness.node.tick_due_at_ms - harness.now_ms - 1) == []
+    assert {type(envelope.message) for envelope in harness.time_out()} == {PreVote}
 
 
 @pytest.mark.parametrize("role", ["candidate", "leader"])
 def test_lost_connection_does_not_make_candidate_or_leader_start_election(role: str) -> None:
-    single = in_role(role)
-    state = single.node.role
-    single.node.on_peer_lost(NodeId("n2"))
-    sent = single.end_turn()
-    assert single.node.role is state
+    harness = in_role(role)
+    state = harness.node.role
+    harness.node.on_peer_lost(NodeId("n2"))
+    sent = harness.end_turn()
+    assert harness.node.role is state
     assert all(isinstance(each.message, AppendEntries) and each.receiver == "n2" for each in sent)
 
 
@@ -187,10 +187,10 @@ def test_non_voter_grants_votes_and_follows_leader() -> None:
 
 
 def test_take_ready_returns_each_output_only_once() -> None:
-    single = NodeHarness(instant_disk=False)
-    single.become_candidate()
-    single.complete_write()
-    node = single.node
+    harness = NodeHarness(instant_disk=False)
+    harness.become_candidate()
+    harness.complete_write()
+    node = harness.node
     node.step(Envelope(NodeId("n2"), NodeId("n1"), Term(1), RequestVoteReply(granted=True)))
     first = node.take_ready()
     assert first.messages

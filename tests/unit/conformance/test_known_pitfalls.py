@@ -19,9 +19,9 @@ SECONDS = 4
 
 def test_member_with_wiped_disk_raises_invariant_violation_on_heartbeat() -> None:
     """S3: the member returns under its old id, and the leader still relies on its acknowledgements."""
-    single = NodeHarness(log=[])
+    harness = NodeHarness(log=[])
     with pytest.raises(InvariantViolation, match="data directory was lost or replaced"):
-        single.receive("n2", Heartbeat(Index(3), Index(2), 1), term=1)
+        harness.receive("n2", Heartbeat(Index(3), Index(2), 1), term=1)
 
 
 def test_new_node_reusing_removed_members_id_ignores_heartbeat_commit_index() -> None:
@@ -33,9 +33,9 @@ def test_new_node_reusing_removed_members_id_ignores_heartbeat_commit_index() ->
 
 
 def test_member_with_intact_log_commits_up_to_match_index_of_heartbeat() -> None:
-    single = NodeHarness(log=[1, 1])
-    single.receive("n2", Heartbeat(Index(3), Index(2), 1), term=1)
-    assert single.node.commit_index == 2
+    harness = NodeHarness(log=[1, 1])
+    harness.receive("n2", Heartbeat(Index(3), Index(2), 1), term=1)
+    assert harness.node.commit_index == 2
 
 
 class SlowLinks(LabCluster):

@@ -24,9 +24,9 @@ N2 = NodeId("n2")
 
 def make_leader(log: Sequence[int] = (), **limits: int) -> tuple[NodeHarness, Progress]:
     """Return n1 as the new leader of three, and its progress for n2, which it is still probing."""
-    single = NodeHarness(log=log, limits=RaftLimits(**limits))
-    single.become_leader()
-    return single, single.leader_role.progress[N2]
+    harness = NodeHarness(log=log, limits=RaftLimits(**limits))
+    harness.become_leader()
+    return harness, harness.leader_role.progress[N2]
 
 
 def sent_to_n2(sent: list[Message]) -> list[tuple[int, int]]:
@@ -53,69 +53,69 @@ def test_only_reply_to_outstanding_probe_updates_progress(
     answer: Message, mode: ReplicationMode, match: int, next_index: int, probes: list[tuple[int, int]]
 ) -> None:
     """n1 probes n2 at index 3, with its no-op, entry 4."""
-    single, progress = make_leader(log=[1, 1, 2])
-    sent = single.receive("n2", answer)
+    harness, progress = make_leader(log=[1, 1, 2])
+    sent = harness.receive("n2", answer)
     assert (progress.mode, progress.match_index, progress.next_index) == (mode, match, next_index)
     assert sent_to_n2(filter_messages(sent, AppendEntries, "n2")) == probes
 
 
 def test_leader_sends_whole_log_to_follower_with_empty_log() -> None:
-    single, progress = make_leader(log=[1, 1])
-    sent = single.receive("n2", AppendEntriesRejection(Index(2), Index(0), Term(0)))
+    harness, progress = make_leader(log=[1, 1])
+    sent = harness.receive("n2", AppendEntriesRejection(Index(2), Index(0), Term(0)))
     assert sent_to_n2(filter_messages(sent, AppendEntries, "n2")) == [(0, 3)]
-    single.receive("n2", AppendEntriesReply(Index(0)))
+    harness.receive("n2", AppendEntriesReply(Index(0)))
     assert (progress.mode, progress.match_index) == (ReplicationMode.REPLICATE, 0)
 
 
 @pytest.mark.parametrize("prev", [1, 2, 3])
 def test_late_rejection_after_lost_connection_leaves_progress_unchanged(prev: int) -> None:
     """The request predates the lost connection. n2 is known to have entry 2, whatever its reply says."""
-    single, progress = make_leader(log=[1])
-    single.acknowledge("n2", 2)
-    single.node.propose([b"a", b"b"])
-    single.end_turn()
-    single.node.on_peer_lost(N2)
-    single.end_turn()
+    harness, progress = make_leader(log=[1])
+    harness.acknowledge("n2", 2)
+    harness.node.propose([b"a", b"b"])
+    harness.end_turn()
+    harness.node.on_peer_lost(N2)
+    harness.end_turn()
     assert (progress.mode, progress.match_index, progress.next_index) == (ReplicationMode.PROBE, 2, 3)
     for _ in range(2):
-        sent = single.receive("n2", AppendEntriesRejection(Index(prev), Index(0), Term(0)))
+        sent = harness.receive("n2", AppendEntriesRejection(Index(prev), Index(0), Term(0)))
         assert filter_messages(sent, AppendEntries, "n2") == []
         assert (progress.mode, progress.match_index, progress.next_index) == (ReplicationMode.PROBE, 2, 3)
 
 
 def test_late_rejection_while_pipelining_does_not_rewind_below_match_index() -> None:
     """A later acknowledgement overtook the rejection, so its hint is stale."""
-    single, progress = make_leader(log=[1])
-    single.acknowledge("n2", 2)
-    single.node.propose([b"a", b"b"])
-    single.end_turn()
+    harness, progress = make_leader(log=[1])
+    harness.acknowledge("n2", 2)
+    harness.node.propose([b"a", b"b"])
+    harness.end_turn()
     assert (progress.mode, progress.match_index, progress.next_index) == (ReplicationMode.REPLICATE, 2, 5)
-    sent = single.receive("n2", AppendEntriesRejection(Index(4), Index(1), Term(1)))
+    sent = harness.receive("n2", AppendEntriesRejection(Index(4), Index(1), Term(1)))
     assert (progress.mode, progress.match_index, progress.next_index) == (ReplicationMode.PROBE, 2, 3)
     assert sent_to_n2(filter_messages(sent, AppendEntries, "n2")) == [(2, 2)]
 
 
 def full_window() -> tuple[NodeHarness, Progress]:
     """n2 has acknowledged entry 1; entries 2 to 4 fill its window, 5 to 9 wait."""
-    single, progress = make_leader(max_inflight_messages=3)
-    single.acknowledge("n2", 1)
+    harness, progress = make_leader(max_inflight_messages=3)
+    harness.acknowledge("n2", 1)
     for i in range(8):
-        single.node.propose([b"%d" % i])
-        single.end_turn()
+        harness.node.propose([b"%d" % i])
+        harness.end_turn()
     assert [last for last, _ in progress.window.inflight] == [2, 3, 4]
-    return single, progress
+    return harness, progress
 
 
 def test_full_inflight_window_blocks_further_append_entries() -> None:
-    single, progress = full_window()
+    harness, progress = full_window()
     assert not progress.has_window_capacity(3, 1 << 20)
-    assert filter_messages(single.end_turn(), AppendEntries, "n2") == []
+    assert filter_messages(harness.end_turn(), AppendEntries, "n2") == []
 
 
 @pytest.mark.parametrize(("ack", "left"), [(2, 2), (3, 1), (4, 0)])
 def test_reply_frees_inflight_window_up_to_acknowledged_index(ack: int, left: int) -> None:
-    single, progress = full_window()
-    sent = single.acknowledge("n2", ack)
+    harness, progress = full_window()
+    sent = harness.acknowledge("n2", ack)
     assert sent_to_n2(filter_messages(sent, AppendEntries, "n2")) == [(4, 5)], (
         "all that waited, in one message"
     )
@@ -125,21 +125,21 @@ def test_reply_frees_inflight_window_up_to_acknowledged_index(ack: int, left: in
 
 @pytest.mark.parametrize("late", [AppendEntriesReply(Index(1)), AppendEntriesReply(Index(0))])
 def test_late_reply_does_not_advance_inflight_window(late: Message) -> None:
-    single, progress = full_window()
+    harness, progress = full_window()
     for _ in range(2):
-        assert filter_messages(single.receive("n2", late), AppendEntries, "n2") == []
+        assert filter_messages(harness.receive("n2", late), AppendEntries, "n2") == []
     assert [last for last, _ in progress.window.inflight] == [2, 3, 4]
 
 
 def test_stalled_full_window_is_probed_with_empty_append_per_heartbeat() -> None:
     """Probing starts with the second heartbeat, and the probes don't count as in flight."""
-    single, progress = full_window()
+    harness, progress = full_window()
     probes = []
     for _ in range(4):
-        sent = single.wait(50)
+        sent = harness.wait(50)
         probes.append(sent_to_n2(filter_messages(sent, AppendEntries, "n2")))
-        for peer in single.peers:
-            single.receive(peer, HeartbeatReply(single.leader_role.round))
+        for peer in harness.peers:
+            harness.receive(peer, HeartbeatReply(harness.leader_role.round))
     assert probes == [[], [(4, 0)], [(4, 0)], [(4, 0)]]
     assert [last for last, _ in progress.window.inflight] == [2, 3, 4]
 

@@ -31,12 +31,12 @@ SCRIPTS = sorted((Path(__file__).parents[1] / "golden" / "leases").glob("*.txt")
 
 def follower() -> NodeHarness:
     """Return n1, past its startup wait, having just granted a lease to its leader n2 in term 1."""
-    single = NodeHarness(timing=LEASES)
-    single.now_ms = 200.0
-    single.node.tick(single.now_ms)
-    sent = single.receive("n2", Heartbeat(Index(0), Index(0), 7), term=1)
+    harness = NodeHarness(timing=LEASES)
+    harness.now_ms = 200.0
+    harness.node.tick(harness.now_ms)
+    sent = harness.receive("n2", Heartbeat(Index(0), Index(0), 7), term=1)
     assert [envelope.message for envelope in sent] == [LeaseGrant(7, 200), HeartbeatReply(7)]
-    return single
+    return harness
 
 
 def request(*, transfer: bool = False) -> RequestVote:
@@ -44,64 +44,66 @@ def request(*, transfer: bool = False) -> RequestVote:
 
 
 def test_voter_grants_no_vote_until_lease_expires_even_if_leader_disconnects() -> None:
-    single = follower()
-    single.node.on_peer_lost(NodeId("n2"))
-    single.wait(199)
-    assert single.receive("n3", request(), term=2) == []
-    assert single.node.current_term == 1
-    replies = filter_messages(single.receive("n3", PreVote(Term(2), Index(0), Term(0)), term=1), PreVoteReply)
+    harness = follower()
+    harness.node.on_peer_lost(NodeId("n2"))
+    harness.wait(199)
+    assert harness.receive("n3", request(), term=2) == []
+    assert harness.node.current_term == 1
+    replies = filter_messages(
+        harness.receive("n3", PreVote(Term(2), Index(0), Term(0)), term=1), PreVoteReply
+    )
     assert replies == [PreVoteReply(Term(2), granted=False)]
-    single.now_ms += 1
-    single.node.set_time(single.now_ms)
-    assert extract_votes(single.receive("n3", request(), term=2)) == [True]
+    harness.now_ms += 1
+    harness.node.set_time(harness.now_ms)
+    assert extract_votes(harness.receive("n3", request(), term=2)) == [True]
 
 
 def test_fast_election_waits_until_granted_lease_expires() -> None:
-    single = follower()
-    single.node.on_peer_lost(NodeId("n2"))
-    assert single.wait(199) == []
-    assert len(filter_messages(single.wait(1), PreVote)) == 2
+    harness = follower()
+    harness.node.on_peer_lost(NodeId("n2"))
+    assert harness.wait(199) == []
+    assert len(filter_messages(harness.wait(1), PreVote)) == 2
 
 
 def test_higher_term_does_not_release_voter_from_granted_lease() -> None:
-    single = follower()
-    single.receive("n3", HeartbeatReply(0), term=2)
-    assert single.node.current_term == 2
-    assert single.receive("n3", request(), term=3) == []
-    assert single.wait(199) == []
-    assert single.node.current_term == 2
+    harness = follower()
+    harness.receive("n3", HeartbeatReply(0), term=2)
+    assert harness.node.current_term == 2
+    assert harness.receive("n3", request(), term=3) == []
+    assert harness.wait(199) == []
+    assert harness.node.current_term == 2
 
 
 def test_granted_lease_does_not_block_leadership_transfer() -> None:
-    single = follower()
-    sent = single.receive("n3", request(transfer=True), term=2)
+    harness = follower()
+    sent = harness.receive("n3", request(transfer=True), term=2)
     assert extract_votes(sent) == [True]
     assert len(filter_messages(follower().receive("n2", TimeoutNow(), term=1), RequestVote)) == 2
 
 
 def test_node_grants_no_vote_for_one_lease_duration_after_startup() -> None:
-    single = NodeHarness(timing=LEASES)
-    single.wait(199)
-    assert single.receive("n3", request(), term=1) == []
-    single.wait(1)
-    assert extract_votes(single.receive("n3", request(), term=1)) == [True]
+    harness = NodeHarness(timing=LEASES)
+    harness.wait(199)
+    assert harness.receive("n3", request(), term=1) == []
+    harness.wait(1)
+    assert extract_votes(harness.receive("n3", request(), term=1)) == [True]
 
 
 def test_single_voter_waits_one_lease_duration_before_electing_itself() -> None:
     """It may have been one of two when it granted its lease."""
-    single = NodeHarness(size=1, timing=LEASES)
-    single.wait(199)
-    assert single.node.leader is None
-    single.wait(1)
-    assert single.node.leader == "n1"
+    harness = NodeHarness(size=1, timing=LEASES)
+    harness.wait(199)
+    assert harness.node.leader is None
+    harness.wait(1)
+    assert harness.node.leader == "n1"
 
 
 def test_follower_without_leases_votes_immediately_after_leader_disconnects() -> None:
-    single = NodeHarness()
-    sent = single.receive("n2", Heartbeat(Index(0), Index(0), 7), term=1)
+    harness = NodeHarness()
+    sent = harness.receive("n2", Heartbeat(Index(0), Index(0), 7), term=1)
     assert [envelope.message for envelope in sent] == [HeartbeatReply(7)]
-    single.node.on_peer_lost(NodeId("n2"))
-    assert extract_votes(single.receive("n3", request(), term=2)) == [True]
+    harness.node.on_peer_lost(NodeId("n2"))
+    assert extract_votes(harness.receive("n3", request(), term=2)) == [True]
 
 
 def test_out_of_range_lease_duration_or_clock_drift_is_rejected() -> None:

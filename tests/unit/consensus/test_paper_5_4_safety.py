@@ -32,10 +32,10 @@ def test_voter_denies_vote_if_its_log_is_more_up_to_date(
     log: list[int], last_index: int, last_term: int, granted: bool
 ) -> None:
     """5.4.1: the voter denies its vote if its own log is more up-to-date than that of the candidate."""
-    single = NodeHarness(log=log)
-    sent = single.receive("n2", RequestVote(Index(last_index), Term(last_term)), term=5)
+    harness = NodeHarness(log=log)
+    sent = harness.receive("n2", RequestVote(Index(last_index), Term(last_term)), term=5)
     assert extract_votes(sent) == [granted]
-    assert single.node.voted_for == ("n2" if granted else None)
+    assert harness.node.voted_for == ("n2" if granted else None)
 
 
 @pytest.mark.parametrize(
@@ -67,8 +67,8 @@ def test_vote_requires_up_to_date_log_and_no_vote_for_another_candidate(
     voted_for: str | None, last_index: int, last_term: int, granted: bool
 ) -> None:
     """Figure 2, RequestVote 2: votedFor is null or the candidate, and its log is at least as up-to-date."""
-    single = NodeHarness(log=[1, 2], term=4, vote=voted_for)
-    sent = single.receive("n2", RequestVote(Index(last_index), Term(last_term)), term=4)
+    harness = NodeHarness(log=[1, 2], term=4, vote=voted_for)
+    sent = harness.receive("n2", RequestVote(Index(last_index), Term(last_term)), term=4)
     assert extract_votes(sent) == [granted]
 
 
@@ -94,25 +94,25 @@ def test_only_current_term_entries_are_committed_by_counting_replicas(
     log: list[int], acks: dict[str, int], commit: int
 ) -> None:
     """5.4.2: Raft never commits log entries from previous terms by counting replicas."""
-    single = NodeHarness(log=log)
-    single.become_leader()
+    harness = NodeHarness(log=log)
+    harness.become_leader()
     for peer, match in acks.items():
-        single.acknowledge(peer, match)
-    assert single.node.commit_index == commit
+        harness.acknowledge(peer, match)
+    assert harness.node.commit_index == commit
 
 
 def test_committing_entry_also_commits_all_earlier_entries() -> None:
     """5.3/5.4.2: once an entry from the current term has been committed, all prior entries are, in order."""
-    single = NodeHarness(log=[1, 2, 2])
-    single.become_leader()
-    single.acknowledge("n2", 4)
-    assert [(each.index, each.term) for each in single.applied] == [(1, 1), (2, 2), (3, 2), (4, 3)]
+    harness = NodeHarness(log=[1, 2, 2])
+    harness.become_leader()
+    harness.acknowledge("n2", 4)
+    assert [(each.index, each.term) for each in harness.applied] == [(1, 1), (2, 2), (3, 2), (4, 3)]
 
 
 def test_new_leader_starts_term_with_no_op_entry() -> None:
     """Section 8: each leader commits a blank no-op entry at the start of its term."""
-    single = NodeHarness(log=[1, 1])
-    sent = single.become_leader()
+    harness = NodeHarness(log=[1, 1])
+    sent = harness.become_leader()
     for request in filter_messages(sent, AppendEntries):
         assert isinstance(request, AppendEntries)
         assert [(each.index, each.term, each.data) for each in request.entries] == [(3, 2, b"")]

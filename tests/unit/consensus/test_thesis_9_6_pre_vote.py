@@ -12,9 +12,9 @@ from tests.support.consensus.single_node import NodeHarness, filter_messages
 from tests.support.scale import scaled
 
 
-def receive_heartbeat(single: NodeHarness, leader: str = "n2") -> NodeHarness:
-    single.receive(leader, Heartbeat(Index(0), Index(0), 1), term=1)
-    return single
+def receive_heartbeat(harness: NodeHarness, leader: str = "n2") -> NodeHarness:
+    harness.receive(leader, Heartbeat(Index(0), Index(0), 1), term=1)
+    return harness
 
 
 def test_pre_vote_changes_no_persistent_state_of_sender_or_receiver() -> None:
@@ -42,11 +42,11 @@ def test_pre_vote_changes_no_persistent_state_of_sender_or_receiver() -> None:
     ],
 )
 def test_election_starts_only_with_majority_of_pre_votes(size: int, granted: int, role: type) -> None:
-    single = NodeHarness(size)
-    single.time_out()
-    for peer in single.peers[:granted]:
-        single.grant_pre_vote(peer)
-    assert isinstance(single.node.role, role)
+    harness = NodeHarness(size)
+    harness.time_out()
+    for peer in harness.peers[:granted]:
+        harness.grant_pre_vote(peer)
+    assert isinstance(harness.node.role, role)
 
 
 @pytest.mark.parametrize(
@@ -63,44 +63,44 @@ def test_election_starts_only_with_majority_of_pre_votes(size: int, granted: int
 def test_pre_vote_requires_up_to_date_log_and_higher_term(
     next_term: int, last_index: int, last_term: int, granted: bool
 ) -> None:
-    single = NodeHarness(log=[1, 2], term=3, vote="n3")
-    sent = single.receive("n2", PreVote(Term(next_term), Index(last_index), Term(last_term)), term=3)
+    harness = NodeHarness(log=[1, 2], term=3, vote="n3")
+    sent = harness.receive("n2", PreVote(Term(next_term), Index(last_index), Term(last_term)), term=3)
     assert filter_messages(sent, PreVoteReply) == [PreVoteReply(Term(next_term), granted)]
 
 
 def test_pre_vote_may_be_granted_to_several_candidates() -> None:
-    single = NodeHarness()
+    harness = NodeHarness()
     for candidate in ("n2", "n3"):
-        sent = single.receive(candidate, PreVote(Term(1), Index(0), Term(0)), term=0)
+        sent = harness.receive(candidate, PreVote(Term(1), Index(0), Term(0)), term=0)
         assert filter_messages(sent, PreVoteReply) == [PreVoteReply(Term(1), granted=True)]
 
 
 def test_pre_vote_reply_for_stale_term_is_not_counted() -> None:
-    single = NodeHarness(term=3)
-    single.time_out()
-    single.receive("n2", PreVoteReply(Term(3), granted=True))
-    assert isinstance(single.node.role, PreCandidate)
-    single.receive("n2", PreVoteReply(Term(4), granted=True))
-    assert isinstance(single.node.role, Candidate)
+    harness = NodeHarness(term=3)
+    harness.time_out()
+    harness.receive("n2", PreVoteReply(Term(3), granted=True))
+    assert isinstance(harness.node.role, PreCandidate)
+    harness.receive("n2", PreVoteReply(Term(4), granted=True))
+    assert isinstance(harness.node.role, Candidate)
 
 
 def test_late_pre_vote_replies_do_not_count_as_votes() -> None:
-    single = NodeHarness(5)
-    single.become_candidate()
-    for peer in single.peers:
-        single.receive(peer, PreVoteReply(Term(1), granted=True))
-        single.receive(peer, PreVoteReply(Term(2), granted=True))
-    assert isinstance(single.node.role, Candidate)
+    harness = NodeHarness(5)
+    harness.become_candidate()
+    for peer in harness.peers:
+        harness.receive(peer, PreVoteReply(Term(1), granted=True))
+        harness.receive(peer, PreVoteReply(Term(2), granted=True))
+    assert isinstance(harness.node.role, Candidate)
 
 
 def test_pre_vote_granted_then_rejected_then_granted_again_counts_once() -> None:
-    single = NodeHarness(5)
-    single.time_out()
+    harness = NodeHarness(5)
+    harness.time_out()
     for granted in (True, False, True):
-        single.receive("n2", PreVoteReply(Term(1), granted=granted))
-    assert isinstance(single.node.role, PreCandidate)
-    single.receive("n3", PreVoteReply(Term(1), granted=True))
-    assert isinstance(single.node.role, Candidate)
+        harness.receive("n2", PreVoteReply(Term(1), granted=granted))
+    assert isinstance(harness.node.role, PreCandidate)
+    harness.receive("n3", PreVoteReply(Term(1), granted=True))
+    assert isinstance(harness.node.role, Candidate)
 
 
 def test_pre_candidate_adopts_higher_term_from_rejection() -> None:
@@ -118,35 +118,35 @@ def test_pre_candidate_adopts_higher_term_from_rejection() -> None:
 @pytest.mark.parametrize(("after_ms", "refuses"), [(0, True), (299, True), (300, False)])
 def test_follower_with_recent_leader_contact_grants_no_pre_vote_or_vote(after_ms: int, refuses: bool) -> None:
     """4.2.3: within the minimum election timeout, it neither votes nor adopts the term."""
-    single = receive_heartbeat(NodeHarness())
-    single.node.tick(single.now_ms + after_ms)
-    sent = single.receive("n3", PreVote(Term(2), Index(0), Term(0)), term=1)
+    harness = receive_heartbeat(NodeHarness())
+    harness.node.tick(harness.now_ms + after_ms)
+    sent = harness.receive("n3", PreVote(Term(2), Index(0), Term(0)), term=1)
     assert filter_messages(sent, PreVoteReply) == [PreVoteReply(Term(2), granted=not refuses)]
-    sent = single.receive("n3", RequestVote(Index(0), Term(0)), term=2)
+    sent = harness.receive("n3", RequestVote(Index(0), Term(0)), term=2)
     assert bool(sent) is not refuses
-    assert (single.node.current_term, single.node.voted_for) == ((1, None) if refuses else (2, "n3"))
+    assert (harness.node.current_term, harness.node.voted_for) == ((1, None) if refuses else (2, "n3"))
 
 
 def test_leader_with_quorum_ignores_vote_request_with_higher_term() -> None:
-    single = NodeHarness()
-    single.become_leader()
-    assert single.receive("n3", RequestVote(Index(9), Term(9)), term=8) == []
-    assert single.node.current_term == 1
+    harness = NodeHarness()
+    harness.become_leader()
+    assert harness.receive("n3", RequestVote(Index(9), Term(9)), term=8) == []
+    assert harness.node.current_term == 1
 
 
 def test_leader_without_replies_from_majority_steps_down() -> None:
     """6.2: a leader steps down if an election timeout elapses without a successful round of heartbeats."""
     for size, answering, leads in [(3, 0, False), (3, 1, True), (5, 1, False), (5, 2, True), (7, 2, False)]:
-        single = NodeHarness(size)
-        single.become_leader()
+        harness = NodeHarness(size)
+        harness.become_leader()
         for _ in range(7):
-            single.wait(50)
-            for peer in single.peers[:answering]:
-                if isinstance(single.node.role, Leader):
-                    single.receive(peer, HeartbeatReply(0))
-        assert isinstance(single.node.role, Leader) is leads, f"{answering} of {size}"
-        assert single.node.current_term == 1
-        assert single.node.propose([b"a"]) is leads
+            harness.wait(50)
+            for peer in harness.peers[:answering]:
+                if isinstance(harness.node.role, Leader):
+                    harness.receive(peer, HeartbeatReply(0))
+        assert isinstance(harness.node.role, Leader) is leads, f"{answering} of {size}"
+        assert harness.node.current_term == 1
+        assert harness.node.propose([b"a"]) is leads
 
 
 def test_partitioned_node_rejoins_without_changing_leader_or_term() -> None:
@@ -226,20 +226,20 @@ def test_fast_election_takes_under_60_ms_when_voters_detect_crash_late(seed: int
 
 
 def test_heartbeat_from_leader_aborts_fast_election() -> None:
-    single = receive_heartbeat(NodeHarness())
-    single.node.on_peer_lost(NodeId("n2"))
-    assert single.node.leader is None
-    single.wait(5)
-    assert isinstance(single.node.role, PreCandidate)
-    receive_heartbeat(single)
-    assert single.node.leader == "n2"
-    assert single.wait(50) == []
+    harness = receive_heartbeat(NodeHarness())
+    harness.node.on_peer_lost(NodeId("n2"))
+    assert harness.node.leader is None
+    harness.wait(5)
+    assert isinstance(harness.node.role, PreCandidate)
+    receive_heartbeat(harness)
+    assert harness.node.leader == "n2"
+    assert harness.wait(50) == []
 
 
 def test_follower_keeps_leader_after_losing_connection_to_other_follower() -> None:
-    single = receive_heartbeat(NodeHarness())
-    single.node.on_peer_lost(NodeId("n3"))
-    assert single.node.leader == "n2"
+    harness = receive_heartbeat(NodeHarness())
+    harness.node.on_peer_lost(NodeId("n3"))
+    assert harness.node.leader == "n2"
 
 
 def test_inconsistent_heartbeat_and_election_timeouts_are_rejected() -> None:

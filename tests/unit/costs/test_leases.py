@@ -27,13 +27,13 @@ TTL_MS = 1_000
 MAX_CALLS = 200
 
 
-def _count_calls(driven: StateMachineHarness, command: bytes) -> int:
+def _count_calls(harness: StateMachineHarness, command: bytes) -> int:
     with Profile() as profile:
-        driven.execute(command)
+        harness.execute(command)
     return sum(stat.callcount for stat in profile.getstats())
 
 
-def _start_import(driven: StateMachineHarness) -> bytes:
+def _start_import(harness: StateMachineHarness) -> bytes:
     """Import the leases, and return the command that finishes the import."""
     numbers = count(1)
 
@@ -42,49 +42,49 @@ def _start_import(driven: StateMachineHarness) -> bytes:
 
     leases = [(lease, TTL_MS) for lease in LEASES]
     for command in (part(etcd.BeginImport()), part(etcd.ImportLeases(leases)), part(etcd.FollowImport())):
-        assert isinstance(driven.execute(command), EtcdResult)
+        assert isinstance(harness.execute(command), EtcdResult)
     return part(etcd.FinishImport())
 
 
 def test_finishing_import_starts_lease_ttls_without_scanning_leases() -> None:
-    driven = StateMachineHarness()
-    assert _count_calls(driven, _start_import(driven)) < MAX_CALLS
-    assert driven.machine.next_expiry_ms == driven.time_ms + TTL_MS
+    harness = StateMachineHarness()
+    assert _count_calls(harness, _start_import(harness)) < MAX_CALLS
+    assert harness.machine.next_expiry_ms == harness.time_ms + TTL_MS
 
 
 def test_leases_restored_from_backup_of_unfinished_import_get_full_ttl() -> None:
-    driven = StateMachineHarness()
-    driven.time_ms += 10 * TTL_MS
-    _start_import(driven)
-    chunks = convert_for_new_cluster(export_chunks(driven.machine), driven.machine.store.revision + 1)
-    assert restore_from_chunks(chunks).next_expiry_ms == driven.time_ms + TTL_MS
+    harness = StateMachineHarness()
+    harness.time_ms += 10 * TTL_MS
+    _start_import(harness)
+    chunks = convert_for_new_cluster(export_chunks(harness.machine), harness.machine.store.revision + 1)
+    assert restore_from_chunks(chunks).next_expiry_ms == harness.time_ms + TTL_MS
 
 
 def test_freezing_and_unfreezing_shard_does_not_scan_leases() -> None:
-    driven = StateMachineHarness()
+    harness = StateMachineHarness()
     shard = shard_of_key(b"{tag}")
-    driven.execute(encode_step("home", steps.BeginSharding, "g1", []))
+    harness.execute(encode_step("home", steps.BeginSharding, "g1", []))
     for number in LEASES:
-        driven.execute(encode_put(b"{tag}%d" % number, b"", ttl_ms=TTL_MS))
+        harness.execute(encode_put(b"{tag}%d" % number, b"", ttl_ms=TTL_MS))
     max_calls = MAX_CALLS + 5 * SHARDS  # the state of all shards is written
-    assert _count_calls(driven, encode_step("home", steps.FreezeShard, shard, 2)) < max_calls
-    assert not read_metadata_page(driven.machine, {shard: 2}, driven.time_ms + 1).chunks, (
+    assert _count_calls(harness, encode_step("home", steps.FreezeShard, shard, 2)) < max_calls
+    assert not read_metadata_page(harness.machine, {shard: 2}, harness.time_ms + 1).chunks, (
         "they go with their keys"
     )
-    driven.time_ms += TTL_MS // 2
-    assert _count_calls(driven, encode_step("home", steps.UnfreezeShard, shard, 2)) < max_calls
-    driven.time_ms += TTL_MS - 1
-    driven.execute(encode_tick())
-    assert (len(driven.machine.leases), driven.machine.next_expiry_ms) == (len(LEASES), driven.time_ms + 1)
+    harness.time_ms += TTL_MS // 2
+    assert _count_calls(harness, encode_step("home", steps.UnfreezeShard, shard, 2)) < max_calls
+    harness.time_ms += TTL_MS - 1
+    harness.execute(encode_tick())
+    assert (len(harness.machine.leases), harness.machine.next_expiry_ms) == (len(LEASES), harness.time_ms + 1)
 
 
 def test_tick_at_original_expiry_does_not_scan_renewed_or_revoked_leases() -> None:
-    driven = StateMachineHarness()
+    harness = StateMachineHarness()
     for lease in LEASES:
-        driven.execute(encode_grant(TTL_MS, lease))
-    driven.time_ms += TTL_MS // 2
+        harness.execute(encode_grant(TTL_MS, lease))
+    harness.time_ms += TTL_MS // 2
     for lease in LEASES:
-        driven.execute(encode_keep_alive(lease) if lease % 2 else encode_revoke(lease))
-    driven.time_ms += TTL_MS // 2
-    assert _count_calls(driven, encode_tick()) < MAX_CALLS
-    assert len(driven.machine.leases) == len(LEASES) // 2
+        harness.execute(encode_keep_alive(lease) if lease % 2 else encode_revoke(lease))
+    harness.time_ms += TTL_MS // 2
+    assert _count_calls(harness, encode_tick()) < MAX_CALLS
+    assert len(harness.machine.leases) == len(LEASES) // 2

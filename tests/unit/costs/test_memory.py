@@ -33,32 +33,32 @@ def tracing() -> Iterator[None]:
     tracemalloc.stop()
 
 
-def _used_mib_after(driven: StateMachineHarness, command: bytes) -> float:
-    driven.execute(command)
-    driven.log.clear()
+def _used_mib_after(harness: StateMachineHarness, command: bytes) -> float:
+    harness.execute(command)
+    harness.log.clear()
     return tracemalloc.get_traced_memory()[0] / MIB
 
 
 def _with_large_values() -> StateMachineHarness:
-    driven = StateMachineHarness()
+    harness = StateMachineHarness()
     for number in range(VALUES):
-        _used_mib_after(driven, encode_put(b"{tag}%d" % number, bytes(MIB)))
-    for command in (encode_compact(driven.machine.store.revision), *[encode_tick()] * VALUES):
-        driven.execute(command)  # now only the store has them
-    return driven
+        _used_mib_after(harness, encode_put(b"{tag}%d" % number, bytes(MIB)))
+    for command in (encode_compact(harness.machine.store.revision), *[encode_tick()] * VALUES):
+        harness.execute(command)  # now only the store has them
+    return harness
 
 
 @pytest.mark.parametrize("later_puts", [0, 1, 10_000])
 def test_deleted_values_are_freed_incrementally_after_compaction(later_puts: int) -> None:
     """``later_puts``: the deletion is the last compacted revision, in the last block, or in another one."""
-    driven = _with_large_values()
-    driven.execute(encode_delete_range(b"{", b"}"))
+    harness = _with_large_values()
+    harness.execute(encode_delete_range(b"{", b"}"))
     for start in range(0, later_puts, 1_000):
-        driven.execute(encode_batch_command([encode_put(b"k", b"")] * min(1_000, later_puts - start)))
-    used_mib = _used_mib_after(driven, encode_tick())
+        harness.execute(encode_batch_command([encode_put(b"k", b"")] * min(1_000, later_puts - start)))
+    used_mib = _used_mib_after(harness, encode_tick())
     assert used_mib > VALUES
-    for command in (encode_compact(driven.machine.store.revision), *[encode_tick()] * VALUES):
-        before_mib, used_mib = used_mib, _used_mib_after(driven, command)
+    for command in (encode_compact(harness.machine.store.revision), *[encode_tick()] * VALUES):
+        before_mib, used_mib = used_mib, _used_mib_after(harness, command)
         assert before_mib - used_mib < 17
     assert used_mib < 4  # msgpack keeps its buffer
 
@@ -68,9 +68,9 @@ def test_memory_stays_flat_under_repeated_large_overwrites(
     monkeypatch: pytest.MonkeyPatch, value_bytes: int
 ) -> None:
     monkeypatch.setattr(history, "MAX_BYTES", 2 * MIB)
-    driven = StateMachineHarness()
+    harness = StateMachineHarness()
     batch = encode_batch_command([encode_put(b"k", bytes(value_bytes))] * 100)
-    used_mib = [_used_mib_after(driven, batch) for _ in range(15)]
+    used_mib = [_used_mib_after(harness, batch) for _ in range(15)]
     assert used_mib[-1] < used_mib[4] + 1
 
 

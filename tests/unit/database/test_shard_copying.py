@@ -46,7 +46,7 @@ def remaining_ms(store: ShardedStore, name: str, lease: int) -> int | None:
 
 
 @pytest.fixture
-def small_pieces(monkeypatch: pytest.MonkeyPatch) -> None:
+def small_chunks(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(copying, "CHUNK_BYTES", SMALL_CHUNK_BYTES)
     monkeypatch.setattr(copying, "_PAGE_BYTES", 3 * SMALL_CHUNK_BYTES)
     for module in (copying, steps):
@@ -77,7 +77,7 @@ async def move_in_chunks(store: ShardedStore, during: Any = None, before: str = 
     assert (source.machine.store.count(b"{job}", b"{job}~"), len(source.machine.leases)) == (0, 0)
 
 
-@pytest.mark.usefixtures("small_pieces")
+@pytest.mark.usefixtures("small_chunks")
 @pytest.mark.parametrize("before", ["changes", "freeze"])
 @pytest.mark.parametrize("is_recreated", [False, True], ids=["one revision", "small changes of large keys"])
 async def test_large_values_written_during_move_are_copied_in_bounded_chunks(
@@ -101,7 +101,7 @@ async def test_large_values_written_during_move_are_copied_in_bounded_chunks(
     assert [(await store.get(key)).value for key in keys] == [value] * len(keys)
 
 
-@pytest.mark.usefixtures("small_pieces")
+@pytest.mark.usefixtures("small_chunks")
 async def test_shard_move_uses_bounded_chunks_for_long_keys_and_their_deletion() -> None:
     store = await start_sharded_store()
     keys = [b"{job}%02d" % number + bytes(1_000) for number in range(40)]
@@ -111,7 +111,7 @@ async def test_shard_move_uses_bounded_chunks_for_long_keys_and_their_deletion()
     assert [key for key in keys if await store.get(key)] == keys[20:]
 
 
-@pytest.mark.usefixtures("small_pieces")
+@pytest.mark.usefixtures("small_chunks")
 @pytest.mark.parametrize(
     "pattern", ["user's %d", f"{CLIENT}:%d:1", "client:%032x:1:1"], ids=["users", "one client", "clients"]
 )
@@ -123,7 +123,7 @@ async def test_many_idempotency_keys_are_moved_in_bounded_chunks(pattern: str) -
     assert [await store.execute(Put(KEY, b""), idempotency_key=key) for key in keys] == results
 
 
-@pytest.mark.usefixtures("small_pieces")
+@pytest.mark.usefixtures("small_chunks")
 async def test_many_leases_without_keys_are_moved_in_bounded_chunks() -> None:
     store = await start_sharded_store()
     leases = [(await store.execute(GrantLease(0, 3_600_000, key=KEY))).lease for _ in range(1_500)]
@@ -131,7 +131,7 @@ async def test_many_leases_without_keys_are_moved_in_bounded_chunks() -> None:
     assert store.services["g2"].machine.leases.list_ids_in_shard(SHARD) == leases
 
 
-@pytest.mark.usefixtures("small_pieces")
+@pytest.mark.usefixtures("small_chunks")
 async def test_move_finishes_when_clients_write_faster_than_copy() -> None:
     store = await start_sharded_store()
     keys = list[bytes]()
@@ -169,7 +169,7 @@ async def test_stale_value_copied_by_concurrent_mover_does_not_survive_shard_mov
 # -- target capacity -----------------------------------------------------------------------------------------
 
 
-@pytest.mark.usefixtures("small_pieces")
+@pytest.mark.usefixtures("small_chunks")
 @pytest.mark.parametrize("before", ["rows", "freeze"])
 async def test_move_is_rejected_before_target_reaches_quota(before: str) -> None:
     """The headroom lets the target's clients keep writing during the copy."""

@@ -83,13 +83,15 @@ FATAL_PATTERN = re.compile(
 @pytest.mark.parametrize("name", FATAL)
 def test_impossible_peer_message_raises_invariant_violation_and_keeps_log(name: str) -> None:
     prepare, message, pattern = FATAL[name]
-    player = ReplicaHarness()
-    prepare(player)
-    before = [entry.data for entry in player.node.log.slice(Index(1), 1 << 30)]
+    harness = ReplicaHarness()
+    prepare(harness)
+    before = [entry.data for entry in harness.node.log.slice(Index(1), 1 << 30)]
     with pytest.raises(InvariantViolation, match=pattern) as violation:
-        player.receive(message)
+        harness.receive(message)
     assert FATAL_PATTERN.fullmatch(str(violation.value))
-    assert [entry.data for entry in player.node.log.slice(Index(1), 1 << 30)] == before, "and nothing was cut"
+    assert [entry.data for entry in harness.node.log.slice(Index(1), 1 << 30)] == before, (
+        "and nothing was cut"
+    )
 
 
 # -- arbitrary messages ----------------------------------------------------------------------------------
@@ -208,8 +210,8 @@ RECEIVERS = st.sampled_from([LOCAL_NODE] * 9 + [NodeId("n2")])
 OTHER_TERMS = st.sampled_from(["ours", "ours", "ours", "next", "any"])
 
 
-def draw_envelope(player: ReplicaHarness, data: st.DataObject) -> m.Envelope:
-    term: int = player.node.current_term
+def draw_envelope(harness: ReplicaHarness, data: st.DataObject) -> m.Envelope:
+    term: int = harness.node.current_term
     match data.draw(OTHER_TERMS):
         case "next":
             term = min(term + 1, MAX_NUMBER - 2000)
@@ -221,27 +223,27 @@ def draw_envelope(player: ReplicaHarness, data: st.DataObject) -> m.Envelope:
     return m.Envelope(NodeId(sender), receiver, Term(term), message)
 
 
-def run_random_step(player: ReplicaHarness, data: st.DataObject) -> None:
+def run_random_step(harness: ReplicaHarness, data: st.DataObject) -> None:
     match data.draw(STEPS):
         case 0:
-            player.advance(data.draw(WAITS))
+            harness.advance(data.draw(WAITS))
         case 1:
             with suppress(TooManyRequests):
-                player.put(data.draw(TIMEOUTS))
+                harness.put(data.draw(TIMEOUTS))
         case 2:
             with suppress(TooManyRequests):
-                player.add_read_barrier(data.draw(TIMEOUTS))
+                harness.add_read_barrier(data.draw(TIMEOUTS))
         case 3:
             change = data.draw(st.sampled_from(CHANGES))
             force = data.draw(st.booleans())
-            player.change_members(change, force, data.draw(TIMEOUTS))
+            harness.change_members(change, force, data.draw(TIMEOUTS))
         case 4:
-            player.replica.on_peer_lost(NodeId(data.draw(LOST)))
-            player.run_until_idle()
+            harness.replica.on_peer_lost(NodeId(data.draw(LOST)))
+            harness.run_until_idle()
         case _:
-            player.replica.set_time(player.now_ms)
-            player.replica.step(draw_envelope(player, data))
-            player.run_until_idle()
+            harness.replica.set_time(harness.now_ms)
+            harness.replica.step(draw_envelope(harness, data))
+            harness.run_until_idle()
 
 
 @pytest.mark.deep
@@ -256,20 +258,20 @@ def run_random_step(player: ReplicaHarness, data: st.DataObject) -> None:
 def test_fuzzed_replica_raises_known_invariant_violation_or_completes_all_requests(
     prepare: Callable[[ReplicaHarness], None] | None, election: type[RaftElection], data: st.DataObject
 ) -> None:
-    player = ReplicaHarness(election)
+    harness = ReplicaHarness(election)
     if prepare is not None:
-        prepare(player)
+        prepare(harness)
     try:
         for _ in range(data.draw(st.integers(1, 15), label="steps")):
-            run_random_step(player, data)
+            run_random_step(harness, data)
     except InvariantViolation as violation:
         if FATAL_PATTERN.fullmatch(str(violation)) is None:
             raise
         return
     # Regardless of the messages, every request completes by its deadline and leaves no state behind.
-    player.advance(20_000)
-    assert set(player.results) == set(range(1, player.last_ticket + 1))
-    assert player.replica.pending_counts == {
+    harness.advance(20_000)
+    assert set(harness.results) == set(range(1, harness.last_ticket + 1))
+    assert harness.replica.pending_counts == {
         "commands": 0,
         "command_bytes": 0,
         "batches": 0,
@@ -277,7 +279,7 @@ def test_fuzzed_replica_raises_known_invariant_violation_or_completes_all_reques
         "transfers": 0,
         "changes": 0,
     }
-    assert player.replica._reads.granted == []
+    assert harness.replica._reads.granted == []
 
 
 # -- regressions found by fuzzing ------------------------------------------------------------------------
@@ -286,28 +288,28 @@ def test_fuzzed_replica_raises_known_invariant_violation_or_completes_all_reques
 def test_forged_batch_with_local_id_leaves_pending_write_with_unknown_outcome() -> None:
     """The forged batch's results must not be returned for the real write."""
     for commands in (1, 3):
-        player = ReplicaHarness()
-        player.become_follower()
-        ticket = player.put()
+        harness = ReplicaHarness()
+        harness.become_follower()
+        ticket = harness.put()
         forged = make_entry(5, 3, encode_put_batch("n1", 5, 1, commands))
-        player.receive(m.AppendEntries(Index(4), Term(3), (forged,), Index(5)))
-        assert player.replica.last_applied == 5
-        assert player.results == {}
+        harness.receive(m.AppendEntries(Index(4), Term(3), (forged,), Index(5)))
+        assert harness.replica.last_applied == 5
+        assert harness.results == {}
         for _ in range(50):
-            player.advance(40)
-            player.receive(m.Heartbeat(Index(5), Index(5), 1))
-        player.advance(4000)
-        (result,) = player.results[ticket]
+            harness.advance(40)
+            harness.receive(m.Heartbeat(Index(5), Index(5), 1))
+        harness.advance(4000)
+        (result,) = harness.results[ticket]
         assert isinstance(result, RaftkvError)
         assert result.outcome is Outcome.UNKNOWN
 
 
 def test_unreachable_read_index_is_discarded_when_barrier_times_out() -> None:
-    player = ReplicaHarness()
-    player.become_follower()
+    harness = ReplicaHarness()
+    harness.become_follower()
     for _ in range(30):
-        player.add_read_barrier(timeout_ms=50)
-        player.receive(m.ReadIndexReply((5 << 32) + 1000, Index(MAX_NUMBER)))
-        player.advance(51)
-    assert len(player.results) == 30
-    assert player.replica._reads.granted == []
+        harness.add_read_barrier(timeout_ms=50)
+        harness.receive(m.ReadIndexReply((5 << 32) + 1000, Index(MAX_NUMBER)))
+        harness.advance(51)
+    assert len(harness.results) == 30
+    assert harness.replica._reads.granted == []

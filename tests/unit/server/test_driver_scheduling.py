@@ -26,134 +26,134 @@ from tests.support.virtual_time import advance, deadline_after, settle
 
 
 async def start_follower() -> DriverHarness:
-    rig = DriverHarness("n1", "n2", "n3")
-    await rig.receive("n2", make_append_entries(1, 1, commit=1))
-    await rig.complete_writes()
-    return rig
+    harness = DriverHarness("n1", "n2", "n3")
+    await harness.receive("n2", make_append_entries(1, 1, commit=1))
+    await harness.complete_writes()
+    return harness
 
 
 @pytest.mark.parametrize("by_lease", [False, True])
 async def test_queued_read_is_sent_as_soon_as_previous_read_is_confirmed(by_lease: bool) -> None:
-    rig = await start_follower()
-    first = rig.driver.read_barrier(deadline_after(5000), by_lease=by_lease)
+    harness = await start_follower()
+    first = harness.driver.read_barrier(deadline_after(5000), by_lease=by_lease)
     await settle()
-    rig.driver.read_barrier(deadline_after(5000), by_lease=by_lease)
+    harness.driver.read_barrier(deadline_after(5000), by_lease=by_lease)
     await settle()
-    (request,) = rig.get_sent_messages(ReadIndex, LeaseRead)
+    (request,) = harness.get_sent_messages(ReadIndex, LeaseRead)
     assert isinstance(request, (ReadIndex, LeaseRead))
-    await rig.receive("n2", ReadIndexReply(request.context, Index(1)))
+    await harness.receive("n2", ReadIndexReply(request.context, Index(1)))
     assert first.done()
-    assert len(rig.get_sent_messages(ReadIndex, LeaseRead)) == 2
+    assert len(harness.get_sent_messages(ReadIndex, LeaseRead)) == 2
 
 
 async def test_queued_write_is_appended_as_soon_as_earlier_batch_is_applied() -> None:
-    rig = DriverHarness("n1", "n2", "n3")
-    await rig.become_leader()
+    harness = DriverHarness("n1", "n2", "n3")
+    await harness.become_leader()
     for key in (b"a", b"b", b"c"):
-        rig.put(key)
+        harness.put(key)
         await settle()
-    assert rig.replica.node.log.last_index == 3, "two batches are in flight"
-    await rig.complete_writes()
-    await rig.receive("n2", AppendEntriesReply(Index(2)))
-    assert rig.replica.node.log.last_index == 4
+    assert harness.replica.node.log.last_index == 3, "two batches are in flight"
+    await harness.complete_writes()
+    await harness.receive("n2", AppendEntriesReply(Index(2)))
+    assert harness.replica.node.log.last_index == 4
 
 
 async def test_small_batch_waits_one_heartbeat_interval_for_larger_inflight_batch() -> None:
-    rig = await start_follower()
-    rig.put(b"a")
-    rig.put(b"b")
+    harness = await start_follower()
+    harness.put(b"a")
+    harness.put(b"b")
     await settle()
-    rig.put(b"c")
+    harness.put(b"c")
     await advance(49)
-    assert len(rig.get_sent_messages(Propose)) == 1
+    assert len(harness.get_sent_messages(Propose)) == 1
     await advance(3)
-    assert len(rig.get_sent_messages(Propose)) == 2
+    assert len(harness.get_sent_messages(Propose)) == 2
 
 
 async def test_write_held_by_pending_bytes_limit_is_replicated_as_soon_as_leader_disk_catches_up() -> None:
-    rig = DriverHarness("n1", "n2", "n3", limits=RaftLimits(max_pending_bytes=1))
-    await rig.become_leader()
-    first = rig.put(b"a")
+    harness = DriverHarness("n1", "n2", "n3", limits=RaftLimits(max_pending_bytes=1))
+    await harness.become_leader()
+    first = harness.put(b"a")
     await settle()
     for follower in ("n2", "n3"):
-        await rig.receive(follower, AppendEntriesReply(Index(2)))
+        await harness.receive(follower, AppendEntriesReply(Index(2)))
     assert get_outcome(first) == PutResult(1, 1)
-    rig.events.clear()
-    rig.put(b"b")
+    harness.events.clear()
+    harness.put(b"b")
     await settle()
-    assert rig.get_sent_messages(AppendEntries) == []
-    await rig.complete_writes()
-    assert len(rig.get_sent_messages(AppendEntries)) == 2
+    assert harness.get_sent_messages(AppendEntries) == []
+    await harness.complete_writes()
+    assert len(harness.get_sent_messages(AppendEntries)) == 2
 
 
 async def test_write_is_forwarded_as_soon_as_replication_resumes() -> None:
-    rig = await start_follower()
-    rig.driver.set_replication_paused(True)
-    rig.put()
+    harness = await start_follower()
+    harness.driver.set_replication_paused(True)
+    harness.put()
     await settle()
-    assert rig.get_sent_messages(Propose) == []
-    rig.driver.set_replication_paused(False)
+    assert harness.get_sent_messages(Propose) == []
+    harness.driver.set_replication_paused(False)
     await settle()
-    assert len(rig.get_sent_messages(Propose)) == 1
+    assert len(harness.get_sent_messages(Propose)) == 1
 
 
 async def test_read_completes_as_soon_as_member_needed_to_confirm_it_is_removed() -> None:
-    rig = DriverHarness("n1", "n2")
-    await rig.become_leader()
-    rig.driver.change_members(RemoveMember(NodeId("n2")), force=False, deadline=deadline_after(5000))
+    harness = DriverHarness("n1", "n2")
+    await harness.become_leader()
+    harness.driver.change_members(RemoveMember(NodeId("n2")), force=False, deadline=deadline_after(5000))
     await settle()
-    await rig.complete_writes()
-    read = rig.driver.read_barrier(deadline_after(5000))
+    await harness.complete_writes()
+    read = harness.driver.read_barrier(deadline_after(5000))
     await settle()
-    assert rig.get_sent_messages(Heartbeat)
+    assert harness.get_sent_messages(Heartbeat)
     assert not read.done()
 
     # This commits the joint membership, and is the last message of the removed member.
-    await rig.receive("n2", AppendEntriesReply(Index(2)))
+    await harness.receive("n2", AppendEntriesReply(Index(2)))
     assert read.done()
 
 
 async def test_membership_change_is_sent_as_soon_as_leader_is_known() -> None:
-    rig = DriverHarness("n1", "n2", "n3")
-    rig.driver.change_members(RemoveMember(NodeId("n3")), force=False, deadline=deadline_after(5000))
+    harness = DriverHarness("n1", "n2", "n3")
+    harness.driver.change_members(RemoveMember(NodeId("n3")), force=False, deadline=deadline_after(5000))
     await settle()
-    await rig.receive("n2", make_append_entries(1, 1))
-    assert len(rig.get_sent_messages(ChangeMembers)) == 1
+    await harness.receive("n2", make_append_entries(1, 1))
+    assert len(harness.get_sent_messages(ChangeMembers)) == 1
 
 
 @pytest.mark.parametrize("disk_is_last", [False, True])
 async def test_write_completes_in_same_loop_iteration_as_its_commit(disk_is_last: bool) -> None:
-    rig = DriverHarness("n1", "n2", "n3")
-    await rig.become_leader()
-    ticket = rig.put()
+    harness = DriverHarness("n1", "n2", "n3")
+    await harness.become_leader()
+    ticket = harness.put()
     await settle()
     reply = Envelope(NodeId("n2"), N1, Term(1), AppendEntriesReply(Index(2)))
-    events = [rig.pending_writes.popleft()[1], lambda: rig.driver.on_envelopes([reply])]
+    events = [harness.pending_writes.popleft()[1], lambda: harness.driver.on_envelopes([reply])]
     for event in reversed(events) if disk_is_last else events:
         event()
     assert get_outcome(ticket) == PutResult(1, 1)
 
 
 async def test_message_arriving_between_two_writes_does_not_split_their_batch() -> None:
-    rig = DriverHarness("n1", "n2", "n3")
-    await rig.become_leader()
-    rig.put(b"a")
-    rig.driver.on_envelopes([Envelope(NodeId("n2"), N1, Term(1), HeartbeatReply(1))])
-    rig.put(b"b")
+    harness = DriverHarness("n1", "n2", "n3")
+    await harness.become_leader()
+    harness.put(b"a")
+    harness.driver.on_envelopes([Envelope(NodeId("n2"), N1, Term(1), HeartbeatReply(1))])
+    harness.put(b"b")
     await settle()
-    assert rig.replica.node.log.last_index == 2, "both writes are in one entry"
+    assert harness.replica.node.log.last_index == 2, "both writes are in one entry"
 
 
 async def test_driver_iteration_skips_read_or_write_processing_when_none_is_pending() -> None:
-    rig = await start_follower()
-    read = rig.driver.read_barrier(deadline_after(5000))
+    harness = await start_follower()
+    read = harness.driver.read_barrier(deadline_after(5000))
     with mock.patch.object(PendingWrites, "before_ready") as writes_visited:
         await settle()
-        (request,) = rig.get_sent_messages(ReadIndex)
+        (request,) = harness.get_sent_messages(ReadIndex)
         assert isinstance(request, ReadIndex)
-        await rig.receive("n2", ReadIndexReply(request.context, Index(1)))
+        await harness.receive("n2", ReadIndexReply(request.context, Index(1)))
         assert read.done()
         with mock.patch.object(PendingReads, "before_ready") as reads_visited:
-            await rig.receive("n2", Heartbeat(Index(1), Index(1), 1))
+            await harness.receive("n2", Heartbeat(Index(1), Index(1), 1))
     writes_visited.assert_not_called()
     reads_visited.assert_not_called()

@@ -16,21 +16,21 @@ from tests.support.virtual_time import advance, deadline_after, settle
 
 async def leader_with_pending_requests() -> tuple[DriverHarness, dict[str, asyncio.Future[Any]]]:
     """Return a leader and its requests: an in-flight write, a write that isn't batched yet, and a read."""
-    rig = DriverHarness("n1", "n2", "n3")
-    await rig.become_leader()
+    harness = DriverHarness("n1", "n2", "n3")
+    await harness.become_leader()
     waiters: dict[str, asyncio.Future[Any]] = {
-        "under way": rig.put(b"a"),
-        "read": rig.driver.read_barrier(deadline_after(5000)),
+        "under way": harness.put(b"a"),
+        "read": harness.driver.read_barrier(deadline_after(5000)),
     }
     await settle()
-    waiters["pending"] = rig.put(b"b")  # and no turn since
-    return rig, waiters
+    waiters["pending"] = harness.put(b"b")  # and no turn since
+    return harness, waiters
 
 
 async def test_requests_failing_together_get_separate_error_objects() -> None:
     """A multi-part batch mutates its error if some of its operations were applied."""
-    rig = DriverHarness("n1", "n2", "n3")
-    tickets = [rig.put(b"a", 100), rig.put(b"b", 100)]
+    harness = DriverHarness("n1", "n2", "n3")
+    tickets = [harness.put(b"a", 100), harness.put(b"b", 100)]
     await advance(101)
     first, second = map(get_outcome, tickets)
     first.outcome = Outcome.UNKNOWN
@@ -47,51 +47,51 @@ def assert_failed_with_shutting_down(waiters: dict[str, asyncio.Future[Any]]) ->
     }
 
 
-async def assert_stopped(rig: DriverHarness) -> None:
+async def assert_stopped(harness: DriverHarness) -> None:
     """Assert that the stopped driver sends nothing, writes nothing and rejects requests."""
-    rig.events.clear()
-    await rig.complete_writes(len(rig.pending_writes))
-    await rig.receive("n2", AppendEntriesReply(Index(2)), HeartbeatReply(99))
-    await rig.receive("n3", make_append_entries(1, 1), term=9)
-    rig.driver.on_peer_lost(NodeId("n2"))
-    turns = rig.replica.turns
+    harness.events.clear()
+    await harness.complete_writes(len(harness.pending_writes))
+    await harness.receive("n2", AppendEntriesReply(Index(2)), HeartbeatReply(99))
+    await harness.receive("n3", make_append_entries(1, 1), term=9)
+    harness.driver.on_peer_lost(NodeId("n2"))
+    turns = harness.replica.turns
     await advance(5000)
-    assert rig.events == []
-    assert rig.replica.turns == turns
-    assert rig.machine.store.revision == 0
-    for submit in (rig.put, lambda: rig.driver.read_barrier(deadline_after(100))):
+    assert harness.events == []
+    assert harness.replica.turns == turns
+    assert harness.machine.store.revision == 0
+    for submit in (harness.put, lambda: harness.driver.read_barrier(deadline_after(100))):
         with pytest.raises(ShuttingDown) as raised:
             submit()
         assert raised.value.outcome is Outcome.NOT_APPLIED
 
 
 async def test_disk_error_fails_pending_requests_and_stops_driver() -> None:
-    rig, waiters = await leader_with_pending_requests()
+    harness, waiters = await leader_with_pending_requests()
     error = OSError(5, "Input/output error")
-    rig.driver.fail(error)
-    assert rig.fatal_errors == [error]
+    harness.driver.fail(error)
+    assert harness.fatal_errors == [error]
     assert_failed_with_shutting_down(waiters)
-    await assert_stopped(rig)
-    assert rig.fatal_errors == [error]
+    await assert_stopped(harness)
+    assert harness.fatal_errors == [error]
 
 
 async def test_append_reply_is_not_sent_after_disk_error() -> None:
-    rig = DriverHarness("n1", "n2", "n3")
-    await rig.receive("n2", make_append_entries(1, 1))
-    await rig.receive("n2", make_append_entries(2, 2))
-    await rig.complete_writes()
-    rig.driver.fail(OSError())
-    await rig.complete_writes()
-    assert rig.get_sent_messages(AppendEntriesReply) == [AppendEntriesReply(Index(1))]
+    harness = DriverHarness("n1", "n2", "n3")
+    await harness.receive("n2", make_append_entries(1, 1))
+    await harness.receive("n2", make_append_entries(2, 2))
+    await harness.complete_writes()
+    harness.driver.fail(OSError())
+    await harness.complete_writes()
+    assert harness.get_sent_messages(AppendEntriesReply) == [AppendEntriesReply(Index(1))]
 
 
 async def test_invariant_violation_stops_driver_and_is_reported_once() -> None:
-    rig, waiters = await leader_with_pending_requests()
-    await rig.receive("n2", Heartbeat(Index(0), Index(0), 1))  # another leader of our own term
-    assert [type(error) for error in rig.fatal_errors] == [InvariantViolation]
+    harness, waiters = await leader_with_pending_requests()
+    await harness.receive("n2", Heartbeat(Index(0), Index(0), 1))  # another leader of our own term
+    assert [type(error) for error in harness.fatal_errors] == [InvariantViolation]
     assert_failed_with_shutting_down(waiters)
-    await assert_stopped(rig)
-    assert len(rig.fatal_errors) == 1
+    await assert_stopped(harness)
+    assert len(harness.fatal_errors) == 1
 
 
 def broken(*_: Any) -> Any:
@@ -100,53 +100,53 @@ def broken(*_: Any) -> Any:
 
 @pytest.mark.parametrize("method", ["tick", "step", "on_peer_lost", "on_persisted", "take_ready", "apply"])
 async def test_replica_exception_stops_driver_and_is_reported_once(method: str) -> None:
-    rig, waiters = await leader_with_pending_requests()
+    harness, waiters = await leader_with_pending_requests()
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(rig.replica.node if method == "on_persisted" else rig.replica, method, broken)
-        rig.driver.on_peer_lost(NodeId("n2"))
-        await rig.receive("n2", HeartbeatReply(1))
-        await rig.complete_writes(len(rig.pending_writes))
-    assert [str(error) for error in rig.fatal_errors] == ["a bug"]
+        patch.setattr(harness.replica.node if method == "on_persisted" else harness.replica, method, broken)
+        harness.driver.on_peer_lost(NodeId("n2"))
+        await harness.receive("n2", HeartbeatReply(1))
+        await harness.complete_writes(len(harness.pending_writes))
+    assert [str(error) for error in harness.fatal_errors] == ["a bug"]
     assert all(isinstance(get_outcome(ticket), ShuttingDown) for ticket in waiters.values())
-    await assert_stopped(rig)
+    await assert_stopped(harness)
 
 
 @pytest.mark.parametrize("method", ["write", "send"])
 async def test_disk_or_transport_exception_fails_requests_and_is_reported_once(method: str) -> None:
-    rig, waiters = await leader_with_pending_requests()
-    setattr(rig, method, broken)
+    harness, waiters = await leader_with_pending_requests()
+    setattr(harness, method, broken)
     await settle()
-    assert [str(error) for error in rig.fatal_errors] == ["a bug"]
+    assert [str(error) for error in harness.fatal_errors] == ["a bug"]
     assert all(isinstance(get_outcome(ticket), ShuttingDown) for ticket in waiters.values())
 
 
 async def test_stop_fails_pending_requests_without_fatal_error() -> None:
-    rig, waiters = await leader_with_pending_requests()
-    waiters["gone"] = rig.put(b"c")
+    harness, waiters = await leader_with_pending_requests()
+    waiters["gone"] = harness.put(b"c")
     waiters.pop("gone").cancel()
-    rig.driver.stop("this node is stopping")
+    harness.driver.stop("this node is stopping")
     assert_failed_with_shutting_down(waiters)
-    rig.driver.stop("again")
-    await assert_stopped(rig)
-    assert rig.fatal_errors == [], "a stop is no failure"
+    harness.driver.stop("again")
+    await assert_stopped(harness)
+    assert harness.fatal_errors == [], "a stop is no failure"
 
 
 async def test_driver_stopped_before_first_iteration_does_no_io_and_rejects_requests() -> None:
-    rig = DriverHarness("n1", "n2", "n3")
-    rig.driver.stop("before the first turn")
-    await assert_stopped(rig)
+    harness = DriverHarness("n1", "n2", "n3")
+    harness.driver.stop("before the first turn")
+    await assert_stopped(harness)
 
 
 async def test_confirmed_read_stays_pending_until_read_index_is_applied() -> None:
-    rig = DriverHarness("n1", "n2", "n3")
-    await rig.receive("n2", make_append_entries(1, 1), Heartbeat(Index(0), Index(0), 1))
-    await rig.complete_writes()
-    read = rig.driver.read_barrier(deadline_after(5000))
+    harness = DriverHarness("n1", "n2", "n3")
+    await harness.receive("n2", make_append_entries(1, 1), Heartbeat(Index(0), Index(0), 1))
+    await harness.complete_writes()
+    read = harness.driver.read_barrier(deadline_after(5000))
     await settle()
-    (request,) = rig.get_sent_messages(ReadIndex)
+    (request,) = harness.get_sent_messages(ReadIndex)
     assert isinstance(request, ReadIndex)
-    await rig.receive("n2", ReadIndexReply(request.context, Index(1)))
-    assert rig.replica.pending_counts["barriers"] == 1
-    await rig.receive("n2", Heartbeat(Index(1), Index(1), 2))
+    await harness.receive("n2", ReadIndexReply(request.context, Index(1)))
+    assert harness.replica.pending_counts["barriers"] == 1
+    await harness.receive("n2", Heartbeat(Index(1), Index(1), 2))
     assert read.done()
-    assert rig.replica.pending_counts["barriers"] == 0
+    assert harness.replica.pending_counts["barriers"] == 0

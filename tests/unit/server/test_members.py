@@ -126,7 +126,7 @@ class MonitorHarness:
         self.node.can_campaign = N1 in membership.all_voters
         self.members.handle_membership_change(SimpleNamespace(membership=membership))  # type: ignore[arg-type]
 
-    async def look_for(self, seconds: float) -> None:
+    async def reconcile_for(self, seconds: float) -> None:
         for _ in range(round(seconds / 0.25)):
             self.members.reconcile()
             await advance(250)
@@ -186,17 +186,17 @@ async def test_removed_node_exits_only_after_removal_is_applied_and_delay_has_pa
     process = MonitorHarness(THREE)
     process.members.start()
     process.turn(WITHOUT_ME, 7)
-    await process.look_for(3)  # in effect, but not applied: the entry may still be truncated
+    await process.reconcile_for(3)  # in effect, but not applied: the entry may still be truncated
     assert (process.refusing, process.ended) == (None, 0)
     process.replica.last_applied = Index(7)
     process.members.reconcile()
     assert process.refusing is not None
     assert process.ended == 0
-    await process.look_for(0.75)
+    await process.reconcile_for(0.75)
     assert process.ended == 0
-    await process.look_for(1)
+    await process.reconcile_for(1)
     assert process.ended == 1
-    await process.look_for(3)
+    await process.reconcile_for(3)
     assert process.ended == 1
 
 
@@ -206,10 +206,10 @@ async def test_node_replaying_its_old_removal_while_catching_up_keeps_running() 
     process.turn(WITHOUT_ME, 7)
     for applied in range(7, 27):  # entries keep arriving
         process.replica.last_applied = Index(applied)
-        await process.look_for(0.25)
+        await process.reconcile_for(0.25)
     assert process.ended == 0
     process.turn(THREE, 27)
-    await process.look_for(3)
+    await process.reconcile_for(3)
     assert (process.refusing, process.ended) == (None, 0)
 
 
@@ -218,7 +218,7 @@ async def test_joining_node_keeps_running_when_old_membership_omits_it() -> None
     process.members.start()
     process.turn(WITHOUT_ME, 7)  # an entry from before this node was added
     process.replica.last_applied = Index(7)
-    await process.look_for(3)
+    await process.reconcile_for(3)
     assert (process.refusing, process.ended) == (None, 0)
 
 
@@ -228,7 +228,7 @@ async def test_removed_node_also_exits_after_restart() -> None:
         log.append(Entry(Index(index), Term(1), EntryKind.CONFIG, 0, encode_membership(membership)))
     process = MonitorHarness(WITHOUT_ME, log=log)
     process.members.start()
-    await process.look_for(3)
+    await process.reconcile_for(3)
     assert process.ended == 1
 
 
@@ -236,12 +236,12 @@ async def test_incarnation_and_address_registration_is_retried_until_membership_
     process = MonitorHarness(THREE, at="new:1")
     process.members.start()
     process.node.leader = None
-    await process.look_for(1)
+    await process.reconcile_for(1)
     assert process.asked == []  # there is no leader
     process.node.leader = N2
     process.move_error = ChangeRefused("another membership change is in progress")
     with capture_logs() as lines:
-        await process.look_for(4)
+        await process.reconcile_for(4)
     assert process.asked[0] == RegisterIncarnation(N1, "new:1", INCARNATION)
     assert 3 <= len(process.asked) <= 4
     assert len(lines) == 1, "said once"
@@ -252,7 +252,7 @@ async def test_incarnation_and_address_registration_is_retried_until_membership_
         (N1, N2), addresses=((N1, "new:1"), (N2, "b:2")), incarnations=((N1, INCARNATION),)
     )
     count = len(process.asked)
-    await process.look_for(3)
+    await process.reconcile_for(3)
     assert len(process.asked) == count
     await process.members.stop()
 
@@ -327,10 +327,10 @@ async def test_membership_is_restored_from_snapshot_after_restart(tmp_path: Path
 async def test_empty_node_with_data_dir_conflict_logs_remove_and_add_commands() -> None:
     process = MonitorHarness(NO_MEMBERS)
     with capture_logs() as lines:
-        await process.look_for(1)
+        await process.reconcile_for(1)
         assert lines == []
         process.rejecting[N2] = (CloseCode.DATA_DIR_CONFLICT, "another data directory is registered for it")
-        await process.look_for(5)
+        await process.reconcile_for(5)
     assert [line["run"] for line in lines] == ["raftkv member remove n1; raftkv member add n1 a:1"]
 
 
@@ -339,5 +339,5 @@ async def test_node_with_add_self_option_logs_no_member_add_or_remove_instructio
     process.rejecting[N2] = (CloseCode.DATA_DIR_CONFLICT, "another data directory is registered for it")
     with capture_logs() as lines:
         process.members.start()
-        await process.look_for(1)
+        await process.reconcile_for(1)
     assert lines == []

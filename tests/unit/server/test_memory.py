@@ -86,17 +86,17 @@ def test_api_buffer_limit_scales_with_node_memory(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("ttl_ms", [0, 60_000])
 def test_memory_estimate_for_tiny_keys_is_between_one_and_two_times_actual(ttl_ms: int) -> None:
-    driven = StateMachineHarness()
-    store = driven.machine.store
-    leases = driven.machine.leases
+    harness = StateMachineHarness()
+    store = harness.machine.store
+    leases = harness.machine.leases
     tracemalloc.start()
     try:
         for first in range(0, 3_000, 100):
             puts = [encode_put(b"%d" % number, b"", ttl_ms=ttl_ms) for number in range(first, first + 100)]
-            driven.execute(encode_batch_command(puts))
+            harness.execute(encode_batch_command(puts))
         for command in (encode_compact(store.revision), *[encode_tick()] * 5):
-            driven.execute(command)
-        driven.log.clear()
+            harness.execute(command)
+        harness.log.clear()
         gc.collect()  # Python keeps freed tuples
         used_bytes = tracemalloc.get_traced_memory()[0]
     finally:
@@ -110,11 +110,11 @@ def test_memory_estimate_for_tiny_keys_is_between_one_and_two_times_actual(ttl_m
 
 
 def test_restored_store_and_history_share_one_copy_of_stored_value() -> None:
-    driven = StateMachineHarness()
+    harness = StateMachineHarness()
     machine = KvMachine()
-    driven.execute(encode_put(b"k", b"value"))
+    harness.execute(encode_put(b"k", b"value"))
     restoring = machine.create_restorer()
-    for chunk in driven.machine.export():
+    for chunk in harness.machine.export():
         restoring.feed(chunk)
     restoring.finish()
     assert machine.store.get_row(b"k") is next(machine.store.changes_since(0))[3]

@@ -41,7 +41,7 @@ class MonitorHarness:
         self.removed = 0
         replica = SimpleNamespace(node=self.node, on_removal_reported=lambda index: None)
         core: Any = SimpleNamespace(replica=replica, network=self)
-        self.standing = NodeRejectionMonitor(core, self.failures.append, self._on_removed)
+        self.monitor = NodeRejectionMonitor(core, self.failures.append, self._on_removed)
 
     def _on_removed(self) -> None:
         self.removed += 1
@@ -52,19 +52,19 @@ class MonitorHarness:
     def get_peer_views(self) -> list[PeerView]:
         return [PeerView(node, "a:1", True, None, status, 0.0) for node, status in self.statuses.items()]
 
-    async def look_for(self, seconds: float) -> None:
+    async def check_for(self, seconds: float) -> None:
         for _ in range(round(seconds / 0.25)):
-            self.standing.check()
+            self.monitor.check()
             await advance(250)
 
 
 async def test_node_stops_only_when_majority_rejects_its_data_directory() -> None:
     process = MonitorHarness("n1", "n2", "n3")
     process.rejecting[N2] = WRONG_DATA
-    await process.look_for(60)
-    assert (process.failures, process.standing.rejected_by) == ([], {"n2": "older copy"})
+    await process.check_for(60)
+    assert (process.failures, process.monitor.rejected_by) == ([], {"n2": "older copy"})
     process.rejecting[N3] = WRONG_DATA
-    await process.look_for(1)
+    await process.check_for(1)
     (failure,) = process.failures
     assert failure.exit_code == 65
     assert "raftkv member replace n1" in str(failure)
@@ -77,26 +77,26 @@ async def test_wrong_cluster_and_non_member_rejections_do_not_count_toward_stopp
         N3: WRONG_DATA,
         NodeId("n9"): WRONG_DATA,
     }
-    await process.look_for(5)
+    await process.check_for(5)
     assert process.failures == []
 
 
 async def test_node_considers_itself_removed_only_if_leaderless_and_not_in_newest_peer_membership() -> None:
     process = MonitorHarness("n1", "n2", "n3")
     process.statuses[N2] = {"members_index": 5, "members": ["n2", "n3"]}  # not later
-    await process.look_for(10)
+    await process.check_for(10)
     process.statuses[N2] = {"members_index": 9, "members": ["n1", "n2"]}
-    await process.look_for(10)
+    await process.check_for(10)
     process.statuses[N2] = {"members_index": 9, "members": ["n2", "n3"]}
     process.statuses[N3] = {"members_index": 12, "members": ["n1", "n2", "n3"]}
-    await process.look_for(10)  # it was added again, and n2 is behind
+    await process.check_for(10)  # it was added again, and n2 is behind
     del process.statuses[N3]
-    await process.look_for(2)
+    await process.check_for(2)
     process.node.leader = N2  # it was added again, and has a leader
-    await process.look_for(10)
+    await process.check_for(10)
     assert process.removed == 0
     process.node.leader = None
-    await process.look_for(10)
+    await process.check_for(10)
     assert (process.removed, process.failures) == (1, [])
 
 
@@ -128,7 +128,7 @@ async def test_peer_reported_removal_counts_only_if_newer_than_nodes_own_join(
     )
     process = MonitorHarness("n1", node=node)
     process.statuses[N2] = {"members_index": 2, "members": ["n2", "n3"]}
-    await process.look_for(10)
+    await process.check_for(10)
     assert process.removed == removed
 
 
@@ -142,9 +142,9 @@ async def test_peer_acknowledged_index_survives_step_down_and_resets_if_peer_dat
     progress[N3].match_index = Index(10)
     process.node.role = Leader(progress, Index(1), 0.0, 0.0, LeaderClusterClock(0.0, 0.0))
     process.node.commit_index = Index(20)
-    process.standing.check()
+    process.monitor.check()
     process.node.role = Follower(None, 0.0)  # step down
-    assert (process.standing.acknowledged_index(N2), process.standing.acknowledged_index(N3)) == (20, 10)
+    assert (process.monitor.acknowledged_index(N2), process.monitor.acknowledged_index(N3)) == (20, 10)
     incarnations = ((N2, Incarnation("new disk", 1, "x")),)
     process.node.membership = Membership(process.node.membership.voters, incarnations=incarnations)
-    assert process.standing.acknowledged_index(N2) == 0
+    assert process.monitor.acknowledged_index(N2) == 0

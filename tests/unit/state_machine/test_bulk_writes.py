@@ -103,56 +103,56 @@ def put_of(key: bytes, seq: int, *, is_numbered: bool = True) -> bytes:
 
 @pytest.mark.parametrize("is_numbered", [False, True])
 def test_bulk_write_is_split_where_user_changes(is_numbered: bool, monkeypatch: pytest.MonkeyPatch) -> None:
-    driven = StateMachineHarness()
-    driven.execute(encode_as_user("ada", put_of(b"a", 1)))
+    harness = StateMachineHarness()
+    harness.execute(encode_as_user("ada", put_of(b"a", 1)))
     runs: list[tuple[str, int]] = []
     monkeypatch.setattr(
-        driven.machine.store,
+        harness.machine.store,
         "on_changes",
-        lambda changes: runs.append((driven.machine.current_user, len(changes))),
+        lambda changes: runs.append((harness.machine.current_user, len(changes))),
     )
     puts = [put_of(b"a", seq, is_numbered=is_numbered) for seq in (2, 3, 4, 5)]
-    driven.execute_batch([*map(encode_as_user, ["ada", "ada", "bob"], puts), puts[3]])
+    harness.execute_batch([*map(encode_as_user, ["ada", "ada", "bob"], puts), puts[3]])
     assert runs == [("ada", 2), ("bob", 1), ("", 1)]
 
 
 def test_write_batched_after_write_of_another_client_is_deduplicated_on_retry() -> None:
-    driven = StateMachineHarness()
-    driven.execute(put_of(b"a", 1))
+    harness = StateMachineHarness()
+    harness.execute(put_of(b"a", 1))
     other_client_put = encode_idempotent(
         format_sequenced_key("d" * 32, 3, 1), b"print", encode_put(b"b", b"v")
     )
-    results = driven.execute_batch([put_of(b"a", 2), other_client_put])
-    assert driven.execute(other_client_put) == results[1]
+    results = harness.execute_batch([put_of(b"a", 2), other_client_put])
+    assert harness.execute(other_client_put) == results[1]
 
 
 @pytest.mark.parametrize("is_numbered", [False, True])
 def test_bulk_write_rejects_key_in_frozen_shard_and_applies_other_puts(is_numbered: bool) -> None:
-    driven = StateMachineHarness()
-    driven.execute(encode_step("home", steps.BeginSharding, "g1", []))
-    driven.execute(encode_step("home", steps.FreezeShard, shard_of_key(b"b"), 9))
-    driven.execute(put_of(b"a", 1))
+    harness = StateMachineHarness()
+    harness.execute(encode_step("home", steps.BeginSharding, "g1", []))
+    harness.execute(encode_step("home", steps.FreezeShard, shard_of_key(b"b"), 9))
+    harness.execute(put_of(b"a", 1))
     puts = [put_of(key, seq, is_numbered=is_numbered) for seq, key in enumerate([b"a", b"b", b"c"], 2)]
-    assert list(map(type, driven.execute_batch(puts))) == [PutResult, RejectedResult, PutResult]
-    assert driven.machine.store.get(b"b") is None
+    assert list(map(type, harness.execute_batch(puts))) == [PutResult, RejectedResult, PutResult]
+    assert harness.machine.store.get(b"b") is None
 
 
 def test_exhausted_work_budget_postpones_only_puts_with_idempotency_key() -> None:
-    driven = StateMachineHarness()
-    driven.machine.work_limit = SHORT_COMMAND_COST
-    driven.execute(put_of(b"a", 1))
+    harness = StateMachineHarness()
+    harness.machine.work_limit = SHORT_COMMAND_COST
+    harness.execute(put_of(b"a", 1))
     expensive = encode_txn([], [encode_put(b"large", bytes(1 << 20))], [])
     conditional = encode_as_user("ada", encode_put(b"a", b"w", None, Condition(ConditionKind.EXISTS)))
-    results = driven.execute_batch([expensive, put_of(b"a", 2), encode_put(b"a", b"v"), conditional])
+    results = harness.execute_batch([expensive, put_of(b"a", 2), encode_put(b"a", b"v"), conditional])
     assert list(map(type, results[1:])) == [PostponedResult, PutResult, PutResult]
 
 
 def test_batch_command_with_invalid_subcommand_is_rejected_as_malformed() -> None:
-    driven = StateMachineHarness()
+    harness = StateMachineHarness()
     strange = [None, [], [[1]], [{}], [1.0, b"k", b"v", None, None], [True, b"k", b"v", None, None], b"put"]
     for member in [*strange, [10, []], [3, 1]]:
-        assert isinstance(driven.execute(msgpack.packb([10, [[1, b"k", b"v"], member]])), MalformedResult)
-    assert driven.execute(msgpack.packb([10, [[1, b"k", b"v"]]])).results == (PutResult(1, 1),)
+        assert isinstance(harness.execute(msgpack.packb([10, [[1, b"k", b"v"], member]])), MalformedResult)
+    assert harness.execute(msgpack.packb([10, [[1, b"k", b"v"]]])).results == (PutResult(1, 1),)
 
 
 def test_encode_puts_equals_batch_of_individually_encoded_puts() -> None:

@@ -31,7 +31,7 @@ class CompositeMachineDriver:
         self.machine = CompositeMachine(custom)
         self.seq = 0
 
-    def do(self, command: bytes, time_ms: int = 5) -> object:
+    def execute(self, command: bytes, time_ms: int = 5) -> object:
         self.seq += 1
         batch = BatchId("n1", 1, self.seq, self.seq)
         applied = self.machine.apply(time_ms, self.machine.encode_batch(batch, [command]))
@@ -52,9 +52,9 @@ def copy(source: CompositeMachine, custom: CustomStateMachine) -> CompositeMachi
 def test_custom_commands_interleave_with_puts_and_see_monotonic_time() -> None:
     words = WordListMachine()
     host = CompositeMachineDriver(words)
-    assert host.do(encode_custom(b"one"), time_ms=7) == CustomResult(1)
-    assert host.do(encode_put(b"k", b"v")) == PutResult(1, 1)
-    assert host.do(encode_custom(b"two"), time_ms=3) == CustomResult(2)
+    assert host.execute(encode_custom(b"one"), time_ms=7) == CustomResult(1)
+    assert host.execute(encode_put(b"k", b"v")) == PutResult(1, 1)
+    assert host.execute(encode_custom(b"two"), time_ms=3) == CustomResult(2)
     assert words.words == ["one", "two"]
     assert words.times_ms == [7, 7]  # time never goes back
 
@@ -62,8 +62,8 @@ def test_custom_commands_interleave_with_puts_and_see_monotonic_time() -> None:
 def test_rejected_custom_command_returns_malformed_result_and_changes_nothing() -> None:
     words = WordListMachine()
     host = CompositeMachineDriver(words)
-    host.do(encode_custom(b"one"))
-    assert host.do(encode_custom(b"one")) == MalformedResult("'one' is there already")
+    host.execute(encode_custom(b"one"))
+    assert host.execute(encode_custom(b"one")) == MalformedResult("'one' is there already")
     assert words.words == ["one"]
 
 
@@ -71,10 +71,10 @@ def test_custom_commands_support_idempotency_keys_and_batches() -> None:
     words = WordListMachine()
     host = CompositeMachineDriver(words)
     idempotent = encode_idempotent("payment", b"fingerprint", encode_custom(b"one"))
-    assert host.do(idempotent) == host.do(idempotent) == CustomResult(1)
+    assert host.execute(idempotent) == host.execute(idempotent) == CustomResult(1)
     rejected = encode_idempotent("another", b"fingerprint", encode_custom(b"one"))
-    assert host.do(rejected) == host.do(rejected) == MalformedResult("'one' is there already")
-    batch = host.do(encode_batch_command([encode_custom(b"two"), encode_put(b"k", b"v")]))
+    assert host.execute(rejected) == host.execute(rejected) == MalformedResult("'one' is there already")
+    batch = host.execute(encode_batch_command([encode_custom(b"two"), encode_put(b"k", b"v")]))
     assert getattr(batch, "results", None) == (CustomResult(2), PutResult(1, 1))
 
 
@@ -85,14 +85,14 @@ def test_unsupported_custom_result_raises_custom_machine_error(result: Any) -> N
             return result  # type: ignore[no-any-return]
 
     with pytest.raises(CustomMachineError, match="a state machine's result must be"):
-        CompositeMachineDriver(Bad()).do(encode_custom(b"one"))
+        CompositeMachineDriver(Bad()).execute(encode_custom(b"one"))
 
 
 @pytest.mark.parametrize("count", [0, 1, 30_000])
 def test_snapshot_restores_keys_and_replaces_custom_state(count: int) -> None:
     words = WordListMachine()
     host = CompositeMachineDriver(words)
-    host.do(encode_put(b"k", b"v"))
+    host.execute(encode_put(b"k", b"v"))
     words.words = [f"w{number}" for number in range(count)]
     other = WordListMachine()
     other.words = ["before"]
@@ -105,9 +105,9 @@ def test_snapshot_restores_keys_and_replaces_custom_state(count: int) -> None:
 def test_snapshot_excludes_custom_commands_applied_after_export_starts() -> None:
     words = WordListMachine()
     host = CompositeMachineDriver(words)
-    host.do(encode_custom(b"one"))
+    host.execute(encode_custom(b"one"))
     export = host.machine.export()
-    host.do(encode_custom(b"two"))
+    host.execute(encode_custom(b"two"))
     other = WordListMachine()
     restoring = CompositeMachine(other).create_restorer()
     for chunk in export:
@@ -119,7 +119,7 @@ def test_snapshot_excludes_custom_commands_applied_after_export_starts() -> None
 def test_restore_fails_if_only_snapshot_or_only_node_has_custom_machine() -> None:
     host = CompositeMachineDriver(WordListMachine())
     plain = KvMachine()
-    host.do(encode_put(b"k", b"v"))
+    host.execute(encode_put(b"k", b"v"))
     with pytest.raises(ValueError, match="no custom state machine"):
         CompositeMachine(WordListMachine()).create_restorer().feed(next(plain.export()))
     with pytest.raises(ValueError, match="this node has none"):
@@ -174,7 +174,7 @@ def test_incomplete_snapshot_raises_and_leaves_custom_state_unchanged() -> None:
     host = CompositeMachineDriver(WordListMachine())
     words = WordListMachine()
     words.words = ["before"]
-    host.do(encode_custom(b"one"))
+    host.execute(encode_custom(b"one"))
     chunks = list(host.machine.export())
     restoring = CompositeMachine(words).create_restorer()
     restoring.feed(chunks[0])

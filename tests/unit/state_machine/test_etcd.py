@@ -54,8 +54,8 @@ def encoded(command: EtcdCommand) -> bytes:
     return encode(EtcdEnvelope(command))
 
 
-def next_import_part(driven: StateMachineHarness, content: ImportPart) -> EtcdImport:
-    return EtcdImport(5, driven.machine.etcd.last_import.last_part_number + 1, content)
+def next_import_part(harness: StateMachineHarness, content: ImportPart) -> EtcdImport:
+    return EtcdImport(5, harness.machine.etcd.last_import.last_part_number + 1, content)
 
 
 def change(revision: int, key: bytes, lease: int = 0) -> tuple[int, bytes, bytes]:
@@ -72,12 +72,12 @@ def corrupt_randomly(random: Random, value: Any) -> Any:
 @pytest.mark.parametrize("seed", range(20))
 def test_restored_machine_matches_original_after_each_fuzzed_etcd_command(seed: int) -> None:
     random = Random(seed)
-    driven = StateMachineHarness()
-    driven.execute(encoded(next_import_part(driven, BeginImport())))
+    harness = StateMachineHarness()
+    harness.execute(encoded(next_import_part(harness, BeginImport())))
     for _ in range(150):
         key = random.choice([b"a", b"b"])
         lease = random.choice([0, -3, 1 << 62])
-        now = driven.machine.store.revision
+        now = harness.machine.store.revision
         put = EtcdPut(key, b"v", lease, with_previous=True)
         delete = EtcdDelete(key, None, with_previous=True)
         query = EtcdRange(b"a", None, 1, now - 1, SortOrder.DESCEND, SortTarget.MOD)
@@ -91,35 +91,35 @@ def test_restored_machine_matches_original_after_each_fuzzed_etcd_command(seed: 
         operations += [
             EtcdGrant(lease, 500),
             EtcdAlarm(1, 1, is_raised=True),
-            *[next_import_part(driven, random.choice(parts))] * 5,
+            *[next_import_part(harness, random.choice(parts))] * 5,
         ]
-        copy = copy_via_snapshot(driven.machine)
-        driven.time_ms = driven.time_ms + 20
+        copy = copy_via_snapshot(harness.machine)
+        harness.time_ms = harness.time_ms + 20
         command = msgpack.unpackb(encoded(random.choice(operations)))
-        result = driven.execute(msgpack.packb(corrupt_randomly(random, command)))
-        assert copy.apply(*driven.log[-1]).results == [result]
-        assert export_chunks(copy) == export_chunks(driven.machine)
+        result = harness.execute(msgpack.packb(corrupt_randomly(random, command)))
+        assert copy.apply(*harness.log[-1]).results == [result]
+        assert export_chunks(copy) == export_chunks(harness.machine)
 
 
 def test_generated_lease_ids_skip_ids_granted_through_etcd_api() -> None:
-    driven = StateMachineHarness()
-    driven.execute(encoded(EtcdGrant(MAX_CLIENT_CHOSEN_ID + 1, 500)))
-    driven.execute(encode_grant(500, MAX_CLIENT_CHOSEN_ID))
-    assert driven.execute(encode_grant(500)).lease == MAX_CLIENT_CHOSEN_ID + 2
+    harness = StateMachineHarness()
+    harness.execute(encoded(EtcdGrant(MAX_CLIENT_CHOSEN_ID + 1, 500)))
+    harness.execute(encode_grant(500, MAX_CLIENT_CHOSEN_ID))
+    assert harness.execute(encode_grant(500)).lease == MAX_CLIENT_CHOSEN_ID + 2
 
 
 def test_started_import_rejects_put_in_same_batch_and_premature_finish() -> None:
-    driven = StateMachineHarness()
-    commands = [encoded(next_import_part(driven, BeginImport())), encode_put(b"k", b"")]
-    applied = driven.machine.apply(0, driven.machine.encode_batch(BatchId("n2", 1, 1, 1), commands))
+    harness = StateMachineHarness()
+    commands = [encoded(next_import_part(harness, BeginImport())), encode_put(b"k", b"")]
+    applied = harness.machine.apply(0, harness.machine.encode_batch(BatchId("n2", 1, 1, 1), commands))
     assert applied.results[1].reason == RejectionCode.IMPORTING
     assert isinstance(
-        driven.execute(encoded(EtcdImport(WILDCARD_IMPORT_ID, 1, FinishImport()))), RejectedResult
+        harness.execute(encoded(EtcdImport(WILDCARD_IMPORT_ID, 1, FinishImport()))), RejectedResult
     )  # the import is incomplete
 
 
 def test_import_parts_are_idempotent_and_lease_ttls_start_when_import_finishes() -> None:
-    driven = StateMachineHarness()
+    harness = StateMachineHarness()
     for content in (
         BeginImport(),
         ImportLeases([(-3, 2000)]),
@@ -127,26 +127,26 @@ def test_import_parts_are_idempotent_and_lease_ttls_start_when_import_finishes()
         FollowImport(),
         FinishImport(),
     ):
-        driven.time_ms += 10_000
-        command = encoded(next_import_part(driven, content))
-        assert driven.execute(command) == driven.execute(command)
-    assert len(driven.machine.store.history) == 1
+        harness.time_ms += 10_000
+        command = encoded(next_import_part(harness, content))
+        assert harness.execute(command) == harness.execute(command)
+    assert len(harness.machine.store.history) == 1
     for later_ms, keys in ((1999, 1), (1, 0)):
-        driven.time_ms += later_ms
-        driven.execute(encode_tick())
-        assert len(driven.machine.store) == keys
+        harness.time_ms += later_ms
+        harness.execute(encode_tick())
+        assert len(harness.machine.store) == keys
 
 
 def test_point_in_time_history_starts_at_revision_and_time_when_import_finishes(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    driven = StateMachineHarness()
-    monkeypatch.setattr(driven.machine, "wall_clock", lambda: driven.time_ms)
+    harness = StateMachineHarness()
+    monkeypatch.setattr(harness.machine, "wall_clock", lambda: harness.time_ms)
     for content in (BeginImport(), ImportChanges([change(7, b"a")]), FollowImport(), FinishImport()):
-        driven.time_ms += 1000
-        driven.execute(encoded(next_import_part(driven, content)))
-    timeline = copy_via_snapshot(driven.machine).timeline
-    assert (timeline.start_after_revision, timeline.history_start_ms) == (7, driven.time_ms)
+        harness.time_ms += 1000
+        harness.execute(encoded(next_import_part(harness, content)))
+    timeline = copy_via_snapshot(harness.machine).timeline
+    assert (timeline.start_after_revision, timeline.history_start_ms) == (7, harness.time_ms)
 
 
 def test_imported_history_may_exceed_change_limit_until_later_writes_trim_it(
@@ -154,42 +154,42 @@ def test_imported_history_may_exceed_change_limit_until_later_writes_trim_it(
 ) -> None:
     monkeypatch.setattr(history, "MAX_CHANGES", 20)
     monkeypatch.setattr(history, "BLOCK_BYTES", 500)
-    driven = StateMachineHarness()
+    harness = StateMachineHarness()
     changes = [change(at, b"k") for at in range(2, 202)]
     for content in (BeginImport(), ImportChanges(changes), FollowImport(), FinishImport()):
-        driven.execute(encoded(next_import_part(driven, content)))
-    driven.machine = copy_via_snapshot(driven.machine)
+        harness.execute(encoded(next_import_part(harness, content)))
+    harness.machine = copy_via_snapshot(harness.machine)
     lengths = []
     for _ in range(300):
-        driven.execute(encode_put(b"k", b""))
-        lengths.append(len(driven.machine.store.history))
+        harness.execute(encode_put(b"k", b""))
+        lengths.append(len(harness.machine.store.history))
     assert (lengths[15], max(lengths) < 230, lengths[-1] < 30) == (216, True, True)
     restorer = KvMachine().create_restorer()
-    for chunk in convert_for_new_cluster(export_chunks(driven.machine), driven.machine.store.revision + 10):
+    for chunk in convert_for_new_cluster(export_chunks(harness.machine), harness.machine.store.revision + 10):
         restorer.feed(chunk)
     assert not restorer.finish().etcd.to_snapshot_values()
 
 
 def test_watcher_gets_compacted_error_if_import_adds_change_to_already_delivered_revision() -> None:
-    driven = StateMachineHarness()
-    driven.execute(encoded(next_import_part(driven, BeginImport())))
-    watcher = WatchHub(driven.machine.store, lambda wake: wake()).watch_range(b"a", None, None, lambda: None)
-    driven.execute(encoded(next_import_part(driven, ImportChanges([change(2, b"a"), change(3, b"b")]))))
+    harness = StateMachineHarness()
+    harness.execute(encoded(next_import_part(harness, BeginImport())))
+    watcher = WatchHub(harness.machine.store, lambda wake: wake()).watch_range(b"a", None, None, lambda: None)
+    harness.execute(encoded(next_import_part(harness, ImportChanges([change(2, b"a"), change(3, b"b")]))))
     assert [len(watcher.pull(until).changes) for until in (2, 2, 3)] == [1, 0, 1]
-    driven.execute(encoded(next_import_part(driven, ImportChanges([change(3, b"c")]))))
+    harness.execute(encoded(next_import_part(harness, ImportChanges([change(3, b"c")]))))
     with pytest.raises(history.CompactedError):
         watcher.pull()
 
 
 def test_txn_range_count_reflects_earlier_txn_writes_unless_revision_is_given() -> None:
-    driven = StateMachineHarness()
+    harness = StateMachineHarness()
     for key in (b"a", b"b", b"c"):
-        driven.execute(encode_put(key, b""))
-    past_revision = driven.machine.store.revision
-    driven.execute(encode_put(b"gone again", b""))
-    driven.execute(encoded(EtcdDelete(b"g", b"h")))
+        harness.execute(encode_put(key, b""))
+    past_revision = harness.machine.store.revision
+    harness.execute(encode_put(b"gone again", b""))
+    harness.execute(encoded(EtcdDelete(b"g", b"h")))
     ranges = [EtcdRange(b"a", b"z", revision=revision) for revision in (0, past_revision)]
-    txn_result = driven.execute(encoded(EtcdTxn([], [EtcdDelete(b"a", b"c"), *ranges], [])))
+    txn_result = harness.execute(encoded(EtcdTxn([], [EtcdDelete(b"a", b"c"), *ranges], [])))
     assert [result.count for result in txn_result.results] == [2, 1, 3]
 
 
@@ -201,38 +201,38 @@ def test_range_delete_work_budget_matches_documented_key_counts(
     keys: int, ttl_ms: int, with_previous: bool
 ) -> None:
     """Both the key counts and the work budget are scaled down by a factor of 100."""
-    driven = StateMachineHarness()
-    driven.machine.work_limit //= 100
+    harness = StateMachineHarness()
+    harness.machine.work_limit //= 100
     for number in range(keys + 100):
-        driven.execute(encode_put(b"session/%05d" % number, b"", ttl_ms=ttl_ms))
+        harness.execute(encode_put(b"session/%05d" % number, b"", ttl_ms=ttl_ms))
     assert (
-        driven.execute(encoded(EtcdDelete(b"s", b"t", with_previous))).reason
+        harness.execute(encoded(EtcdDelete(b"s", b"t", with_previous))).reason
         == RejectionCode.WORK_BUDGET_EXCEEDED
     )
-    assert driven.execute(encoded(EtcdDelete(b"session/00100", b"t", with_previous))).count == keys
+    assert harness.execute(encoded(EtcdDelete(b"session/00100", b"t", with_previous))).count == keys
 
 
 def test_import_allows_only_account_writes_and_they_do_not_advance_revision() -> None:
-    driven = StateMachineHarness()
+    harness = StateMachineHarness()
     user = b"\0auth/user/ada"
     counter = b"\0auth/changes"
-    driven.execute(encoded(next_import_part(driven, BeginImport())))
-    driven.execute(encoded(next_import_part(driven, ImportChanges([change(2, b"a")]))))
-    lagging = copy_via_snapshot(driven.machine)
+    harness.execute(encoded(next_import_part(harness, BeginImport())))
+    harness.execute(encoded(next_import_part(harness, ImportChanges([change(2, b"a")]))))
+    lagging = copy_via_snapshot(harness.machine)
     notified_items = []
     hub = WatchHub(lagging.store, lambda work: None)
     hub.set_key_subscription(counter, lambda: notified_items.append(lagging.store.get(user)))
     for value in (b"1", b"2", b"3"):
-        assert driven.execute(
+        assert harness.execute(
             encode_txn([], [encode_put(user, value), encode_increment(counter, 1)], [])
         ).succeeded
     for other in (encode_put(b"a", b""), encode_delete_range(user, b"b"), encode_put(user, b"", ttl_ms=500)):
         for then, otherwise in (([encode_put(user, b""), other], []), ([encode_put(user, b"")], [other])):
-            assert driven.execute(encode_txn([], then, otherwise)).reason == RejectionCode.IMPORTING
-    store = driven.machine.store
+            assert harness.execute(encode_txn([], then, otherwise)).reason == RejectionCode.IMPORTING
+    store = harness.machine.store
     assert (store.revision, len(store.history), store.get(counter).value) == (2, 1, b"3")
     restoring = lagging.create_restorer()  # installing a snapshot also notifies subscribers
-    for chunk in export_chunks(driven.machine):
+    for chunk in export_chunks(harness.machine):
         restoring.feed(chunk)
     restoring.finish()
     hub.poll_changes()

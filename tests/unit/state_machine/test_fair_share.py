@@ -64,14 +64,14 @@ def _small_tables(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(txn, "MAX_LEASES", CAPACITY)
 
 
-def do(driven: StateMachineHarness, user: str, command: bytes) -> Any:
-    return driven.execute(command if user == NO_USER else encode_as_user(user, command))
+def execute_as(harness: StateMachineHarness, user: str, command: bytes) -> Any:
+    return harness.execute(command if user == NO_USER else encode_as_user(user, command))
 
 
-def fill_quota(driven: StateMachineHarness, user: str, way: str) -> int:
+def fill_quota(harness: StateMachineHarness, user: str, way: str) -> int:
     """Return how many more commands of type ``way`` the user can apply before one is rejected."""
     for count in range(2 * CAPACITY):
-        result = do(driven, user, COMMAND_FACTORIES[way](driven.seq))
+        result = execute_as(harness, user, COMMAND_FACTORIES[way](harness.seq))
         if isinstance(result.results[0] if isinstance(result, BatchResult) else result, RejectedResult):
             return count
     raise AssertionError("there is no limit")
@@ -89,15 +89,15 @@ def restore_as_new_cluster(machine: KvMachine) -> KvMachine:
 def test_each_user_may_fill_only_half_of_remaining_table_capacity(
     way: str, past: Callable[[KvMachine], KvMachine]
 ) -> None:
-    driven = StateMachineHarness()
-    assert fill_quota(driven, "greedy", way) == pytest.approx(CAPACITY / 2, abs=1)
-    driven.machine = past(driven.machine)
-    assert fill_quota(driven, "greedy", way) == 0
-    assert fill_quota(driven, "second", way) == pytest.approx(CAPACITY / 4, abs=1)
-    assert fill_quota(driven, "third", way) > 0
-    driven.time_ms += idempotency_keys.RETENTION_MS
-    driven.execute(encode_tick())
-    assert fill_quota(driven, "greedy", way) == pytest.approx(CAPACITY / 2, abs=1), "all of it has expired"
+    harness = StateMachineHarness()
+    assert fill_quota(harness, "greedy", way) == pytest.approx(CAPACITY / 2, abs=1)
+    harness.machine = past(harness.machine)
+    assert fill_quota(harness, "greedy", way) == 0
+    assert fill_quota(harness, "second", way) == pytest.approx(CAPACITY / 4, abs=1)
+    assert fill_quota(harness, "third", way) > 0
+    harness.time_ms += idempotency_keys.RETENTION_MS
+    harness.execute(encode_tick())
+    assert fill_quota(harness, "greedy", way) == pytest.approx(CAPACITY / 2, abs=1), "all of it has expired"
 
 
 @pytest.mark.parametrize("way", COMMAND_FACTORIES)
@@ -106,60 +106,67 @@ def test_commands_without_user_may_fill_whole_table(way: str) -> None:
 
 
 def test_released_write_results_no_longer_count_toward_quota() -> None:
-    driven = StateMachineHarness()
+    harness = StateMachineHarness()
     for seq in range(1, 2 * CAPACITY):
         assert (
-            do(
-                driven, "ada", encode_idempotent(format_sequenced_key("0" * 32, seq, seq), b"print", COUNT)
+            execute_as(
+                harness, "ada", encode_idempotent(format_sequenced_key("0" * 32, seq, seq), b"print", COUNT)
             ).value
             == seq
         )
-    assert fill_quota(driven, "bob", "writes of a client") == pytest.approx(CAPACITY / 2, abs=1)
+    assert fill_quota(harness, "bob", "writes of a client") == pytest.approx(CAPACITY / 2, abs=1)
 
 
 def test_lease_granted_without_user_is_not_charged_to_previous_user() -> None:
     """Otherwise, a replica that loaded a snapshot between the two commands would diverge."""
-    driven = StateMachineHarness()
-    do(driven, "ada", encode_grant(1000))
-    driven.execute(encode_grant(1000))
-    shares = driven.machine.leases.count_by_user
+    harness = StateMachineHarness()
+    execute_as(harness, "ada", encode_grant(1000))
+    harness.execute(encode_grant(1000))
+    shares = harness.machine.leases.count_by_user
     assert (shares["ada"], shares.total_usage) == (1, 2)
 
 
 def test_lease_counts_toward_quota_of_creating_user_until_lease_is_removed() -> None:
-    driven = StateMachineHarness()
-    lease = do(driven, "ada", encode_grant(1000)).lease
-    do(driven, "ada", encode_put(b"k", b"", ttl_ms=1000))
-    do(
-        driven,
+    harness = StateMachineHarness()
+    lease = execute_as(harness, "ada", encode_grant(1000)).lease
+    execute_as(harness, "ada", encode_put(b"k", b"", ttl_ms=1000))
+    execute_as(
+        harness,
         "ada",
         encode_txn([], [encode_put(b"undone", b"", ttl_ms=1000), COUNT, encode_increment(b"k", 1)], []),
     )
-    do(driven, "bob", encode_keep_alive(lease))
-    driven.machine.leases.reset_and_pause_all()
-    shares = driven.machine.leases.count_by_user
+    execute_as(harness, "bob", encode_keep_alive(lease))
+    harness.machine.leases.reset_and_pause_all()
+    shares = harness.machine.leases.count_by_user
     assert (shares["ada"], shares.total_usage) == (2, 2)
-    do(driven, "bob", encode_revoke(lease))
-    driven.execute(encode_delete(b"k"))
+    execute_as(harness, "bob", encode_revoke(lease))
+    harness.execute(encode_delete(b"k"))
     assert (shares.users(), shares.total_usage) == ([], 0)
 
 
 @pytest.mark.parametrize("key", ["payment", format_sequenced_key("0" * 32, 1, 1)])
 def test_idempotency_keys_are_scoped_per_user(key: str) -> None:
-    driven = StateMachineHarness()
+    harness = StateMachineHarness()
     for _ in range(2):
-        assert do(driven, "ada", encode_idempotent(key, b"print", COUNT)).value == 1
-        assert do(driven, "bob", encode_idempotent(key, b"print", COUNT)).value == 2, "not her result"
-        assert do(driven, "eve", encode_idempotent(key, b"other", COUNT)).value == 3, "not a reused key"
-        driven.machine = copy_via_snapshot(driven.machine)
-    assert [driven.machine.has_stored_result(user, key) for user in ("ada", "joe")] == [True, False]
+        assert execute_as(harness, "ada", encode_idempotent(key, b"print", COUNT)).value == 1
+        assert execute_as(harness, "bob", encode_idempotent(key, b"print", COUNT)).value == 2, (
+            "not her result"
+        )
+        assert execute_as(harness, "eve", encode_idempotent(key, b"other", COUNT)).value == 3, (
+            "not a reused key"
+        )
+        harness.machine = copy_via_snapshot(harness.machine)
+    assert [harness.machine.has_stored_result(user, key) for user in ("ada", "joe")] == [True, False]
 
 
 def test_user_cannot_release_sequenced_idempotency_keys_of_another_user() -> None:
-    driven = StateMachineHarness()
-    do(driven, "eve", encode_idempotent(format_sequenced_key("0" * 32, 9, 9), b"print", COUNT))
+    harness = StateMachineHarness()
+    execute_as(harness, "eve", encode_idempotent(format_sequenced_key("0" * 32, 9, 9), b"print", COUNT))
     assert (
-        do(driven, "ada", encode_idempotent(format_sequenced_key("0" * 32, 1, 1), b"print", COUNT)).value == 2
+        execute_as(
+            harness, "ada", encode_idempotent(format_sequenced_key("0" * 32, 1, 1), b"print", COUNT)
+        ).value
+        == 2
     )
 
 
@@ -168,16 +175,19 @@ def test_user_cannot_release_sequenced_idempotency_keys_of_another_user() -> Non
 def test_retry_is_deduplicated_after_authentication_is_enabled_or_disabled(
     key: str, users: tuple[str, str]
 ) -> None:
-    driven = StateMachineHarness()
-    assert [do(driven, user, encode_idempotent(key, b"print", COUNT)).value for user in users] == [1, 1]
+    harness = StateMachineHarness()
+    assert [execute_as(harness, user, encode_idempotent(key, b"print", COUNT)).value for user in users] == [
+        1,
+        1,
+    ]
 
 
 def test_run_as_user_wrapper_nested_in_another_command_is_malformed() -> None:
-    driven = StateMachineHarness()
+    harness = StateMachineHarness()
     inner = encode_as_user("ada", COUNT)
-    assert isinstance(do(driven, "bob", inner), MalformedResult)
-    assert isinstance(driven.execute(encode_idempotent("key", b"", inner)), MalformedResult)
-    assert isinstance(driven.execute(encode_batch_command([inner])), MalformedResult)
+    assert isinstance(execute_as(harness, "bob", inner), MalformedResult)
+    assert isinstance(harness.execute(encode_idempotent("key", b"", inner)), MalformedResult)
+    assert isinstance(harness.execute(encode_batch_command([inner])), MalformedResult)
 
 
 @given(st.integers(2, 1000), st.integers(0, 5000))

@@ -51,13 +51,13 @@ NESTED = Txn([], [OLD], [Txn([], [OLD, NEW], [])])
     ids=lambda command: command.op,
 )
 def test_new_command_is_rejected_until_feature_level_is_raised(command: Command) -> None:
-    driven = StateMachineHarness()
+    harness = StateMachineHarness()
     with next_release(Increment, EtcdPut, FenceGroup):
         with pytest.raises(UpgradeUnfinished, match=f"needs feature level {NEXT_LEVEL}") as raised:
-            driven.machine.check_command_supported(encode(command))
+            harness.machine.check_command_supported(encode(command))
         assert raised.value.outcome == Outcome.NOT_APPLIED
-        driven.execute(encode_level(NEXT_LEVEL))
-        driven.machine.check_command_supported(encode(command))
+        harness.execute(encode_level(NEXT_LEVEL))
+        harness.machine.check_command_supported(encode(command))
 
 
 @pytest.mark.parametrize(

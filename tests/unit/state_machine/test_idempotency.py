@@ -38,12 +38,12 @@ CLIENT = "0123456789abcdef" * 2
 OTHER_CLIENT = "f" * 32
 
 
-def apply_with_key(driven: StateMachineHarness, key: str, command: bytes = COUNT) -> Any:
-    return driven.execute(encode_idempotent(key, b"print", command))
+def apply_with_key(harness: StateMachineHarness, key: str, command: bytes = COUNT) -> Any:
+    return harness.execute(encode_idempotent(key, b"print", command))
 
 
-def counter_value(driven: StateMachineHarness) -> int:
-    item = driven.machine.store.get(b"n")
+def counter_value(harness: StateMachineHarness) -> int:
+    item = harness.machine.store.get(b"n")
     return 0 if item is None else int(item.value)
 
 
@@ -55,92 +55,94 @@ def test_full_idempotency_table_rejects_new_keys_instead_of_evicting_old_keys(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(idempotency_keys, "MAX_BYTES", 5_000)
-    driven = StateMachineHarness()
-    first = apply_with_key(driven, "payment")
+    harness = StateMachineHarness()
+    first = apply_with_key(harness, "payment")
     results = []
     for number in range(100):
-        driven.time_ms += 1_000
-        results.append(reason_of(apply_with_key(driven, f"other {number}")))
+        harness.time_ms += 1_000
+        results.append(reason_of(apply_with_key(harness, f"other {number}")))
     assert results[0] is None
     assert results[-1] is RejectionCode.TOO_MANY_IDEMPOTENCY_KEYS
     accepted = results.count(None)
     assert results == [None] * accepted + [RejectionCode.TOO_MANY_IDEMPOTENCY_KEYS] * (100 - accepted)
-    driven.time_ms = idempotency_keys.RETENTION_MS - 1
-    assert apply_with_key(driven, "payment") == first
-    assert counter_value(driven) == 1 + accepted, "what is rejected isn't done"
-    driven.time_ms = idempotency_keys.RETENTION_MS
-    assert reason_of(apply_with_key(driven, "late")) is None, "there is room again"
+    harness.time_ms = idempotency_keys.RETENTION_MS - 1
+    assert apply_with_key(harness, "payment") == first
+    assert counter_value(harness) == 1 + accepted, "what is rejected isn't done"
+    harness.time_ms = idempotency_keys.RETENTION_MS
+    assert reason_of(apply_with_key(harness, "late")) is None, "there is room again"
 
 
 def test_retry_of_txn_with_large_result_returns_summary_without_reapplying() -> None:
-    driven = StateMachineHarness()
-    driven.execute(encode_put(b"big", b"v" * 5_000))
+    harness = StateMachineHarness()
+    harness.execute(encode_put(b"big", b"v" * 5_000))
     command = encode_txn([], [encode_increment(b"n", 1), encode_get(b"big")], [])
-    first = apply_with_key(driven, "key", command)
-    driven.machine = copy_via_snapshot(driven.machine)
-    again = apply_with_key(driven, "key", command)
+    first = apply_with_key(harness, "key", command)
+    harness.machine = copy_via_snapshot(harness.machine)
+    again = apply_with_key(harness, "key", command)
     assert len(first.results) == 2
     assert again == TxnResult(True, None, first.revision)
-    assert counter_value(driven) == 1
-    assert sum(map(len, export_chunks(driven.machine))) < 3 * 5_000, (
+    assert counter_value(harness) == 1
+    assert sum(map(len, export_chunks(harness.machine))) < 3 * 5_000, (
         "the value is there once, and in the history"
     )
 
 
 def test_sequenced_idempotency_keys_deduplicate_until_client_watermark_passes_them() -> None:
-    driven = StateMachineHarness()
-    first = apply_with_key(driven, format_sequenced_key(CLIENT, 1, 1))
-    assert apply_with_key(driven, format_sequenced_key(CLIENT, 1, 1)) == first
-    assert reason_of(apply_with_key(driven, format_sequenced_key(CLIENT, 2, 1))) is None  # both are in flight
-    assert apply_with_key(driven, format_sequenced_key(CLIENT, 1, 1)) == first
-    driven.machine = copy_via_snapshot(driven.machine)
-    assert reason_of(apply_with_key(driven, format_sequenced_key(CLIENT, 3, 3))) is None
-    assert [len(row.results) for row in driven.machine.client_sessions.export_sessions()] == [1]
+    harness = StateMachineHarness()
+    first = apply_with_key(harness, format_sequenced_key(CLIENT, 1, 1))
+    assert apply_with_key(harness, format_sequenced_key(CLIENT, 1, 1)) == first
+    assert (
+        reason_of(apply_with_key(harness, format_sequenced_key(CLIENT, 2, 1))) is None
+    )  # both are in flight
+    assert apply_with_key(harness, format_sequenced_key(CLIENT, 1, 1)) == first
+    harness.machine = copy_via_snapshot(harness.machine)
+    assert reason_of(apply_with_key(harness, format_sequenced_key(CLIENT, 3, 3))) is None
+    assert [len(row.results) for row in harness.machine.client_sessions.export_sessions()] == [1]
     for late in (1, 2):  # a delayed duplicate, or a write that the client has abandoned
         assert (
-            reason_of(apply_with_key(driven, format_sequenced_key(CLIENT, late, 1)))
+            reason_of(apply_with_key(harness, format_sequenced_key(CLIENT, late, 1)))
             is RejectionCode.IDEMPOTENCY_KEY_RELEASED
         )
-    assert counter_value(driven) == 3
+    assert counter_value(harness) == 3
 
 
 def test_late_write_below_client_watermark_is_rejected_as_released() -> None:
-    driven = StateMachineHarness()
-    apply_with_key(driven, format_sequenced_key(CLIENT, 6, 6))
+    harness = StateMachineHarness()
+    apply_with_key(harness, format_sequenced_key(CLIENT, 6, 6))
     assert (
-        reason_of(apply_with_key(driven, format_sequenced_key(CLIENT, 5, 5)))
+        reason_of(apply_with_key(harness, format_sequenced_key(CLIENT, 5, 5)))
         is RejectionCode.IDEMPOTENCY_KEY_RELEASED
     )
-    assert counter_value(driven) == 1
+    assert counter_value(harness) == 1
 
 
 def test_plain_and_sequenced_idempotency_keys_have_separate_limits(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(idempotency_keys, "MAX_BYTES", 1)
     monkeypatch.setattr(idempotency_numbers, "MAX_CLIENTS", 1)
-    driven = StateMachineHarness()
-    assert reason_of(apply_with_key(driven, "a user's")) is None
-    assert reason_of(apply_with_key(driven, "another user's")) is RejectionCode.TOO_MANY_IDEMPOTENCY_KEYS
+    harness = StateMachineHarness()
+    assert reason_of(apply_with_key(harness, "a user's")) is None
+    assert reason_of(apply_with_key(harness, "another user's")) is RejectionCode.TOO_MANY_IDEMPOTENCY_KEYS
     for number in range(1, 1_000):  # one client can write any number of times
-        assert reason_of(apply_with_key(driven, format_sequenced_key(CLIENT, number, number))) is None
+        assert reason_of(apply_with_key(harness, format_sequenced_key(CLIENT, number, number))) is None
     assert (
-        reason_of(apply_with_key(driven, format_sequenced_key(OTHER_CLIENT, 1, 1)))
+        reason_of(apply_with_key(harness, format_sequenced_key(OTHER_CLIENT, 1, 1)))
         is RejectionCode.TOO_MANY_CLIENTS
     )
-    driven.time_ms = idempotency_numbers.RETENTION_MS  # the first client's session expires
-    assert reason_of(apply_with_key(driven, format_sequenced_key(OTHER_CLIENT, 1, 1))) is None
+    harness.time_ms = idempotency_numbers.RETENTION_MS  # the first client's session expires
+    assert reason_of(apply_with_key(harness, format_sequenced_key(OTHER_CLIENT, 1, 1))) is None
 
 
 def test_sequenced_writes_are_rejected_at_byte_limit_until_cached_results_are_released(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(idempotency_numbers, "MAX_BYTES", 2_000)
-    driven = StateMachineHarness()
+    harness = StateMachineHarness()
     results = [
-        reason_of(apply_with_key(driven, format_sequenced_key(CLIENT, number, 1))) for number in range(1, 50)
+        reason_of(apply_with_key(harness, format_sequenced_key(CLIENT, number, 1))) for number in range(1, 50)
     ]
     assert results[0] is None
     assert results[-1] is RejectionCode.TOO_MANY_CLIENTS
-    assert reason_of(apply_with_key(driven, format_sequenced_key(CLIENT, 50, 50))) is None, (
+    assert reason_of(apply_with_key(harness, format_sequenced_key(CLIENT, 50, 50))) is None, (
         "it has released them"
     )
 
@@ -161,11 +163,11 @@ def test_sequenced_writes_are_rejected_at_byte_limit_until_cached_results_are_re
 )
 def test_invalid_sequenced_idempotency_key_is_treated_as_plain_idempotency_key(key: str) -> None:
     assert parse_sequenced_key(key) is None
-    driven = StateMachineHarness()
-    apply_with_key(driven, key)
-    apply_with_key(driven, key)
-    assert counter_value(driven) == 1
-    assert len(driven.machine.idempotency_keys) == 1
+    harness = StateMachineHarness()
+    apply_with_key(harness, key)
+    apply_with_key(harness, key)
+    assert counter_value(harness) == 1
+    assert len(harness.machine.idempotency_keys) == 1
 
 
 def test_result_is_cached_in_full_only_within_size_limit() -> None:
@@ -233,19 +235,21 @@ def test_writes_with_sequenced_idempotency_keys_have_same_effect_in_bulk_as_indi
 def test_consecutive_new_writes_of_known_client_are_committed_in_bulk(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    driven = StateMachineHarness()
+    harness = StateMachineHarness()
     changes = list[Any]()
-    monkeypatch.setattr(driven.machine.store, "on_changes", changes.append)
-    driven.execute_batch(
+    monkeypatch.setattr(harness.machine.store, "on_changes", changes.append)
+    harness.execute_batch(
         [numbered_write("ada", CLIENT, seq, 9, encode_put(b"k", b"v")) for seq in (1, 2, 3, 4, 3, 5)]
     )
     assert list(map(len, changes)) == [1, 3, 1]
 
 
 def test_client_watermark_raised_earlier_in_same_batch_rejects_lower_sequence_number() -> None:
-    driven = StateMachineHarness()
+    harness = StateMachineHarness()
     put = encode_put(b"k", b"v")
     numbers = [(1, 0), (2, 1), (4, 0), (3, 2)]
-    outcomes = driven.execute_batch([numbered_write("", CLIENT, seq, behind, put) for seq, behind in numbers])
+    outcomes = harness.execute_batch(
+        [numbered_write("", CLIENT, seq, behind, put) for seq, behind in numbers]
+    )
     assert list(map(reason_of, outcomes)) == [None, None, None, RejectionCode.IDEMPOTENCY_KEY_RELEASED]
-    assert [list(dict(row.results)) for row in driven.machine.client_sessions.export_sessions()] == [[4]]
+    assert [list(dict(row.results)) for row in harness.machine.client_sessions.export_sessions()] == [[4]]

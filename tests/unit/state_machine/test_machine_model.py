@@ -49,7 +49,7 @@ from tools.harness.encoded import (
 KEYS = [b"a", b"a/1", b"a/2", b"b", b"c/x", b"c/y"]
 
 
-def apply_random_command(random: Random, driven: StateMachineHarness, model: StoreModel) -> None:  # noqa: PLR0915 - a case a command
+def apply_random_command(random: Random, harness: StateMachineHarness, model: StoreModel) -> None:  # noqa: PLR0915 - a case a command
     """Apply one random command to both the machine and the model."""
     key = random.choice(KEYS)
     now = model.revision + 1
@@ -57,37 +57,37 @@ def apply_random_command(random: Random, driven: StateMachineHarness, model: Sto
         case 0 | 1:
             value = random.randbytes(3)
             content_type = random.choice([None, "text/plain"])
-            driven.execute(encode_put(key, value, content_type))
+            harness.execute(encode_put(key, value, content_type))
             model.apply_changes({key: model.build_row(model.rows, key, value, content_type, 0)})
         case 2:
-            driven.execute(encode_delete(key))
+            harness.execute(encode_delete(key))
             model.apply_changes({key: None} if key in model.rows else {})
         case 3:
             keys = [each for each in model.rows if b"a" <= each < b"b"]
-            assert driven.execute(encode_delete_range(b"a", b"b")).deleted == len(keys)
+            assert harness.execute(encode_delete_range(b"a", b"b")).deleted == len(keys)
             model.apply_changes(dict.fromkeys(keys))
         case 4:
             ttl_ms = random.choice([200, 1000])
-            granted = driven.execute(encode_grant(ttl_ms))
+            granted = harness.execute(encode_grant(ttl_ms))
             assert granted.lease == model.next_lease
-            model.leases[model.next_lease] = (ttl_ms, driven.time_ms + ttl_ms, False)
+            model.leases[model.next_lease] = (ttl_ms, harness.time_ms + ttl_ms, False)
             model.next_lease += 1
         case 5:
             lease = random.choice(list(model.leases) or [99])
-            result = driven.execute(encode_put(key, b"leased", lease=lease))
+            result = harness.execute(encode_put(key, b"leased", lease=lease))
             assert isinstance(result, PutResult) == (lease in model.leases)
             if lease in model.leases:
                 model.apply_changes({key: model.build_row(model.rows, key, b"leased", None, lease)})
         case 6:
-            result = driven.execute(encode_put(key, b"mortal", ttl_ms=300))
+            result = harness.execute(encode_put(key, b"mortal", ttl_ms=300))
             assert result.lease == model.next_lease
-            model.leases[model.next_lease] = (300, driven.time_ms + 300, True)
+            model.leases[model.next_lease] = (300, harness.time_ms + 300, True)
             model.next_lease += 1
             model.apply_changes({key: model.build_row(model.rows, key, b"mortal", None, result.lease)})
         case 7:
             other = random.choice(KEYS)
             commands = [encode_put(key, b"one"), encode_delete(other), encode_put(key, b"two")]
-            driven.execute(encode_txn([], commands, []))
+            harness.execute(encode_txn([], commands, []))
             first = model.build_row(model.rows, key, b"one", None, 0)
             held = {**model.rows, key: first}
             gone = held.pop(other, None)
@@ -98,7 +98,7 @@ def apply_random_command(random: Random, driven: StateMachineHarness, model: Sto
             model.apply_changes(changes)
         case 8:
             name = f"payment{random.randrange(20)}"
-            driven.execute(encode_idempotent(name, b"print", encode_increment(b"n", 2)))
+            harness.execute(encode_idempotent(name, b"print", encode_increment(b"n", 2)))
             if name not in model.idempotency_keys:
                 model.idempotency_keys.add(name)
                 counted = b"%d" % (2 * len(model.idempotency_keys))
@@ -106,12 +106,12 @@ def apply_random_command(random: Random, driven: StateMachineHarness, model: Sto
         case _:
             lease = random.choice(list(model.leases) or [99])
             if random.random() < 0.5:
-                driven.execute(encode_keep_alive(lease))
+                harness.execute(encode_keep_alive(lease))
                 if lease in model.leases:
                     ttl_ms, _, is_implicit = model.leases[lease]
-                    model.leases[lease] = (ttl_ms, driven.time_ms + ttl_ms, is_implicit)
+                    model.leases[lease] = (ttl_ms, harness.time_ms + ttl_ms, is_implicit)
             else:
-                driven.execute(encode_revoke(lease))
+                harness.execute(encode_revoke(lease))
                 if model.leases.pop(lease, None):
                     model.apply_changes({each: None for each, row in model.rows.items() if row[5] == lease})
     assert now in {model.revision, model.revision + 1}
@@ -181,45 +181,45 @@ def test_machine_matches_model_under_random_commands_and_snapshot_restores(
     random = Random(seed)
     monkeypatch.setattr(history, "BLOCK_BYTES", random.choice([1, 400, 256 << 10]))
     monkeypatch.setattr(history, "MAX_CHANGES", random.choice([10, 100_000]))
-    driven = StateMachineHarness()
+    harness = StateMachineHarness()
     model = StoreModel()
-    driven.machine.store.history.compact(0)  # type: ignore[union-attr]
+    harness.machine.store.history.compact(0)  # type: ignore[union-attr]
     for _ in range(300):
-        driven.time_ms += random.choice([0, 1, 50])
-        model.expire_leases(driven.time_ms)
-        apply_random_command(random, driven, model)
+        harness.time_ms += random.choice([0, 1, 50])
+        model.expire_leases(harness.time_ms)
+        apply_random_command(random, harness, model)
         if random.random() < 0.05:
-            driven.execute(encode_compact(random.randint(0, model.revision)))
+            harness.execute(encode_compact(random.randint(0, model.revision)))
         if random.random() < 0.2:
-            compare(driven.machine, model, random)
+            compare(harness.machine, model, random)
         if random.random() < 0.1:
-            copy = copy_via_snapshot(driven.machine)
-            assert export_chunks(copy) == export_chunks(driven.machine)
-            assert derived_state(copy) == derived_state(driven.machine)
+            copy = copy_via_snapshot(harness.machine)
+            assert export_chunks(copy) == export_chunks(harness.machine)
+            assert derived_state(copy) == derived_state(harness.machine)
             assert copy.store.history.checksum_checkpoint in {
                 None,
-                driven.machine.store.history.checksum_checkpoint,
+                harness.machine.store.history.checksum_checkpoint,
             }  # type: ignore[union-attr]
-            driven.machine = copy
+            harness.machine = copy
     # Replaying the log without snapshots gives the same state, byte for byte.
     replayed = KvMachine()
-    for time_ms, data in driven.log:
+    for time_ms, data in harness.log:
         replayed.apply(time_ms, data)
-    assert export_chunks(replayed) == export_chunks(driven.machine)
-    assert replayed.checksum == driven.machine.checksum
+    assert export_chunks(replayed) == export_chunks(harness.machine)
+    assert replayed.checksum == harness.machine.checksum
 
 
 def test_unsupported_feature_level_raises_fatal_node_error() -> None:
-    driven = StateMachineHarness()
+    harness = StateMachineHarness()
     with pytest.raises(FatalNodeError, match="features of a newer release") as raised:
-        driven.execute(encode_level(FEATURE_LEVEL + 1))
+        harness.execute(encode_level(FEATURE_LEVEL + 1))
     assert raised.value.exit_code == 78
-    assert driven.machine.feature_level == FEATURE_LEVEL
+    assert harness.machine.feature_level == FEATURE_LEVEL
 
 
 def test_generated_lease_ids_continue_after_highest_client_chosen_id() -> None:
-    driven = StateMachineHarness()
-    assert [driven.execute(encode_grant(500, lease)).lease for lease in (0, 10, 5, 0, 0)] == [
+    harness = StateMachineHarness()
+    assert [harness.execute(encode_grant(500, lease)).lease for lease in (0, 10, 5, 0, 0)] == [
         1,
         10,
         5,
@@ -229,35 +229,35 @@ def test_generated_lease_ids_continue_after_highest_client_chosen_id() -> None:
 
 
 def test_client_chosen_lease_id_above_limit_is_rejected_to_leave_range_for_generated_ids() -> None:
-    driven = StateMachineHarness()
-    assert isinstance(driven.execute(encode_grant(500, MAX_CLIENT_CHOSEN_ID + 1)), MalformedResult)
-    assert driven.execute(encode_grant(500, MAX_CLIENT_CHOSEN_ID)).lease == MAX_CLIENT_CHOSEN_ID
-    assert driven.execute(encode_grant(500)).lease == MAX_CLIENT_CHOSEN_ID + 1
+    harness = StateMachineHarness()
+    assert isinstance(harness.execute(encode_grant(500, MAX_CLIENT_CHOSEN_ID + 1)), MalformedResult)
+    assert harness.execute(encode_grant(500, MAX_CLIENT_CHOSEN_ID)).lease == MAX_CLIENT_CHOSEN_ID
+    assert harness.execute(encode_grant(500)).lease == MAX_CLIENT_CHOSEN_ID + 1
     assert MAX_ID - MAX_CLIENT_CHOSEN_ID > 1 << 51
 
 
 def test_unexpired_idempotency_key_replays_result_and_rejects_different_fingerprint() -> None:
-    driven = StateMachineHarness()
+    harness = StateMachineHarness()
     command = encode_batch_command([encode_increment(b"n", 2), encode_put(b"k", b"v")])
-    first = driven.execute(encode_idempotent("payment", b"print", command))
-    driven.machine = copy_via_snapshot(driven.machine)
-    assert driven.execute(encode_idempotent("payment", b"print", command)) == first
-    other = driven.execute(encode_idempotent("payment", b"other", command))
+    first = harness.execute(encode_idempotent("payment", b"print", command))
+    harness.machine = copy_via_snapshot(harness.machine)
+    assert harness.execute(encode_idempotent("payment", b"print", command)) == first
+    other = harness.execute(encode_idempotent("payment", b"other", command))
     assert isinstance(other, RejectedResult)
     assert other.reason is RejectionCode.IDEMPOTENCY_KEY_REUSED
-    driven.time_ms += 3_600_000
-    assert driven.execute(encode_idempotent("payment", b"other", command)).results[0] == IncrementResult(
+    harness.time_ms += 3_600_000
+    assert harness.execute(encode_idempotent("payment", b"other", command)).results[0] == IncrementResult(
         4, 3, 2
     )
 
 
 def test_results_keep_value_and_type_through_pack_and_unpack() -> None:
-    driven = StateMachineHarness()
-    driven.execute(encode_put(b"k", b"v", "text/plain"))
+    harness = StateMachineHarness()
+    harness.execute(encode_put(b"k", b"v", "text/plain"))
     nested = encode_txn(
         [], [encode_get(b"k"), encode_get(b"none"), encode_txn([], [encode_delete(b"k")], [])], []
     )
-    result = driven.execute(nested)
+    result = harness.execute(nested)
     assert result.results[2].results == (DeleteResult(1, 2),)
     for original in (result, RejectedResult(RejectionCode.COMPACTED, "gone", 7), LeaseResult(1, 2, 3)):
         assert unpack_result(pack_result(original)) == original
@@ -265,14 +265,14 @@ def test_results_keep_value_and_type_through_pack_and_unpack() -> None:
 
 
 def test_read_of_compacted_revision_and_compaction_of_future_revision_fail() -> None:
-    driven = StateMachineHarness()
+    harness = StateMachineHarness()
     for number in range(5):
-        driven.execute(encode_put(b"k", b"%d" % number))
-    assert driven.execute(encode_compact(3)) == CompactResult(3, 5)
-    store = driven.machine.store
+        harness.execute(encode_put(b"k", b"%d" % number))
+    assert harness.execute(encode_compact(3)) == CompactResult(3, 5)
+    store = harness.machine.store
     item = store.get_at_revision(b"k", 3)
     assert item is not None
     assert item.value == b"2"
     with pytest.raises(CompactedError, match="before 3"):
         store.get_at_revision(b"k", 2)
-    assert driven.execute(encode_compact(9)).reason is RejectionCode.FUTURE_REVISION
+    assert harness.execute(encode_compact(9)).reason is RejectionCode.FUTURE_REVISION

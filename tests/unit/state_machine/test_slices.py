@@ -76,18 +76,18 @@ COMMANDS: dict[str, Command] = {
 }
 
 
-def filled(keys: int, slice_rows: int = SLICE_ROWS) -> StateMachineHarness:
+def make_filled_harness(keys: int, slice_rows: int = SLICE_ROWS) -> StateMachineHarness:
     """A third of the keys is attached to ``LEASE``, and a third has TTLs."""
-    driven = StateMachineHarness()
-    driven.execute(encode(GrantLease(LEASE, TTL_MS)))
+    harness = StateMachineHarness()
+    harness.execute(encode(GrantLease(LEASE, TTL_MS)))
     puts = [
         Put(b"k%06d" % n, b"v", lease=LEASE * (n % 3 == 1), ttl_ms=10**6 * (n % 3 == 2)) for n in range(keys)
     ]
     Random(1).shuffle(puts)
     for batch in batched([*puts, Put(QUEUE.entry_key(b"1"), b"", lease=LEASE)], 300):
-        assert isinstance(driven.execute(encode(Txn([], batch, []))), TxnResult)
-    driven.machine.store.rows_per_slice = slice_rows
-    return driven
+        assert isinstance(harness.execute(encode(Txn([], batch, []))), TxnResult)
+    harness.machine.store.rows_per_slice = slice_rows
+    return harness
 
 
 def apply(machine: KvMachine, name: str, between: Callable[[], object] = lambda: None) -> Any:
@@ -130,8 +130,8 @@ def visible(machine: KvMachine) -> Any:
 
 @pytest.mark.parametrize("name", COMMANDS)
 def test_incrementally_applied_command_is_atomic_to_readers_and_matches_applying_at_once(name: str) -> None:
-    sliced = filled(900, 100).machine
-    whole = filled(900, 10**6).machine
+    sliced = make_filled_harness(900, 100).machine
+    whole = make_filled_harness(900, 10**6).machine
     before = visible(sliced)
     revision = sliced.store.revision
     seen = []
@@ -148,7 +148,7 @@ def test_incrementally_applied_command_is_atomic_to_readers_and_matches_applying
 
 @pytest.mark.parametrize("first", range(0, 24, 2))
 def test_store_snapshot_opened_and_read_while_command_is_partly_applied_is_consistent(first: int) -> None:
-    machine = filled(2_400, 400).machine
+    machine = make_filled_harness(2_400, 400).machine
     store = machine.store
     snapshots = [machine.store.open_snapshot()]
     rows = []
@@ -172,7 +172,7 @@ def test_store_snapshot_opened_and_read_while_command_is_partly_applied_is_consi
 @pytest.mark.parametrize("name", COMMANDS)
 def test_large_command_makes_bounded_number_of_function_calls_between_yields(name: str) -> None:
     """The bound equals the number of keys, so no slice can make a call for every key."""
-    machine = filled(30_000).machine
+    machine = make_filled_harness(30_000).machine
     calls = [0]
 
     def count(frame: Any, event: str, argument: Any) -> None:
@@ -187,7 +187,7 @@ def test_large_command_makes_bounded_number_of_function_calls_between_yields(nam
 
 
 def test_range_reader_catches_up_with_large_deletion_incrementally() -> None:
-    machine = filled(5_000).machine
+    machine = make_filled_harness(5_000).machine
     reader = RangeReader(machine.store, machine.store.revision, b"k", b"l")
     apply(machine, "deletion")
     assert [reader.catch_up() for _ in range(3)] == [False, False, True]
@@ -197,17 +197,17 @@ def test_range_reader_catches_up_with_large_deletion_incrementally() -> None:
 def test_next_write_does_not_evict_oversized_revision_from_history(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    driven = filled(5_000)
-    before = driven.machine.store.revision
+    harness = make_filled_harness(5_000)
+    before = harness.machine.store.revision
     monkeypatch.setattr(history, "MAX_CHANGES", 4_000)
-    apply(driven.machine, "deletion")
-    driven.execute(encode(Put(b"next", b"")))
-    assert len(list(driven.machine.store.changes_since(before))) == 5_001
+    apply(harness.machine, "deletion")
+    harness.execute(encode(Put(b"next", b"")))
+    assert len(list(harness.machine.store.changes_since(before))) == 5_001
 
 
 def test_over_budget_deletion_of_leased_keys_stops_within_budget_and_deletes_nothing() -> None:
     """Otherwise, one batch could block all nodes for hours."""
-    machine = filled(3_000, 100).machine
+    machine = make_filled_harness(3_000, 100).machine
     machine.work_limit = 30_000
     data = machine.encode_batch(
         BatchId("n2", 1, 1, 1), [encode(BatchCommand([DeleteRange(b"k", b"l")] * 60))]
@@ -217,8 +217,8 @@ def test_over_budget_deletion_of_leased_keys_stops_within_budget_and_deletes_not
 
 
 def test_replacing_store_contents_mid_command_clears_record_of_leases_left_without_keys() -> None:
-    machine = filled(900, 100).machine
-    other = filled(9).machine
+    machine = make_filled_harness(900, 100).machine
+    other = make_filled_harness(9).machine
     data = machine.encode_batch(BatchId("n2", 1, 1, 1), [encode(COMMANDS["deletion"])])
     assert any(machine.store.emptied_leases for _ in machine.apply_in_slices(0, data))
     machine.store.replace_contents(other.store)

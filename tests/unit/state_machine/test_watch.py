@@ -141,56 +141,58 @@ class HubAgainstList(RuleBasedStateMachine):
     def beat(self) -> None:
         self.hub.wake_all_with_heartbeat()
 
-    @precondition(lambda self: any(seer.is_awake for seer in self.seers))
+    @precondition(lambda self: any(tracked.is_awake for tracked in self.seers))
     @rule(number=st.integers(0, 100))
     def pull(self, number: int) -> None:
-        awake = [seer for seer in self.seers if seer.is_awake]
+        awake = [tracked for tracked in self.seers if tracked.is_awake]
         self._pull(awake[number % len(awake)])
 
-    def _pull(self, seer: TrackedWatcher) -> None:
+    def _pull(self, tracked: TrackedWatcher) -> None:
         assert self.store.history is not None
-        seer.was_woken = False
+        tracked.was_woken = False
         try:
-            pulled = seer.watcher.pull()
+            pulled = tracked.watcher.pull()
         except CompactedError:
-            assert seer.watcher.position < self.store.history.compacted_revision, "what it needs next is gone"
-            self._check(seer)
-            self.hub.remove(seer.watcher)
-            self.seers.remove(seer)
+            assert tracked.watcher.position < self.store.history.compacted_revision, (
+                "what it needs next is gone"
+            )
+            self._check(tracked)
+            self.hub.remove(tracked.watcher)
+            self.seers.remove(tracked)
             return
-        seer.is_awake = pulled.has_more
-        seer.events += [(revision, key, new is not None) for revision, key, _, new in pulled.changes]
+        tracked.is_awake = pulled.has_more
+        tracked.events += [(revision, key, new is not None) for revision, key, _, new in pulled.changes]
         for revision, _, _, new in pulled.changes:
             assert new is None or unpack_mod_revision(new) == revision
-        self._check(seer)
+        self._check(tracked)
 
-    def _check(self, seer: TrackedWatcher) -> None:
+    def _check(self, tracked: TrackedWatcher) -> None:
         """Assert that the watcher has received exactly the matching events up to its position."""
-        last = seer.watcher.position
-        assert seer.events == [
-            event for event in self.events if seer.first <= event[0] <= last and seer.wants(event[1])
+        last = tracked.watcher.position
+        assert tracked.events == [
+            event for event in self.events if tracked.first <= event[0] <= last and tracked.wants(event[1])
         ]
 
     def teardown(self) -> None:
         """Drain the woken watchers, and check that no watcher has missed an event."""
         self.hub.poll_changes()
-        while self.soon or any(seer.is_awake for seer in self.seers):
+        while self.soon or any(tracked.is_awake for tracked in self.seers):
             self.others_had_their_turns()
-            for seer in [candidate for candidate in self.seers if candidate.is_awake]:
-                self._pull(seer)
-        for seer in self.seers:
-            self._check(seer)
-            wanted = [event for event in self.events if seer.first <= event[0] and seer.wants(event[1])]
-            assert seer.events == wanted, "it sleeps, and there is something for it"
-        for seer in self.seers:
-            self.hub.remove(seer.watcher)
+            for tracked in [candidate for candidate in self.seers if candidate.is_awake]:
+                self._pull(tracked)
+        for tracked in self.seers:
+            self._check(tracked)
+            wanted = [event for event in self.events if tracked.first <= event[0] and tracked.wants(event[1])]
+            assert tracked.events == wanted, "it sleeps, and there is something for it"
+        for tracked in self.seers:
+            self.hub.remove(tracked.watcher)
         assert not any(
             (len(self.hub), self.hub._key_groups, self.hub._prefix_groups_by_length, self.hub._range_groups)
         )
 
 
 @pytest.fixture(autouse=True)
-def _small_pieces(monkeypatch: pytest.MonkeyPatch) -> None:
+def _small_batches(monkeypatch: pytest.MonkeyPatch) -> None:
     """Lower the batch limits, so that a few changes span several batches."""
     monkeypatch.setattr(watch, "_MAX_CHANGES_PER_POLL", 5)
     monkeypatch.setattr(watch, "_CHANGES_SCANNED_PER_PULL", 2)

@@ -81,19 +81,19 @@ class MeteredMachine(StateMachineHarness):
         return True
 
 
-def fill(driven: StateMachineHarness, keys: int) -> None:
+def fill(harness: StateMachineHarness, keys: int) -> None:
     for start in range(0, keys, 1_000):
         puts = [(b"k%06d" % number, b"x") for number in range(start, min(keys, start + 1_000))]
-        assert isinstance(driven.execute(encode_puts(puts)), BatchResult)
+        assert isinstance(harness.execute(encode_puts(puts)), BatchResult)
 
 
 @pytest.fixture(scope="module")
 def large() -> MeteredMachine:
     """A machine that the tests share, so no test may change its existing keys."""
-    driven = MeteredMachine()
-    fill(driven, KEYS)
-    driven.execute(encode_put(b"big", b"v" * (1 << 20)))
-    return driven
+    harness = MeteredMachine()
+    fill(harness, KEYS)
+    harness.execute(encode_put(b"big", b"v" * (1 << 20)))
+    return harness
 
 
 @pytest.mark.parametrize(
@@ -163,29 +163,29 @@ def test_batch_rejects_only_command_that_exceeds_work_budget(large: MeteredMachi
 
 
 def test_large_range_is_deleted_in_pages_within_work_budget() -> None:
-    driven = MeteredMachine()
-    fill(driven, KEYS)
+    harness = MeteredMachine()
+    fill(harness, KEYS)
     pages = []
     while not pages or pages[-1].more:
-        page = driven.execute(encode_delete_range(b"k", b"l", DELETE_PAGE_KEYS))
+        page = harness.execute(encode_delete_range(b"k", b"l", DELETE_PAGE_KEYS))
         assert isinstance(page, DeleteResult)
-        assert driven.work <= SHORT_COMMAND_COST
+        assert harness.work <= SHORT_COMMAND_COST
         pages.append(page)
     assert sum(page.deleted for page in pages) == KEYS
     assert len(pages) == -(-KEYS // DELETE_PAGE_KEYS)
-    assert not len(driven.machine.store)
-    assert driven.execute(encode_delete_range(b"k", b"l", 5)) == DeleteResult(
-        0, driven.machine.store.revision
+    assert not len(harness.machine.store)
+    assert harness.execute(encode_delete_range(b"k", b"l", 5)) == DeleteResult(
+        0, harness.machine.store.revision
     )
 
 
 def test_paginated_range_delete_removes_fewer_keys_per_page_when_keys_are_long() -> None:
-    driven = MeteredMachine()
+    harness = MeteredMachine()
     for start in (0, 1_000):
-        driven.execute(encode_puts([(b"%4000d" % number, b"") for number in range(start, start + 1_000)]))
-    assert driven.is_too_costly(encode_delete_range(b"", None))
-    page = driven.execute(encode_delete_range(b"", None, DELETE_PAGE_KEYS))
-    assert page == DeleteResult(DELETE_PAGE_KEYS // 2, driven.machine.store.revision, more=True)
+        harness.execute(encode_puts([(b"%4000d" % number, b"") for number in range(start, start + 1_000)]))
+    assert harness.is_too_costly(encode_delete_range(b"", None))
+    page = harness.execute(encode_delete_range(b"", None, DELETE_PAGE_KEYS))
+    assert page == DeleteResult(DELETE_PAGE_KEYS // 2, harness.machine.store.revision, more=True)
 
 
 @pytest.mark.parametrize(
@@ -203,64 +203,64 @@ def test_etcd_operations_cost_within_ten_percent_of_native_equivalents(
 ) -> None:
     steps = []
     for txn in (encode_txn([], [own], []), encode(EtcdEnvelope(etcd.EtcdTxn([], [of_etcd], [])))):
-        driven = MeteredMachine()
-        fill(driven, 500)
-        assert isinstance(driven.execute(txn), TxnResult)
-        steps.append(driven.work - OPERATION_COST * (not steps))  # etcd's transaction itself is free
+        harness = MeteredMachine()
+        fill(harness, 500)
+        assert isinstance(harness.execute(txn), TxnResult)
+        steps.append(harness.work - OPERATION_COST * (not steps))  # etcd's transaction itself is free
     assert steps[0] <= steps[1] <= 1.1 * steps[0]
 
 
 def test_keys_per_lease_are_capped_so_expiry_fits_work_budget() -> None:
-    driven = MeteredMachine()
-    granted = driven.execute(encode_grant(1_000, 7))
+    harness = MeteredMachine()
+    granted = harness.execute(encode_grant(1_000, 7))
     assert isinstance(granted, LeaseResult)
     for start in range(0, max_keys_per_lease(SHORT_COMMAND_COST), 250):
         puts = [encode_put(b"k%06d" % number, b"", lease=7) for number in range(start, start + 250)]
-        assert isinstance(driven.execute(encode_txn([], puts, [])), TxnResult)
-    assert isinstance(driven.execute(encode_put(b"k000000", b"again", lease=7)), PutResult)
-    assert driven.is_too_costly(encode_put(b"one more", b"", lease=7))
-    assert isinstance(driven.execute(encode_put(b"one more", b"")), PutResult)
-    driven.time_ms = 1_000
-    driven.execute(encode_tick())
-    assert len(driven.machine.store) == 1
-    assert driven.work <= SHORT_COMMAND_COST
+        assert isinstance(harness.execute(encode_txn([], puts, [])), TxnResult)
+    assert isinstance(harness.execute(encode_put(b"k000000", b"again", lease=7)), PutResult)
+    assert harness.is_too_costly(encode_put(b"one more", b"", lease=7))
+    assert isinstance(harness.execute(encode_put(b"one more", b"")), PutResult)
+    harness.time_ms = 1_000
+    harness.execute(encode_tick())
+    assert len(harness.machine.store) == 1
+    assert harness.work <= SHORT_COMMAND_COST
 
 
 @pytest.mark.parametrize("time_ms", [0, 1_000], ids=["revocation", "expiry"])
 def test_lease_keys_are_deleted_in_single_revision_even_over_work_budget(time_ms: int) -> None:
-    driven = StateMachineHarness()
-    driven.execute(encode_grant(1_000, 7))
-    driven.execute(encode_txn([], [encode_put(b"%d" % number, b"", lease=7) for number in range(5_000)], []))
-    driven.time_ms = time_ms
-    driven.machine.work_limit = SHORT_COMMAND_COST
-    store = driven.machine.store
+    harness = StateMachineHarness()
+    harness.execute(encode_grant(1_000, 7))
+    harness.execute(encode_txn([], [encode_put(b"%d" % number, b"", lease=7) for number in range(5_000)], []))
+    harness.time_ms = time_ms
+    harness.machine.work_limit = SHORT_COMMAND_COST
+    store = harness.machine.store
     assert (store.revision, len(store)) == (1, 5_000)
-    driven.execute(encode_revoke(7))
-    assert (store.revision, len(store), driven.machine.leases.get(7)) == (2, 0, None)
+    harness.execute(encode_revoke(7))
+    assert (store.revision, len(store), harness.machine.leases.get(7)) == (2, 0, None)
 
 
 def test_mass_lease_expiry_is_spread_over_entries_within_work_budget() -> None:
-    driven = MeteredMachine()
+    harness = MeteredMachine()
     leases = 10_000
     for start in range(0, leases, 200):
         puts = [encode_put(b"%d" % number, b"", ttl_ms=1_000) for number in range(start, start + 200)]
-        assert isinstance(driven.execute(encode_batch_command(puts)), BatchResult)
-    driven.time_ms = 1_000
+        assert isinstance(harness.execute(encode_batch_command(puts)), BatchResult)
+    harness.time_ms = 1_000
     left = [leases]
     while left[-1]:
-        assert driven.machine.next_expiry_ms <= driven.time_ms, "somebody must go on"
-        driven.execute(encode_tick())
-        assert driven.work <= SHORT_COMMAND_COST
-        left.append(len(driven.machine.leases))
-        assert left[-1] == len(driven.machine.store) < left[-2]
+        assert harness.machine.next_expiry_ms <= harness.time_ms, "somebody must go on"
+        harness.execute(encode_tick())
+        assert harness.work <= SHORT_COMMAND_COST
+        left.append(len(harness.machine.leases))
+        assert left[-1] == len(harness.machine.store) < left[-2]
         if len(left) == 2:  # a lease that hasn't been removed yet can be renewed
-            assert isinstance(driven.execute(encode_keep_alive(leases)), LeaseResult)
-            driven.machine = copy_via_snapshot(driven.machine)
-            driven.time_ms += 999
+            assert isinstance(harness.execute(encode_keep_alive(leases)), LeaseResult)
+            harness.machine = copy_via_snapshot(harness.machine)
+            harness.time_ms += 999
         if left[-1] == 1:
             break
     assert len(left) > 5
-    assert driven.machine.leases.get(leases) is not None
+    assert harness.machine.leases.get(leases) is not None
 
 
 def apply_all(machine: KvMachine, commands: list[bytes], seq: int) -> list[object]:
@@ -304,35 +304,35 @@ def test_batch_is_applied_with_work_limit_it_was_encoded_with(large: MeteredMach
 
 def test_cost_of_leased_puts_in_txn_matches_pinned_value() -> None:
     """Other releases apply the same entries, so changing a cost needs a new feature level."""
-    driven = MeteredMachine()
-    driven.execute(encode_grant(1_000, 7))
+    harness = MeteredMachine()
+    harness.execute(encode_grant(1_000, 7))
     puts = [encode_put(b"%d" % number, bytes(2_048), lease=7) for number in range(500)]
-    assert isinstance(driven.execute(encode_txn([], puts[:200], [])), TxnResult)
-    assert driven.work == 6_008
-    assert driven.is_too_costly(encode_txn([], puts, []))
+    assert isinstance(harness.execute(encode_txn([], puts[:200], [])), TxnResult)
+    assert harness.work == 6_008
+    assert harness.is_too_costly(encode_txn([], puts, []))
 
 
 def test_smallest_budget_allows_deleting_1300_keys_but_not_2000() -> None:
-    driven = MeteredMachine()
-    fill(driven, 2_000)
-    assert driven.is_too_costly(encode_delete_range(b"k", b"l"))
-    assert driven.execute(encode_delete_range(b"k", b"k001300")).deleted == 1_300
+    harness = MeteredMachine()
+    fill(harness, 2_000)
+    assert harness.is_too_costly(encode_delete_range(b"k", b"l"))
+    assert harness.execute(encode_delete_range(b"k", b"k001300")).deleted == 1_300
 
 
 def test_paginated_range_delete_removes_fewer_keys_per_page_when_keys_have_leases() -> None:
-    driven = MeteredMachine()
+    harness = MeteredMachine()
     for number in range(1_100):
-        driven.execute(encode_put(b"k%06d" % number, b"", ttl_ms=1_000))
-    assert driven.is_too_costly(encode_delete_range(b"k", b"k000570"))
-    assert driven.execute(encode_delete_range(b"k", b"l", DELETE_PAGE_KEYS)).deleted == DELETE_PAGE_KEYS // 2
-    assert driven.execute(encode_delete_range(b"k", b"k001059")).deleted == 559
-    assert len(driven.machine.leases) == 1_100 - 1_059
+        harness.execute(encode_put(b"k%06d" % number, b"", ttl_ms=1_000))
+    assert harness.is_too_costly(encode_delete_range(b"k", b"k000570"))
+    assert harness.execute(encode_delete_range(b"k", b"l", DELETE_PAGE_KEYS)).deleted == DELETE_PAGE_KEYS // 2
+    assert harness.execute(encode_delete_range(b"k", b"k001059")).deleted == 559
+    assert len(harness.machine.leases) == 1_100 - 1_059
 
 
 def test_budget_exceeded_message_matches_pinned_text() -> None:
     """A stored result's size counts towards the idempotency key limit, also in the previous release."""
-    driven = MeteredMachine()
-    assert driven.execute(encode_txn([], [encode_get(b"a")] * 1_001, [])).detail == (
+    harness = MeteredMachine()
+    assert harness.execute(encode_txn([], [encode_get(b"a")] * 1_001, [])).detail == (
         "the operation needs more work than the limit of 8000 steps, which is enough to delete 1300 short "
         "keys (550 with leases or TTLs); more can be deleted in pages. It was not applied. Split it, use a "
         "batch if it needn't be atomic, or start the nodes with a larger --work-budget"
@@ -341,20 +341,20 @@ def test_budget_exceeded_message_matches_pinned_text() -> None:
 
 def test_compacted_history_is_freed_by_bounded_amount_per_applied_command() -> None:
     """Historical reads return the same result before and after the memory is freed."""
-    driven = MeteredMachine()
-    fill(driven, KEYS)
+    harness = MeteredMachine()
+    fill(harness, KEYS)
     for _ in range(3):
-        driven.execute(encode_delete_range(b"k", b"l", DELETE_PAGE_KEYS))
-    store = driven.machine.store
-    history = driven.machine.store.history
+        harness.execute(encode_delete_range(b"k", b"l", DELETE_PAGE_KEYS))
+    store = harness.machine.store
+    history = harness.machine.store.history
     assert history is not None
-    driven.execute(encode_put(b"k000000", b"again"))
+    harness.execute(encode_put(b"k000000", b"again"))
     before = store.revision - 1
-    driven.execute(encode_compact(before))
+    harness.execute(encode_compact(before))
     assert store.get_at_revision(b"k000000", before) is None
     assert store.get_at_revision(b"k000001", before) is None
     while left := sum(map(len, history._blocks_to_free)):
-        driven.execute(encode_tick())
+        harness.execute(encode_tick())
         assert 0 < left - sum(map(len, history._blocks_to_free)) <= 8_192 < KEYS
     assert not history._last_deletions
     assert store.get_at_revision(b"k000000", before) is None

@@ -40,40 +40,40 @@ async def endless_chunks() -> AsyncIterator[Sequence[bytes]]:
 
 
 async def test_snapshot_offer_and_chunks_arrive_unchanged() -> None:
-    receiving = FakeSnapshotReceiver()
-    async with snapshot_peers(receiving) as (sender, _):
+    receiver = FakeSnapshotReceiver()
+    async with snapshot_peers(receiver) as (sender, _):
         assert await sender.send_snapshot(N1, OFFER, stream_chunks()) == "taken"
-    assert receiving.offers == [(N2, OFFER)]
-    assert receiving.chunks == CHUNKS
-    assert receiving.outcomes[0] == "finished"
+    assert receiver.offers == [(N2, OFFER)]
+    assert receiver.chunks == CHUNKS
+    assert receiver.outcomes[0] == "finished"
 
 
 async def test_transfer_stops_when_receiver_does_not_need_snapshot() -> None:
-    receiving = FakeSnapshotReceiver(needs_snapshot=False)
-    async with snapshot_peers(receiving) as (sender, _):
+    receiver = FakeSnapshotReceiver(needs_snapshot=False)
+    async with snapshot_peers(receiver) as (sender, _):
         assert await sender.send_snapshot(N1, OFFER, endless_chunks()) == "not needed"
 
 
 @pytest.mark.parametrize("when", ["at the offer", "at a chunk"])
 async def test_sender_gets_rejection_before_stream_ends(when: str) -> None:
     rejection = SnapshotRejected(409, "term 7 is over")
-    receiving = (
+    receiver = (
         FakeSnapshotReceiver(offer_rejection=rejection)
         if when == "at the offer"
         else FakeSnapshotReceiver(chunk_rejection=rejection)
     )
-    async with snapshot_peers(receiving) as (sender, _):
+    async with snapshot_peers(receiver) as (sender, _):
         with pytest.raises(SnapshotTransferError, match=r"rejected by n1 \(409\): term 7 is over"):
             await sender.send_snapshot(N1, OFFER, endless_chunks())
-    assert receiving.outcomes == ([] if when == "at the offer" else ["given up"])
+    assert receiver.outcomes == ([] if when == "at the offer" else ["given up"])
 
 
 async def test_snapshot_from_another_cluster_is_rejected() -> None:
-    receiving = FakeSnapshotReceiver()
-    async with snapshot_peers(receiving, cluster="c2") as (sender, _):
+    receiver = FakeSnapshotReceiver()
+    async with snapshot_peers(receiver, cluster="c2") as (sender, _):
         with pytest.raises(SnapshotTransferError, match=r"403.*n1 belongs to cluster c1, not c2"):
             await sender.send_snapshot(N1, OFFER, stream_chunks())
-    assert receiving.offers == []
+    assert receiver.offers == []
 
 
 @pytest.mark.parametrize(
@@ -85,12 +85,12 @@ async def test_snapshot_from_another_cluster_is_rejected() -> None:
     ],
 )
 async def test_snapshot_with_wrong_sender_or_receiver_is_rejected_with_403(said: Hello, reason: str) -> None:
-    receiving = FakeSnapshotReceiver()
-    async with snapshot_peers(receiving) as (_, address):
+    receiver = FakeSnapshotReceiver()
+    async with snapshot_peers(receiver) as (_, address):
         status, text = await post(address, SnapshotStreamEncoder().encode_preamble(said, OFFER))
     assert status == 403
     assert reason in text
-    assert receiving.offers == []
+    assert receiver.offers == []
 
 
 async def post(address: str, body: bytes | AsyncIterator[bytes]) -> tuple[int, str]:
@@ -103,37 +103,37 @@ async def post(address: str, body: bytes | AsyncIterator[bytes]) -> tuple[int, s
 
 @pytest.mark.parametrize("body", [b"", b"GET / HTTP/1.1\r\n\r\n", bytes(100), b"\xff" * 100])
 async def test_garbage_snapshot_body_is_rejected_with_400(body: bytes) -> None:
-    receiving = FakeSnapshotReceiver()
-    async with snapshot_peers(receiving) as (_, address):
+    receiver = FakeSnapshotReceiver()
+    async with snapshot_peers(receiver) as (_, address):
         assert (await post(address, body))[0] == 400
-    assert receiving.offers == []
+    assert receiver.offers == []
 
 
 async def test_stream_without_end_record_is_aborted_with_400() -> None:
-    receiving = FakeSnapshotReceiver()
+    receiver = FakeSnapshotReceiver()
     encoder = SnapshotStreamEncoder()
     body = encoder.encode_preamble(make_hello(), OFFER) + encoder.encode_chunks(CHUNKS)
-    async with snapshot_peers(receiving) as (_, address):
+    async with snapshot_peers(receiver) as (_, address):
         status, text = await post(address, body)
     assert (status, text) == (400, "the stream ended before the snapshot did\n")
-    assert receiving.outcomes == ["given up"]
+    assert receiver.outcomes == ["given up"]
 
 
 async def test_corrupt_stream_is_aborted_with_400() -> None:
     async def body() -> AsyncIterator[bytes]:
         encoder = SnapshotStreamEncoder()
         yield encoder.encode_preamble(make_hello(), OFFER) + encoder.encode_chunks(CHUNKS)
-        await until(lambda: receiving.chunks == CHUNKS)
+        await until(lambda: receiver.chunks == CHUNKS)
         corrupt = bytearray(encoder.encode_end())
         corrupt[-1] ^= 1
         yield bytes(corrupt)
 
-    receiving = FakeSnapshotReceiver()
-    async with snapshot_peers(receiving) as (_, address):
+    receiver = FakeSnapshotReceiver()
+    async with snapshot_peers(receiver) as (_, address):
         status, text = await post(address, body())
     assert status == 400
     assert "corrupted in transit" in text
-    assert receiving.outcomes == ["given up"]
+    assert receiver.outcomes == ["given up"]
 
 
 class ChunkSourceError(Exception):
@@ -143,15 +143,15 @@ class ChunkSourceError(Exception):
 async def test_chunk_source_error_aborts_transfer_on_both_sides() -> None:
     async def failing() -> AsyncIterator[Sequence[bytes]]:
         yield [b"one"]
-        await until(lambda: receiving.chunks)
+        await until(lambda: receiver.chunks)
         raise ChunkSourceError
 
-    receiving = FakeSnapshotReceiver()
-    async with snapshot_peers(receiving) as (sender, _):
+    receiver = FakeSnapshotReceiver()
+    async with snapshot_peers(receiver) as (sender, _):
         with pytest.raises(ChunkSourceError):
             await sender.send_snapshot(N1, OFFER, failing())
-        await until(lambda: receiving.outcomes)
-    assert receiving.outcomes == ["given up"]
+        await until(lambda: receiver.outcomes)
+    assert receiver.outcomes == ["given up"]
 
 
 async def test_stalled_stream_is_aborted_with_408() -> None:
@@ -160,11 +160,11 @@ async def test_stalled_stream_is_aborted_with_408() -> None:
         yield encoder.encode_preamble(make_hello(), OFFER) + encoder.encode_chunks(CHUNKS)
         await asyncio.Event().wait()
 
-    receiving = FakeSnapshotReceiver()
-    async with snapshot_peers(receiving) as (_, address), asyncio.timeout(DEADLINE_S):
+    receiver = FakeSnapshotReceiver()
+    async with snapshot_peers(receiver) as (_, address), asyncio.timeout(DEADLINE_S):
         status, text = await post(address, stuck())
     assert (status, text) == (408, "no data for 10 s\n")
-    assert receiving.outcomes == ["given up"]
+    assert receiver.outcomes == ["given up"]
 
 
 async def test_sender_times_out_when_receiver_never_reads() -> None:
@@ -190,15 +190,15 @@ async def test_sender_times_out_when_receiver_never_reads() -> None:
 
 
 async def test_sender_times_out_when_receiver_never_responds() -> None:
-    receiving = FakeSnapshotReceiver(hangs=True)
-    async with snapshot_peers(receiving) as (sender, _):
+    receiver = FakeSnapshotReceiver(hangs=True)
+    async with snapshot_peers(receiver) as (sender, _):
         with pytest.raises(SnapshotTransferError, match="no progress"):
             await sender.send_snapshot(N1, OFFER, stream_chunks())
 
 
 async def test_unreachable_receiver_raises_transfer_error_with_address() -> None:
-    receiving = FakeSnapshotReceiver()
-    async with snapshot_peers(receiving) as (sender, _):
+    receiver = FakeSnapshotReceiver()
+    async with snapshot_peers(receiver) as (sender, _):
         set_peer_address(sender, N1, "127.0.0.1:1")
         with pytest.raises(SnapshotTransferError, match=r"127\.0\.0\.1:1"):
             await sender.send_snapshot(N1, OFFER, stream_chunks())
@@ -208,31 +208,31 @@ async def test_partial_snapshot_is_freed_on_disconnect_without_garbage_collectio
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """A partial snapshot may be most of a large store, and nodes rarely collect garbage."""
-    receiving = FakeSnapshotReceiver()
+    receiver = FakeSnapshotReceiver()
     parts = weakref.WeakSet[Any]()
 
     class Part:
-        write_chunk = receiving.write_chunk
-        finish = receiving.finish
-        abort = receiving.abort
+        write_chunk = receiver.write_chunk
+        finish = receiver.finish
+        abort = receiver.abort
 
     def offered(sender: NodeId, offer: SnapshotOffer) -> IncomingSnapshot | None:
         parts.add(part := Part())
         return part
 
-    monkeypatch.setattr(receiving, "on_offer", offered)
+    monkeypatch.setattr(receiver, "on_offer", offered)
     encoder = SnapshotStreamEncoder()
     head = f"POST {SNAPSHOT_PATH} HTTP/1.1\r\nHost: localhost\r\nContent-Length: 1000000\r\n\r\n"
-    async with snapshot_peers(receiving) as (_, address):
+    async with snapshot_peers(receiver) as (_, address):
         _, writer = await asyncio.open_connection(*address.split(":"))
         writer.write(
             head.encode() + encoder.encode_preamble(make_hello(), OFFER) + encoder.encode_chunks(CHUNKS)
         )
-        await until(lambda: receiving.chunks == CHUNKS)
+        await until(lambda: receiver.chunks == CHUNKS)
         gc.disable()
         try:
             writer.transport.abort()
-            await until(lambda: receiving.outcomes)
+            await until(lambda: receiver.outcomes)
             assert not parts
         finally:
             gc.enable()
