@@ -1,4 +1,4 @@
-"""Tests that run the programs in docs/guide/recipes.md, changing only durations and addresses."""
+"""Tests that run docs/guide/recipes.md and settings.md, changing only durations and addresses."""
 
 from __future__ import annotations
 
@@ -17,12 +17,16 @@ import pytest
 
 from raftkv import Client
 from raftkv.testing import LocalCluster
+from tools.harness.pages import read_doc_page
 from tools.harness.waiting import DEADLINE_S
 
-TEXT = (Path(__file__).parents[3] / "docs" / "guide" / "recipes.md").read_text()
+PARTS = [
+    read_doc_page("docs/guide/settings.md").removeprefix("# "),
+    *read_doc_page("docs/guide/recipes.md").split("\n## ")[1:],
+]
 SECTIONS = {
     part.partition("\n")[0]: re.findall(r"```(\w+)\n(.*?)```", part, re.DOTALL)
-    for part in TEXT.split("\n## ")[1:]
+    for part in PARTS
 }
 # No TTL and no timeout runs out here: the tests revoke the leases of programs that they have stopped.
 # Frequent renewals notice that soon. tests/unit/programs/test_recipes.py lets the leases expire.
@@ -31,7 +35,6 @@ DURATION_OVERRIDES = {
     "TTL_S = 10": "TTL_S = 600",
     "Client()": "Client(timeout=600)",
     "total=5": "total=600",
-    "PERIOD_S = 60": "PERIOD_S = 1",
     "PAUSE_S = 1.0": "PAUSE_S = 0.05",
 }
 
@@ -122,7 +125,6 @@ def test_recipes_page_has_only_expected_examples_and_programs_have_docstrings() 
     kinds = {part: [kind for kind, _ in section_blocks] for part, section_blocks in SECTIONS.items()}
     assert kinds == {
         "Live settings": ["python", "sh"],
-        "Cron job on one of several hosts": ["python"],
         "Lock with a fencing token": ["python"],
         "Service discovery": ["python", "python"],
         "Counter": ["python", "sh"],
@@ -154,28 +156,6 @@ async def test_settings_recipe_ignores_invalid_change_and_survives_leader_kill(
     finally:
         leader.start()
         raftkv_cluster.wait_ready()
-
-
-async def test_cron_recipe_fails_over_when_elected_worker_loses_lease(
-    stage: ProgramRunner, raftkv_client: Client
-) -> None:
-    (text,) = blocks("Cron job on one of several hosts", "python")
-    one = await stage.start(text)
-    await one.line("is the leader")
-    other = await stage.start(text)
-    first = await one.line(r"runs the job of (\d+)")
-    second = await one.line(r"runs the job of (\d+)")
-    assert int(second[1]) > int(first[1])  # a completed run is recorded, and not repeated
-    one.process.send_signal(signal.SIGSTOP)
-    raftkv_client.revoke(raftkv_client.leader("report").lease)
-    await other.line("is the leader")
-    third = await other.line(r"runs the job of (\d+)")
-    assert int(third[1]) >= int(second[1])
-    one.process.send_signal(signal.SIGCONT)
-    await one.line("lost leadership|is not the leader")
-    other.process.kill()
-    raftkv_client.revoke(raftkv_client.leader("report").lease)
-    await one.line("is the leader")
 
 
 async def test_lock_recipe_rejects_write_with_stale_fencing_token(

@@ -4,17 +4,21 @@ from __future__ import annotations
 
 import re
 
+import pytest
+
 from tests.support.examples.programs import EXAMPLES
+from tools.harness.pages import read_doc_page
 
 PAGES = [EXAMPLES.parent / f"docs/guide/{name}.md" for name in ("django", "frameworks")]
 # These use no framework. The pages on consensus link to them.
 CONSENSUS_EXAMPLES = {"minimal_node.py", "single_decree_paxos.py"}
+TUTORIAL_EXAMPLES = {"fastapi_app.py", "test_fastapi_app.py"}
 BLOCK = re.compile(r'(```\w+ title="examples/(.+?)"\n).*?```', re.DOTALL)
 
 
 def test_framework_guides_quote_every_py_and_conf_example_verbatim(rewrite: bool) -> None:
     shown = {name for page in PAGES for _, name in BLOCK.findall(page.read_text())}
-    assert shown | CONSENSUS_EXAMPLES >= {
+    assert shown | TUTORIAL_EXAMPLES | CONSENSUS_EXAMPLES >= {
         path.name for path in EXAMPLES.iterdir() if path.suffix in (".py", ".conf")
     }
     for page in PAGES:
@@ -24,3 +28,9 @@ def test_framework_guides_quote_every_py_and_conf_example_verbatim(rewrite: bool
         if rewrite:
             page.write_text(current)
         assert page.read_text() == current, "run this test with --rewrite"
+
+
+@pytest.mark.parametrize("name", sorted(TUTORIAL_EXAMPLES))
+def test_tutorial_blocks_add_up_to_example(name: str) -> None:
+    blocks = re.findall(f'```py title="{name}"\n(.*?)```', read_doc_page("docs/guide/tutorial.md"), re.DOTALL)
+    assert "\n\n".join(blocks) == (EXAMPLES / name).read_text()

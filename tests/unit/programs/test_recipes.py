@@ -1,6 +1,7 @@
 """Simulation tests for the guarantee of each program in docs/guide/recipes.md, using asyncio and fakes.
 
-Each test's name must start with its recipe's heading.
+Each recipe's heading must start a test's name. Live settings and a periodic job under ``campaign`` are
+tested here, too.
 """
 
 from __future__ import annotations
