@@ -24,10 +24,7 @@ PARTS = [
     read_doc_page("docs/guide/settings.md").removeprefix("# "),
     *read_doc_page("docs/guide/recipes.md").split("\n## ")[1:],
 ]
-SECTIONS = {
-    part.partition("\n")[0]: re.findall(r"```(\w+)\n(.*?)```", part, re.DOTALL)
-    for part in PARTS
-}
+SECTIONS = {part.partition("\n")[0]: re.findall(r"```(\w+)\n(.*?)```", part, re.DOTALL) for part in PARTS}
 # No TTL and no timeout runs out here: the tests revoke the leases of programs that they have stopped.
 # Frequent renewals notice that soon. tests/unit/programs/test_recipes.py lets the leases expire.
 FREQUENT_RENEWALS = "from raftkv.client.calls import leases; leases._RENEWALS_PER_TTL = 3000\n"
