@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import atexit
+import os
 import shutil
 import tempfile
 import time
@@ -52,6 +53,7 @@ class LocalCluster:
         self.directory.mkdir(parents=True, exist_ok=True)
         self.nodes = NodeProcess.plan_cluster(self.directory, nodes, options=options)
         self._watchdog: ExitStack | None = None
+        self._creator_pid = os.getpid()
 
     @property
     def endpoints(self) -> str:
@@ -165,7 +167,8 @@ class LocalCluster:
         self._kill_nodes()
         atexit.unregister(self._kill_nodes)
         isolation.disallow_test_cluster(self.endpoints)
-        if self._is_temporary:
+        # A forked child gets here if it exits inside the ``with`` block, while the nodes keep running.
+        if self._is_temporary and os.getpid() == self._creator_pid:
             shutil.rmtree(self.directory, ignore_errors=True)
 
     def _ensure_watchdog(self) -> None:

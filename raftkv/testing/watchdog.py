@@ -6,6 +6,7 @@ restarted nodes, and needs no process ids, which could be stale.
 
 from __future__ import annotations
 
+import os
 import subprocess
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
@@ -28,10 +29,13 @@ def run_watchdog(temporary_directory: Path | None) -> Iterator[int]:
     """
     with ExitStack() as stack:
         watchdog = stack.enter_context(_run_at_eof(subprocess.PIPE, _KILL_OWN_GROUP))
+        # A forked child, such as a process pool's worker, may outlive this process.
+        assert watchdog.stdin is not None
+        os.register_at_fork(after_in_child=watchdog.stdin.close)
         if temporary_directory is not None:
             # The watchdog dies with its group, so this takes a second process.
             stack.enter_context(_run_at_eof(watchdog.stdout, _DELETE_DIRECTORY, str(temporary_directory)))
-        # Closing the pipe isn't enough, because a forked child may keep it open.
+        # Closing the pipe isn't enough, because a child that C code has forked keeps it open.
         stack.callback(watchdog.kill)
         yield watchdog.pid
 
@@ -39,6 +43,7 @@ def run_watchdog(temporary_directory: Path | None) -> Iterator[int]:
 def _run_at_eof(stdin: int | IO[bytes] | None, script: str, *arguments: str) -> subprocess.Popen[bytes]:
     return subprocess.Popen(
         ["/bin/sh", "-c", f"{_WAIT_FOR_EOF}; {script}", "raftkv-watchdog", *arguments],
+        bufsize=0,
         stdin=stdin,
         stdout=subprocess.PIPE,
         process_group=0,

@@ -27,6 +27,23 @@ with LocalCluster(1, directory=pathlib.Path(sys.argv[1]) if sys.argv[1] else Non
     os.kill(os.getpid(), signal.SIGKILL)
 """
 
+KILLED_RUN_WITH_FORKS = """
+import os, signal, sys
+from raftkv.testing import LocalCluster
+
+with LocalCluster(1) as cluster:
+    [node] = cluster.nodes
+    if os.fork() == 0:
+        sys.exit()
+    os.wait()
+    cluster.wait_ready()
+    if os.fork() == 0:
+        sys.stdin.read()
+        os._exit(0)
+    print(node.port, node.data_dir.exists(), flush=True)
+    os.kill(os.getpid(), signal.SIGKILL)
+"""
+
 LONG_SIMULATION = """
 from raftkv.testing import simulate, simulation
 
@@ -61,6 +78,15 @@ def test_killed_run_stops_restarted_node_and_deletes_only_temporary_directory(
     port, data_dir = run.stdout.strip().split(maxsplit=1)
     block_until(lambda: is_port_free(int(port)), "the node to exit")
     assert Path(data_dir).exists() != is_temporary
+
+
+@pytest.mark.deep
+def test_forked_children_neither_clean_up_nor_keep_nodes_of_killed_run_alive() -> None:
+    command = [sys.executable, "-c", KILLED_RUN_WITH_FORKS]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as run:
+        port, has_data = run.stdout.readline().split()
+        block_until(lambda: is_port_free(int(port)), "the node to exit")
+    assert has_data == "True"
 
 
 @pytest.mark.deep
