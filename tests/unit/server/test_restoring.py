@@ -282,7 +282,7 @@ async def test_mismatched_backup_files_prevent_bootstrap(
         assert "restored data differs" in await response.text()
 
 
-@pytest.mark.parametrize("renames", range(6))
+@pytest.mark.parametrize("renames", range(8))
 def test_interrupted_install_of_staged_data_resumes(tmp_path: Path, renames: int) -> None:
     class Crashing(OsFileSystem):
         left = renames
@@ -302,8 +302,8 @@ def test_interrupted_install_of_staged_data_resumes(tmp_path: Path, renames: int
             NodeIdentity(make_configs(tmp_path, 1)[0].node_id, "0" * 16, cluster_id),
         )
         (directory / "MANIFEST").write_text(cluster_id)
-    (tmp_path / "archive.sqlite").touch()
-    (tmp_path / "tls.key").touch()
+    for name in ("archive.sqlite", "CUSTOM_STATE", "DISCARDING", "tls.key"):
+        (tmp_path / name).touch()
     with pytest.raises(KeyboardInterrupt):
         maybe_install_staged_data(Crashing(), tmp_path)
     assert maybe_install_staged_data(OsFileSystem(), tmp_path)
