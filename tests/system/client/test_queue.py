@@ -111,6 +111,14 @@ def test_job_exceeding_grace_period_is_requeued_without_consuming_attempt(client
     assert (job.text, job.attempt) == ("slow", 1)
 
 
+def test_worker_threads_process_one_queue_concurrently(client: Client) -> None:
+    barrier = threading.Barrier(3, timeout=DEADLINE_S)
+    queue = client.queue("q", ttl=TTL_S)
+    queue.put_many(["job"] * 3)
+    queue.work(lambda job: barrier.wait(), concurrency=3, max_jobs=3)
+    assert list(client.scan("queues/")) == []
+
+
 def test_worker_threads_process_multiple_queues_concurrently(client: Client) -> None:
     barrier = threading.Barrier(3, timeout=DEADLINE_S)
     thread_ids = set()
