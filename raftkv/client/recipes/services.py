@@ -52,6 +52,8 @@ class InstanceRegistrar:
         self._executor = executor
         self._service = service
         self.is_entry_missing = False
+        # The revision of the latest registration, or 0 before the first.
+        self.revision = 0
 
     async def register(
         self, lease: AsyncKeptLease, instance: Mapping[str, Any], timeout: Duration | None = None
@@ -64,7 +66,7 @@ class InstanceRegistrar:
         if self.is_entry_missing:
             await self._register_if_id_free(document, timeout)
         else:
-            await self._executor.call(build_register_request(self._service, document), timeout)
+            await self._send_registration(document, timeout)
         description = f"the instance {instance['id']!r} of {self._service!r}"
         retry_state = self._executor.new_retry_state(description)
         # When the lease's renewal task ends, stop reporting this entry's last error.
@@ -105,10 +107,12 @@ class InstanceRegistrar:
 
     async def _register_if_id_free(self, document: Document, timeout: Duration | None) -> None:
         with suppress(ConditionFailed):
-            await self._executor.call(
-                build_register_request(self._service, {**document, "if_absent": True}), timeout
-            )
+            await self._send_registration({**document, "if_absent": True}, timeout)
             self.is_entry_missing = False
+
+    async def _send_registration(self, document: Document, timeout: Duration | None) -> None:
+        response = await self._executor.call(build_register_request(self._service, document), timeout)
+        self.revision = response.json()["revision"]
 
 
 class AsyncRegistration(BackgroundService):

@@ -94,6 +94,24 @@ def test_command_continues_and_registers_again_after_quick_restore(
     assert result.exit_code == 7, result.stderr
 
 
+def test_command_survives_restore_of_another_group_but_not_later_revocation(
+    node: RestNode, children: FakeChildren
+) -> None:
+    async def program() -> int:
+        # The cluster id at the client's endpoints doesn't change.
+        await node.service.propose(encode_revoke(1))
+        store = node.service.machine.store
+        store.restored_revision = store.revision
+        await until(lambda: list_queued_leases(node, WEB) == [2])
+        await node.service.propose(encode_revoke(2))
+        await until(lambda: list_queued_leases(node, WEB) == [3])
+        return 7
+
+    children.program = program
+    result = run(node, *REGISTER, "--ttl", "6s", "--", "work")
+    assert "lease 2 has ended, so the command was stopped" in result.stderr
+
+
 def test_removed_instance_registers_again_while_command_runs(node: RestNode, children: FakeChildren) -> None:
     async def program() -> int:
         async with AsyncClient(node.url, learn=False) as operator:
