@@ -168,4 +168,6 @@ def check_callback_signature(function: Callable[..., object], *parameters: str, 
     try:
         get_signature(function).bind(*parameters)
     except TypeError as error:
-        raise TypeError(f"expected a function like {expected}, got {function!r}: {error}") from None
+        raise TypeError(
+            f"expected a function like {expected}, got {function!r}, for which that call fails: {error}"
+        ) from None
