@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import sys
 import threading
 from collections.abc import Callable, Generator, Iterator
@@ -89,6 +90,13 @@ def _deterministic_cpu_time() -> Iterator[None]:
         patch.object(backup, "EventLoopThrottle", partial(EventLoopThrottle, clock=clock)),
     ):
         yield
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _freeze_surviving_objects() -> None:
+    """Exempt what earlier modules left alive from garbage collection, which would take a second each time."""
+    gc.collect()
+    gc.freeze()
 
 
 @cache

@@ -155,3 +155,7 @@ def nodes_in_memory(monkeypatch: pytest.MonkeyPatch) -> None:
     # No test simulates a power failure, and a real fsync is slow.
     monkeypatch.setattr("raftkv.storage.disk._fdatasync", lambda fd: None)
     monkeypatch.setattr("raftkv.storage.disk.OsFileSystem.sync_directory", lambda files, path: None)
+    # This disk is never full, and each simulated kill copies the data directory with its reserve.
+    monkeypatch.setattr("raftkv.storage.datadir._MAX_RESERVE_BYTES", 16 << 10)
+    # These nodes don't use TLS, but would parse the system's CAs at each attempt to join.
+    monkeypatch.setattr("ssl.SSLContext.load_default_certs", lambda context: None)
