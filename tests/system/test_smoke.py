@@ -85,6 +85,7 @@ def test_node_serves_metrics_openapi_document_and_etcd_gateway(cluster: LocalClu
         assert json.load(response)["header"]["revision"]
 
 
+@pytest.mark.slow
 def test_passing_simulated_test_prints_no_tracebacks(tmp_path: Path) -> None:
     file = tmp_path / "test_simulated.py"
     file.write_text(SIMULATED_TEST)

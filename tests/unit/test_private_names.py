@@ -99,6 +99,7 @@ def find_external_private_names(tree: ast.Module, own: set[str]) -> Iterator[str
                 yield from (used | find_defined_names(node)) & inherited_private
 
 
+@pytest.mark.slow
 def test_raftkv_uses_no_private_names_of_other_packages_outside_allowlist() -> None:
     trees = {path: ast.parse(path.read_bytes()) for path in PACKAGE.rglob("*.py") if path != EXEMPT}
     raftkv_names = set().union(*map(find_defined_names, trees.values()))

@@ -185,6 +185,7 @@ def test_request_forwarded_to_another_group_is_counted_only_on_node_client_conta
         ] == [True]
 
 
+@pytest.mark.slow
 async def test_sampling_finds_busiest_prefix_and_client_with_bounded_memory(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -51,6 +51,7 @@ def test_audit_record_includes_request_duration(
     assert [record["duration_ms"] // 3_600_000 for record in records()] == [1] * 2
 
 
+@pytest.mark.slow
 def test_audit_log_records_user_method_path_and_status_without_secrets(
     node: RestNode, records: Callable[[], list[dict[str, Any]]]
 ) -> None:
@@ -142,6 +143,7 @@ async def test_unwritable_audit_log_drops_records_and_reports_count_after_recove
     assert file.stat().st_mode & 0o777 == 0o600
 
 
+@pytest.mark.slow
 def test_etcd_calls_are_audited_with_identifiers_but_no_passwords_or_values(
     node: RestNode, records: Callable[[], list[dict[str, Any]]]
 ) -> None:

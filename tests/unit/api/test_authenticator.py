@@ -143,6 +143,7 @@ def test_lock_waiter_gets_403_and_is_dequeued_when_permission_is_revoked(
     secured.wait(lambda: len(list(LockQueue(secured.store, queue))) == 1)
 
 
+@pytest.mark.slow
 def test_password_check_is_cached_and_wrong_or_replaced_password_gets_401(
     client: Connection, secured: RestNode, accounts: AccountHeaders, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -350,6 +351,7 @@ CREDENTIALS = (
 )
 
 
+@pytest.mark.slow
 @given(method=METHODS, path=PATHS, query=QUERIES, headers=HEADERS, credentials=CREDENTIALS, body=BODIES)
 @example(method="GET", path="/v1/kv/k", query="", headers=[], credentials="Bearer \xff", body=None)
 @examples(100)

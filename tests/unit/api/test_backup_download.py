@@ -162,6 +162,7 @@ def test_head_reports_key_count_without_leaking_snapshots(node: RestNode, client
         assert (reply.status, reply.headers["raftkv-keys"]) == (200, "10")
 
 
+@pytest.mark.slow
 def test_third_concurrent_backup_gets_429_until_another_finishes(node: RestNode, client: Connection) -> None:
     fill(node, LARGE_KEY_COUNT)
     with request_backup(node) as first, request_backup(node) as second:

@@ -46,6 +46,7 @@ def test_unread_request_cancels_idle_eviction_of_its_connection(
     assert client.request("GET", "/livez").status == 200
 
 
+@pytest.mark.slow
 def test_request_racing_with_idle_close_either_succeeds_or_is_not_executed(
     node: RestNode, loop: MemoryLoop
 ) -> None:

@@ -139,6 +139,7 @@ def test_body_of_websocket_upgrade_request_cannot_smuggle_another_request(
     assert node.store.revision == 1
 
 
+@pytest.mark.slow
 def test_writes_on_concurrent_connections_get_distinct_consecutive_revisions(node: RestNode) -> None:
     clients = [Connection(node) for _ in range(30)]
     for i, client in enumerate(clients):

@@ -62,6 +62,7 @@ def test_missing_group_filter_or_invalid_cursor_is_rejected(
     assert curl.request_error_code(f"POST /dead/{action}", **body) == "bad_request"
 
 
+@pytest.mark.slow
 @both_actions
 def test_duplicate_bulk_retry_or_delete_request_neither_repeats_nor_skips_jobs(
     curl: RestQueueClient, action: str
@@ -77,6 +78,7 @@ def test_duplicate_bulk_retry_or_delete_request_neither_repeats_nor_skips_jobs(
     assert second["count"] + finish_group_action(curl, action, second["cursor"]) == len(IDS)
 
 
+@pytest.mark.slow
 def test_bulk_retry_does_not_repeat_job_that_fails_again_between_pages(curl: RestQueueClient) -> None:
     curl.put(*IDS)
     fail_waiting(curl)
@@ -108,6 +110,7 @@ def test_bulk_retry_and_delete_leave_new_job_with_same_id_waiting(curl: RestQueu
     assert curl.counts() == {"waiting": 2}
 
 
+@pytest.mark.slow
 @both_actions
 def test_bulk_retry_and_delete_succeed_when_store_is_over_quota(
     curl: RestQueueClient, node: RestNode, action: str

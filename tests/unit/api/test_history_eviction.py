@@ -50,6 +50,7 @@ def skipped_by_rollback(store: HistoryStore, **query: str) -> dict[str, str]:
     }
 
 
+@pytest.mark.slow
 def test_rollback_reports_prefix_with_evicted_history_and_restores_other_keys(store: HistoryStore) -> None:
     for key in ("config", "queues/{k}/done", "z"):
         good = store.set(key, "good")
@@ -98,6 +99,7 @@ def test_keys_whose_history_is_evicted_during_rollback_are_skipped_as_gone(
     assert skipped_by_rollback(store, prefix="", to=good) == dict.fromkeys(keys, "gone")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("foreign", [("a", "z"), ("a", "other/"), ("other/", "z")])
 def test_history_gaps_do_not_leak_key_names_outside_user_permissions(
     store: HistoryStore, monkeypatch: pytest.MonkeyPatch, foreign: tuple[str, str]
@@ -151,6 +153,7 @@ def test_history_gaps_do_not_leak_key_names_outside_user_permissions(
             assert b"secret" not in PageCursor.parse(cursor, LIMITS).boundary_key
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", sample_cases(range(6), 6))
 def test_reads_and_rollback_after_history_eviction_match_model_or_report_missing_history(
     store: HistoryStore, monkeypatch: pytest.MonkeyPatch, seed: int

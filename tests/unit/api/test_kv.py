@@ -226,6 +226,7 @@ def test_non_utf8_key_and_value_are_base64_encoded_in_json(client: Connection) -
 # -- keys ------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_key_may_contain_any_byte(node: RestNode, client: Connection) -> None:
     for byte in range(256):
         key = bytes([byte])

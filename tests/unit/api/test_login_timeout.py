@@ -38,6 +38,7 @@ def test_just_started_node_without_quorum_returns_503_within_request_timeout(
     assert (reply.status, "This node has just started" in reply.json["detail"]) == (503, True)
 
 
+@pytest.mark.slow
 def test_password_hashing_timeout_gets_504_naming_hashing_as_cause(loop: MemoryLoop, node: RestNode) -> None:
     loop.executor_call_s = 0.05
     with Connection(node) as client:

@@ -218,6 +218,7 @@ def test_cursor_is_rejected_in_opposite_direction(node: RestNode, client: Connec
         assert (reply.status, reply.json["code"]) == (400, "bad_request")
 
 
+@pytest.mark.slow
 def test_large_page_returns_prefixes_and_binary_values_intact(client: Connection) -> None:
     values = [bytes([number * 127]) * 900 for number in range(3)] * 100
     for number, value in enumerate(values):

@@ -118,6 +118,7 @@ def test_earlier_history_of_joining_cluster_is_not_visible(unjoined: HistoryStor
     assert unjoined.values() == {"k": "live"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("knows_it", [True, False])
 def test_rejoining_group_does_not_bring_back_purged_history(unjoined: HistoryStore, knows_it: bool) -> None:
     groups = unjoined.groups
@@ -147,6 +148,7 @@ def test_rejoining_group_does_not_bring_back_purged_history(unjoined: HistorySto
     assert unjoined.request("POST /v1/rollback", key="other", to=revision).json["restored"] == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_set_back_before", [True, False])
 def test_rollback_to_before_group_removal_gets_410_even_if_clock_is_set_back(
     unjoined: HistoryStore, is_set_back_before: bool

@@ -35,6 +35,7 @@ def user_with(root: RestQueueClient, actions: str, name: str = "ada") -> RestQue
     return replace(root, headers=tuple(bearer(root.request_ok("POST /v1/tokens", user=name)["token"])))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("actions", ["read", "write", "read,write"])
 def test_queue_routes_require_permissions_and_denial_names_required_permission(
     root: RestQueueClient, actions: str

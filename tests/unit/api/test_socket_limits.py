@@ -153,6 +153,7 @@ def test_call_body_counts_toward_memory_budget_until_response(node: RestNode) ->
 # -- clients that don't read ---------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("call", ["get", "forwarded get", "transaction"])
 def test_unread_responses_of_single_websocket_use_bounded_memory(loop: MemoryLoop, call: str) -> None:
     with closing(GroupPair(loop)) as groups, RawCallSocket(groups.home) as socket:

@@ -12,6 +12,7 @@ from tests.support.api.node import RestNode
 SMUGGLED_REQUEST = encode_http_request("PUT", "/v1/kv/evil", body=b"v")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "whole",
     [

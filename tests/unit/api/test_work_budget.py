@@ -115,6 +115,7 @@ def test_error_in_partly_applied_batch_does_not_claim_nothing_changed(
     assert "Nothing was changed" not in deletion["error"]["detail"]
 
 
+@pytest.mark.slow
 def test_large_batch_is_split_into_commands_and_not_reapplied_on_retry(
     node: RestNode, client: Connection
 ) -> None:
@@ -132,6 +133,7 @@ def test_large_batch_is_split_into_commands_and_not_reapplied_on_retry(
     assert post(client, "/v1/batch", {"ops": [*operations, puts[0]]}).status == 413
 
 
+@pytest.mark.slow
 def test_split_batches_with_sequenced_idempotency_keys_apply_once_and_keep_one_result(
     node: RestNode, client: Connection
 ) -> None:
@@ -218,6 +220,7 @@ def test_read_size_limit_is_shared_by_all_parts_of_split_batch(
     assert "was applied" in outcome["detail"]
 
 
+@pytest.mark.slow
 def test_role_and_user_deletion_succeed_despite_exceeding_work_budget(node: RestNode) -> None:
     accounts = node.service.database.accounts
 

@@ -74,6 +74,7 @@ async def read_all_pages(view: RangeView, limit: int, **options: Any) -> list[An
             return [result for result in results if result != ([], [])]
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("small_steps")
 @pytest.mark.parametrize("seed", sample_cases(range(5), 5))
 async def test_archive_reads_and_watches_match_in_memory_history(node: ArchivedMachine, seed: int) -> None:
@@ -446,6 +447,7 @@ async def test_reverse_page_before_first_key_is_empty(node: ArchivedMachine) -> 
     assert (await node.view(revision).read_page(5, resume_key=b"", reverse=True)).items == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("reverse", [False, True])
 async def test_paged_read_at_past_revision_returns_same_items_from_memory_and_from_archive(
     node: ArchivedMachine, reverse: bool

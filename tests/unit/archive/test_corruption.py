@@ -109,6 +109,7 @@ def split_pages(data: bytes) -> list[bytes]:
     return [data[at : at + PAGE_BYTES] for at in range(0, len(data), PAGE_BYTES)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("flips", [20, pytest.param(1500, marks=pytest.mark.deep)])
 async def test_random_bit_flip_never_yields_wrong_result_and_is_detected_outside_pointer_map(
     tmp_path: Path, flips: int

@@ -61,6 +61,7 @@ def warnings(node: ArchivedMachine) -> list[str]:
     return list(warnings_with({"node": "n1", "archive": node.archive.status()}).values())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("prefix", "ttl_ms"), [(b"queues/{mail}/", 0), (b"busy/", 0), (b"s/", DAY_MS)])
 async def test_history_of_short_lived_keys_is_evicted_before_history_of_config_keys(
     node: ArchivedMachine, prefix: bytes, ttl_ms: int
@@ -133,6 +134,7 @@ async def test_node_warns_while_history_is_shorter_than_configured(
     restarted.file.close()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("donor_bytes", [LIMIT_BYTES, 1 << 30])
 async def test_backfill_into_small_archive_keeps_config_key_history_and_reports_evicted_range(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, donor_bytes: int

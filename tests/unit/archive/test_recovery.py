@@ -130,6 +130,7 @@ async def test_transient_error_suspends_archive_reads_and_writes_without_losing_
     assert (warnings(node), node.archive.corruption_count) == ({}, 0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", [apsw.SQLError, TypeError, msgspec.DecodeError])
 async def test_unexpected_error_keeps_history_and_defers_purge_until_recovery(
     node: ArchivedMachine, kind: type[Exception]
@@ -317,6 +318,7 @@ def write_mixed_workload(node: ArchivedMachine, rng: random.Random) -> None:
         node.run(PurgeKeyHistory(put().key) if rng.random() < 0.03 else rng.choice((put(), leased, txn)))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("share", [0.0, 0.5, 0.65, 0.9])
 @pytest.mark.parametrize("seed", sample_cases(range(2), 2))
 async def test_evicted_history_is_refetched_once_disk_space_is_free(

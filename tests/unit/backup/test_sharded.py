@@ -161,6 +161,7 @@ def test_verify_rejects_snapshot_of_restored_group_with_unconfirmed_shard_owners
     assert (result.exit_code, "group g2 wasn't confirmed" in result.output) == (1, True)
 
 
+@pytest.mark.slow
 def test_corrupt_group_snapshot_is_detected_and_earlier_group_in_file_stays_restorable(
     file: Path, tmp_path: Path
 ) -> None:

@@ -6,12 +6,15 @@ import re
 import ssl
 from pathlib import Path
 
+import pytest
+
 import raftkv
 from raftkv.client.http.tls import TlsContextLoader, TlsSettings
 from raftkv.transport.tls.certificates import load_tls_contexts
 from tools.harness.certificates import node_files, to_tls_files
 
 
+@pytest.mark.slow
 def test_all_tls_contexts_use_fixed_verify_flags_and_minimum_version() -> None:
     """Python's defaults vary by version, so a test with real connections would only fail on some."""
     contexts = load_tls_contexts(to_tls_files(node_files()))

@@ -21,6 +21,7 @@ def files(directory: Path) -> TlsFiles:
     return TlsFiles(directory / "tls.crt", directory / "tls.key", directory / "ca.crt")
 
 
+@pytest.mark.slow
 def test_cert_issues_valid_host_certificates_with_owner_only_keys(tmp_path: Path) -> None:
     certs = tmp_path / "certs"
     code, output = cert(str(certs), "kv1.example.com,*.kv.svc,10.0.0.1", "10.0.0.2", "--user", "alice")

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 
 import click
+import pytest
 from click.testing import CliRunner
 
 from raftkv.cli import main
@@ -13,6 +14,7 @@ from tests.support.cli.contexts import ALL_CONTEXTS
 URL_OR_OPTION = re.compile(r"https?://[^\s\],)]+|(?<![\w-])--[a-z][a-z-]+")
 
 
+@pytest.mark.slow
 def test_help_wrapping_never_splits_urls_or_option_names() -> None:
     for context in ALL_CONTEXTS:
         unbroken = _urls_and_options(context, 10_000)

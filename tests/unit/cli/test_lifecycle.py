@@ -329,6 +329,7 @@ def test_failed_cron_run_is_retried_with_backoff_up_to_max_attempts(
 # -- an outage, or a token that has expired ------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @OUTAGES
 @pytest.mark.parametrize("name", QUEUES)
 def test_waiter_rejoins_lock_or_election_after_losing_lease_during_outage(
@@ -379,6 +380,7 @@ def test_invalid_token_at_startup_fails_without_starting_child(
     assert (supervise(node, name).exit_code, children) == (1, [])
 
 
+@pytest.mark.slow
 @OUTAGES
 @pytest.mark.parametrize("name", ["service", "exec"])
 def test_service_and_exec_keep_child_running_during_outage(

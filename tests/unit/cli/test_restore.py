@@ -32,6 +32,7 @@ def file(tmp_path: Path) -> Path:
     return path
 
 
+@pytest.mark.slow
 def test_every_restored_member_has_backup_data_and_same_checksum(file: Path, tmp_path: Path) -> None:
     checksums = set()
     for node in ("n1", "n2", "n3"):

@@ -183,6 +183,7 @@ def test_sync_fails_if_target_key_has_lease(shell: CliShell, name: str) -> None:
     assert values(shell) == {name: "1"}
 
 
+@pytest.mark.slow
 @single_and_sharded
 @pytest.mark.parametrize("name", ["same", "changed", "surplus", "created", "zzz", ""])
 def test_concurrent_write_under_prefix_aborts_sync(
@@ -213,6 +214,7 @@ def test_concurrent_write_outside_prefix_does_not_abort_sync(
     assert values(shell) == NEW
 
 
+@pytest.mark.slow
 def test_sync_of_few_changes_among_many_keys_applies_unless_key_is_deleted_concurrently(
     shell: CliShell, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -241,6 +243,7 @@ def test_sync_is_atomic_up_to_operation_limit_and_rejected_above(shell: CliShell
     assert len({item.mod_revision for item in items(shell).values()}) == 1
 
 
+@pytest.mark.slow
 def test_sync_above_transaction_size_limit_requires_non_atomic_flag(shell: CliShell) -> None:
     wanted = make_numbered_values(50, "\x01" * 4000)
     assert "--non-atomic" in sync(shell, wanted, "--yes --keys-only", 1).stderr
@@ -253,6 +256,7 @@ def test_sync_above_transaction_size_limit_requires_non_atomic_flag(shell: CliSh
     assert values(shell) == {}
 
 
+@pytest.mark.slow
 @sharded
 def test_cross_shard_sync_requires_non_atomic_flag_and_can_be_undone(shell: CliShell) -> None:
     old = OLD | {"{k}": "1"}
@@ -285,6 +289,7 @@ def test_non_atomic_sync_stops_at_concurrently_changed_key(
     assert values(shell, "c/") == {}
 
 
+@pytest.mark.slow
 @single_and_sharded
 def test_printed_undo_command_reverts_sync_but_keeps_later_writes(shell: CliShell) -> None:
     shell.run(f"{extract_suggested_command(sync(shell, NEW))} --yes")
@@ -329,6 +334,7 @@ def test_sync_message_is_excluded_from_environment_variables(shell: CliShell) ->
     assert environment._keys_to_env_vars(items(shell, ""), "c/") == {"DB_HOST": b"a"}
 
 
+@pytest.mark.slow
 @single_and_sharded
 def test_sync_needs_read_and_write_permission_only_on_prefix(shell: CliShell) -> None:
     prefix = f"{P}app/"
@@ -354,6 +360,7 @@ def test_sync_needs_read_and_write_permission_only_on_prefix(shell: CliShell) ->
     assert values(shell) == {}
 
 
+@pytest.mark.slow
 @single_and_sharded
 def test_history_and_diff_show_user_and_sync_message_per_change(shell: CliShell) -> None:
     sync(shell, OLD, "--yes --message one")
@@ -415,6 +422,7 @@ def test_yaml_export_omits_leased_keys_and_syncs_back_without_differences(shell:
         assert not shell.run(f"export --prefix {prefix} --format yaml", code=code).stdout
 
 
+@pytest.mark.slow
 @single_and_sharded
 def test_content_type_marking_non_string_values_is_diffed_exported_and_restored_by_undo(
     shell: CliShell,

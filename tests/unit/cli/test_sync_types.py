@@ -115,6 +115,7 @@ FILES = st.dictionaries(
 )
 
 
+@pytest.mark.slow
 @given(FILES, FILES, st.booleans(), st.data())
 def test_sync_over_existing_keys_preserves_values_and_types_or_is_rejected(
     old: Any, new: Any, prunes: bool, data: st.DataObject

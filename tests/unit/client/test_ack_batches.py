@@ -78,6 +78,7 @@ def once_each(count: int = SLOTS, but: str = "") -> dict[str, str]:
     return {job_id: "1" for job_id in map(str, range(count)) if job_id != but}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("slots", "sizes"), [(4, [1] * 4), (8, [8]), (48, [32, 16])])
 async def test_batch_sizes_depend_on_running_jobs(
     worker: LockstepWorker, slots: int, sizes: list[int]
@@ -193,6 +194,7 @@ async def test_outage_is_reported_to_each_slot(worker: LockstepWorker) -> None:
     assert [type(error) for error in worker.errors.values()] == [NoQuorum] * SLOTS
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_repeated", [False, True])
 async def test_backlog_takes_few_requests_and_each_job_runs_once(
     node: RestNode, monkeypatch: pytest.MonkeyPatch, is_repeated: bool

@@ -148,6 +148,7 @@ def check_against_model(zone: ZoneInfo, change: int) -> None:
             assert cron.find_last_due(due[0], end - 1) == due[-1], (expression, zone.key)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "year"),
     [

@@ -182,6 +182,7 @@ async def test_rejection_before_proposal_keeps_earlier_unknown_outcome(
         assert caught.value.outcome == Outcome.UNKNOWN
 
 
+@pytest.mark.slow
 async def test_watch_request_succeeds_after_2500_failed_attempts(monkeypatch: pytest.MonkeyPatch) -> None:
     """A ten-minute outage causes this many attempts."""
     monkeypatch.setattr("raftkv.client.http.retries._BACKOFF_S", (0.0,))

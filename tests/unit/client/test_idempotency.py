@@ -81,6 +81,7 @@ def collect_client_ids(keys: IdempotencyKeyGenerator, writes: int) -> set[str]:
     return client_ids
 
 
+@pytest.mark.slow
 def test_client_id_is_kept_until_sequence_numbers_are_exhausted() -> None:
     assert len(collect_client_ids(IdempotencyKeyGenerator(clock=count().__next__), 20_000)) == 1
     assert (
@@ -93,6 +94,7 @@ def test_client_id_is_kept_until_sequence_numbers_are_exhausted() -> None:
     )
 
 
+@pytest.mark.slow
 def test_busy_client_keeps_same_id_for_40000_writes() -> None:
     """Once the nodes have evicted a client id, a paused node could apply one of its writes again."""
     assert len(collect_client_ids(IdempotencyKeyGenerator(clock=count(0, 0.001).__next__), 40_000)) == 1

@@ -452,6 +452,7 @@ async def assert_processes_new_work(kind: ActivityType, process: Process, client
     await asyncio.wait_for(process.has_begun(calls + 1), 20)
 
 
+@pytest.mark.slow
 @for_activities()
 async def test_work_loop_resumes_after_expired_token_is_renewed(
     kind: ActivityType, account: Account, caplog: pytest.LogCaptureFixture
@@ -464,6 +465,7 @@ async def test_work_loop_resumes_after_expired_token_is_renewed(
         await assert_processes_new_work(kind, process, account.admin)
 
 
+@pytest.mark.slow
 @for_activities()
 @pytest.mark.parametrize("for_s", [TTL_S / 2, 10 * TTL_S], ids=["briefly", "long"])
 async def test_work_loop_reports_permission_denied_and_resumes_when_permission_is_restored(

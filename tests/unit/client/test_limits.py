@@ -119,6 +119,7 @@ async def test_polls_beyond_long_poll_limit_still_detect_changes(client: AsyncCl
             assert await asyncio.wait_for(waits[number], latest_s) is not None
 
 
+@pytest.mark.slow
 async def test_lock_is_handed_through_100_waiters_within_one_second(client: AsyncClient) -> None:
     async def acquire_and_release() -> None:
         async with client.lock("l"):

@@ -191,6 +191,7 @@ async def test_minimal_number_of_partitions_moves_when_worker_joins_leaves_or_di
         assert gained(pool) - before == 4
 
 
+@pytest.mark.slow
 async def test_stalled_worker_loses_partitions_until_its_loop_resumes(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
@@ -246,6 +247,7 @@ async def test_worker_rejoins_after_its_registration_is_deleted() -> None:
         await until(lambda: gained(pool) > COUNT and pool.is_even())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(scaled(3)))
 async def test_no_partition_has_two_owners_under_random_faults(seed: int) -> None:
     rng = Random(seed)
@@ -283,6 +285,7 @@ async def test_different_partition_count_is_rejected_until_all_workers_leave() -
         await until(lambda: len(other.owned) == COUNT + 1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("counts", [(6, 6, 6), (24, 24, 24), (6, 24, 6, 24)])
 async def test_concurrently_starting_workers_agree_on_new_partition_count(counts: tuple[int, ...]) -> None:
     async with running_workers(1) as pool:

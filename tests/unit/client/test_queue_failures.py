@@ -59,6 +59,7 @@ async def test_truncated_traceback_keeps_frames_and_exception_type(client: Async
         assert expected in traceback
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("max_attempts", [1, 2])
 async def test_traceback_storage_is_bounded_per_queue(
     client: AsyncClient, node: RestNode, max_attempts: int

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from raftkv import Permission
 from tests.support.client.account import Account
 
@@ -25,6 +27,7 @@ async def test_queue_list_contains_only_fully_readable_queues(account: Account) 
         }
 
 
+@pytest.mark.slow
 async def test_queue_list_covers_all_pages_and_skips_non_queue_keys(account: Account) -> None:
     client = account.admin
     names = sorted(map(str, range(120)))

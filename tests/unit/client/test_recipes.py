@@ -292,6 +292,7 @@ async def test_producer_clock_skew_does_not_delay_jobs(
     assert [(await queue.get(wait=0)).text for _ in range(2)] == ["early", "a"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("workers", [1, 32])
 @pytest.mark.parametrize("are_idle", [False, True])
 async def test_job_costs_three_writes_with_one_or_many_workers(
@@ -334,6 +335,7 @@ async def test_dead_idle_workers_using_legacy_job_claims_consume_no_job_attempts
     assert ((await living).id, (await living).attempt) == (job_id, 1)
 
 
+@pytest.mark.slow
 async def test_get_finds_delayed_job_behind_many_running_jobs(client: AsyncClient) -> None:
     queue = client.queue(NAME, ttl=600)
     for _ in range(120):

@@ -23,6 +23,7 @@ EMPTY = StubResponse({"items": [], "cursor": None, "revision": 9})
 TTL_S = 3
 
 
+@pytest.mark.slow
 async def test_view_reports_lost_permission_and_catches_up_when_permission_is_restored(
     account: Account, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -164,6 +165,7 @@ async def test_null_byte_in_error_detail_is_escaped() -> None:
     assert caught.value.detail == r"watch:a..b\x00"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("status", [200, 401, 403, 404, 502])
 async def test_running_watch_reports_and_recovers_from_responses_generated_by_proxy(status: int) -> None:
     script = [StubStream(format_progress_event(9)), make_proxy_response(status)]

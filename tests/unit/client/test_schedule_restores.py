@@ -49,6 +49,7 @@ async def statuses(client: AsyncClient) -> list[tuple[float, str]]:
     return [(run.due.timestamp() - EPOCH_S, run.status) for run in reversed(runs)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", [{}, {"retry": True}, {"missed": "skip"}])
 async def test_last_run_due_before_restore_is_skipped_and_recorded_as_interrupted(
     node: RestNode, client: AsyncClient, options: dict[str, Any], caplog: pytest.LogCaptureFixture
@@ -81,6 +82,7 @@ async def test_late_scheduler_catches_up_on_run_due_after_restore(
     assert await statuses(client) == [*skipped, (20, "succeeded")]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("missed", ["once", "all"])
 @pytest.mark.parametrize(("resumed_s", "warnings"), [(6, 0), (12, 1)])
 async def test_first_run_after_restore_logs_repeat_warning_only_if_overdue(

@@ -66,6 +66,7 @@ async def test_wait_for_polls_immediately_for_write_in_any_group(client: AsyncCl
             assert view[key].text == str(number)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("sharded")
 async def test_polling_view_writes_cache_and_calls_callbacks_only_on_change(
     client: AsyncClient, tmp_path: Path

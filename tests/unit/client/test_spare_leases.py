@@ -21,6 +21,7 @@ async def use_lock(client: AsyncClient, name: str) -> int:
         return lock.lease
 
 
+@pytest.mark.slow
 @simulate(replay="0:none")
 async def test_frequently_used_lock_costs_two_commits_per_use(sim: Sim) -> None:
     client = sim.client()

@@ -79,6 +79,7 @@ async def test_cron_step_above_field_size_warns(
     assert template.format(size + 1) in caplog.text
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("cron", "timezone", "warnings"),
     [("0 5 * * *", "UTC", 1), ("0 0 * * *", "Asia/Tokyo", 1), ("@daily", "UTC", 0)],

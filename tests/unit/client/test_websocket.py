@@ -212,6 +212,7 @@ async def test_infrequent_calls_do_not_open_websocket(relay: ClientRelay) -> Non
     assert relay.handshakes == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", BAD_HANDSHAKE_RESPONSES)
 async def test_invalid_handshake_falls_back_to_rest_until_backoff_expires(
     relay: ClientRelay, name: str
@@ -392,6 +393,7 @@ async def test_websocket_is_reopened_with_new_token_after_old_token_is_revoked(a
 # -- limits and closing --------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 async def test_lease_renewal_and_lock_acquire_bypass_full_websocket(
     node: RestNode, relay: ClientRelay, client: AsyncClient
 ) -> None:
@@ -451,6 +453,7 @@ async def test_garbage_collected_client_closes_its_websocket(relay: ClientRelay)
     assert relay.sockets == []
 
 
+@pytest.mark.slow
 async def test_initial_burst_of_calls_moves_to_websocket_once_open(node: RestNode) -> None:
     async with AsyncClient(node.url, learn=False) as client:
         carried = WebSocketCallCounter(client)

@@ -45,6 +45,7 @@ async def next_due(url: str, within_s: float = 5) -> float:
             await asyncio.wait([task])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("error_s", [DAY_S, pytest.param(-DAY_S, marks=pytest.mark.deep)])
 async def test_schedule_uses_cluster_time_despite_skewed_client_and_node_clocks(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, error_s: int
@@ -98,6 +99,7 @@ async def test_schedule_pauses_and_logs_after_clocks_are_set_back(
     assert "The schedule 'tick' pauses until 2027-01-16" in caplog.text
 
 
+@pytest.mark.slow
 async def test_schedule_is_reported_late_after_backward_clock_jump_until_clock_is_restored(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -123,6 +125,7 @@ async def test_schedule_is_reported_late_after_backward_clock_jump_until_clock_i
     assert not resumed.late
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("error_s", [DAY_S, -DAY_S])
 async def test_token_expiry_is_unaffected_by_one_skewed_node_clock(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, error_s: int

@@ -37,6 +37,7 @@ async def survives_foreign_hello(cluster: ProcessCluster, node: HarnessNode, rec
     return node.alive
 
 
+@pytest.mark.slow
 async def test_bootstrap_node_restarted_with_empty_disk_stops_and_can_rejoin(tmp_path: Path) -> None:
     async with launch_cluster(tmp_path, size=1) as cluster:
         (n1,) = cluster.nodes
@@ -90,6 +91,7 @@ async def test_foreign_cluster_hello_for_other_node_id_does_not_stop_node(tmp_pa
         assert await survives_foreign_hello(cluster, cluster.nodes[0], receiver="n7")
 
 
+@pytest.mark.slow
 async def test_foreign_cluster_hello_does_not_stop_node_that_ever_had_peer(tmp_path: Path) -> None:
     async with launch_cluster(tmp_path, size=1) as cluster:
         (n1,) = cluster.nodes
@@ -99,6 +101,7 @@ async def test_foreign_cluster_hello_does_not_stop_node_that_ever_had_peer(tmp_p
         assert await survives_foreign_hello(cluster, n1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("origin", ["recovered", "restored"])
 async def test_foreign_cluster_hello_does_not_stop_recovered_or_restored_node(
     tmp_path: Path, origin: str
@@ -118,6 +121,7 @@ async def test_foreign_cluster_hello_does_not_stop_recovered_or_restored_node(
         assert await survives_foreign_hello(cluster, n1)
 
 
+@pytest.mark.slow
 async def test_bootstrap_node_with_peers_warns_of_second_cluster_once_per_start_unless_join_is_set(
     tmp_path: Path,
 ) -> None:

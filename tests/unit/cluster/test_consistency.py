@@ -4,9 +4,12 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
+
 from tools.e2e.partition_demo import LEVELS, MAX_STALENESS, read_across_partition
 
 
+@pytest.mark.slow
 async def test_minority_partition_serves_only_unbounded_stale_reads(tmp_path: Path) -> None:
     before, minority, majority = await read_across_partition(tmp_path)
     for level in LEVELS:

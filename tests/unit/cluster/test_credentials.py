@@ -49,6 +49,7 @@ async def restart_alone(cluster: ProcessCluster, node: HarnessNode) -> None:
     await advance(3_000)
 
 
+@pytest.mark.slow
 async def test_node_restarted_without_quorum_returns_503_except_for_root_token(
     tmp_path: Path, secured: list[str]
 ) -> None:
@@ -80,6 +81,7 @@ async def test_node_restarted_without_quorum_returns_503_except_for_root_token(
         assert await other_logins() == {200}
 
 
+@pytest.mark.slow
 async def test_partitioned_node_accepts_known_token_and_returns_503_for_new_token(
     tmp_path: Path, secured: list[str]
 ) -> None:
@@ -94,6 +96,7 @@ async def test_partitioned_node_accepts_known_token_and_returns_503_for_new_toke
         assert await statuses(cluster, node, new) == {503}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("is_required", "expected"), [(True, 503), (False, 200)])
 async def test_node_without_quorum_returns_503_for_invalid_token_only_if_its_log_enables_auth(
     tmp_path: Path, is_required: bool, expected: int

@@ -6,6 +6,8 @@ from pathlib import Path
 from typing import Any
 from unittest.mock import patch
 
+import pytest
+
 from raftkv.server.monitors.housekeeping import build_version_report
 from raftkv.state_machine.commands.operations import Increment
 from tests.support.state_machine.next_release import NEXT_LEVEL, next_release
@@ -14,6 +16,7 @@ from tools.harness.cluster import launch_cluster
 NEW = [{"increment": {"key": "count"}}]
 
 
+@pytest.mark.slow
 async def test_write_routes_reject_new_operation_until_all_members_support_it(tmp_path: Path) -> None:
     async with launch_cluster(tmp_path) as cluster:
         leader = await cluster.leader()

@@ -15,6 +15,7 @@ from tools.harness.cluster import launch_cluster
 MINUTE_MS = 60_000
 
 
+@pytest.mark.slow
 async def test_gc_runs_every_minute_while_non_key_objects_are_below_limit(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -6,10 +6,13 @@ import asyncio
 import signal
 from pathlib import Path
 
+import pytest
+
 from tests.support.virtual_time import advance
 from tools.harness.cluster import launch_cluster
 
 
+@pytest.mark.slow
 async def test_sigterm_fails_requests_waiting_for_quorum_with_shutting_down(tmp_path: Path) -> None:
     async with launch_cluster(tmp_path) as cluster:
         leader = await cluster.leader()
@@ -45,6 +48,7 @@ async def test_node_exits_within_8_s_of_sigterm_despite_half_sent_request(tmp_pa
         writer.close()
 
 
+@pytest.mark.slow
 async def test_stopping_node_refuses_new_connections_but_finishes_pending_write(tmp_path: Path) -> None:
     async with launch_cluster(tmp_path, options=["--drain-timeout", "20s"]) as cluster:
         leader = await cluster.leader()
@@ -76,6 +80,7 @@ async def test_stopping_node_refuses_new_connections_but_finishes_pending_write(
         assert await leader.wait_for_exit() == 0
 
 
+@pytest.mark.slow
 async def test_stopping_leader_transfers_leadership_before_requests_finish(tmp_path: Path) -> None:
     """The node is still waiting for the rest of a request."""
     async with launch_cluster(tmp_path, options=["--drain-timeout", "600s"]) as cluster:

@@ -61,6 +61,7 @@ async def get_member_info(cluster: ProcessCluster, node: HarnessNode, by: Harnes
     return next(member for member in listed if member["id"] == node.name)
 
 
+@pytest.mark.slow
 async def test_member_replacement_waits_until_successor_has_fetched_history(
     tmp_path: Path, may_fetch: asyncio.Event
 ) -> None:
@@ -77,6 +78,7 @@ async def test_member_replacement_waits_until_successor_has_fetched_history(
         assert await count_versions(cluster, new) == 5
 
 
+@pytest.mark.slow
 async def test_member_replacement_waits_while_old_member_archive_is_locked(tmp_path: Path) -> None:
     async with with_history(tmp_path) as (cluster, old):
         await old.terminate()
@@ -95,6 +97,7 @@ async def test_member_replacement_waits_while_old_member_archive_is_locked(tmp_p
         assert await count_versions(cluster, new) == 5
 
 
+@pytest.mark.slow
 async def test_member_removal_is_rejected_while_archive_of_sole_remaining_member_is_locked(
     tmp_path: Path,
 ) -> None:

@@ -7,6 +7,7 @@ import os
 from pathlib import Path
 
 import aiohttp
+import pytest
 
 from raftkv.consensus.types import NodeId
 from raftkv.transport.hello import LINK_PATH
@@ -44,6 +45,7 @@ async def send(node: HarnessNode, data: bytes) -> None:
         writer.close()
 
 
+@pytest.mark.slow
 async def test_garbage_on_peer_port_leaves_cluster_connected_writable_and_in_same_term(
     tmp_path: Path,
 ) -> None:
@@ -55,6 +57,7 @@ async def test_garbage_on_peer_port_leaves_cluster_connected_writable_and_in_sam
         await check_cluster(cluster, term)
 
 
+@pytest.mark.slow
 async def test_invalid_hello_is_rejected_with_specific_close_code(tmp_path: Path) -> None:
     """Covers another cluster, an unknown node, the node's own id, another version and a malformed frame."""
     async with launch_cluster(tmp_path) as cluster:

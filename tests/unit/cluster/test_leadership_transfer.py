@@ -64,6 +64,7 @@ async def test_leadership_transfers_under_load_fail_no_request_and_lose_no_write
             await writes.check(cluster, node, "load/")
 
 
+@pytest.mark.slow
 async def test_leadership_transfer_to_dead_node_is_rejected_and_leader_keeps_its_term(tmp_path: Path) -> None:
     async with launch_cluster(tmp_path) as cluster:
         leader = await cluster.leader()

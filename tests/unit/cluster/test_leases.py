@@ -26,6 +26,7 @@ async def post(cluster: ProcessCluster, node: HarnessNode, path: str, **body: ob
     return await cluster.request("POST", node, path, json=body)
 
 
+@pytest.mark.slow
 async def test_leader_change_does_not_shorten_leases(tmp_path: Path) -> None:
     """The leader dies while there are two leases. One was renewed before."""
     ttl_s = 3.0

@@ -26,6 +26,7 @@ async def snapshot(cluster: ProcessCluster, node: HarnessNode) -> None:
     assert (await cluster.request("POST", node, "/v1/snapshot?timeout=1m")).status == 200
 
 
+@pytest.mark.slow
 async def test_deleted_archive_is_reported_as_lost_if_peer_has_no_archive(tmp_path: Path) -> None:
     async with launch_cluster(tmp_path, size=2, options=MINIMAL_RETENTION, start=False) as cluster:
         node, without = cluster.nodes
@@ -48,6 +49,7 @@ async def count_versions(cluster: ProcessCluster, node: HarnessNode, key: str) -
     return len((await cluster.request("GET", node, f"/v1/history?key={key}")).body["versions"])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [1, 3])
 async def test_archive_that_missed_purge_is_discarded_and_refilled_if_peers_exist(
     tmp_path: Path, size: int

@@ -46,6 +46,7 @@ async def test_growing_and_shrinking_cluster_under_load_loses_no_writes(tmp_path
         await writes.check(cluster, n1, "a")
 
 
+@pytest.mark.slow
 async def test_stopped_node_is_replaced_in_one_request_and_causes_no_election_on_restart(
     tmp_path: Path,
 ) -> None:
@@ -103,6 +104,7 @@ async def test_member_list_is_updated_when_all_nodes_restart_at_new_addresses(tm
         await cluster.leader()
 
 
+@pytest.mark.slow
 async def test_joining_node_is_not_ready_and_can_still_be_added_after_restart(tmp_path: Path) -> None:
     async with launch_cluster(tmp_path, size=1) as cluster:
         (n1,) = cluster.nodes
@@ -131,6 +133,7 @@ async def test_joining_node_is_not_ready_and_can_still_be_added_after_restart(tm
         await cluster.leader()
 
 
+@pytest.mark.slow
 async def test_follower_reports_version_of_each_member(tmp_path: Path) -> None:
     async with launch_cluster(tmp_path, size=3) as cluster:
         follower, _ = cluster.others(await cluster.leader())
@@ -143,6 +146,7 @@ async def test_follower_reports_version_of_each_member(tmp_path: Path) -> None:
         await cluster.until(are_known, "all versions are reported")
 
 
+@pytest.mark.slow
 async def test_concurrent_permission_grants_on_different_nodes_are_all_stored(tmp_path: Path) -> None:
     async with launch_cluster(tmp_path, size=3) as cluster:
         leader = await cluster.leader()
@@ -158,6 +162,7 @@ async def test_concurrent_permission_grants_on_different_nodes_are_all_stored(tm
         assert sorted(stored, key=lambda each: each["key"]) == wanted
 
 
+@pytest.mark.slow
 async def test_member_removal_that_would_lose_quorum_is_rejected(tmp_path: Path) -> None:
     async with launch_cluster(tmp_path, size=3) as cluster:
         leader = await cluster.leader()
@@ -184,6 +189,7 @@ async def test_member_removal_that_would_lose_quorum_is_rejected(tmp_path: Path)
         await asyncio.gather(*(cluster.until_caught_up(node) for node in (leader, other)))
 
 
+@pytest.mark.slow
 async def test_removed_node_exits_again_after_restart(tmp_path: Path) -> None:
     """The restarted node doesn't know that its removal is committed, and the leader no longer tells it."""
     async with launch_cluster(tmp_path) as cluster:
@@ -196,6 +202,7 @@ async def test_removed_node_exits_again_after_restart(tmp_path: Path) -> None:
         assert await removed.wait_for_exit() == 0
 
 
+@pytest.mark.slow
 async def test_node_told_of_its_removal_by_peer_rejects_stale_reads_until_added_again(tmp_path: Path) -> None:
     """The node was partitioned, so its log lacks the removal. It is re-added just before it would exit."""
     async with running_with_relays(tmp_path) as (cluster, network):

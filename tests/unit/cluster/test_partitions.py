@@ -13,6 +13,7 @@ from tools.harness.load import WriteLoad, WriteOutcomes
 from tools.harness.relays import running_with_relays
 
 
+@pytest.mark.slow
 async def test_deposed_leader_with_half_open_connections_rejects_reads(tmp_path: Path) -> None:
     """The followers' connections are reset, so they elect a new leader within milliseconds.
 
@@ -144,6 +145,7 @@ async def test_partition_between_leader_and_one_follower_keeps_leader_and_term(t
         await writes.check(cluster, partitioned, "load/")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "leads",
     [

@@ -11,6 +11,7 @@ from raftkv import AsyncClient, AsyncJob
 from tools.harness.cluster import launch_cluster
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("names", ["q", "qr"])
 @pytest.mark.parametrize("is_leader", [False, True])
 async def test_hung_node_delays_job_by_at_most_ten_seconds(

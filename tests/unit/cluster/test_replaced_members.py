@@ -5,11 +5,14 @@ from __future__ import annotations
 import asyncio
 from pathlib import Path
 
+import pytest
+
 from raftkv import AsyncClient
 from tests.support.cluster.members import add_member, start_new_node, until_voters
 from tools.harness.cluster import launch_cluster
 
 
+@pytest.mark.slow
 async def test_busy_and_idle_clients_keep_discovered_endpoint_through_outage(tmp_path: Path) -> None:
     async with launch_cluster(tmp_path, size=1) as cluster:
         (old,) = cluster.nodes

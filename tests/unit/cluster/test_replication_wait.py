@@ -29,6 +29,7 @@ async def stale_values(cluster: ProcessCluster) -> set[bytes | None]:
     return {None if reply.status == 404 else reply.raw for reply in replies}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("consensus", ["raft", pytest.param("paxos", marks=pytest.mark.deep)])
 async def test_replicated_all_write_is_visible_to_stale_reads_on_every_node(
     tmp_path: Path, consensus: str
@@ -42,6 +43,7 @@ async def test_replicated_all_write_is_visible_to_stale_reads_on_every_node(
                     assert await stale_values(cluster) == {expected}
 
 
+@pytest.mark.slow
 async def test_replicated_all_write_with_member_down_raises_not_replicated_but_is_applied_once(
     tmp_path: Path,
 ) -> None:
@@ -66,6 +68,7 @@ async def test_replicated_all_write_with_member_down_raises_not_replicated_but_i
                 await client.put("k", "v", replicated="some")  # type: ignore[arg-type]
 
 
+@pytest.mark.slow
 async def test_retry_with_same_idempotency_key_waits_for_replication_without_reapplying(
     tmp_path: Path,
 ) -> None:
@@ -99,6 +102,7 @@ async def test_replicated_all_write_survives_leader_crash_and_succeeds_when_memb
         assert (await cluster.get(stopped, "k", "?consistency=stale")).raw == b"v"
 
 
+@pytest.mark.slow
 async def test_replicated_all_write_waits_until_dead_learner_is_removed(tmp_path: Path) -> None:
     async with launch_cluster(tmp_path, size=1) as cluster:
         (first,) = cluster.nodes
@@ -115,6 +119,7 @@ async def test_replicated_all_write_waits_until_dead_learner_is_removed(tmp_path
         assert (await write).status == 200
 
 
+@pytest.mark.slow
 async def test_write_waiting_for_hung_member_does_not_delay_other_calls(tmp_path: Path) -> None:
     async with launch_cluster(tmp_path) as cluster:
         leader = await cluster.leader()

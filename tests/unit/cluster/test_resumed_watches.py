@@ -82,6 +82,7 @@ def read_events(messages: Iterator[Any], first: int, last: int) -> list[Any]:
     return events
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", ["lags", "needs a snapshot", "got a snapshot", "restarted"])
 def test_watch_resumed_on_recovering_member_gets_same_events_as_on_other_members(
     loop: MemoryLoop, cluster: ProcessCluster, monkeypatch: pytest.MonkeyPatch, fault: str

@@ -79,6 +79,7 @@ async def test_new_nodes_add_themselves_but_removed_node_does_not_rejoin(tmp_pat
         assert list(await fetch_member_roles(cluster, n1)) == ["n1", "n2"]
 
 
+@pytest.mark.slow
 async def test_node_with_lost_disk_replaces_itself_once_quorum_returns(tmp_path: Path) -> None:
     async with launch_cluster(tmp_path, size=3) as cluster:
         n1, n2, n3 = cluster.nodes
@@ -95,6 +96,7 @@ async def test_node_with_lost_disk_replaces_itself_once_quorum_returns(tmp_path:
         assert (await cluster.get(n1, "key")).raw == b"value"
 
 
+@pytest.mark.slow
 async def test_replacement_at_new_address_waits_for_quorum_and_replaced_node_exits(
     tmp_path: Path,
 ) -> None:
@@ -117,6 +119,7 @@ async def test_replacement_at_new_address_waits_for_quorum_and_replaced_node_exi
         assert (await cluster.require_status(successor))["peer_address"] == successor.peer_address
 
 
+@pytest.mark.slow
 async def test_survivor_advises_recovery_only_if_majority_lost_its_data(tmp_path: Path) -> None:
     advice = "Too many members have lost their data"
     async with launch_cluster(tmp_path, size=3) as cluster:
@@ -135,6 +138,7 @@ async def test_survivor_advises_recovery_only_if_majority_lost_its_data(tmp_path
         assert b"no quorum. n1 can't reach n2, n3" in (await cluster.put(n1, "key", "other")).raw
 
 
+@pytest.mark.slow
 async def test_self_replacement_changes_membership_without_force_option(tmp_path: Path) -> None:
     async with launch_cluster(tmp_path, size=3) as cluster:
         n1, _, n3 = cluster.nodes
@@ -150,6 +154,7 @@ async def test_self_replacement_changes_membership_without_force_option(tmp_path
         assert calls == {("RegisterIncarnation", False), ("RemoveMember", False), ("AddLearner", False)}
 
 
+@pytest.mark.slow
 async def test_node_replaces_never_started_member_added_at_another_address(tmp_path: Path) -> None:
     async with launch_cluster(tmp_path, size=1) as cluster:
         (n1,) = cluster.nodes
@@ -159,6 +164,7 @@ async def test_node_replaces_never_started_member_added_at_another_address(tmp_p
         await until_voters(cluster, start_successor(cluster, "n2", n1), "n1", "n2")
 
 
+@pytest.mark.slow
 async def test_responsive_or_briefly_down_member_is_not_replaced(tmp_path: Path) -> None:
     async with launch_cluster(tmp_path, size=3) as cluster:
         n1, _, n3 = cluster.nodes
@@ -174,6 +180,7 @@ async def test_responsive_or_briefly_down_member_is_not_replaced(tmp_path: Path)
         await until_voters(cluster, n3, "n1", "n2", "n3")
 
 
+@pytest.mark.slow
 async def test_member_partitioned_only_from_join_target_is_not_replaced(tmp_path: Path) -> None:
     async with running_with_relays(tmp_path) as (cluster, network):
         join_target, member = cluster.others(await cluster.leader())
@@ -185,6 +192,7 @@ async def test_member_partitioned_only_from_join_target_is_not_replaced(tmp_path
         assert not twin.events(DATA_LOST)
 
 
+@pytest.mark.slow
 async def test_slow_dns_does_not_cause_removal_of_live_member(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -209,6 +217,7 @@ async def test_slow_dns_does_not_cause_removal_of_live_member(
         assert "responds" in twin.events(FAILED)[-1]["reason"]
 
 
+@pytest.mark.slow
 async def test_node_removed_before_receiving_data_does_not_rejoin(tmp_path: Path) -> None:
     async with launch_cluster(tmp_path, size=1) as cluster:
         (n1,) = cluster.nodes
@@ -219,6 +228,7 @@ async def test_node_removed_before_receiving_data_does_not_rejoin(tmp_path: Path
         assert list(await fetch_member_roles(cluster, n1)) == ["n1"]
 
 
+@pytest.mark.slow
 async def test_only_node_without_data_joins_recreated_cluster(tmp_path: Path) -> None:
     async with launch_cluster(tmp_path, size=1) as cluster:
         (n1,) = cluster.nodes
@@ -243,6 +253,7 @@ async def test_only_node_without_data_joins_recreated_cluster(tmp_path: Path) ->
         await empty.terminate()
 
 
+@pytest.mark.slow
 async def test_embedded_node_without_data_joins_recreated_cluster(tmp_path: Path) -> None:
     async with launch_cluster(tmp_path, size=1) as cluster:
         (n1,) = cluster.nodes
@@ -256,6 +267,7 @@ async def test_embedded_node_without_data_joins_recreated_cluster(tmp_path: Path
             await node.barrier()
 
 
+@pytest.mark.slow
 async def test_member_repairing_lost_log_does_not_join_recreated_cluster(tmp_path: Path) -> None:
     async with launch_cluster(tmp_path, size=3) as cluster:
         n1, n2, n3 = cluster.nodes

@@ -11,6 +11,7 @@ from tools.harness.cluster import launch_cluster
 from tools.harness.load import WriteLoad, WriteOutcomes
 
 
+@pytest.mark.slow
 async def test_slow_fsync_causes_no_election_or_failed_write(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

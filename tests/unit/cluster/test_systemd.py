@@ -30,6 +30,7 @@ def ready_count(notify: Mock) -> int:
     return notify.call_args_list.count(call("/run/notify", "READY=1\nSTATUS="))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("situation", ["bootstrap", "join", "restart"])
 async def test_node_without_quorum_reports_ready_after_30_s(
     situation: str, notify: Mock, tmp_path: Path
@@ -50,12 +51,14 @@ async def test_node_without_quorum_reports_ready_after_30_s(
         assert node.events("Reported startup to systemd")
 
 
+@pytest.mark.slow
 async def test_nodes_with_quorum_report_ready_once(notify: Mock, tmp_path: Path) -> None:
     async with launch_cluster(tmp_path):
         await asyncio.sleep(2)
         assert ready_count(notify) == 3
 
 
+@pytest.mark.slow
 async def test_ready_notification_waits_for_catch_up_without_timeout(
     notify: Mock, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -70,6 +73,7 @@ async def test_ready_notification_waits_for_catch_up_without_timeout(
         assert ready_count(notify) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [1, 3])
 async def test_ready_notification_waits_for_restore_without_timeout(
     size: int, notify: Mock, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -11,6 +11,7 @@ from tests.support.virtual_time import advance
 from tools.harness.cluster import launch_cluster
 
 
+@pytest.mark.slow
 async def test_only_zab_node_warns_about_zab_and_outdated_peers(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

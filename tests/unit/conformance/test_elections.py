@@ -83,6 +83,7 @@ def drop_votes(cluster: ConsensusCluster) -> None:
     pytest.MonkeyPatch().setattr(cluster, "send", send_but_votes)
 
 
+@pytest.mark.slow
 def test_candidate_election_timeouts_are_spread_over_whole_interval() -> None:
     """5.2: each candidate restarts its randomized election timeout at the start of an election."""
     timing = RaftTiming()

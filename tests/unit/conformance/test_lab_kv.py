@@ -114,6 +114,7 @@ SCENARIOS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", sample_cases(SCENARIOS, 12))
 def test_lab_scenario_stays_linearizable_under_configured_faults(
     name: str, monkeypatch: pytest.MonkeyPatch
@@ -150,6 +151,7 @@ def test_lab_scenario_stays_linearizable_under_configured_faults(
         assert outcomes.total() - outcomes["ok"] <= SEEDS * scenario.clients
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("through", ["leader", "follower"])
 def test_sequential_writes_average_under_third_of_heartbeat_interval(through: str) -> None:
     """TestSpeed4B, in virtual time."""
@@ -210,6 +212,7 @@ def test_minority_completes_no_request_until_partition_heals(seed: int) -> None:
     assert {server.machine.store.revision for server in cluster.live_servers} == {3}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(scaled(5)))
 def test_writes_sent_to_minority_leader_are_applied_once_after_partition_heals(seed: int) -> None:
     """TestLeaderPartition4A."""

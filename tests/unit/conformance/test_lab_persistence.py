@@ -96,6 +96,7 @@ def test_entry_missed_by_partitioned_follower_survives_crash_of_other_nodes(seed
         assert [e.data for e in server.applied if e.data] == [b"101", b"102", b"103", b"104"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("consensus", ["raft", "paxos", "zab"])
 @pytest.mark.parametrize("seed", range(scaled(8)))
 def test_logs_converge_after_repeated_leader_crashes_of_figure_8(seed: int, consensus: str) -> None:
@@ -142,6 +143,7 @@ def complete_random_writes(lab: LabCluster) -> None:
                 lab.complete_write(server.node_id)
 
 
+@pytest.mark.slow
 @seeds
 def test_all_nodes_apply_all_proposals_on_unreliable_network(seed: int) -> None:
     """TestUnreliableAgree3C: thirty rounds of five concurrent proposals."""

@@ -221,6 +221,7 @@ def test_uncommitted_entries_of_rejoining_leader_are_discarded(seed: int) -> Non
         assert [entry.data for entry in server.applied if entry.data] == [b"101", b"103", b"104", b"105"]
 
 
+@pytest.mark.slow
 @seeds
 def test_long_divergent_logs_are_repaired_with_few_rejections(seed: int) -> None:
     """TestBackup3B: two partitions leave fifty uncommitted entries each. Backtracking skips whole terms."""

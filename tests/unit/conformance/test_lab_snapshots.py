@@ -168,6 +168,7 @@ def test_snapshot_survives_repeated_restarts_and_later_writes(seed: int) -> None
     assert len(boundaries) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("through", ["leader", "follower"])
 def test_writes_with_snapshots_average_under_third_of_heartbeat_interval(through: str) -> None:
     """TestSpeed4C, in virtual time, where taking a snapshot is instant."""

@@ -52,6 +52,7 @@ def test_cluster_time_accumulates_fractions_of_milliseconds() -> None:
     assert clock.cluster_time_at(1000) == pytest.approx(1000, abs=1)
 
 
+@pytest.mark.slow
 def test_cluster_time_keeps_advancing_across_leader_changes_in_idle_cluster() -> None:
     cluster = start_cluster()
     started_ms = cluster.now_ms
@@ -95,6 +96,7 @@ def test_cluster_time_resumes_from_last_entry_after_full_outage() -> None:
     assert time_ms(cluster) == written_ms
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("names", [("n1",), NAMES])
 def test_commit_stall_advances_cluster_time_by_only_one_election_timeout(names: tuple[str, ...]) -> None:
     """No owner can renew its lease while the disks are stalled, but leases must still expire eventually."""
@@ -205,6 +207,7 @@ class History:
             yield self.appended_ms[entry.index, entry.term], entry.time_ms
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("seed", "size"), sample_case_rows([(0, 1), (1, 1), (2, 3), (24, 3), (26, 3), (13, 5)], 3)
 )

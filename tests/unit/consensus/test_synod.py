@@ -150,6 +150,7 @@ def explore(max_ballot: int, *, keep_obsolete_promises: bool = False) -> Iterato
                 waiting.append(after)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("max_ballot", "keep_obsolete_promises"),
     [(2, True), (3, False), pytest.param(4, False, marks=pytest.mark.deep)],

@@ -102,6 +102,7 @@ def recovers(seed: int, algorithms: Sequence[str]) -> bool:
     return elects_one_of(cluster, set(NAMES) - set(impaired))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("algorithms", [("zab",), ("raft", "zab")], ids="+".join)
 def test_zab_recovers_from_interrupted_membership_changes_whenever_raft_does(
     algorithms: Sequence[str],

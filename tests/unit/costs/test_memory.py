@@ -48,6 +48,7 @@ def _with_large_values() -> StateMachineHarness:
     return harness
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("later_puts", [0, 1, 10_000])
 def test_deleted_values_are_freed_incrementally_after_compaction(later_puts: int) -> None:
     """``later_puts``: the deletion is the last compacted revision, in the last block, or in another one."""
@@ -63,6 +64,7 @@ def test_deleted_values_are_freed_incrementally_after_compaction(later_puts: int
     assert used_mib < 4  # msgpack keeps its buffer
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("value_bytes", [15_000, 150_000], ids=["default limits", "larger limits"])
 def test_memory_stays_flat_under_repeated_large_overwrites(
     monkeypatch: pytest.MonkeyPatch, value_bytes: int

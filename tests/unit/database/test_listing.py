@@ -11,6 +11,7 @@ from raftkv.state_machine.store.store import Store
 NEWER_KEYS = 12_000
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("limit", [1, 2, 100, None])
 @pytest.mark.parametrize("reverse", [False, True])
 async def test_listing_at_past_revision_skips_newer_keys_without_empty_pages(

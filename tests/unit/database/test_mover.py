@@ -28,6 +28,7 @@ async def pause(duration_s: float) -> None:
     await asyncio.sleep(duration_s)
 
 
+@pytest.mark.slow
 async def test_rebalance_spreads_shards_evenly_and_group_removal_keeps_all_keys() -> None:
     store = ShardedStore()
     written = {}
@@ -93,6 +94,7 @@ async def test_leases_locks_and_idempotency_keys_move_with_shard() -> None:
     assert target.database.get_local(b"job") is None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", sample_cases(range(scaled(6)), 6))
 async def test_concurrent_movers_with_connection_failures_lose_no_increments(seed: int) -> None:
     """Movers lose connections and are replaced, while clients retry with idempotency keys."""
@@ -161,6 +163,7 @@ async def test_cluster_with_keys_cannot_join_as_group() -> None:
         await store.add_groups()
 
 
+@pytest.mark.slow
 async def test_move_out_of_group_being_removed_cannot_be_aborted() -> None:
     """Otherwise, the group would never be removed."""
     store = ShardedStore()

@@ -33,6 +33,7 @@ KEYS = [b"a", b"b", b"c", b"d", b"e"]
 RANGES = st.tuples(st.sampled_from(KEYS), st.none() | st.sampled_from(KEYS))
 
 
+@pytest.mark.slow
 @given(ranges=st.lists(RANGES, max_size=4), asked=RANGES)
 @examples(300)
 def test_key_range_set_covers_nonempty_range_exactly_when_all_keys_are_members(

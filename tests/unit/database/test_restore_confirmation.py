@@ -110,6 +110,7 @@ async def test_restored_copy_becomes_separate_store_and_leaves_live_store_unchan
             receiver.require_sender_in_same_store(sender.identity)
 
 
+@pytest.mark.slow
 async def test_confirming_store_copy_is_rejected_if_group_removed_after_backup_is_not_restored() -> None:
     store = await start_sharded_store()
     saved = backups(store)
@@ -151,6 +152,7 @@ async def test_confirm_restore_is_rejected_with_wrong_addresses_or_outside_home_
 # -- a group is replaced -----------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 async def test_group_restored_at_new_address_serves_only_currently_owned_shards() -> None:
     store = await start_sharded_store()
     await move(store, b"leaves", "g2")
@@ -180,6 +182,7 @@ async def test_group_restored_at_new_address_serves_only_currently_owned_shards(
     assert keys(store, "new") == [b"g2"], "what it no longer owns is deleted"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", [HOME_GROUP_NAME, "g2"])
 @pytest.mark.parametrize("is_reached", [True, False])
 async def test_cluster_replaced_by_restore_stops_serving_and_cannot_be_confirmed_again(
@@ -222,6 +225,7 @@ async def test_old_group_learns_of_replacement_from_peers_if_home_cluster_is_gon
     assert status(store, "g2") is GroupMembershipStatus.REPLACED
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", [HOME_GROUP_NAME, "g2"])
 async def test_old_cluster_learns_of_its_replacement_from_groups_restored_at_same_addresses(
     name: str,
@@ -243,6 +247,7 @@ async def test_old_cluster_learns_of_its_replacement_from_groups_restored_at_sam
     assert_single_owner_per_shard(store, *store.services)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("replace", "after"), [(True, GroupMembershipStatus.REPLACED), (False, GroupMembershipStatus.MEMBER)]
 )
@@ -274,6 +279,7 @@ async def test_confirm_restore_waits_until_slow_replaced_clusters_are_fenced(
     assert {status(store, name) for name in GROUPS} == {GroupMembershipStatus.REPLACED}
 
 
+@pytest.mark.slow
 async def test_add_group_rejects_old_cluster_unaware_of_its_replacement() -> None:
     store = await start_sharded_store()
     store.restore("new", store.backup("g2"))
@@ -311,6 +317,7 @@ async def test_restored_group_becomes_member_only_after_all_groups_are_notified(
     assert status(store, "new") is GroupMembershipStatus.MEMBER
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", [HOME_GROUP_NAME, "g2"])
 async def test_revisions_and_lease_ids_increase_when_shard_returns_from_replaced_group(name: str) -> None:
     """The lost group had just started serving the shard, and the source still has its frozen copy."""
@@ -422,6 +429,7 @@ async def test_group_rejects_sharding_command_from_replaced_home_cluster() -> No
     assert store.owners(shard_of_key(b"g2")) == ["g2"]
 
 
+@pytest.mark.slow
 async def test_frozen_shard_copy_unknown_to_restored_home_cluster_is_deleted_after_next_move() -> None:
     """Otherwise, the group that holds the copy could never be removed."""
     store = await start_sharded_store()
@@ -439,6 +447,7 @@ async def test_frozen_shard_copy_unknown_to_restored_home_cluster_is_deleted_aft
     assert status(store, "g2") is GroupMembershipStatus.REMOVED
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("calls", sample_cases(range(4, 40, 3), 4))
 async def test_home_cluster_restore_during_move_leaves_single_owner_and_all_keys(calls: int) -> None:
     store = await start_sharded_store()
@@ -460,6 +469,7 @@ async def test_home_cluster_restore_during_move_leaves_single_owner_and_all_keys
         assert shards.local_shards[shard_of_key(b"g2")].stage not in (ShardStage.STAGING, ShardStage.FROZEN)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("replace", [True, False])
 @pytest.mark.parametrize("seed", sample_cases(range(4), 4))
 async def test_confirm_restore_succeeds_on_retry_after_connection_failures(seed: int, replace: bool) -> None:
@@ -562,6 +572,7 @@ async def test_concurrent_account_syncs_leave_only_newest_version(
 # -- groups that leave, or move ----------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_reached", [True, False])
 async def test_removed_group_fails_membership_check_until_added_again(is_reached: bool) -> None:
     store = await start_sharded_store()
@@ -586,6 +597,7 @@ async def test_removed_group_fails_membership_check_until_added_again(is_reached
     assert users(store, "g2") == ["meanwhile"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", [HOME_GROUP_NAME, "g2"])
 async def test_new_group_address_propagates_to_shard_table_of_other_group(name: str) -> None:
     store = await start_sharded_store()

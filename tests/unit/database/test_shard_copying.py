@@ -111,6 +111,7 @@ async def test_shard_move_uses_bounded_chunks_for_long_keys_and_their_deletion()
     assert [key for key in keys if await store.get(key)] == keys[20:]
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("small_chunks")
 @pytest.mark.parametrize(
     "pattern", ["user's %d", f"{CLIENT}:%d:1", "client:%032x:1:1"], ids=["users", "one client", "clients"]
@@ -123,6 +124,7 @@ async def test_many_idempotency_keys_are_moved_in_bounded_chunks(pattern: str) -
     assert [await store.execute(Put(KEY, b""), idempotency_key=key) for key in keys] == results
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("small_chunks")
 async def test_many_leases_without_keys_are_moved_in_bounded_chunks() -> None:
     store = await start_sharded_store()

@@ -118,6 +118,7 @@ async def test_pre_sharding_lease_blocks_only_move_of_shard_with_leased_key() ->
         await store.execute(GrantLease(lease, 10_000))
 
 
+@pytest.mark.slow
 async def test_pre_sharding_idempotency_keys_survive_rebalance_with_bounded_rpc_size() -> None:
     store = ShardedStore()
     for number in range(1_000):

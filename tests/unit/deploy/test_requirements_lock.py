@@ -15,6 +15,7 @@ ROOT = Path(__file__).parents[3]
 LOCK = (ROOT / "requirements.lock").read_text()
 
 
+@pytest.mark.slow
 def test_every_pyproject_requirement_is_pinned_to_allowed_version() -> None:
     settings = tomllib.loads((ROOT / "pyproject.toml").read_text())
     project = settings["project"]

@@ -5,6 +5,8 @@ from __future__ import annotations
 import gzip
 import tracemalloc
 
+import pytest
+
 from tests.support.api.node import RestNode
 from tests.support.etcd.http2 import new_client, start_call
 
@@ -36,6 +38,7 @@ def test_corrupt_gzip_and_unsupported_encodings_are_rejected(node: RestNode) -> 
     assert [send_compressed(node, "Put", PUT, encoding) for encoding in ("snappy", "identity")] == [12, 12]
 
 
+@pytest.mark.slow
 def test_decompression_is_bounded_by_size_limit_and_memory_budget(node: RestNode) -> None:
     assert (
         send_compressed(node, "Authenticate", gzip.compress(bytes(100_000))) == 8

@@ -5,6 +5,8 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
+import pytest
+
 TESTS = Path(__file__).parents[2]
 # The names of each row's tests, keyed by the row's first cell.
 ROWS = {
@@ -77,6 +79,7 @@ ROWS = {
 }
 
 
+@pytest.mark.slow
 def test_each_documented_etcd_difference_has_reason_and_existing_test() -> None:
     page = (TESTS.parent / "docs/reference/etcd.md").read_text()
     section = page.partition("\n## Differences from etcd\n")[2].partition("\n## ")[0]

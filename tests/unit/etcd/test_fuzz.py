@@ -76,6 +76,7 @@ connections = st.one_of(
 )
 
 
+@pytest.mark.slow
 @given(names, st.data())
 @examples(150)
 def test_protobuf_and_json_codecs_decode_mutated_request_or_raise_value_error(

@@ -48,6 +48,7 @@ DEEP = b"\x91" * 900 + b"\xc0"
 ODD_CONDITIONS = [[2, [b"x"]], [2, "text"], [2, {"a": 1}], [4, [msgpack.ExtType(1, b"")]], {1: [], 2: []}]
 
 
+@pytest.mark.slow
 @given(st.lists(datas, max_size=8))
 @examples(60)
 def test_arbitrary_entries_apply_identically_on_two_state_machines(entries: list[bytes]) -> None:

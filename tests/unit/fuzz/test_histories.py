@@ -74,6 +74,7 @@ LINES = (
 )
 
 
+@pytest.mark.slow
 @given(st.lists(LINES, min_size=1, max_size=4))
 @examples(150)
 def test_read_history_round_trips_arbitrary_lines_or_raises_error_with_line_number(lines: list[str]) -> None:

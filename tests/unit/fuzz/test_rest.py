@@ -167,6 +167,7 @@ HEADERS = st.lists(
 BODIES = st.none() | st.binary(max_size=20) | st.sampled_from([b"", b"v" * 4096, b"v" * 4097, b"v" * 20_000])
 
 
+@pytest.mark.slow
 @given(method=METHODS, path=PATHS, query=QUERIES, headers=HEADERS, body=BODIES, in_chunks=st.booleans())
 @examples(100)
 def test_arbitrary_rest_request_gets_success_or_well_formed_client_error(
@@ -222,6 +223,7 @@ REPORTS = st.dictionaries(
 )
 
 
+@pytest.mark.slow
 @given(st.none() | REPORTS, st.booleans())
 @examples(60)
 def test_cluster_endpoint_returns_well_typed_members_for_arbitrary_peer_status(

@@ -12,6 +12,7 @@ from raftkv.testing import Sim, simulate
 from tests.support.scale import scaled
 
 
+@pytest.mark.slow
 @simulate(seeds=scaled(2), duration=10)
 async def test_cloned_clients_get_distinct_increment_results_and_lose_no_updates(
     sim: Sim, monkeypatch: pytest.MonkeyPatch

@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 import json
 
+import pytest
+
 from raftkv import AsyncClient
 from raftkv.testing import Sim, simulate
 from tests.support.scale import scaled
@@ -14,6 +16,7 @@ GROUP_JOBS = 18
 ERROR_TYPES = ("Outage", "Obsolete", "Declined")
 
 
+@pytest.mark.slow
 @simulate(seeds=scaled(4), duration=20)
 async def test_bulk_retry_and_delete_affect_exactly_dead_letters_matching_filter_under_faults(
     sim: Sim,

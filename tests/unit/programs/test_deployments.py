@@ -46,6 +46,7 @@ async def with_background_leader_task(client: AsyncClient, steps: list[str]) -> 
     await asyncio.gather(with_leader_task(client, steps), asyncio.Event().wait())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("program", "between", "within_s"),
     [
@@ -77,6 +78,7 @@ def test_redeploy_restarts_process_after_sigterm_handling_or_grace_period(
     run()
 
 
+@pytest.mark.slow
 def test_simulation_detects_bug_triggered_only_by_sigterm() -> None:
     @simulate(seeds=30, duration=4)
     async def run(sim: Sim) -> None:

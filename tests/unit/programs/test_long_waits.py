@@ -141,6 +141,7 @@ async def change_everything(client: AsyncClient) -> None:
 # -- with chosen faults --------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @behind_proxies
 @without_faults
 async def test_lock_waiters_keep_their_order_through_proxies_and_restarts(
@@ -167,6 +168,7 @@ async def test_lock_waiters_keep_their_order_after_ten_minute_wait(sim: Sim) -> 
     await within(SOON_S, lambda: acquired == ["a", "b", "c"])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", ["hangs", "is cut off from the others"])
 @without_faults
 async def test_waiter_acquires_lock_when_its_node_hangs_or_is_partitioned(sim: Sim, fault: str) -> None:
@@ -190,6 +192,7 @@ async def test_waiter_acquires_lock_when_its_node_hangs_or_is_partitioned(sim: S
     await within(SOON_S, lambda: fencing_tokens)
 
 
+@pytest.mark.slow
 @behind_proxies
 @without_faults
 async def test_lock_wait_behind_proxy_times_out_on_time_and_leaves_queue(
@@ -211,6 +214,7 @@ async def test_lock_wait_behind_proxy_times_out_on_time_and_leaves_queue(
         assert (await sim.client().lock_info("job")).waiters == 0
 
 
+@pytest.mark.slow
 @without_faults
 async def test_lock_waiter_survives_outage_shorter_than_its_lease(sim: Sim) -> None:
     world = sim._run.world
@@ -225,6 +229,7 @@ async def test_lock_waiter_survives_outage_shorter_than_its_lease(sim: Sim) -> N
     await within(SOON_S, lambda: acquired)
 
 
+@pytest.mark.slow
 @behind_proxies
 @without_faults
 async def test_watchers_see_change_despite_proxy_timeouts_and_restarts(
@@ -256,6 +261,7 @@ async def revoke_all_leases(client: AsyncClient) -> None:
         await client.revoke(lease.lease)
 
 
+@pytest.mark.slow
 @without_faults
 async def test_poll_without_revision_sees_change_made_between_its_requests(sim: Sim) -> None:
     results = []
@@ -293,6 +299,7 @@ def test_simulate_injects_proxy_that_returns_504_on_idle_connection() -> None:
         test()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["balancer", "foreign_server"])
 def test_counter_stays_exact_when_load_balancer_or_non_raftkv_server_is_injected(
     monkeypatch: pytest.MonkeyPatch, kind: str

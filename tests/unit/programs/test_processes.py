@@ -24,6 +24,7 @@ from tests.support.programs.faults import inject_single_fault, without_faults
 from tests.support.scale import scaled
 
 
+@pytest.mark.slow
 def test_killed_process_skips_cleanup_and_is_garbage_collected(monkeypatch: pytest.MonkeyPatch) -> None:
     inject_single_fault(monkeypatch, "step", "kill")
     cleaned = []
@@ -63,6 +64,7 @@ def test_killed_process_skips_cleanup_and_is_garbage_collected(monkeypatch: pyte
     assert [client_ref() for client_ref in clients] == [None, None]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("error", [RaftkvError("x"), ExceptionGroup("tasks", [RaftkvError("x")])])
 @without_faults
 async def test_process_raising_raftkv_error_is_restarted_with_new_client(sim: Sim, error: Exception) -> None:
@@ -81,6 +83,7 @@ async def divide() -> float:
     return 1 / 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("act", "told"),
     [
@@ -124,6 +127,7 @@ def test_always_invariant_is_checked_between_consecutive_callbacks() -> None:
         run()
 
 
+@pytest.mark.slow
 @without_faults
 async def test_eventually_waits_for_slow_processes(sim: Sim) -> None:
     done = []
@@ -135,6 +139,7 @@ async def test_eventually_waits_for_slow_processes(sim: Sim) -> None:
     sim.eventually(lambda: done)
 
 
+@pytest.mark.slow
 def test_simulation_detects_double_increment_after_outage_loses_response(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -173,6 +178,7 @@ def test_each_client_call_or_commit_fault_type_can_delay_write_when_injected_at_
         run()
 
 
+@pytest.mark.slow
 @without_faults
 async def test_paused_process_does_not_enter_with_block_holding_expired_lock(sim: Sim) -> None:
     first = sim.client().lock("x")
@@ -194,6 +200,7 @@ async def test_paused_process_does_not_enter_with_block_holding_expired_lock(sim
     sim.eventually(lambda: False in seen)
 
 
+@pytest.mark.slow
 def test_recorded_history_is_linearizable_and_tampered_history_is_not(tmp_path: Path) -> None:
     @simulate(seeds=scaled(10), record=tmp_path)
     async def run(sim: Sim) -> None:
@@ -223,6 +230,7 @@ def test_recorded_history_is_linearizable_and_tampered_history_is_not(tmp_path: 
     )
 
 
+@pytest.mark.slow
 def test_failure_caused_by_state_shared_across_seeds_includes_hint() -> None:
     seeds = []
 
@@ -240,6 +248,7 @@ async def deadlock(client: AsyncClient) -> None:
         pass
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("worker", "replay", "told"),
     [
@@ -260,6 +269,7 @@ def test_simulation_warns_of_crash_loop_long_sleep_deadlock_or_unused_faults(
         run()
 
 
+@pytest.mark.slow
 def test_default_simulation_duration_suffices_to_detect_error_after_200_second_sleep() -> None:
     async def worker(client: AsyncClient) -> None:
         await asyncio.sleep(200)
@@ -288,6 +298,7 @@ async def test_processes_can_share_asyncio_event_and_see_only_their_own_tasks(si
     sim.eventually(lambda: tasks == [1, 1])
 
 
+@pytest.mark.slow
 @without_faults
 async def test_simulated_cluster_accepts_large_values_and_snapshot_request(sim: Sim) -> None:
     for _ in range(4):
@@ -300,6 +311,7 @@ def test_replay_from_other_python_version_is_rejected() -> None:
         simulate(replay="3:1@python3.1")
 
 
+@pytest.mark.slow
 def test_event_loop_of_each_seed_is_freed_before_next_seed() -> None:
     loops: weakref.WeakSet[object] = weakref.WeakSet()
 

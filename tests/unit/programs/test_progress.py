@@ -9,6 +9,7 @@ import pytest
 from raftkv.testing import Sim, options, simulate, simulation
 
 
+@pytest.mark.slow
 def test_progress_is_shown_once_per_interval(monkeypatch: pytest.MonkeyPatch) -> None:
     lines: list[str] = []
     runs: list[Sim] = []

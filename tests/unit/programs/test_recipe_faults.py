@@ -52,6 +52,7 @@ def check_fault_restarts_process(call: Call) -> None:
         simulate(replay=0)(test)()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("trigger", ["step", "commit"])
 @pytest.mark.parametrize("name", WRITES)
 def test_recipe_write_triggers_faults(name: str, trigger: str, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -64,6 +65,7 @@ def test_recipe_read_triggers_faults(monkeypatch: pytest.MonkeyPatch) -> None:
     check_fault_restarts_process(lambda client: client.queue("q").stats())
 
 
+@pytest.mark.slow
 def test_simulation_finds_producer_that_duplicates_jobs() -> None:
     async def test(sim: Sim) -> None:
         async def producer(client: AsyncClient) -> None:
@@ -77,6 +79,7 @@ def test_simulation_finds_producer_that_duplicates_jobs() -> None:
         simulate(test)()
 
 
+@pytest.mark.slow
 def test_batched_acknowledgements_trigger_commit_faults(monkeypatch: pytest.MonkeyPatch) -> None:
     writes_at_commit = set()
     monkeypatch.setattr(

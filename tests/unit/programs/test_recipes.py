@@ -15,6 +15,8 @@ from contextlib import closing, suppress
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 from raftkv import AsyncClient, Increment, Put, RaftkvError, absent
 from raftkv.testing import Sim, simulate
 from tests.support.scale import scaled
@@ -30,6 +32,7 @@ def test_every_heading_of_recipes_page_starts_a_test_name() -> None:
         assert any(name.startswith(prefix) for name in globals()), f"no test name starts with {prefix}"
 
 
+@pytest.mark.slow
 @simulated
 async def test_live_settings_stay_valid_and_consistent_and_adopt_last_change_if_valid(sim: Sim) -> None:
     using: dict[str, list[str]] = {}
@@ -57,6 +60,7 @@ async def test_live_settings_stay_valid_and_consistent_and_adopt_last_change_if_
         assert last == "0" or using == {"a": [last, last], "b": [last, last]}
 
 
+@pytest.mark.slow
 @simulated
 async def test_cron_job_on_one_of_several_hosts_keeps_running_and_marks_each_period_at_most_once(
     sim: Sim,
@@ -113,6 +117,7 @@ class Ledger:
         return row
 
 
+@pytest.mark.slow
 @simulated
 async def test_lock_with_a_fencing_token_loses_no_updates(sim: Sim) -> None:
     ledger = sim.service("ledger", Ledger())
@@ -130,6 +135,7 @@ async def test_lock_with_a_fencing_token_loses_no_updates(sim: Sim) -> None:
     sim.eventually(lambda: ledger.deposits > 0)
 
 
+@pytest.mark.slow
 @simulated
 async def test_service_discovery_eventually_lists_only_the_remaining_instance(sim: Sim) -> None:
     known: list[str] = []
@@ -149,6 +155,7 @@ async def test_service_discovery_eventually_lists_only_the_remaining_instance(si
     sim.eventually(lambda: known == ["stays:80"])
 
 
+@pytest.mark.slow
 @simulated
 async def test_counter_counts_each_order_exactly_once(sim: Sim) -> None:
     new: Counter[int] = Counter()
@@ -168,6 +175,7 @@ async def test_counter_counts_each_order_exactly_once(sim: Sim) -> None:
         assert (await sim.client().get("count")).text == "4"
 
 
+@pytest.mark.slow
 @simulated
 async def test_shared_work_is_split_evenly_and_serves_every_customer_in_fencing_token_order(sim: Sim) -> None:
     customers = ["ada", "bob", "eve"]

@@ -14,6 +14,7 @@ from tests.support.scale import scaled
 from tools.mutants.rejections import start_long_running_operations
 
 
+@pytest.mark.slow
 def test_injected_auth_rejection_is_transient_and_retried_write_succeeds(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -40,6 +41,7 @@ def test_injected_auth_rejection_is_transient_and_retried_write_succeeds(
     run()
 
 
+@pytest.mark.slow
 def test_long_running_operations_recover_from_auth_rejections_and_other_faults(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

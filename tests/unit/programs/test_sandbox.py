@@ -22,6 +22,7 @@ from raftkv.testing import Sim, simulate
 once = simulate(seeds=1)
 
 
+@pytest.mark.slow
 @once
 async def test_monotonic_and_wall_clocks_advance_with_virtual_time(sim: Sim) -> None:
     clocks = (monotonic, time.monotonic, time.perf_counter, time.time, lambda: datetime.now(UTC).timestamp())
@@ -52,6 +53,7 @@ async def test_virtual_datetime_supports_freshly_loaded_time_zone(sim: Sim) -> N
     assert datetime.now(tokyo).isoformat().endswith("+09:00")
 
 
+@pytest.mark.slow
 def test_random_values_and_start_time_are_determined_by_seed() -> None:
     drawn = []
 

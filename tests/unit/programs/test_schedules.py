@@ -81,6 +81,7 @@ async def until_due(offset_s: float) -> float:
     return due
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("missed", "offsets_s"), [("once", [120]), ("all", [0, 120]), ("skip", [])])
 @without_faults
 async def test_restarted_scheduler_runs_latest_all_or_no_missed_runs_per_policy(
@@ -96,6 +97,7 @@ async def test_restarted_scheduler_runs_latest_all_or_no_missed_runs_per_policy(
     assert ("was due at" if missed == "skip" else "is catching up from") in caplog.text
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("retry", [False, True])
 @without_faults
 async def test_interrupted_run_is_recorded_and_repeated_only_with_retry(sim: Sim, retry: bool) -> None:
@@ -106,6 +108,7 @@ async def test_interrupted_run_is_recorded_and_repeated_only_with_retry(sim: Sim
     assert [run.status for run in runs] == ["succeeded"] * retry + ["interrupted"]
 
 
+@pytest.mark.slow
 @without_faults
 async def test_long_run_delays_next_run_instead_of_overlapping(sim: Sim) -> None:
     due = await until_due(-5)
@@ -133,6 +136,7 @@ def test_day_weekday_and_range_fields_follow_standard_cron_semantics(
     assert next_due_times(expression, "2027-01-01T12:00+01:00", 3) == [f"{day} 00:00+0100" for day in days]
 
 
+@pytest.mark.slow
 @without_faults
 async def test_two_schedulers_run_each_due_time_exactly_once(sim: Sim) -> None:
     """Two APScheduler 3.11.4 schedulers with a shared job store both run the job."""
@@ -141,6 +145,7 @@ async def test_two_schedulers_run_each_due_time_exactly_once(sim: Sim) -> None:
     assert sorted(one + other) == [due, due + 120]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("missed", ["once", "all", "skip"])
 @without_faults
 async def test_overdue_schedule_is_listed_as_late_until_scheduler_restarts(
@@ -159,6 +164,7 @@ async def test_overdue_schedule_is_listed_as_late_until_scheduler_restarts(
     assert await listed() == (due + 240, False)
 
 
+@pytest.mark.slow
 @without_faults
 async def test_schedule_advanced_by_scheduler_of_version_0_2_0_is_not_listed_as_late(sim: Sim) -> None:
     """A 0.2.0 scheduler advances ``last``, and leaves unknown fields unchanged."""
@@ -191,6 +197,7 @@ async def test_run_that_enqueues_task_is_listed_as_enqueued_but_stored_as_succee
     assert [item.json()["status"] async for item in client.scan("schedules/{report}/runs/")] == ["succeeded"]
 
 
+@pytest.mark.slow
 @without_faults
 async def test_delete_schedule_is_rejected_until_scheduler_stops(sim: Sim) -> None:
     await until_due(-5)

@@ -63,6 +63,7 @@ def test_service_call_completes_after_calling_process_exits() -> None:
     assert table.rows == [{}]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("kind", "executed"), [("lose_request", []), ("lose_response", [1])])
 def test_failed_service_call_is_executed_on_lost_response_but_not_lost_request(
     monkeypatch: pytest.MonkeyPatch, kind: str, executed: list[int]

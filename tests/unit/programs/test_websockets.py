@@ -38,6 +38,7 @@ def run_simulation() -> SimWorld:
     return worlds.pop()
 
 
+@pytest.mark.slow
 def test_http_proxy_variable_does_not_change_simulation_trace(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("http_proxy", raising=False)
     monkeypatch.delenv("HTTP_PROXY", raising=False)
@@ -46,12 +47,14 @@ def test_http_proxy_variable_does_not_change_simulation_trace(monkeypatch: pytes
     assert run_simulation().trace_digest == digest
 
 
+@pytest.mark.slow
 def test_open_websocket_does_not_keep_finished_simulation_in_memory() -> None:
     world = weakref.ref(run_simulation())
     gc.collect()
     assert world() is None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("passes_upgrade", [True, False])
 def test_calls_use_websocket_only_if_proxy_passes_upgrade(passes_upgrade: bool) -> None:
     @without_faults

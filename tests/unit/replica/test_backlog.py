@@ -127,6 +127,7 @@ def test_on_persisted_requests_loop_iteration_when_backlog_can_be_appended(
     assert persisted(write_ids[-1])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("value_bytes", [4 << 20, (8 << 20) - 1000, MAX_BODY_BYTES])
 def test_follower_forwards_no_more_than_send_queue_holds(
     value_bytes: int, monkeypatch: pytest.MonkeyPatch

@@ -48,6 +48,7 @@ def test_small_expensive_commands_are_each_proposed_only_once(with_cheap_command
     assert sum(count for count, _ in follower.replica.writes.batch_stats) == 61 * len(commands)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("renewal", RENEWALS.values(), ids=list(RENEWALS))
 @pytest.mark.parametrize(
     ("command", "max_ahead"),

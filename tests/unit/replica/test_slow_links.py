@@ -27,6 +27,7 @@ def write_repeatedly(cluster: SlowLinkCluster, server: ReplicaServer, value: byt
     return done
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("asked", ["leader", "follower"])
 @pytest.mark.parametrize(("mbit_per_s", "size"), sample_case_rows([(10, MIB), (5, MIB), (10, 4 * MIB)], 3))
 def test_large_values_cause_no_election(mbit_per_s: float, size: int, asked: str) -> None:
@@ -49,6 +50,7 @@ def test_large_values_cause_election_if_they_share_connection_with_heartbeats() 
     assert max(server.replica.node.current_term for server in cluster.live_servers) > term
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("asked", ["leader", "follower"])
 def test_large_value_crosses_each_link_at_most_once(asked: str) -> None:
     cluster = SlowLinkCluster(5)
@@ -67,6 +69,7 @@ def test_large_value_crosses_each_link_at_most_once(asked: str) -> None:
     assert copies == expected
 
 
+@pytest.mark.slow
 def test_batch_resent_during_congestion_is_appended_once() -> None:
     """The follower resends the batch, because it can't know how much other data is in flight."""
     cluster = SlowLinkCluster(10)

@@ -55,6 +55,7 @@ def test_expensive_commands_are_split_across_entries_and_applied_once_in_order()
     assert len({server.machine.checksum for server in cluster.live_servers}) == 1
 
 
+@pytest.mark.slow
 def test_large_expensive_commands_are_written_to_log_only_once() -> None:
     cluster = make_upgraded_cluster()
     command = encode_puts((b"key%d" % number, bytes(64)) for number in range(100))
@@ -70,6 +71,7 @@ def test_large_expensive_commands_are_written_to_log_only_once() -> None:
         assert sum(len(entry.data) for entry in log.slice(first, 1 << 30)) < 101 * len(command)
 
 
+@pytest.mark.slow
 def test_small_write_waits_only_for_inflight_expensive_commands() -> None:
     cluster = make_upgraded_cluster()
     follower = cluster.followers[0]
@@ -126,6 +128,7 @@ def test_command_postponed_by_work_budget_fails_with_unknown_outcome_when_leader
     assert follower.machine.store.revision == INCREMENTS
 
 
+@pytest.mark.slow
 def test_log_replay_is_spread_over_loop_iterations_by_work_budget() -> None:
     """After a restart, a node learns of thousands of committed entries at the same time."""
     cluster = make_upgraded_cluster(1)

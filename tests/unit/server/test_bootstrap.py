@@ -68,6 +68,7 @@ async def test_single_node_cluster_bootstraps_immediately_at_latest_feature_leve
     assert (machine.feature_level, machine.store.revision) == (FEATURE_LEVEL, 0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(scaled(24)))
 async def test_restarts_and_disk_loss_never_create_two_clusters(seed: int) -> None:
     random = Random(seed)

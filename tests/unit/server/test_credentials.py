@@ -27,6 +27,7 @@ def token_file(tmp_path: Path) -> Path:
     return file
 
 
+@pytest.mark.slow
 async def test_every_node_enforces_authentication_and_permissions(tmp_path: Path, token_file: Path) -> None:
     """The last node is started without ``root_token_file``."""
     *members, last = make_configs(tmp_path, 3)

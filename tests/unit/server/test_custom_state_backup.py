@@ -34,6 +34,7 @@ def restore(path: Path, config: Config) -> None:
     backup.restore(path, config.data_dir, node_id=config.node_id, cluster=f"{config.node_id}=a:1")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("words", [[], ["one", "x" * 200_000]], ids=["empty", "several chunks"])
 async def test_restored_members_have_custom_state_and_keys(tmp_path: Path, words: list[str]) -> None:
     source = WordListMachine()
@@ -53,6 +54,7 @@ async def test_restored_members_have_custom_state_and_keys(tmp_path: Path, words
             assert await client.get("key")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_custom_state", [True, False])
 async def test_restored_node_fails_to_start_if_only_backup_or_only_node_has_custom_state_machine(
     tmp_path: Path, has_custom_state: bool

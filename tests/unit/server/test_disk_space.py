@@ -193,6 +193,7 @@ async def measure_and_reclaim(space: DiskSpaceMonitor) -> None:
         await space.reclaim_space()
 
 
+@pytest.mark.slow
 async def test_low_disk_space_prunes_older_snapshot_and_wal_segments(tmp_path: Path) -> None:
     files = FixedFreeSpaceFiles()
     low_flags = list[bool]()
@@ -230,6 +231,7 @@ async def test_low_disk_space_prunes_older_snapshot_and_wal_segments(tmp_path: P
         assert not low_flags[-1]
 
 
+@pytest.mark.slow
 async def test_snapshot_that_failed_on_full_disk_is_retried_after_store_shrinks(tmp_path: Path) -> None:
     files = FixedFreeSpaceFiles()
     async with standalone_node(tmp_path, files) as node:
@@ -253,6 +255,7 @@ async def test_snapshot_that_failed_on_full_disk_is_retried_after_store_shrinks(
         assert len(node.list_files()) == 1
 
 
+@pytest.mark.slow
 async def test_reclaiming_space_replaces_corrupt_snapshot(tmp_path: Path) -> None:
     files = FixedFreeSpaceFiles()
     async with standalone_node(tmp_path, files) as node:

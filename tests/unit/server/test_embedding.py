@@ -20,6 +20,7 @@ from tools.harness.waiting import DEADLINE_S
 from tools.harness.word_list import WordListMachine
 
 
+@pytest.mark.slow
 async def test_custom_state_machine_is_replicated_and_recovered_after_restart(tmp_path: Path) -> None:
     members = make_configs(tmp_path, 3)
     words = [WordListMachine(), WordListMachine(), WordListMachine()]

@@ -7,6 +7,8 @@ from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
 
+import pytest
+
 from raftkv import Node
 from tests.support.virtual_time import deadline_after
 from tools.harness.embedded import make_configs
@@ -37,6 +39,7 @@ async def is_peer_idle(node: Node) -> bool:
     return "idle" in peer.status
 
 
+@pytest.mark.slow
 async def test_node_is_not_idle_while_read_waits_for_revision(tmp_path: Path) -> None:
     async with two_nodes(tmp_path) as (one, other):
         assert await is_peer_idle(one)

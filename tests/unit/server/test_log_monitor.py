@@ -81,6 +81,7 @@ def test_follower_trusts_log_stuck_flag_only_from_leader_in_current_term() -> No
         assert monitor.is_stuck is is_stuck
 
 
+@pytest.mark.slow
 async def test_readyz_returns_503_on_all_nodes_while_log_is_stuck(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

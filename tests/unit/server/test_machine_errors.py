@@ -94,6 +94,7 @@ async def test_error_in_custom_snapshot_method_stops_node_without_data_loss(
     assert await words_after_restart(config) == ["one"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("error", [ValueError("bug"), OSError("bug")])
 async def test_restore_error_at_startup_is_not_treated_as_corruption(
     tmp_path: Path, error: Exception, caplog: pytest.LogCaptureFixture
@@ -111,6 +112,7 @@ async def test_restore_error_at_startup_is_not_treated_as_corruption(
     assert "corrupt" not in caplog.text
 
 
+@pytest.mark.slow
 async def test_restore_error_during_snapshot_install_stops_only_follower(tmp_path: Path) -> None:
     members = make_configs(tmp_path, 3, snapshot_margin_bytes=0, max_kept_log_bytes=1)
     async with Node(members[0], WordListMachine()) as first, Node(members[1], WordListMachine()) as second:

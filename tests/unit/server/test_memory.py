@@ -84,6 +84,7 @@ def test_api_buffer_limit_scales_with_node_memory(tmp_path: Path) -> None:
     assert sizes == [6 * MIB, 20 * MIB, 256 * MIB]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ttl_ms", [0, 60_000])
 def test_memory_estimate_for_tiny_keys_is_between_one_and_two_times_actual(ttl_ms: int) -> None:
     harness = StateMachineHarness()

@@ -7,11 +7,13 @@ from dataclasses import replace
 from pathlib import Path
 
 import aiohttp
+import pytest
 
 from raftkv import AsyncClient, Node
 from tools.harness.embedded import make_configs
 
 
+@pytest.mark.slow
 async def test_empty_node_returns_503_for_member_list_and_client_fails_over(tmp_path: Path) -> None:
     first, second, third = make_configs(tmp_path, 3)
     async with Node(second) as member, Node(third):

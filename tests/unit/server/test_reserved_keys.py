@@ -107,6 +107,7 @@ async def client(nodes: list[Node]) -> AsyncIterator[AsyncClient]:
         yield client
 
 
+@pytest.mark.slow
 async def test_nul_prefixed_keys_support_listing_writes_permissions_and_history(
     nodes: list[Node], client: AsyncClient
 ) -> None:
@@ -206,6 +207,7 @@ async def check_history(client: AsyncClient) -> None:
     assert (await client.history.versions("\0")).removed == "purged"
 
 
+@pytest.mark.slow
 async def test_clients_cannot_read_or_modify_reserved_internal_keys(
     nodes: list[Node], client: AsyncClient
 ) -> None:

@@ -98,6 +98,7 @@ async def members(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncItera
         await node.stop()
 
 
+@pytest.mark.slow
 async def test_rolling_restart_restores_once_and_sets_old_data_aside(members: Members) -> None:
     await members.restart(0, 1, 2)
     await members.put("old")
@@ -123,6 +124,7 @@ async def test_rolling_restart_restores_once_and_sets_old_data_aside(members: Me
     assert members.cluster_ids() == {new_id}
 
 
+@pytest.mark.slow
 async def test_members_restore_same_relative_time_and_disk_loss_does_not_restore_again(
     members: Members,
 ) -> None:
@@ -141,6 +143,7 @@ async def test_members_restore_same_relative_time_and_disk_loss_does_not_restore
     assert members.nodes[0].status()["revision"] == 0
 
 
+@pytest.mark.slow
 async def test_failed_or_canceled_restore_leaves_data_unchanged(members: Members) -> None:
     await members.restart(0, 1, 2)
     await members.put("old")
@@ -158,6 +161,7 @@ async def test_failed_or_canceled_restore_leaves_data_unchanged(members: Members
     assert not (members.configs[2].data_dir / STAGING_NAME).exists()
 
 
+@pytest.mark.slow
 async def test_startup_with_options_of_earlier_restore_fails_and_keeps_data(members: Members) -> None:
     await members.restart(0, 1, 2, restore_from="monday")
     await members.put("old")
@@ -170,6 +174,7 @@ async def test_startup_with_options_of_earlier_restore_fails_and_keeps_data(memb
     assert "new" in await members.keys(2)
 
 
+@pytest.mark.slow
 async def test_clients_switch_to_new_cluster_after_repeated_restores(members: Members) -> None:
     await members.restart(0, 1, 2, restore_from="backup", restore_at="3m")
     await members.put("old")
@@ -191,6 +196,7 @@ async def test_clients_switch_to_new_cluster_after_repeated_restores(members: Me
     assert members.nodes[0].status()["previous_cluster_ids"] == [OWNER.cluster_id]
 
 
+@pytest.mark.slow
 async def test_restore_warns_to_restart_clients_only_if_node_had_no_old_data(members: Members) -> None:
     for source, warns in (("monday", True), ("tuesday", False)):
         with capture_logs() as lines:

@@ -68,6 +68,7 @@ async def test_exceeding_retention_limit_drops_log_only_for_slowest_member(tmp_p
         assert (line["peer"], line["max_kept_log_bytes"]) == (N2, 100_000)
 
 
+@pytest.mark.slow
 async def test_large_store_retains_log_beyond_limit_during_snapshot_transfer(tmp_path: Path) -> None:
     """Otherwise the next snapshot would waste a transfer in progress, however little was written."""
     async with standalone_node(tmp_path, max_kept_log_bytes=10_000) as node:

@@ -46,6 +46,7 @@ async def block_key_writes(state: str, node: Node, monkeypatch: pytest.MonkeyPat
         await database.etcd.set_alarm(1, ALARMS[state], deadline(), is_raised=True)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("state", ["loading", "following", "quota", "disk", *ALARMS])
 async def test_credentials_can_be_revoked_while_key_writes_are_blocked(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, state: str

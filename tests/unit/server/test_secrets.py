@@ -166,6 +166,7 @@ async def test_forwarded_watch_closes_when_forwarding_node_token_is_removed(tmp_
         )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_client_first", [True, False])
 async def test_client_writes_watch_and_locks_survive_token_rotation(
     tmp_path: Path, is_client_first: bool

@@ -48,6 +48,7 @@ Action = Callable[[Node], Awaitable[object]]
 for_snapshot_and_shutdown = pytest.mark.parametrize("action", [take_snapshot, Node.stop])
 
 
+@pytest.mark.slow
 @for_snapshot_and_shutdown
 @pytest.mark.parametrize(("hung_s", "limit_s"), [(0, 2.5), (4, 0.2), (60, 0.2)])
 async def test_snapshot_and_shutdown_warn_and_proceed_when_archive_hangs(
@@ -65,6 +66,7 @@ async def test_snapshot_and_shutdown_warn_and_proceed_when_archive_hangs(
     assert any(record["log_level"] == "warning" and "archive" in record["event"] for record in logs)
 
 
+@pytest.mark.slow
 @for_snapshot_and_shutdown
 @pytest.mark.parametrize("is_disk_slow", [False, True])
 @pytest.mark.parametrize("write_s", [6, 30])

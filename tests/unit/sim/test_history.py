@@ -49,6 +49,7 @@ def model() -> HistoryModel:
     return model
 
 
+@pytest.mark.slow
 def test_fault_free_simulation_serves_history_without_compacted_errors() -> None:
     report = run_and_report(HistorySimulation(0, plan=HistoryPlan(duration_ms=4_000.0)))
     assert report.failure is None, report.trace
@@ -174,6 +175,7 @@ class GroupRemoved(HistorySimulation):
         await self.run_final_checks()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_set_back_first", [True, False])
 def test_diff_from_before_group_removal_raises_revision_compacted_despite_clock_rewind(
     is_set_back_first: bool,

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import pytest
+
 from raftkv.consensus.types import Incarnation
 from raftkv.sim.run import Simulation
 
 
+@pytest.mark.slow
 def test_peer_dropped_for_wrong_incarnation_reconnects_once_allowed_again() -> None:
     sim = Simulation(next(seed for seed in range(100) if is_quiet(Simulation(seed))))
     for server in sim.servers.values():

@@ -17,6 +17,7 @@ from tools.shared_client.queue_stream import simulate_job_stream
 FIRST_SEED = 3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(2))
 def test_job_enqueue_and_claim_share_one_log_entry_and_jobs_stay_in_order(seed: int) -> None:
     assert simulate_job_stream(seed).failure is None

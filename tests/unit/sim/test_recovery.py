@@ -24,6 +24,7 @@ QUIET = SimulationPlan(
 )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("fault", "repairs", "replacements"),
     [("lost_disk", True, 1), ("missing_segment", False, 1), ("missing_segment", True, 0)],

@@ -14,6 +14,7 @@ from tests.support.scale import scaled
 from tools.mutants.corruption import SCENARIOS
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", SCENARIOS)
 def test_cluster_keeps_invariants_in_scripted_corruption_scenarios(name: str) -> None:
     for seed in range(scaled(6)):

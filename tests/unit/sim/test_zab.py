@@ -15,6 +15,7 @@ def test_mixed_cluster_draws_from_all_algorithms() -> None:
     assert {simulation.draw_consensus_algorithm() for _ in range(50)} == {"raft", "paxos", "zab"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("consensus", ["zab", "mixed"])
 def test_cluster_keeps_invariants_and_recovers_after_scrambled_elections(consensus: str) -> None:
     scrambled_runs = 0

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -65,6 +66,7 @@ class Node:
         return batch
 
 
+@pytest.mark.slow
 @given(rng=st.randoms(use_true_random=False), given_up=st.booleans())
 def test_reordered_duplicate_batches_apply_exactly_once_unless_abandoned(
     rng: random.Random, given_up: bool

@@ -92,6 +92,7 @@ def execute(executor_class: type[TxnExecutor], store: Store, txn: Txn, limit: in
         return budget.remaining_steps, budget.remaining_bytes, type(end), end.args, changes
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(scaled(20)))
 def test_random_claims_have_results_and_charges_of_released_scan(seed: int) -> None:
     random = Random(seed)

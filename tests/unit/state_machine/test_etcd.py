@@ -193,6 +193,7 @@ def test_txn_range_count_reflects_earlier_txn_writes_unless_revision_is_given() 
     assert [result.count for result in txn_result.results] == [2, 1, 3]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("keys", "ttl_ms", "with_previous"),
     [(4_950, 0, False), (2_100, 1_000, False), (3_300, 0, True), (1_750, 1_000, True)],

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -24,6 +25,7 @@ def _restarted(store: Store) -> Store:
     return restarted
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(_STEPS, _KEYS, st.integers(1, 3), st.binary(max_size=3))))
 def test_lock_queue_orders_requests_by_create_revision(steps: list[tuple[str, bytes, int, bytes]]) -> None:
     store = Store()

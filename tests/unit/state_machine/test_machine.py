@@ -69,6 +69,7 @@ def test_batch_with_random_fields_is_applied_deterministically_without_raising(v
     check_agreement(msgpack.packb(value))
 
 
+@pytest.mark.slow
 @given(st.lists(COMMANDS, max_size=3), st.binary(max_size=3))
 def test_state_machine_applies_random_commands_deterministically_without_raising(
     commands: list[Any], junk: bytes
@@ -80,6 +81,7 @@ def test_state_machine_applies_random_commands_deterministically_without_raising
     check_agreement(data + junk)
 
 
+@pytest.mark.slow
 @given(st.lists(COMMANDS, min_size=1, max_size=4))
 def test_malformed_command_uses_no_revision_and_next_command_in_batch_succeeds(commands: list[Any]) -> None:
     machine = machine_with_key()

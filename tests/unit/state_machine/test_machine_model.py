@@ -173,6 +173,7 @@ def _row(item: Any) -> Any:
     return (item.value, item.create_revision, item.mod_revision, item.version, item.content_type, item.lease)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(scaled(12)))
 def test_machine_matches_model_under_random_commands_and_snapshot_restores(
     seed: int, monkeypatch: pytest.MonkeyPatch

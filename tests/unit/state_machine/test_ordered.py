@@ -104,6 +104,7 @@ def test_bucket_size_and_count_stay_bounded_for_sorted_reversed_random_and_bulk_
     assert len(sizes_of(rows)) <= 2, "what is nearly empty is put together"
 
 
+@pytest.mark.slow
 def test_buckets_growing_at_same_rate_split_at_staggered_times() -> None:
     """Regression test: hundreds of buckets split within one batch of puts, which took 170 ms."""
     rows = OrderedRows()

@@ -18,6 +18,7 @@ KEYS = st.text("ab/", min_size=1, max_size=5).map(str.encode) | st.sampled_from(
 CHANGES = st.lists(st.tuples(KEYS, st.none() | st.binary(max_size=3)), max_size=30)
 
 
+@pytest.mark.slow
 @given(
     changes=CHANGES,
     back=st.integers(0, 10),

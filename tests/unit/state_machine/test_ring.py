@@ -9,6 +9,8 @@ from collections import Counter
 from itertools import product
 from pathlib import Path
 
+import pytest
+
 from raftkv.playground.stories import describe_ring_vs_modulo_hashing
 from raftkv.state_machine.store.ring import SHARDS, balance_shards, extract_hash_tag, shard_of_key
 
@@ -58,6 +60,7 @@ def test_adding_fifth_group_moves_one_fifth_of_shards() -> None:
     assert moved(five, balance_shards(five, ["a", "b", "c", "d"])) == 51  # and they return
 
 
+@pytest.mark.slow
 def test_balance_shards_gives_even_assignment_with_fewest_moves() -> None:
     """Check every previous assignment of four shards against all even assignments."""
     for groups in (["a"], ["b", "a"], ["c", "a", "b"], ["a", "b", "c", "d", "e"]):

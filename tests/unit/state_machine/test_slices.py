@@ -128,6 +128,7 @@ def visible(machine: KvMachine) -> Any:
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", COMMANDS)
 def test_incrementally_applied_command_is_atomic_to_readers_and_matches_applying_at_once(name: str) -> None:
     sliced = make_filled_harness(900, 100).machine
@@ -146,6 +147,7 @@ def test_incrementally_applied_command_is_atomic_to_readers_and_matches_applying
     assert seen == [before] * seen.count(before) + [after] * (len(seen) - seen.count(before))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("first", range(0, 24, 2))
 def test_store_snapshot_opened_and_read_while_command_is_partly_applied_is_consistent(first: int) -> None:
     machine = make_filled_harness(2_400, 400).machine

@@ -50,6 +50,7 @@ def apply(machine: KvMachine, batches: Iterable[Batch]) -> list[Any]:
     return [machine.apply(0, machine.encode_batch(batch, commands)) for batch, commands in batches]
 
 
+@pytest.mark.slow
 @given(
     before=st.lists(BATCHES, max_size=12),
     during=st.lists(BATCHES | st.none(), max_size=12),
@@ -83,6 +84,7 @@ def test_machine_restored_from_export_during_writes_behaves_like_original(
     assert export_chunks(other) == export_chunks(machine)
 
 
+@pytest.mark.slow
 def test_large_export_is_unaffected_by_concurrent_puts_and_deletes() -> None:
     """Keys are updated, created and deleted on both sides of the export's position, over several chunks."""
     rng = random.Random(2)
@@ -243,6 +245,7 @@ def test_closed_or_exhausted_export_retains_no_old_values() -> None:
         assert not export._store_snapshot._retained_rows
 
 
+@pytest.mark.slow
 def test_restore_replaces_state_only_at_finish_and_leaves_open_export_intact() -> None:
     source = make_machine_with_keys(3_000)
     machine = make_machine_with_keys(2_000, seed=5)

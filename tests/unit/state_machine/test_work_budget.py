@@ -162,6 +162,7 @@ def test_batch_rejects_only_command_that_exceeds_work_budget(large: MeteredMachi
     assert large.work <= SHORT_COMMAND_COST
 
 
+@pytest.mark.slow
 def test_large_range_is_deleted_in_pages_within_work_budget() -> None:
     harness = MeteredMachine()
     fill(harness, KEYS)
@@ -226,6 +227,7 @@ def test_keys_per_lease_are_capped_so_expiry_fits_work_budget() -> None:
     assert harness.work <= SHORT_COMMAND_COST
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("time_ms", [0, 1_000], ids=["revocation", "expiry"])
 def test_lease_keys_are_deleted_in_single_revision_even_over_work_budget(time_ms: int) -> None:
     harness = StateMachineHarness()
@@ -239,6 +241,7 @@ def test_lease_keys_are_deleted_in_single_revision_even_over_work_budget(time_ms
     assert (store.revision, len(store), harness.machine.leases.get(7)) == (2, 0, None)
 
 
+@pytest.mark.slow
 def test_mass_lease_expiry_is_spread_over_entries_within_work_budget() -> None:
     harness = MeteredMachine()
     leases = 10_000
@@ -339,6 +342,7 @@ def test_budget_exceeded_message_matches_pinned_text() -> None:
     )
 
 
+@pytest.mark.slow
 def test_compacted_history_is_freed_by_bounded_amount_per_applied_command() -> None:
     """Historical reads return the same result before and after the memory is freed."""
     harness = MeteredMachine()

@@ -65,6 +65,7 @@ def test_check_backup_reports_source_metadata_size_and_digest() -> None:
     assert other.digest != summary.digest
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("first", sample_cases(range(STRIDE), STRIDE))
 def test_truncated_backup_is_rejected_with_byte_offset(first: int) -> None:
     content = encode_backup(machine(30).export())
@@ -77,6 +78,7 @@ def test_truncated_backup_is_rejected_with_byte_offset(first: int) -> None:
         assert raised.value.offset <= cut
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("first", sample_cases(range(STRIDE), STRIDE))
 def test_backup_with_flipped_bit_is_rejected_as_corrupt(first: int) -> None:
     content = encode_backup(machine(30).export())

@@ -115,6 +115,7 @@ def test_restored_data_checksum_depends_only_on_data() -> None:
     assert [None if data is None else data.checksum for data in sums].count(sums[0].checksum) == 2  # type: ignore[union-attr]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("tear", list(TornWriteMode))
 @pytest.mark.parametrize("is_restored", [False, True])
 def test_bootstrap_interrupted_by_power_loss_is_complete_or_can_be_retried(
@@ -159,6 +160,7 @@ def test_compacted_log_without_entries_does_not_count_as_empty() -> None:
     assert not has_empty_log(files, DIRECTORY, identity, allow_stored_term=True)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("tear", list(TornWriteMode))
 def test_switching_clusters_with_empty_log_can_be_retried_after_power_loss(tear: TornWriteMode) -> None:
     def prepared(seed: int) -> SimFileSystem:

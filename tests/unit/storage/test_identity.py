@@ -56,6 +56,7 @@ def test_non_increasing_incarnation_is_rejected_as_older_log_copy(number: int, t
     assert OsFileSystem().list_directory(tmp_path) == []
 
 
+@pytest.mark.slow
 def test_corrupt_or_truncated_identity_file_never_yields_wrong_identity(tmp_path: Path) -> None:
     files = OsFileSystem()
     path = tmp_path / IDENTITY_NAME

@@ -179,6 +179,7 @@ def truncated_logs(node: Node) -> Iterator[dict[Path, bytes]]:
 # -- corruption is detected --------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_stopped", [False, True])
 def test_last_segment_truncated_at_any_offset_is_repaired(is_stopped: bool) -> None:
     node = populated_node(is_stopped=is_stopped)
@@ -436,6 +437,7 @@ def new_node(seed: int) -> Node:
     return Node(FaultyFileSystem(seed))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "script", [run_workload, pytest.param(run_workload_on_full_disk, marks=pytest.mark.deep)]
 )
@@ -485,6 +487,7 @@ def test_second_crash_during_recovery_leaves_log_intact(
             node.check_intact()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("call", ["write", "sync"])
 @pytest.mark.parametrize("restarts", [False, True])
 def test_failure_of_any_write_or_sync_leaves_log_intact(call: str, restarts: bool) -> None:
@@ -516,6 +519,7 @@ def test_truncation_after_crash_never_silently_drops_term_or_entries(
                 node.on(contents).check_keeps_acknowledged_state()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("tear", TornWriteMode)
 def test_crash_during_repair_still_advances_term_and_never_silently_drops_entries(
     tear: TornWriteMode,

@@ -119,6 +119,7 @@ def check_repaired(opened: OpenedStorage) -> None:
     assert entries == ENTRIES or (log.is_repairing and log.log_end_before_repair >= END)
 
 
+@pytest.mark.slow
 def test_flipped_bit_outside_last_batch_and_header_of_last_segment_is_repaired() -> None:
     """Corruption in those places may hide a vote."""
     last = max(intact())
@@ -204,6 +205,7 @@ def test_repairing_state_survives_restarts_until_log_reaches_original_end() -> N
     assert all(name.endswith(".log") or name == MANIFEST_NAME for name in files.list_directory(DIRECTORY))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("tear", TornWriteMode)
 def test_repair_interrupted_by_power_loss_completes_at_next_startup(tear: TornWriteMode) -> None:
     for covered, needle in ((2, b"<1@1>"), (2, b"<4@1>"), (0, b"<1@1>")):

@@ -115,6 +115,7 @@ def test_snapshot_with_missing_or_trailing_bytes_is_rejected() -> None:
     assert read_snapshot(store) == (META, EXTRA, CHUNKS)
 
 
+@pytest.mark.slow
 def test_any_corrupt_byte_raises_before_wrong_chunk_is_returned() -> None:
     files = SimFileSystem(Random(1))
     store = snapshots(files)
@@ -239,6 +240,7 @@ def count_snapshot_calls(before: list[SnapshotMeta]) -> int:
     return 1000 - files.calls_until_power_cut
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("tear", list(TornWriteMode))
 @pytest.mark.parametrize(
     "before", sample_cases([[], [make_snapshot_meta(4)], [META]], 3), ids=["first", "second", "again"]

@@ -265,6 +265,7 @@ def snapshot_and_compact(opened: OpenedStorage) -> None:
     opened.wal.compact_through(Index(2))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("tear", list(TornWriteMode))
 @pytest.mark.parametrize(
     ("work", "after"), [(install, [1, 2, 3, 4, 5, 6]), (snapshot_and_compact, [1, 2, 3, 4])]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -31,6 +32,7 @@ def reopened(log: RecoveredLog) -> RecoveredLog:
     return recovered
 
 
+@pytest.mark.slow
 @examples(400)
 @given(
     start=st.sampled_from([make_snapshot_meta(0, 0), make_snapshot_meta(5), make_snapshot_meta(5, 3)]),

@@ -210,6 +210,7 @@ def test_zeroed_sector_before_later_commit_is_rejected_as_corrupt() -> None:
 DEFEATS_THE_MASK = b"".join(bytes((byte,)) * (130 if byte else 1600) for byte in range(256))
 
 
+@pytest.mark.slow
 def test_corruption_in_almost_all_zero_sector_is_not_mistaken_for_torn_write() -> None:
     """If a value defeats the mask, a lost sector may be mistaken for corruption, but never the reverse."""
     value = DEFEATS_THE_MASK[:512] + b"\1" + DEFEATS_THE_MASK[512:]

@@ -152,6 +152,7 @@ async def test_expiry_time_and_warning_use_earliest_expiring_certificate_in_chai
     ]
 
 
+@pytest.mark.slow
 def test_chain_expiry_uses_signing_ca_when_two_cas_share_name(tmp_path: Path) -> None:
     """This happens during CA rotation."""
     old = MinimalCertificate("ca", None, (-DAY_S, DAY_S))
@@ -166,6 +167,7 @@ def test_chain_expiry_uses_signing_ca_when_two_cas_share_name(tmp_path: Path) ->
             )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("order", list(permutations(["certificate", "key", "ca"])), ids="-".join)
 async def test_reloader_keeps_old_certificate_until_all_files_are_fully_replaced(
     tmp_path: Path, order: tuple[str, ...]

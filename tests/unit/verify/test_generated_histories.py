@@ -158,6 +158,7 @@ def test_checkers_accept_generated_valid_histories_with_and_without_revisions(
     assert linearizability.check(stripped), "less was observed, and that refused"
 
 
+@pytest.mark.slow
 @MANY_EXAMPLES
 @given(st.integers(0, 2**32), st.integers(1, 6), st.integers(1, 2), st.floats(0, 4))
 def test_checkers_agree_with_brute_force_on_mutated_history(
@@ -170,6 +171,7 @@ def test_checkers_agree_with_brute_force_on_mutated_history(
     assert bool(revisions.check(operations)) is truth, "where all is answered, revisions tell it all"
 
 
+@pytest.mark.slow
 @MANY_EXAMPLES
 @given(st.integers(0, 2**32), st.integers(1, 5), st.floats(0, 4))
 def test_checkers_accept_history_with_lost_responses_if_brute_force_finds_valid_order(
@@ -182,6 +184,7 @@ def test_checkers_accept_history_with_lost_responses_if_brute_force_finds_valid_
         assert verdict, verdict.reason
 
 
+@pytest.mark.slow
 @MANY_EXAMPLES
 @given(st.integers(0, 2**32), st.integers(1, 6), st.floats(0, 5))
 @example(4340, 5, 1.0)  # a put of the current value overlaps a deletion

@@ -56,6 +56,7 @@ def concurrent_history(
     return operations
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", sample_cases([1, 2], 2))
 @pytest.mark.parametrize("lost", [0.0, 0.05, 0.3])
 def test_2000_operations_by_50_clients_are_checked_within_cpu_budget(lost: float, seed: int) -> None:
@@ -65,6 +66,7 @@ def test_2000_operations_by_50_clients_are_checked_within_cpu_budget(lost: float
     assert time.process_time() - started < MAX_CHECK_S
 
 
+@pytest.mark.slow
 def test_low_concurrency_history_without_revisions_is_checked_within_cpu_budget() -> None:
     operations = [
         replace(o, result=without_revisions(o.result)) for o in concurrent_history(50, 2000, 1, pause_s=10)
@@ -75,6 +77,7 @@ def test_low_concurrency_history_without_revisions_is_checked_within_cpu_budget(
         assert time.process_time() - started < MAX_CHECK_S
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", sample_cases([1, 2, 3], 3))
 @pytest.mark.parametrize("lost", [0.0, 0.3])
 def test_register_history_with_distinct_values_is_found_linearizable_without_state_cache(
@@ -110,6 +113,7 @@ def test_verdict_is_undecided_when_memory_limit_is_reached() -> None:
     assert "memory" in verdict.reason
 
 
+@pytest.mark.slow
 def test_search_over_twelve_concurrent_puts_finds_violation_before_timeout() -> None:
     """Twelve concurrent puts have 12! orders, but only 12 * 2^12 states."""
     operations = [*make_intractable_history()[:12], make_intractable_history()[-1]]

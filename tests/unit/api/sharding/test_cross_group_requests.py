@@ -48,6 +48,7 @@ def join_queue(groups: GroupPair, node: RestNode, kind: str, wait: str = "1h") -
     return client
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", QUEUES)
 @pytest.mark.parametrize(
     ("before", "after"), sample_case_rows([("g1", "g1"), ("g2", "g2"), ("g1", "g2"), ("g2", "g1")], 2)
@@ -162,6 +163,7 @@ def test_shard_move_does_not_reset_lock_wait_deadline(groups: GroupPair, loop: M
     assert queue_length(groups.other, "locks") == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("entry", ["home", "other"])
 @pytest.mark.parametrize("has_since", [False, True])
 def test_long_poll_survives_shard_move_and_returns_next_change(
@@ -223,6 +225,7 @@ ALL_SHARD_PATHS = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("path", SINGLE_SHARD_PATHS)
 def test_single_shard_read_needs_no_quorum_or_min_revision_in_forwarding_group(
     groups: GroupPair, path: str
@@ -237,6 +240,7 @@ def test_single_shard_read_needs_no_quorum_or_min_revision_in_forwarding_group(
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("path", ALL_SHARD_PATHS)
 def test_list_applies_consistency_and_timeout_options_in_other_group(groups: GroupPair, path: str) -> None:
     groups.move("g2")
@@ -264,6 +268,7 @@ def test_list_succeeds_while_group_without_shards_is_down(groups: GroupPair, pat
     assert groups.request(groups.home, "GET", path).status == 200
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "options", ["", "&reverse=true", "&delimiter=/", "&keys_only=true&reverse=true&delimiter=/"]
 )
@@ -412,6 +417,7 @@ def test_forwarded_batch_returns_same_results_as_direct_batch(groups: GroupPair)
     assert set(forwarded) == {"results", "revision"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("key", [None, "once"])
 @pytest.mark.parametrize("entry", ["home", "other"])
 def test_each_operation_is_applied_once_if_shard_moves_mid_batch(

@@ -75,6 +75,7 @@ def test_range_reader_opened_before_sharding_raises_shard_moved(groups: GroupPai
         groups.home.run(view.read_rows(10, None, reverse=False))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("key", [None, "once"])
 @pytest.mark.parametrize("repeats", [1, MAX_PART_OPERATIONS])
 def test_lagging_node_applies_whole_batch_across_groups(
@@ -94,6 +95,7 @@ def test_lagging_node_reads_whole_batch_across_groups(groups: GroupPair) -> None
     assert all("get" in result for result in response["results"])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("method", "suffix"), [("GET", ""), ("POST", "/keepalive"), ("DELETE", "")])
 def test_lagging_node_finds_lease_in_home_cluster(groups: GroupPair, method: str, suffix: str) -> None:
     lease = post(groups, groups.home, "/v1/leases", {"ttl": "1h"})["lease"]
@@ -102,6 +104,7 @@ def test_lagging_node_finds_lease_in_home_cluster(groups: GroupPair, method: str
     assert groups.request(groups.other, method, f"/v1/leases/{lease}{suffix}").status == 200
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("move", [False, True])
 @pytest.mark.parametrize(
     ("path", "body", "field"),

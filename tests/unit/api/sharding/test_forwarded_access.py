@@ -84,6 +84,7 @@ def fake_client_certificate(
     monkeypatch.setattr(transport_type, "get_extra_info", get_extra_info)
 
 
+@pytest.mark.slow
 def test_authentication_and_sharding_cannot_be_combined_without_root_token(loop: MemoryLoop) -> None:
     """Otherwise no later account change would reach the other groups, not even disabling authentication."""
     groups = GroupPair(loop)
@@ -140,6 +141,7 @@ def test_shard_load_omits_requests_of_group_that_rejects_user_token(
     assert not any(shard["requests"] for shard in shards)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("method", "waits_for"), [("GET", "read_barrier"), ("PUT", "propose")])
 def test_new_owner_validates_token_when_shard_moves_mid_request(
     groups: GroupPair, accounts: AccountHeaders, method: str, waits_for: str
@@ -186,6 +188,7 @@ def test_client_certificate_named_root_gets_401_when_forwarded(
     assert groups.request(groups.home, *REQUESTS[0]).status == 401
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("certificate", "status"),
     [({"subjectAltName": (("URI", NODE_URI),)}, 200), ({"subject": ((("commonName", "admin"),),)}, 503)],
@@ -219,6 +222,7 @@ def test_forwarding_node_certificate_does_not_satisfy_client_cert_auth(
     assert groups.request(groups.home, *REQUESTS[0]).status == 200
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("proof", [[], [("Raftkv-Node-Token", "a guess")]])
 def test_header_naming_client_certificate_user_is_rejected_without_valid_node_token(
     groups: GroupPair, accounts: AccountHeaders, proof: list[tuple[str, str]]

@@ -58,6 +58,7 @@ def test_sharded_batch_stores_as_many_idempotency_results_as_unsharded(
     assert costs[1][1] < 2 * costs[0][1]  # also records each result's shard
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("key", sample_cases(KEYS, 3))
 @pytest.mark.parametrize("others", [20, 300])
 def test_retried_batch_is_applied_once_across_shard_moves(groups: GroupPair, key: str, others: int) -> None:
@@ -79,6 +80,7 @@ def test_retried_batch_is_applied_once_across_shard_moves(groups: GroupPair, key
     assert groups.request(groups.home, "POST", "/v1/batch", increment_batch(1)).json["code"] == "token_reused"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("key", sample_cases(KEYS, 3))
 @pytest.mark.parametrize("done", [KEY, "0"])
 def test_retry_completes_partially_applied_batch_after_shard_move(

@@ -20,6 +20,7 @@ from tests.support.virtual_time import MemoryLoop
 from tools.harness.encoded import encode_put, encode_step
 
 
+@pytest.mark.slow
 def test_watch_resumes_across_shard_moves_without_gaps_or_duplicates(groups: GroupPair) -> None:
     groups.request(groups.home, "PUT", f"/v1/kv/{KEY}", b"0")
     for number in range(30):  # the revisions of the groups differ
@@ -110,6 +111,7 @@ def put(groups: GroupPair, value: str, key: str = KEY) -> int:
     return revision
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("owners", [["g1", "g2"], ["g2", "g1"]])
 def test_slow_watcher_gets_all_changes_across_shard_move(
     groups: GroupPair, monkeypatch: pytest.MonkeyPatch, owners: list[str]
@@ -136,6 +138,7 @@ def test_slow_watcher_gets_all_changes_across_shard_move(
         assert values(resumed.read_events() + resumed.read_events()) == ["3"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("owners", [["g2", "g1"], ["g2", "g1", "g2"]], ids=["back", "back and away"])
 def test_slow_watcher_gets_compacted_event_after_shard_moves_away_and_back(
     groups: GroupPair, monkeypatch: pytest.MonkeyPatch, owners: list[str]

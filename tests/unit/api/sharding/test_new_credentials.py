@@ -63,6 +63,7 @@ def record_version_queries(groups: GroupPair, monkeypatch: pytest.MonkeyPatch, d
     return times_s
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["token", "user"])
 def test_new_credentials_get_503_until_accounts_are_replicated(groups: GroupPair, kind: str) -> None:
     groups.headers = new_token(groups.home) if kind == "token" else new_user(groups.home)
@@ -76,6 +77,7 @@ def test_new_credentials_get_503_until_accounts_are_replicated(groups: GroupPair
     assert waiting.read_response().json["code"] == "key_not_found"
 
 
+@pytest.mark.slow
 def test_unknown_credentials_get_401_if_home_cluster_has_quorum_and_503_otherwise(groups: GroupPair) -> None:
     def statuses(*credentials: Headers) -> list[int]:
         results = []
@@ -109,6 +111,7 @@ def test_token_created_during_pending_accounts_version_query_gets_503_instead_of
     assert (guess.read_response().status, valid.read_response().status) == (401, 503)
 
 
+@pytest.mark.slow
 def test_accounts_version_queries_caused_by_unknown_tokens_are_coalesced_and_rate_limited(
     groups: GroupPair, monkeypatch: pytest.MonkeyPatch
 ) -> None:

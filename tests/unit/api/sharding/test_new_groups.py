@@ -51,6 +51,7 @@ def test_large_roles_are_copied_to_new_group(clusters: GroupPair) -> None:
     assert len(list(other.service.database.accounts.iter_roles())) == 10
 
 
+@pytest.mark.slow
 def test_sharded_batch_of_3000_operations_needs_under_300_raft_proposals(clusters: GroupPair) -> None:
     home = clusters.home
     other = clusters.other

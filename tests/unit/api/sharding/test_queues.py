@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from raftkv import AsyncClient
 from tests.support.api.client import Connection
 from tests.support.api.groups import KEY, GroupPair
@@ -11,6 +13,7 @@ from tests.support.api.statuses import scrape_leader_metrics
 from tests.support.virtual_time import MemoryLoop
 
 
+@pytest.mark.slow
 def test_only_owning_group_reports_queue_metrics_across_shard_move(
     groups: GroupPair, loop: MemoryLoop
 ) -> None:
@@ -38,6 +41,7 @@ def test_only_owning_group_reports_queue_metrics_across_shard_move(
     assert (loop.run(use("2")), reported()) == ((2, 0), [None, 2])
 
 
+@pytest.mark.slow
 def test_dead_letter_retry_cursor_stays_valid_after_shard_move(groups: GroupPair) -> None:
     curl = RestQueueClient(groups.home)
     curl.put(*map(str, range(31)))

@@ -25,6 +25,7 @@ def test_liveness_request_is_not_forwarded(groups: GroupPair) -> None:
     assert (reply.status, reply.headers.get("raftkv-forwarded")) == (200, None)
 
 
+@pytest.mark.slow
 def test_removed_group_serves_liveness_but_rejects_key_and_user_requests(groups: GroupPair) -> None:
     assert groups.request(groups.home, "DELETE", "/v1/groups/g2").status == 200
     groups.settle()

@@ -44,6 +44,7 @@ def prune_and_merge(world: BackupWorld, retain_ms: int) -> None:
     assert not compaction.merge_segments(world.bucket, world.load_chain(), now_ms)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [0, pytest.param(1, marks=pytest.mark.deep)])
 def test_restore_to_every_retained_time_matches_recorded_state(
     world: BackupWorld, seed: int, monkeypatch: pytest.MonkeyPatch

@@ -63,6 +63,7 @@ def groups_with_shard(parts: dict[str, KvMachine]) -> list[str]:
     return names
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("skew_ms", [-9, 0, 9])
 async def test_restore_to_any_time_during_shard_move_has_complete_copy_of_shard(
     store: ShardedWorld, skew_ms: int

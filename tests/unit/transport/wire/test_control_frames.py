@@ -132,6 +132,7 @@ def test_decoding_random_hello_or_status_succeeds_or_raises_wire_error(value: An
                 decode(msgpack.packb([kind, *items]))
 
 
+@pytest.mark.slow
 @given(st.dictionaries(st.text(max_size=10), json_values, max_size=5))
 def test_status_is_unchanged_by_encoding_and_decoding(status: dict[str, Any]) -> None:
     assert decode_frame(encode_status(status)) == status
