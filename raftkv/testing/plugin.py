@@ -124,12 +124,14 @@ def pytest_configure(config: pytest.Config) -> None:
 
 
 def _show_progress(config: pytest.Config, line: str) -> None:
-    """Write a line to the real stderr, because pytest shows captured output only after the test."""
+    """Write a line past pytest's capturing, which would show it only after the test."""
     capture = config.pluginmanager.get_plugin("capturemanager")
     with nullcontext() if capture is None else capture.global_and_fixture_disabled():
+        # The workers of pytest-xdist have no stdout.
+        stream = sys.stderr if hasattr(config, "workerinput") else sys.stdout
         # The cursor is in pytest's line of results, which continues after this text.
-        sys.stderr.write(f"\n{line} ")
-        sys.stderr.flush()
+        stream.write(f"\n{line} ")
+        stream.flush()
 
 
 @pytest.hookimpl(hookwrapper=True)

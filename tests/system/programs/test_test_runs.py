@@ -94,4 +94,4 @@ def test_pytest_does_not_capture_simulation_progress(tmp_path: Path) -> None:
     (tmp_path / "test_long.py").write_text(LONG_SIMULATION)
     run = run_python(tmp_path, "-m", "pytest", "-p", "raftkv.testing.plugin")
     assert run.returncode == 0, run.stdout
-    assert "test_long.py::test_long: 1 of 2 seeds passed" in run.stderr
+    assert "test_long.py::test_long: 1 of 2 seeds passed" in run.stdout
