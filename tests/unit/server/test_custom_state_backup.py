@@ -14,6 +14,7 @@ from raftkv.errors import BadRequest, FatalNodeError
 from raftkv.state_machine.engine.custom_chunks import encode_custom_state_chunks
 from raftkv.state_machine.engine.machine import KvMachine
 from raftkv.state_machine.engine.snapshot import SnapshotChecker
+from raftkv.storage.custom_state_marker import CUSTOM_STATE_MARKER_NAME
 from tools.harness.embedded import make_configs
 from tools.harness.word_list import WordListMachine
 
@@ -76,6 +77,7 @@ async def test_node_that_skipped_custom_commands_rejects_backup(tmp_path: Path) 
     (config,) = make_configs(tmp_path, 1)
     async with Node(config, WordListMachine()) as node:
         await node.propose(b"one")
+    (config.data_dir / CUSTOM_STATE_MARKER_NAME).unlink()  # as in a directory of 0.4.0
     async with Node(config) as node:
         await node.barrier()
         with pytest.raises(BadRequest, match="this node runs without it"):
