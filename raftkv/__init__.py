@@ -6,10 +6,6 @@ The public names are listed in ``__init__.pyi``. Each is imported when it is fir
 
 import lazy_loader
 
-from raftkv.deprecations import make_alias_getattr
-
 __version__ = "0.4.0"
 
-_load_export, __dir__, __all__ = lazy_loader.attach_stub(__name__, __file__)
-# Also resolve the deprecated names of renamed classes.
-__getattr__ = make_alias_getattr(__name__, fallback=_load_export)
+__getattr__, __dir__, __all__ = lazy_loader.attach_stub(__name__, __file__)

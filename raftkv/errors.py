@@ -11,9 +11,6 @@ changes of the store.
 from __future__ import annotations
 
 from enum import StrEnum
-from typing import TYPE_CHECKING
-
-from raftkv.deprecations import make_alias_getattr
 
 
 class Outcome(StrEnum):
@@ -535,9 +532,3 @@ class FatalNodeError(Exception):
 def format_error_line(error: object, max_chars: int | None = None) -> str:
     """Return the error's message on a single line, or its class name if the message is empty."""
     return " ".join(str(error).split())[:max_chars] or type(error).__name__
-
-
-# Resolves the deprecated names of renamed classes. It is hidden from type checkers, which would otherwise
-# accept any name in this module.
-if not TYPE_CHECKING:
-    __getattr__ = make_alias_getattr(__name__)

@@ -14,7 +14,6 @@ from raftkv.client.http.executor import RequestExecutor
 from raftkv.client.recipes.lifecycle import ClientLifecycle
 from raftkv.client.requests import Request
 from raftkv.client.retry_state import RetryState
-from raftkv.deprecations import warn_renamed
 from raftkv.errors import RaftkvError
 
 
@@ -93,12 +92,6 @@ class BaseClient:
             retry_state.description: error
             for retry_state, error in self._executor.availability.background_errors.copy().items()
         }
-
-    @property
-    def setbacks(self) -> dict[str, RaftkvError]:
-        """Deprecated alias of ``background_errors``."""
-        warn_renamed("setbacks", "background_errors")
-        return self.background_errors
 
     def on_state_change(
         self, listener: Callable[[ConnectionState], object]

@@ -7,9 +7,8 @@ says whether the request may have been applied.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-from raftkv.deprecations import make_alias_getattr
 from raftkv.errors import LeaseLost, Outcome, RaftkvError, TooManyRequests, WrongCluster
 
 # The fields that any error response may have. All others go into the exception's ``extra``.
@@ -181,8 +180,3 @@ def is_outage(error: RaftkvError) -> bool:
     """
     # The comparison selects all statuses from 429 up. That includes ``Unreachable``, whose status is 500.
     return error.status >= TooManyRequests.status or isinstance(error, InvalidResponse)
-
-
-# Resolves deprecated class names. Hidden from type checkers, which would otherwise accept any name here.
-if not TYPE_CHECKING:
-    __getattr__ = make_alias_getattr(__name__)

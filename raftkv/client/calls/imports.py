@@ -45,7 +45,7 @@ class AsyncImportApi(ApiNamespace):
             The store's revision, and whether the part is complete.
 
         Raises:
-            Importing: The cluster has keys, or another import is running.
+            ImportConflict: The cluster has keys, or another import is running.
         """
         request = Request("POST", "/v1/import", headers=_MSGPACK_HEADERS, body=part)
         return parse_dataclass(ImportProgress, await self._executor.call_json(request, timeout))

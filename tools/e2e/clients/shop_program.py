@@ -60,9 +60,7 @@ def report(kind: str, **fields: object) -> None:
 
 
 def report_health(client: Client | AsyncClient) -> None:
-    # The soak test also runs this program under 0.3.0, which has only the old name.
-    errors = client.background_errors if hasattr(client, "background_errors") else client.setbacks
-    report("health", setbacks=list(errors))
+    report("health", background_errors=list(client.background_errors))
 
 
 def start_health_reporter(client: Client) -> None:

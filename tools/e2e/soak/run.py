@@ -269,7 +269,7 @@ class SoakRun:
             for name in (*LONG_LIVED_PROCESSES, *REDEPLOYED_PROCESSES):
                 problems += [
                     f"{name} retries {operation}"
-                    for operation in self._shop.latest_report(name, "health")["setbacks"]
+                    for operation in self._shop.latest_report(name, "health")["background_errors"]
                 ]
             if not await self._backup_metric("raftkv_backup_lag_seconds") < _MAX_LAG_S:
                 problems.append("the backup lags")
