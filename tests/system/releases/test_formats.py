@@ -238,6 +238,17 @@ async def test_backup_of_each_release_restores_custom_state(store: Path, tmp_pat
         assert node.machine.words == ["one", "two"]
 
 
+@parametrize_stores("custom", since="0.5.0")
+async def test_data_directory_of_each_release_starts_only_with_its_state_machine(store: Path) -> None:
+    (config,) = make_configs(store, 1)
+    with pytest.raises(FatalNodeError, match="this node has a custom state machine"):
+        async with Node(config):
+            pass
+    async with Node(config, WordListMachine()) as node:
+        await node.barrier()
+        assert node.machine.words == ["one", "two"]
+
+
 @parametrize_stores("restored", since="0.4.0")
 def test_restored_node_of_each_release_names_replaced_cluster(store: Path, tmp_path: Path) -> None:
     shutil.copytree(store / "n1", tmp_path / "n1")
