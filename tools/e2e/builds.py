@@ -84,14 +84,14 @@ class Build:
     def check_node(self, node: HarnessNode) -> None:
         """Check that the latest process of ``node`` runs this build."""
         reports = [event for event in node.events(_IMPORT_EVENT) if event["pid"] == node.pid]
-        assert reports, f"{node.name} hasn't reported which code it runs"
-        self._check_package(node.name, Path(reports[-1]["package"]))
+        assert reports, f"{node.title} hasn't reported which code it runs"
+        self._check_package(node.title, Path(reports[-1]["package"]))
 
     async def run_client(self, node: HarnessNode) -> None:
         """Run ``CLIENT_PROGRAM`` with this build's client, connected only to ``node``."""
         process = await self.start_program(CLIENT_PROGRAM, node.url)
         await process.communicate()
-        assert process.returncode == 0, f"the client of {self.name} has failed on {node.name}, see above"
+        assert process.returncode == 0, f"the client of {self.name} has failed on {node.title}, see above"
 
     async def start_program(self, path: Path, *arguments: str, **options: Any) -> Process:
         """Start a program with this build's client. Its output is a pipe. ``options`` are for ``Popen``."""
@@ -119,16 +119,26 @@ class Build:
 
 @asynccontextmanager
 async def running_build_cluster(
-    build: Build, directory: Path | None, options: Sequence[str] = ()
+    build: Build,
+    directory: Path | None,
+    options: Sequence[str] = (),
+    *,
+    group: str = "",
+    tls: tuple[Path, Path, Path] | None = None,
 ) -> AsyncIterator[Cluster]:
-    """Start three nodes of ``build``. After an ``AssertionError``, their data and logs are kept."""
+    """Start three nodes of ``build``. After an ``AssertionError``, their data and logs are kept.
 
-    def install(nodes: Sequence[HarnessNode]) -> None:
+    ``group`` and ``tls`` set the nodes' attributes of these names.
+    """
+
+    def prepare(nodes: Sequence[HarnessNode]) -> None:
         for node in nodes:
             build.install(node)
+            node.group = group
+            node.tls = tls
 
     async with running_cluster(
-        directory, prepare=install, options=(*LONG_TIMEOUT_OPTIONS, *options)
+        directory, prepare=prepare, options=(*LONG_TIMEOUT_OPTIONS, *options)
     ) as cluster:
         try:
             for node in cluster.nodes:
@@ -147,7 +157,7 @@ def check_logs(cluster: Cluster) -> None:
             is_discarded = event["level"] == "warning" and event["event"].startswith(_DISCARDED_DATA_WARNINGS)
             if is_discarded or event["level"] == "error":
                 problems.append(json.dumps(event))
-        assert not problems, "\n".join([f"{node.name} has logged:", *problems[:10]])
+        assert not problems, "\n".join([f"{node.title} has logged:", *problems[:10]])
 
 
 def _read_modules(package: Path) -> dict[str, bytes]:

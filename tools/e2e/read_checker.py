@@ -1,7 +1,8 @@
 """A linearizability checker for reads at every node, under a workload that writes each key once.
 
 A read must see the last write acknowledged before it started. Its revision must also be at least that of
-every read that had completed by then, at any node.
+every read that had completed by then, at any node. Revisions are per group, so in a sharded store, all keys
+must have the same hash tag.
 """
 
 from __future__ import annotations
@@ -11,6 +12,7 @@ from collections.abc import Sequence
 from contextlib import closing, suppress
 from typing import Self
 
+from tools.harness.access import get_auth_headers
 from tools.harness.cluster import HarnessNode
 from tools.harness.connection import NoResponse, RawHttpConnection, RequestNotSent
 from tools.harness.load import WriteOutcomes
@@ -25,9 +27,10 @@ class ReadChecker:
     Readers retry while their node is unavailable, so they also check its first responses after a restart.
     """
 
-    def __init__(self, nodes: Sequence[HarnessNode], writes: WriteOutcomes) -> None:
+    def __init__(self, nodes: Sequence[HarnessNode], writes: WriteOutcomes, token: str | None = None) -> None:
         self.read_counts = dict.fromkeys(nodes, 0)
         self._writes = writes
+        self._headers = get_auth_headers(token)
         self._highest_revision = 0
         self._tasks: list[asyncio.Task[None]] = []
 
@@ -67,15 +70,15 @@ class ReadChecker:
         """Perform and check one read. Return False if the node is unavailable."""
         key, value = next(reversed(self._writes.acknowledged.items()))
         min_revision = self._highest_revision
-        response = await connection.request("GET", f"/v1/kv/{key}", DEADLINE_S, {})
+        response = await connection.request("GET", f"/v1/kv/{key}", DEADLINE_S, self._headers)
         if response.status == 503:
             return False
         assert (response.status, response.body) == (200, value.encode()), (
-            f"{node.name} didn't return the acknowledged write of {key}: {response.status} {response.body!r}"
+            f"{node.title} didn't return the acknowledged write of {key}: {response.status} {response.body!r}"
         )
         revision = int(response.headers["raftkv-revision"])
         assert revision >= min_revision, (
-            f"{node.name} read at revision {revision} after an earlier read had seen revision {min_revision}"
+            f"{node.title} read at revision {revision} after an earlier read had seen revision {min_revision}"
         )
         self._highest_revision = max(self._highest_revision, revision)
         return True

@@ -26,9 +26,9 @@ def _load_tls_context(ca: str, mtime_ns: int) -> ssl.SSLContext:
     return ssl.create_default_context(cafile=ca)
 
 
-def get_auth_headers() -> dict[str, str]:
-    """Return the authorization header, or no headers if no token is set."""
-    token = os.environ.get(TOKEN_VARIABLE)
+def get_auth_headers(token: str | None = None) -> dict[str, str]:
+    """Return the authorization header for ``token`` (default: the environment's), if there is one."""
+    token = token or os.environ.get(TOKEN_VARIABLE)
     return {"Authorization": f"Bearer {token}"} if token else {}
 
 

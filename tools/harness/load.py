@@ -21,6 +21,7 @@ from typing import Any, Self
 
 import aiohttp
 
+from tools.harness.access import get_auth_headers
 from tools.harness.cluster import HarnessNode, ProcessCluster
 from tools.harness.connection import NoResponse, RawHttpConnection, RequestNotSent
 from tools.harness.waiting import DEADLINE_S, until
@@ -236,10 +237,17 @@ class ReconnectingLoad(_Writers):
     """
 
     def __init__(
-        self, nodes: Sequence[HarnessNode], prefix: str, *, writes: WriteOutcomes, writers: int = 4
+        self,
+        nodes: Sequence[HarnessNode],
+        prefix: str,
+        *,
+        writes: WriteOutcomes,
+        writers: int = 4,
+        token: str | None = None,
     ) -> None:
         super().__init__(nodes, prefix, writes)
         self.reconnects = 0
+        self._headers = get_auth_headers(token)
         self._acknowledged = [0] * writers
 
     async def __aenter__(self) -> Self:
@@ -268,7 +276,9 @@ class ReconnectingLoad(_Writers):
             key = f"{self._prefix}{writer:02}/{number:06}"
             sent_at = perf_counter()
             try:
-                response = await connection.request("PUT", f"/v1/kv/{key}", DEADLINE_S, {}, key.encode())
+                response = await connection.request(
+                    "PUT", f"/v1/kv/{key}", DEADLINE_S, self._headers, key.encode()
+                )
                 result = classify_put_response(response.status, response.body.decode())
             except (RequestNotSent, NoResponse) as error:
                 result = "unknown", repr(error)

@@ -16,6 +16,7 @@ import aiohttp
 
 from raftkv.launcher import stop_all
 from tools.bench.common.secured import secure_nodes
+from tools.harness.access import get_tls_context
 from tools.harness.cluster import HarnessNode, ProcessCluster
 
 POLL_S = 0.02
@@ -95,9 +96,8 @@ def assign_hosts(nodes: Sequence[HarnessNode], hosts: Sequence[Host], scheme: st
 
 
 def make_session() -> aiohttp.ClientSession:
-    return aiohttp.ClientSession(
-        connector=aiohttp.TCPConnector(limit=0), timeout=aiohttp.ClientTimeout(total=30)
-    )
+    connector = aiohttp.TCPConnector(limit=0, ssl=get_tls_context() or True)
+    return aiohttp.ClientSession(connector=connector, timeout=aiohttp.ClientTimeout(total=30))
 
 
 @asynccontextmanager
