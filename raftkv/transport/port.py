@@ -41,7 +41,8 @@ ARCHIVE_PATH = "/raft/v1/archive"
 MAX_REQUEST_BYTES = 256 << 10
 MAX_UNIDENTIFIED_CONNECTIONS = 64
 _KEEPALIVE_S = 5.0
-_ARCHIVE_REQUEST_TIMEOUT_S = 60
+# How long a response may make no progress. A whole page may take longer on a slow link.
+_ARCHIVE_READ_TIMEOUT_S = 60
 _ARCHIVE_CONNECT_TIMEOUT_S = 2
 
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
@@ -235,7 +236,7 @@ async def send_archive_request(
     route: PeerRoute, request_body: bytes, certificates: CertificateReloader | None
 ) -> bytes:
     """Send a request to a member's archive, and return the response body. Raises ``OSError``."""
-    timeout = aiohttp.ClientTimeout(total=_ARCHIVE_REQUEST_TIMEOUT_S, connect=_ARCHIVE_CONNECT_TIMEOUT_S)
+    timeout = aiohttp.ClientTimeout(connect=_ARCHIVE_CONNECT_TIMEOUT_S, sock_read=_ARCHIVE_READ_TIMEOUT_S)
     try:
         async with (
             create_http_session() as session,
