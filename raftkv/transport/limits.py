@@ -32,8 +32,11 @@ class LinkLimits:
     backoff_max_ms: int = 1_000
     # A ping is sent after this time without data from the peer, which has half of this time to reply.
     ping_interval_ms: int = 2_000
-    # The interval of the bulk link's keepalive frames, which the peer doesn't reply to.
+    # The interval of the keepalive frames that both ends of the bulk link send. They need no reply.
     bulk_keepalive_interval_ms: int = 5_000
+    # Like ``ping_interval_ms``, for the bulk link. It exceeds the keepalive interval, so a ping is only sent
+    # on a link that has stalled.
+    bulk_ping_interval_ms: int = 8_000
     # The timeout for a graceful close.
     close_timeout_ms: int = 500
     # How long a snapshot transfer may go without progress.

@@ -7,9 +7,14 @@ import contextlib
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
+import pytest
+
 from raftkv.consensus.messages import Envelope, Propose
 from raftkv.consensus.types import NodeId, Term
+from raftkv.transport import listener
 from raftkv.transport.hello import BULK_PATH
+from raftkv.transport.wire.frames import BULK_KEEPALIVE_VERSION
+from tests.support.logs import capture_logs
 from tests.support.transport.nodes import (
     UNREACHABLE_ADDRESS,
     RecordingPeer,
@@ -38,7 +43,10 @@ def received_sizes(node: RecordingPeer) -> list[int]:
 
 
 class Relay:
-    """A TCP relay to ``node`` that stalls bulk connections until ``is_open`` is set."""
+    """A TCP relay to ``node`` that stalls bulk connections until ``is_open`` is set.
+
+    Afterwards, it passes 4 KiB of a bulk connection every ``delay_s``.
+    """
 
     def __init__(self, node: RecordingPeer) -> None:
         self._node = node
@@ -46,6 +54,10 @@ class Relay:
         self.address = ""
         self.bulk: list[asyncio.StreamWriter] = []
         self.bulk_bytes = 0
+        self.delay_s = 0.0
+        # The relay silently drops what it should write to these, and doesn't close them.
+        self.black_holes: set[asyncio.StreamWriter] = set()
+        self.bulk_upstream: list[asyncio.StreamWriter] = []
 
     async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         head = await reader.readuntil(b"\r\n\r\n")
@@ -54,6 +66,7 @@ class Relay:
         is_bulk = BULK_PATH.encode() in head
         if is_bulk:
             self.bulk.append(writer)
+            self.bulk_upstream.append(upstream_writer)
         await asyncio.gather(
             self._pump(reader, upstream_writer, is_bulk), self._pump(upstream_reader, writer, False)
         )
@@ -67,9 +80,12 @@ class Relay:
                     self.bulk_bytes += len(data)
                 if is_bulk and passed > 4096:  # after the hello
                     await self.is_open.wait()
-                writer.write(data)
-                await writer.drain()
-        writer.close()
+                    await asyncio.sleep(self.delay_s)
+                if writer not in self.black_holes:
+                    writer.write(data)
+                    await writer.drain()
+        if writer not in self.black_holes:
+            writer.close()
 
 
 @asynccontextmanager
@@ -82,6 +98,8 @@ async def relayed(node: RecordingPeer) -> AsyncIterator[Relay]:
         yield relay
     finally:
         relay.is_open.set()
+        for writer in relay.black_holes:
+            writer.close()
         server.close()
 
 
@@ -100,21 +118,54 @@ async def test_small_messages_are_not_blocked_by_stalled_large_message() -> None
         await until(lambda: received_sizes(receiver) == [4 << 20])
 
 
-async def test_keepalives_flow_on_idle_connection_and_do_not_close_stalled_connection() -> None:
-    sender = RecordingPeer("n1", {})
-    receiver = RecordingPeer("n2", {"n1": UNREACHABLE_ADDRESS})
+@pytest.mark.parametrize("is_receiver_old", [False, True])
+async def test_idle_or_slow_connection_stays_open(
+    is_receiver_old: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    version = BULK_KEEPALIVE_VERSION
+    if is_receiver_old:
+        version -= 1
+        monkeypatch.setattr(listener, "send_keepalives", lambda *_: asyncio.sleep(0))
+    sender = RecordingPeer("n1", {}, version=version, max_version=BULK_KEEPALIVE_VERSION)
+    receiver = RecordingPeer("n2", {"n1": UNREACHABLE_ADDRESS}, version=version)
     async with running_peers(receiver, sender), relayed(receiver) as relay:
+        relay.is_open.set()
         sender.network.set_peers({N2: relay.address})
         await until(lambda: sender.bulk_up)
-        for _ in range(2):
+        for _ in range(5):
             bytes_before = relay.bulk_bytes
             await advance(6_000)
             assert relay.bulk_bytes > bytes_before
+
+        # One message takes more than a minute.
+        relay.delay_s = 0.25
         sender.network.send([bulk_envelope(1 << 20)])
-        await advance(20_000)
-        relay.is_open.set()
+        await advance(60_000)
+        assert received_sizes(receiver) == []
         await until(lambda: received_sizes(receiver) == [1 << 20])
         assert sender.bulk_up == [N2]
+
+
+@pytest.mark.parametrize("drops_replies", [True, False])
+async def test_connection_that_stalls_beyond_a_proxy_is_replaced(drops_replies: bool) -> None:
+    sender = RecordingPeer("n1", {})
+    receiver = RecordingPeer("n2", {"n1": UNREACHABLE_ADDRESS})
+    async with running_peers(receiver, sender), relayed(receiver) as relay:
+        relay.is_open.set()
+        sender.network.set_peers({N2: relay.address})
+        await until(lambda: sender.bulk_up)
+        relay.black_holes.add(relay.bulk_upstream[0])
+        if drops_replies:
+            relay.black_holes.add(relay.bulk[0])
+        with capture_logs() as lines:
+            sender.network.send([bulk_envelope(300_000)])
+            await advance(15_000)
+        assert sender.bulk_up == [N2, N2]
+        assert (sender.lost_peers, receiver.lost_peers) == ([], [])
+        sender.network.send([bulk_envelope(100_000)])
+        await until(lambda: received_sizes(receiver) == [100_000])
+    warned_of = {line["peer"] for line in lines if line["event"] == "Bulk connection stalled, replacing it"}
+    assert warned_of == ({N1, N2} if drops_replies else {N1})
 
 
 async def test_large_messages_arrive_in_order() -> None:
