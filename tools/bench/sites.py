@@ -9,25 +9,31 @@ import argparse
 import asyncio
 import random
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from statistics import median
 
 from tools.bench.common.document import BENCHMARKS, describe_environment, write_section
 from tools.bench.common.harness import Cluster, Host, RunError, echo, make_parser, run_main, running_cluster
-from tools.bench.delayed_links import running_sites
+from tools.bench.delayed_links import SiteNetwork, running_sites
+from tools.bench.faults import inject_fault, repair_fault
 from tools.harness.cluster import HarnessNode
+from tools.nemesis.hosts import Host as NemesisHost
 from tools.nemesis.hosts import make_hosts
 from tools.nemesis.network import bidirectional_pairs
 
 PAGE = BENCHMARKS.parents[1] / "operations" / "sites.md"
 # The site of each node. The first node leads, and the last one is at another site.
 LAYOUTS = {"three": (0, 1, 2), "two": (0, 0, 1)}
-# The options that the page recommends, keyed by round-trip time in milliseconds.
+ROUND_TRIPS_MS = (30, 150)
+# The options that the page recommends, and the additional option for lease reads. The keys are the longest
+# round-trip times in milliseconds.
 SETTINGS = {
-    30: "--leader-lease 250ms",
-    150: "--election-timeout-min 500ms --election-timeout-max 1500ms --leader-lease 500ms",
+    80: ("", "--leader-lease 250ms"),
+    150: ("--election-timeout-min 500ms --election-timeout-max 1000ms", "--leader-lease 500ms"),
 }
 LARGE_REQUESTS = 3
 BUSY_PER_S = 100
@@ -112,30 +118,68 @@ async def measure_latencies(cluster: Cluster, requests: int) -> Column:
     return column
 
 
+async def measure_failovers(
+    cluster: Cluster, title: str, count: int, fail_leader: Callable[[], AbstractAsyncContextManager[None]]
+) -> Column:
+    """Time a write at the second node, ``count`` times, while ``fail_leader`` has the first node fail."""
+    failovers_ms = []
+    for _ in range(count):
+        await transfer_leadership(cluster, cluster.nodes[0])
+        await asyncio.sleep(random.uniform(0.5, 0.6))
+        async with fail_leader():
+            failovers_ms.append(await send(cluster, cluster.nodes[1], PROBES[0]))
+    echo(f"{title}: failovers took {[round(ms) for ms in failovers_ms]} ms")
+    return {
+        (f"failover, {title}, median", ""): median(failovers_ms),
+        (f"failover, {title}, worst", ""): max(failovers_ms),
+    }
+
+
+@asynccontextmanager
+async def killed_leader(cluster: Cluster) -> AsyncIterator[None]:
+    """Kill the first node, and restart it on exit."""
+    leader = cluster.nodes[0]
+    await inject_fault("kill", leader, cluster.others(leader), network=None)
+    yield
+    await repair_fault("kill", leader, network=None)
+    await cluster.until_caught_up(leader)
+
+
+@asynccontextmanager
+async def partitioned_leader(network: SiteNetwork, hosts: Sequence[NemesisHost]) -> AsyncIterator[None]:
+    """Silently drop the first host's packets to and from the others."""
+    links = bidirectional_pairs(hosts[:1], hosts)
+    network.block(links, reset=False)
+    yield
+    network.unblock(links)
+
+
 async def measure(layout: str, round_trip_ms: int, options: argparse.Namespace) -> Column:
-    """Start a cluster, and measure all results of one column."""
+    """Measure all results of one column, in a cluster with a leader lease, and in one without."""
     site_of = dict(zip(make_hosts(Path(), 3), LAYOUTS[layout], strict=True))
     hosts = list(site_of)
     sites = [[host for host in hosts if site_of[host] == site] for site in sorted(set(site_of.values()))]
-    settings = SETTINGS[round_trip_ms] if options.settings is None else options.settings
+    settings, lease_option = SETTINGS[min(limit_ms for limit_ms in SETTINGS if limit_ms >= round_trip_ms)]
+    if options.settings is not None:
+        settings = options.settings
+    echo(f"{layout} sites, {round_trip_ms} ms")
     with running_sites(sites, round_trip_ms) as network:
         column = {("round trip between sites", ""): network.round_trip_ms(hosts[0], hosts[-1])}
         node_hosts = [Host(host.ip, host.command_prefix) for host in hosts]
-        async with running_cluster(options.directory, options=settings.split(), hosts=node_hosts) as cluster:
+        start_cluster = partial(running_cluster, options.directory, hosts=node_hosts)
+        count = options.failovers
+        async with start_cluster(options=[*settings.split(), *lease_option.split()]) as cluster:
             column |= await measure_latencies(cluster, options.requests)
-            leader_links = bidirectional_pairs(hosts[:1], hosts)
-            failovers_ms = []
-            for _ in range(options.failovers):
-                await transfer_leadership(cluster, cluster.nodes[0])
-                await asyncio.sleep(random.uniform(0.5, 0.6))
-                network.block(leader_links, reset=False)
-                failovers_ms.append(await send(cluster, cluster.nodes[1], PROBES[0]))
-                network.unblock(leader_links)
-    echo(f"{layout} sites, {round_trip_ms} ms: failovers took {[round(ms) for ms in failovers_ms]} ms")
-    return column | {
-        ("failover, median", ""): median(failovers_ms),
-        ("failover, worst", ""): max(failovers_ms),
-    }
+            kill = partial(killed_leader, cluster)
+            with_lease = await measure_failovers(cluster, "killed leader with a lease", count, kill)
+        async with start_cluster(options=settings.split()) as cluster:
+            column |= await measure_failovers(
+                cluster, "killed leader", count, partial(killed_leader, cluster)
+            )
+            column |= with_lease
+            partition = partial(partitioned_leader, network, hosts)
+            column |= await measure_failovers(cluster, "silent partition", count, partition)
+    return column
 
 
 def format_table(columns: Mapping[str, Column]) -> str:
@@ -156,7 +200,7 @@ async def run(options: argparse.Namespace) -> int:
     echo(f"\n{format_table(columns)}")
     if options.write:
         counts = f"medians of {options.requests} requests ({LARGE_REQUESTS} of 1 MiB)"
-        counts += f", {options.failovers} failovers"
+        counts += f", {options.failovers} failovers of each kind"
         write_section("scripts/bench sites", [format_table(columns), describe_environment(counts)], PAGE)
     return 0
 
@@ -165,11 +209,16 @@ def main(arguments: Sequence[str] | None) -> int:
     parser = make_parser("bench sites", "Measure latencies and failover over delayed links. It needs root.")
     parser.add_argument("--sites", nargs="+", choices=LAYOUTS, default=list(LAYOUTS), help="how many sites")
     parser.add_argument(
-        "--round-trips", nargs="+", type=int, choices=SETTINGS, default=list(SETTINGS), help="in milliseconds"
+        "--round-trips",
+        nargs="+",
+        type=int,
+        choices=ROUND_TRIPS_MS,
+        default=list(ROUND_TRIPS_MS),
+        help="in milliseconds",
     )
     parser.add_argument("--settings", metavar="OPTIONS", help="node options, instead of the recommended ones")
     parser.add_argument("--requests", type=int, default=9, help="requests of each kind")
-    parser.add_argument("--failovers", type=int, default=11, help="number of times to partition the leader")
+    parser.add_argument("--failovers", type=int, default=11, help="failovers of each kind")
     parser.add_argument("--write", action="store_true", help="update docs/operations/sites.md")
     return asyncio.run(run(parser.parse_args(arguments)))
 

@@ -6,8 +6,9 @@ from tools.bench.sites import PAGE, PROBES, SETTINGS, format_table
 
 
 def test_sites_page_recommends_benchmarked_settings() -> None:
-    for round_trip_ms, options in SETTINGS.items():
-        assert f"| up to {round_trip_ms} ms | `{options}` |" in PAGE.read_text()
+    for round_trip_ms, (options, lease_option) in SETTINGS.items():
+        cell = f"`{options}`" if options else "none"
+        assert f"| up to {round_trip_ms} ms | {cell} | `{lease_option}` |" in PAGE.read_text()
 
 
 def test_sites_page_has_row_for_each_benchmarked_request_type() -> None:
