@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import asyncio
 import ssl
 from collections.abc import AsyncIterator
 from contextlib import closing
+from math import inf
 from pathlib import Path
 
 import pytest
@@ -13,8 +15,13 @@ from raftkv.cli.admin.certificates import CertificateAuthority
 from raftkv.client.http.proxies import Proxy
 from raftkv.client.http.transport import NoResponse, RequestNotSent
 from raftkv.database.sharding.locator import ForwardedRequest
+from raftkv.errors import NoQuorum
 from raftkv.server.sharding.group_connections import GroupConnectionPool
-from tests.support.server.other_group import GET, PUT, FakeGroupNode
+from raftkv.server.sharding.group_transport import HttpGroupTransport
+from raftkv.transport.tls.trust import CaBundle
+from tests.support.server.other_group import GET, LOCAL_GROUP, PUT, REMOTE_GROUP, FakeGroupNode
+from tests.support.virtual_time import deadline_after
+from tools.harness.certificates import HOST, ca, certificates
 from tools.harness.waiting import DEADLINE_S, until
 
 
@@ -114,3 +121,37 @@ async def test_pool_rejects_node_with_untrusted_certificate(
         with pytest.raises(RequestNotSent, match="certificate is rejected") as rejected:
             await fetch_body(connections, node, PUT)
     assert "--ca" not in str(rejected.value), "that option is for clients"
+
+
+@pytest.mark.parametrize("reason", ["it expires", "a CA is removed"])
+async def test_request_fails_with_transport_error_when_its_connection_loses_trust(reason: str) -> None:
+    """``HttpGroupTransport`` tries the next node after such an error, and after no other."""
+    contexts = certificates().current
+    connections = GroupConnectionPool(lambda: contexts.outgoing, 4)
+    async with FakeGroupNode(hangs=True).listening(contexts.client_port) as node:
+        request = asyncio.create_task(fetch_body(connections, node, GET))
+        await until(lambda: node.received_requests)
+        if reason == "it expires":
+            contexts.outgoing.trust_tracker.close_expired(inf)
+        else:
+            contexts.outgoing.trust_tracker.set_trusted_cas(CaBundle(frozenset(), ()))
+        node.writers[0].write(b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n")
+        with pytest.raises(NoResponse):
+            await request
+        with pytest.raises((RequestNotSent, NoResponse)):
+            await fetch_body(connections, node, GET)
+        await connections.close()
+
+
+async def test_proxy_without_node_certificate_is_reported_as_such(monkeypatch: pytest.MonkeyPatch) -> None:
+    outgoing = certificates().current.outgoing
+    transport = HttpGroupTransport(lambda: outgoing, lambda: (), 16)
+    transport.get_local_identity = lambda: LOCAL_GROUP
+    monkeypatch.setattr("raftkv.cli.admin.certificates.NODE_URI", "urn:another")
+    issued = ca().issue_node_cert(["proxy", HOST])
+    incoming = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
+    incoming.load_cert_chain(issued.certificate, issued.key)
+    async with FakeGroupNode().listening(incoming) as proxy:
+        with pytest.raises(NoQuorum, match=r"the certificate of 'proxy' isn't a node's: no urn:raftkv:node$"):
+            await transport.send([proxy.url], REMOTE_GROUP, GET, deadline_after(1000 * DEADLINE_S))
+        await transport.close()
