@@ -111,7 +111,7 @@ groups:
         expr: raftkv_certificate_expiry_timestamp_seconds - time() < 7 * 86400
         labels: {severity: warning}
         annotations:
-          summary: The certificate of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}.
+          summary: The certificate or a CA of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}.
       - alert: RaftkvLeaderChanges
         expr: |
           max by (job) (increase(raftkv_leader_changes_total[15m]))

@@ -62,7 +62,8 @@ class MinimalCertificate:
     """A certificate with only the required extensions, like those that plain ``openssl`` creates.
 
     The name ``node`` makes it a node certificate, and a name ending in ``ca`` makes it a CA. ``valid_s`` is
-    the start and end of the validity period, relative to now.
+    the start and end of the validity period, relative to now. With ``key_of``, it has that certificate's key,
+    as a renewed or cross-signed CA does.
     """
 
     def __init__(
@@ -70,8 +71,12 @@ class MinimalCertificate:
         name: str,
         issuer: MinimalCertificate | None = None,
         valid_s: tuple[float, float] = (-DAY_S, 90 * DAY_S),
+        *,
+        key_of: MinimalCertificate | None = None,
     ) -> None:
-        self._key = ec.generate_private_key(ec.SECP256R1())
+        self._key: ec.EllipticCurvePrivateKey = (
+            key_of._key if key_of else ec.generate_private_key(ec.SECP256R1())
+        )
         self._name = x509.Name.from_rfc4514_string(f"CN={name}")
         issuer = issuer or self
         valid_from, expires = (datetime.now(UTC) + timedelta(seconds=offset_s) for offset_s in valid_s)

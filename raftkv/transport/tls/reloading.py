@@ -8,10 +8,12 @@ from __future__ import annotations
 
 import time
 from datetime import UTC, datetime
+from math import inf
 
 from raftkv.base.logs import get_logger
 from raftkv.base.secret_files import ReloadableSecret
 from raftkv.transport.tls.certificates import TlsContexts, TlsFiles, load_tls_contexts
+from raftkv.transport.tls.chain import CertificateValidity, get_expiry_s
 from raftkv.transport.tls.trust import ConnectionTrustTracker
 
 logger = get_logger(__name__)
@@ -34,8 +36,8 @@ class CertificateReloader(ReloadableSecret[TlsContexts]):
         self._files = files
         self._host = host
         self._trust_tracker = ConnectionTrustTracker()
-        # The Unix time of the last expiry warning about the current certificates, or -inf if there was none.
-        self._expiry_warned_at_s = float("-inf")
+        # The Unix time of the last expiry warning about each of the current certificates.
+        self._expiry_warned_at_s: dict[CertificateValidity, float] = {}
         super().__init__("certificates", (files.certificate, files.key, files.ca))
 
     def _load(self) -> TlsContexts:
@@ -44,43 +46,49 @@ class CertificateReloader(ReloadableSecret[TlsContexts]):
     def _should_defer_activation(self, loaded: TlsContexts) -> bool:
         """Defer a certificate that has only just become valid, unless the current one is about to expire."""
         valid_everywhere_at_s = loaded.valid_from_s + _CLOCK_SKEW_S
-        must_replace_at_s = self.current.expires_at_s - _CLOCK_SKEW_S
+        must_replace_at_s = get_expiry_s(self.current.chain_validity) - _CLOCK_SKEW_S
         return time.time() < min(valid_everywhere_at_s, must_replace_at_s)
 
     def _activate(self, loaded: TlsContexts) -> None:
         self.current = loaded
-        self._expiry_warned_at_s = float("-inf")
+        self._expiry_warned_at_s.clear()
         logger.info("Loaded the new certificates", expires=_format_timestamp(loaded.expires_at_s))
         self._trust_tracker.set_trusted_cas(loaded.peer_port.ca_bundle)
 
     async def reload_if_changed(self) -> None:
         """Warn about expiry, close connections with expired certificates, and reload changed files."""
         now_s = time.time()
-        self._warn_if_expiring(now_s)
+        for certificate in (*self.current.chain_validity, *self.current.other_cas):
+            self._warn_if_expiring(certificate, now_s)
         self._trust_tracker.close_expired(now_s)
         await super().reload_if_changed()
 
-    def _warn_if_expiring(self, now_s: float) -> None:
-        """Log that the certificate, or a CA that it depends on, expires soon or has expired."""
-        name, valid_from_s, expires_at_s = self.current.first_to_expire
-        lifetime_s = expires_at_s - valid_from_s
+    def _warn_if_expiring(self, certificate: CertificateValidity, now_s: float) -> None:
+        """Log that the node's certificate or a CA expires soon, or has expired."""
+        expires_at_s = certificate.expires_at_s
+        lifetime_s = expires_at_s - certificate.valid_from_s
         expires_soon = expires_at_s - now_s < min(_EXPIRY_WARNING_S, lifetime_s / 5)
-        expired_since_warning = self._expiry_warned_at_s < expires_at_s <= now_s
-        warned_recently = now_s - self._expiry_warned_at_s < _WARNING_INTERVAL_S
+        warned_at_s = self._expiry_warned_at_s.get(certificate, -inf)
+        expired_since_warning = warned_at_s < expires_at_s <= now_s
+        warned_recently = now_s - warned_at_s < _WARNING_INTERVAL_S
         if not expires_soon or (warned_recently and not expired_since_warning):
             return
-        self._expiry_warned_at_s = now_s
+        self._expiry_warned_at_s[certificate] = now_s
+        expiry = _format_timestamp(expires_at_s)
+        fields = {"certificate": certificate.common_name, "file": str(certificate.file)}
         if expires_at_s > now_s:
-            logger.warning(
-                "The TLS certificate expires soon: replace its files",
-                expires=_format_timestamp(expires_at_s),
-                certificate=name,
-            )
-        else:
+            logger.warning("The TLS certificate expires soon: replace its files", expires=expiry, **fields)
+        elif certificate in self.current.chain_validity:
             logger.error(
                 "The TLS certificate has expired, so clients and nodes can't connect: replace its files",
-                expired=_format_timestamp(expires_at_s),
-                certificate=name,
+                expired=expiry,
+                **fields,
+            )
+        else:
+            logger.warning(
+                "A CA has expired, so the certificates that depend on it are rejected: renew or remove it",
+                expired=expiry,
+                **fields,
             )
 
 

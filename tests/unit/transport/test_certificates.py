@@ -167,6 +167,87 @@ def test_chain_expiry_uses_signing_ca_when_two_cas_share_name(tmp_path: Path) ->
             )
 
 
+def make_ca_hierarchy() -> dict[str, MinimalCertificate]:
+    """Return a node's certificate, and several certificates with the name of its CA."""
+
+    def days(count: int) -> tuple[float, float]:
+        return -90 * DAY_S, count * DAY_S
+
+    root = MinimalCertificate("root ca", None, days(80))
+    other_root = MinimalCertificate("other root ca", None, days(70))
+    old = MinimalCertificate("issuing ca", root, days(10))
+    return {
+        "root": root,
+        "other_root": other_root,
+        "old": old,
+        "expired": MinimalCertificate("issuing ca", root, days(-1), key_of=old),
+        "renewed": MinimalCertificate("issuing ca", root, days(20), key_of=old),
+        "cross_signed": MinimalCertificate("issuing ca", other_root, days(30), key_of=old),
+        "rekeyed": MinimalCertificate("issuing ca", root, days(40)),
+        "node": MinimalCertificate("node", old, days(90)),
+    }
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("chain", "cas", "last_to_work"),
+    [
+        ("renewed", "old root", "old"),
+        ("old renewed", "old root", "old"),
+        ("renewed", "old renewed root", "renewed"),
+        ("renewed", "renewed old root", "renewed"),
+        ("old", "renewed root", "renewed"),
+        ("renewed", "expired renewed root", "renewed"),
+        ("renewed", "root", "renewed"),
+        ("old renewed", "root", "renewed"),
+        ("renewed old", "root", "renewed"),
+        ("expired old", "root", "old"),
+        ("old", "rekeyed root", "old"),
+        ("old rekeyed", "root", "old"),
+        ("old cross_signed", "root", "old"),
+        ("old cross_signed renewed", "root", "old"),
+        ("old renewed cross_signed", "root", "renewed"),
+        ("old cross_signed", "root other_root", "cross_signed"),
+        ("old root", "renewed", "renewed"),
+    ],
+)
+def test_expiry_time_is_when_openssl_stops_verifying_certificate(
+    tmp_path: Path, chain: str, cas: str, last_to_work: str
+) -> None:
+    """The expected times are those of ``openssl verify -partial_chain -trusted_first -attime``."""
+    by_name = make_ca_hierarchy()
+    files = install_certificates(
+        tmp_path,
+        [by_name[name] for name in ("node", *chain.split())],
+        [by_name[name] for name in cas.split()],
+    )
+    assert load_tls_contexts(files).expires_at_s == by_name[last_to_work].expires_at_s
+
+
+async def test_expiry_time_and_warnings_include_users_ca_until_it_is_renewed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    authority = MinimalCertificate("ca")
+    node = MinimalCertificate("node", authority, (-DAY_S, 50 * DAY_S))
+    users_ca = MinimalCertificate("users ca", None, (-90 * DAY_S, DAY_S))
+    files = install_certificates(tmp_path, [node], [authority, users_ca])
+    reloader = CertificateReloader(files, HOST)
+    assert reloader.current.expires_at_s == users_ca.expires_at_s
+    with capture_logs() as lines:
+        await reloader.reload_if_changed()
+        later = SimpleNamespace(time=lambda: users_ca.expires_at_s + 1)
+        monkeypatch.setattr("raftkv.transport.tls.reloading.time", later)
+        await reloader.reload_if_changed()
+        await reloader.reload_if_changed()
+    assert [(line["event"].split(",")[0], line["certificate"], line["file"]) for line in lines] == [
+        ("The TLS certificate expires soon: replace its files", "users ca", str(files.ca)),
+        ("A CA has expired", "users ca", str(files.ca)),
+    ]
+    renewed = MinimalCertificate("users ca", key_of=users_ca)
+    install_certificates(tmp_path, [node], [authority, renewed, users_ca])
+    assert load_tls_contexts(files).expires_at_s == node.expires_at_s
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("order", list(permutations(["certificate", "key", "ca"])), ids="-".join)
 async def test_reloader_keeps_old_certificate_until_all_files_are_fully_replaced(
