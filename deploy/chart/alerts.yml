@@ -112,6 +112,13 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: The certificate or a CA of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}.
+      - alert: RaftkvReloadFailed
+        expr: raftkv_reload_failed == 1
+        # Files that are replaced one by one don't match for a while.
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} can't load its new {{ $labels.files }}. Its next restart will fail."
       - alert: RaftkvLeaderChanges
         expr: |
           max by (job) (increase(raftkv_leader_changes_total[15m]))

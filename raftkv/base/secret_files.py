@@ -29,8 +29,10 @@ class ReloadableSecret(ABC, Generic[T]):
     """A secret that is loaded from files, and reloaded when they change. ``current`` is the active value."""
 
     def __init__(self, description: str, paths: Sequence[Path]) -> None:
-        """Load the files, or raise ``ValueError``. ``description`` names them in log messages."""
-        self._description = description
+        """Load the files, or raise ``ValueError``. ``description`` names them in logs and metrics."""
+        self.description = description
+        # Whether the files differ from ``current`` and are unusable, so that a restart would fail.
+        self.has_reload_failed = False
         self._paths = paths
         # The files' contents when ``current`` was loaded, and at the latest poll.
         self._loaded_contents = self._polled_contents = self._read_files()
@@ -73,6 +75,8 @@ class ReloadableSecret(ABC, Generic[T]):
         if is_still_changing or is_forced:
             self._last_logged_error = ""
         is_already_loaded = self._polled_contents == self._loaded_contents
+        if is_already_loaded:
+            self.has_reload_failed = False
         if not is_forced and (is_already_loaded or is_still_changing):
             return
         try:
@@ -80,10 +84,12 @@ class ReloadableSecret(ABC, Generic[T]):
         except ValueError as error:
             if str(error) != self._last_logged_error:
                 logger.error(
-                    f"Can't load the new {self._description}, keeping the old ones", reason=str(error)
+                    f"Can't load the new {self.description}, keeping the old ones", reason=str(error)
                 )
             self._last_logged_error = str(error)
+            self.has_reload_failed = True
             return
+        self.has_reload_failed = False
         # The files may have changed again while they were being loaded.
         is_stable = await asyncio.to_thread(self._read_files) == self._polled_contents
         if is_stable and (is_forced or not self._should_defer_activation(loaded)):

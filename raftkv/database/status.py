@@ -222,6 +222,8 @@ class NodeStatus(DashboardStatus, ClockStatus, LeaderStatus):
 
     # A Unix time, or None without certificates.
     certificate_expires_s: float | None
+    # Whether the new files are unusable, for each of "certificates" and "root tokens" that the node has.
+    reload_failed: dict[str, bool]
     client_cert_auth: bool
     previous_cluster_ids: list[str]
     url: str

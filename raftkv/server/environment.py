@@ -30,7 +30,6 @@ from raftkv.storage.identity import NodeIdentity
 from raftkv.storage.wal import Wal
 from raftkv.transport.events import PeerCallbacks
 from raftkv.transport.hello import CloseCode
-from raftkv.transport.tls.reloading import CertificateReloader
 from raftkv.transport.wire.control_frames import Hello
 from raftkv.transport.wire.snapshot_stream import SnapshotOffer
 
@@ -228,7 +227,7 @@ class NodeContext:
     network: PeerTransport
     clock: Callable[[], float]  # in seconds
     metrics: NodeMetrics
-    certificates: CertificateReloader | None
+    secrets: NodeSecrets
 
     # The node's memory limit; 0 means unlimited.
     memory_bytes: int = 0

@@ -48,6 +48,7 @@ LEADER_STATUS: dict[str, Any] = {
     "repairing": False,
     "damage": {"found": 1, "files": [], "scrubs": 2, "scrubbed_bytes": 4096},
     "certificate_expires_s": 1.8e9,
+    "reload_failed": {"certificates": False},
     "waiting": {"commands": 4},
     "disk": {"waiting": 2},
     "log": {"entries": 7},

@@ -12,6 +12,7 @@ tests:
       - {series: 'raftkv_store_bytes{job="raftkv", instance="n1"}', values: "1000x120"}
       - {series: 'raftkv_quota_bytes{job="raftkv", instance="n1"}', values: "+Inf+0x120"}
       - {series: 'raftkv_certificate_expiry_timestamp_seconds{job="raftkv", instance="n1"}', values: "700000x120"}
+      - {series: 'raftkv_reload_failed{job="raftkv", instance="n1", files="certificates"}', values: "0x60 1x8 0x50"}
       - {series: 'raftkv_fsync_seconds_bucket{job="raftkv", instance="n1", le="0.01"}', values: "0+99x120"}
       - {series: 'raftkv_fsync_seconds_bucket{job="raftkv", instance="n1", le="+Inf"}', values: "0+100x120"}
     promql_expr_test:
@@ -41,6 +42,7 @@ tests:
       - {series: 'raftkv_store_bytes{job="raftkv", instance="n1"}', values: "950x120"}
       - {series: 'raftkv_quota_bytes{job="raftkv", instance="n1"}', values: "1000x120"}
       - {series: 'raftkv_certificate_expiry_timestamp_seconds{job="raftkv", instance="n1"}', values: "600000x120"}
+      - {series: 'raftkv_reload_failed{job="raftkv", instance="n1", files="certificates"}', values: "1x120"}
       - {series: 'raftkv_fsync_seconds_bucket{job="raftkv", instance="n1", le="0.1"}', values: "0+90x120"}
       - {series: 'raftkv_fsync_seconds_bucket{job="raftkv", instance="n1", le="1"}', values: "0+100x120"}
       - {series: 'raftkv_fsync_seconds_bucket{job="raftkv", instance="n1", le="+Inf"}', values: "0+100x120"}
@@ -55,6 +57,7 @@ tests:
           - {labels: '{alertname="RaftkvDeadLetters"}', value: 1}
           - {labels: '{alertname="RaftkvOverloaded"}', value: 1}
           - {labels: '{alertname="RaftkvQueueStuck"}', value: 1}
+          - {labels: '{alertname="RaftkvReloadFailed"}', value: 1}
           - {labels: '{alertname="RaftkvSlowDisk"}', value: 1}
           - {labels: '{alertname="RaftkvStoreNearQuota"}', value: 1}
 

@@ -126,6 +126,23 @@ async def test_partly_written_token_file_is_not_loaded(tmp_path: Path) -> None:
     assert secrets.root_tokens() == (NEW_ROOT_TOKEN,)
 
 
+@pytest.mark.parametrize("repaired", [OLD_ROOT_TOKEN, NEW_ROOT_TOKEN], ids=["restored", "replaced"])
+async def test_metric_reports_failed_reload_until_file_is_repaired(tmp_path: Path, repaired: str) -> None:
+    config, file = make_config_with_token(tmp_path)
+    async with running_node(config) as node, aiohttp.ClientSession(node.url) as http:
+
+        async def reports(value: int) -> bool:
+            (token,) = get_secrets(node).root_tokens()
+            async with http.get("/metrics", headers={"Authorization": f"Bearer {token}"}) as response:
+                return f'raftkv_reload_failed{{files="root tokens"}} {value}' in await response.text()
+
+        assert await reports(0)
+        file.write_text("short")
+        await until(partial(reports, 1))
+        file.write_text(repaired)
+        await until(partial(reports, 0))
+
+
 async def watch_until_rotation(node: Node, file: Path, key: str, proof: dict[str, str]) -> None:
     async with (
         aiohttp.ClientSession(node.url, headers={**proof, "Accept": "text/event-stream"}) as http,

@@ -91,10 +91,12 @@ async def test_reloader_loads_valid_replacement_and_logs_invalid_replacement(tmp
         replace(files, ca("another").issue_node_cert([HOST]))  # signed by another CA
         await logged("Can't load the new certificates")
         assert reloader.current is first
+        assert reloader.has_reload_failed
         replace(files, CertificateAuthority(tmp_path / "new").issue_node_cert([HOST]))
         shutil.copy(tmp_path / "new" / "ca.crt", files.ca)
         await logged("Loaded the new certificates")
         assert reloader.current.expires_at_s > first.expires_at_s
+        assert not reloader.has_reload_failed
         watch_task.cancel()
 
 
