@@ -40,7 +40,7 @@ class NodeSecrets:
         self._root_token_reloader: _RootTokenReloader | None = None
         if config.tls_cert and config.tls_key and config.tls_ca:
             files = TlsFiles(config.tls_cert, config.tls_key, config.tls_ca)
-            self.certificates = CertificateReloader(files, config.peer_host)
+            self.certificates = CertificateReloader(files, config.peer_host, config.client_url)
         if config.root_token_file is not None:
             self._root_token_reloader = _RootTokenReloader(config.root_token_file, self)
         # The configured secrets, each of which reloads its own files.

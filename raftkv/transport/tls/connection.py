@@ -398,9 +398,10 @@ class TlsConnection(asyncio.Transport, asyncio.Protocol):
         return int(self._tcp_transport.get_write_buffer_size()) + sum(map(len, self._pending_plaintext or ()))
 
     def get_extra_info(self, name: str, default: Any = None) -> Any:
-        """Return ``sslcontext``, ``ssl_object`` or ``peercert``, and delegate other names to the socket.
+        """Return ``sslcontext``, ``ssl_object``, ``peercert`` or ``is_context_replaced``.
 
-        ``peercert`` is the client's certificate, or None.
+        ``peercert`` is the client's certificate, or None. ``is_context_replaced`` is whether the node has
+        reloaded its certificates since the handshake. Other names are delegated to the socket.
         """
         if name == "peercert":
             if self._client_certificate is None:
@@ -408,6 +409,8 @@ class TlsConnection(asyncio.Transport, asyncio.Protocol):
             return self._client_certificate or None
         if name == "sslcontext":
             return self._context
+        if name == "is_context_replaced":
+            return isinstance(self._context, TrustTrackingSslContext) and self._context.is_replaced
         if name == "ssl_object":
             return self._ssl_object
         return default if self._tcp_transport is None else self._tcp_transport.get_extra_info(name, default)

@@ -9,6 +9,7 @@ from __future__ import annotations
 import time
 from datetime import UTC, datetime
 from math import inf
+from urllib.parse import urlsplit
 
 from raftkv.base.logs import get_logger
 from raftkv.base.secret_files import ReloadableSecret
@@ -28,20 +29,24 @@ _EXPIRY_WARNING_S = 14 * 86_400.0
 class CertificateReloader(ReloadableSecret[TlsContexts]):
     """Holds the node's current ``TlsContexts``, reloads them, and warns about expiring certificates."""
 
-    def __init__(self, files: TlsFiles, host: str = "") -> None:
+    def __init__(self, files: TlsFiles, host: str = "", client_url: str = "") -> None:
         """Load the files, or raise ``CertificateError``.
 
         ``host`` is the name or address at which other nodes reach this node, or "" if it isn't known.
+        ``client_url`` is its advertised URL. A certificate that doesn't cover it causes a warning.
         """
         self._files = files
         self._host = host
+        self._client_url = client_url
         self._trust_tracker = ConnectionTrustTracker()
         # The Unix time of the last expiry warning about each of the current certificates.
         self._expiry_warned_at_s: dict[CertificateValidity, float] = {}
         super().__init__("certificates", (files.certificate, files.key, files.ca))
+        self._warn_if_url_is_not_covered()
 
     def _load(self) -> TlsContexts:
-        return load_tls_contexts(self._files, self._host, self._trust_tracker)
+        client_host = urlsplit(self._client_url).hostname or ""
+        return load_tls_contexts(self._files, self._host, self._trust_tracker, client_host=client_host)
 
     def _should_defer_activation(self, loaded: TlsContexts) -> bool:
         """Defer a certificate that has only just become valid, unless the current one is about to expire."""
@@ -50,10 +55,22 @@ class CertificateReloader(ReloadableSecret[TlsContexts]):
         return time.time() < min(valid_everywhere_at_s, must_replace_at_s)
 
     def _activate(self, loaded: TlsContexts) -> None:
+        old = self.current
+        for context in (old.client_port, old.grpc_port, old.peer_port, old.outgoing):
+            context.is_replaced = True
         self.current = loaded
         self._expiry_warned_at_s.clear()
         logger.info("Loaded the new certificates", expires=_format_timestamp(loaded.expires_at_s))
         self._trust_tracker.set_trusted_cas(loaded.peer_port.ca_bundle)
+        self._warn_if_url_is_not_covered()
+
+    def _warn_if_url_is_not_covered(self) -> None:
+        if not self.current.covers_client_host:
+            logger.warning(
+                "The TLS certificate doesn't cover the advertised URL, so clients and other groups that "
+                "connect there reject it: add the host to the certificate, or change --advertise",
+                url=self._client_url,
+            )
 
     async def reload_if_changed(self) -> None:
         """Warn about expiry, close connections with expired certificates, and reload changed files."""

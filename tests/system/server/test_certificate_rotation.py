@@ -13,6 +13,7 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
+import aiohttp
 import pytest
 
 from raftkv import AsyncClient, Node
@@ -219,6 +220,30 @@ async def test_sharding_succeeds_while_certificate_file_on_disk_is_not_yet_valid
         await client.ready(timeout=DEADLINE_S)
         install_certificates(tmp_path / "first", [MinimalCertificate("node", ca, (DAY_S, 2 * DAY_S))], [ca])
         await add_group_and_rebalance(node, client)
+
+
+@pytest.mark.parametrize(("client_name", "is_closed"), [("node", True), ("user", False)])
+async def test_connection_from_another_group_ends_with_first_response_after_reload(
+    tmp_path: Path, client_name: str, is_closed: bool
+) -> None:
+    """Otherwise, health checks would keep passing although the new certificate is rejected."""
+    ca = MinimalCertificate("ca")
+    client_files = install_certificates(tmp_path / "client", [MinimalCertificate(client_name, ca)], [ca])
+    context = make_client_context(client_files)
+    (config,) = make_tls_configs(
+        tmp_path, install_certificates(tmp_path / "node", [MinimalCertificate("node", ca)], [ca])
+    )
+    async with running_node(config) as node, aiohttp.ClientSession(node.url) as http:
+
+        async def response_closes_connection() -> bool:
+            async with http.get("/livez", ssl=context) as response:
+                await response.read()
+                return response.headers.get("Connection") == "close"
+
+        assert not await response_closes_connection()
+        await replace(node, tmp_path / "node", [MinimalCertificate("node", ca)], [ca])
+        assert await response_closes_connection() is is_closed
+        assert not await response_closes_connection()
 
 
 async def test_loading_node_certificate_waits_only_briefly_for_it_to_become_valid(

@@ -11,13 +11,17 @@ from types import SimpleNamespace
 
 import pytest
 
+from raftkv import node_config
 from raftkv.base.certificate_names import get_common_name, is_node_certificate
 from raftkv.cli.admin.certificates import CertificateAuthority, CertificatePaths
+from raftkv.server.secrets import NodeSecrets
 from raftkv.transport.tls.certificates import CertificateError, TlsFiles, load_tls_contexts
 from raftkv.transport.tls.reloading import CertificateReloader
 from tests.support.logs import capture_logs
 from tools.harness.certificates import DAY_S, HOST, MinimalCertificate, ca, install_certificates, to_tls_files
 from tools.harness.waiting import until
+
+ADVERTISED_URL = "https://kv1.example.com:8001"
 
 
 def broken_files(directory: Path) -> dict[str, tuple[TlsFiles, str]]:
@@ -98,6 +102,33 @@ async def test_reloader_loads_valid_replacement_and_logs_invalid_replacement(tmp
         assert reloader.current.expires_at_s > first.expires_at_s
         assert not reloader.has_reload_failed
         watch_task.cancel()
+
+
+async def test_warning_is_logged_for_each_loaded_certificate_without_advertised_host(tmp_path: Path) -> None:
+    authority = CertificateAuthority(tmp_path)
+    files = to_tls_files(authority.issue_node_cert([HOST]))
+    config = node_config(
+        "n1",
+        tmp_path,
+        listen=f"{HOST}:8001",
+        peer_listen=f"{HOST}:7001",
+        cluster=f"n1={HOST}:7001",
+        tls_cert=files.certificate,
+        tls_key=files.key,
+        tls_ca=files.ca,
+        advertise=ADVERTISED_URL,
+    )
+    with capture_logs() as lines:
+        reloader = NodeSecrets(config).certificates
+        assert reloader is not None
+        assert [line["url"] for line in lines] == [ADVERTISED_URL]
+        for names, warned_urls in ((["*.example.com"], []), (["example.com"], [ADVERTISED_URL])):
+            lines.clear()
+            authority.issue_node_cert([HOST, *names])
+            for _ in range(4):
+                await reloader.reload_if_changed()
+            assert lines[0]["event"] == "Loaded the new certificates"
+            assert [line["url"] for line in lines[1:]] == warned_urls
 
 
 async def test_request_reload_reloads_unchanged_certificate_files() -> None:
