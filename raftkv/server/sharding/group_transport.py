@@ -30,7 +30,13 @@ from raftkv.base.cluster_id import (
 from raftkv.client.errors import UNKNOWN_OUTCOME_MESSAGE
 from raftkv.client.http.credentials import AUTHORIZATION_HEADER as AUTHORIZATION
 from raftkv.client.http.credentials import Credentials
-from raftkv.client.http.transport import IdleConnectionClosed, NoResponse, RequestNotSent, StreamingResponse
+from raftkv.client.http.transport import (
+    IdleConnectionClosed,
+    NoResponse,
+    RequestNotSent,
+    StreamingResponse,
+    TlsHandshakeFailed,
+)
 from raftkv.client.requests import BufferedResponse, parse_error_response
 from raftkv.database.sharding.locator import ForwardedRequest, GroupHttpResponse
 from raftkv.database.types import GroupRpcChannel
@@ -93,12 +99,15 @@ class _RemoteNodeHealth:
     # tried in ascending order of this time.
     deprioritized_at_s: float = -inf
     failure_reason: str = "no response in time"
+    # Whether that failure was in the TLS handshake.
+    has_tls_failed: bool = False
     health_check_task: asyncio.Task[None] | None = None
 
     def record_failure(self, reason: object) -> None:
         self.responded_at_s = -inf
         self.deprioritized_at_s = _now()
         self.failure_reason = str(reason)
+        self.has_tls_failed = isinstance(reason, TlsHandshakeFailed)
 
 
 class HttpGroupTransport:
@@ -151,7 +160,7 @@ class HttpGroupTransport:
         returned, not raised.
 
         Raises:
-            NoQuorum: No node responded.
+            NoQuorum: No node responded. ``extra`` has ``tls_failed`` if a TLS handshake failed.
             Overloaded: No connection became free.
             RaftkvError: The outcome of a write is unknown. This takes precedence over later errors that don't
                 reveal the outcome. For example, if the first node times out and the second returns 429, the
@@ -217,7 +226,10 @@ class HttpGroupTransport:
         if last_error_response is not None:
             return last_error_response
         reasons = "; ".join(f"{node.url}: {node.failure_reason}" for node in nodes) or "it has no nodes"
-        raise NoQuorum(f"no node of the group answers: {reasons}", retry_after_ms=1000)
+        no_quorum = NoQuorum(f"no node of the group answers: {reasons}", retry_after_ms=1000)
+        if any(node.has_tls_failed for node in nodes):
+            no_quorum.extra["tls_failed"] = True
+        raise no_quorum
 
     def _with_node_tokens(self, request: ForwardedRequest) -> ForwardedRequest:
         """Add this node's root tokens, if any. They prove that a node sent the request, but grant nothing."""

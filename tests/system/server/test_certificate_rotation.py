@@ -19,7 +19,7 @@ import pytest
 from raftkv import AsyncClient, Node
 from raftkv.base.certificate_names import get_common_name
 from raftkv.config import Config
-from raftkv.errors import FatalNodeError
+from raftkv.errors import ChangeRefused, FatalNodeError
 from raftkv.server.secrets import NodeSecrets
 from raftkv.transport.tls.certificates import TlsFiles
 from tests.support.logs import capture_logs
@@ -220,6 +220,33 @@ async def test_sharding_succeeds_while_certificate_file_on_disk_is_not_yet_valid
         await client.ready(timeout=DEADLINE_S)
         install_certificates(tmp_path / "first", [MinimalCertificate("node", ca, (DAY_S, 2 * DAY_S))], [ca])
         await add_group_and_rebalance(node, client)
+
+
+@pytest.mark.parametrize("uncovered", ["g1", "g2"])
+async def test_group_is_not_added_if_certificate_does_not_cover_advertised_url(
+    tmp_path: Path, uncovered: str
+) -> None:
+    """The URL in the request is covered."""
+    ca = MinimalCertificate("ca")
+    files = install_certificates(tmp_path / "node", [MinimalCertificate("node", ca)], [ca])
+    configs = {name: make_tls_configs(tmp_path / name, files)[0] for name in ("g1", "g2")}
+    urls = {name: config.client_url for name, config in configs.items()}
+    advertised_url = urls[uncovered].replace(HOST, "localhost")
+    configs[uncovered] = dataclasses.replace(configs[uncovered], advertise=advertised_url)
+    tls = {"ca": files.ca, "cert": files.certificate, "key": files.key}
+    async with (
+        Node(configs["g1"]) as home,
+        Node(configs["g2"]) as other,
+        AsyncClient(urls["g1"], learn=False, timeout=DEADLINE_S, **tls) as client,
+    ):
+        await home.barrier(timeout=DEADLINE_S)
+        await other.barrier(timeout=DEADLINE_S)
+        with pytest.raises(
+            ChangeRefused, match=f"nothing was changed.* {uncovered} .*{advertised_url}.*mismatch"
+        ):
+            await client.shards.add_group("g2", [urls["g2"]])
+        assert (await client.shards.table()).version == 0
+        assert other._started_runtime.database.sharding.local_shard_state is None
 
 
 @pytest.mark.parametrize(("client_name", "is_closed"), [("node", True), ("user", False)])
