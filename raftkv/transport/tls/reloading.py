@@ -1,21 +1,25 @@
 """Reloading a node's TLS certificates when their files change (see ``base/secret_files.py``).
 
 New connections use the new certificates. Existing connections stay open as long as they are trusted (see
-``trust.py``).
+``trust.py``). Links to peers must outlive a certificate, so they use ``wait_until_renewal_is_due``.
 """
 
 from __future__ import annotations
 
+import asyncio
+import ssl
 import time
 from datetime import UTC, datetime
 from math import inf
+from typing import cast
 from urllib.parse import urlsplit
 
+from raftkv.base.certificate_names import Certificate
 from raftkv.base.logs import get_logger
 from raftkv.base.secret_files import ReloadableSecret
 from raftkv.transport.tls.certificates import TlsContexts, TlsFiles, load_tls_contexts
 from raftkv.transport.tls.chain import CertificateValidity, get_expiry_s
-from raftkv.transport.tls.trust import ConnectionTrustTracker
+from raftkv.transport.tls.trust import ConnectionTrustTracker, TrustTrackingSslContext
 
 logger = get_logger(__name__)
 
@@ -24,6 +28,9 @@ _CLOCK_SKEW_S = 5.0
 _WARNING_INTERVAL_S = 12 * 3600.0
 # Warn this long before a certificate expires, but only in the last fifth of its lifetime.
 _EXPIRY_WARNING_S = 14 * 86_400.0
+# A connection with less time left isn't renewed anymore.
+_MIN_RENEWAL_LEAD_S = 2.0
+_RENEWAL_POLL_INTERVAL_S = 0.5
 
 
 class CertificateReloader(ReloadableSecret[TlsContexts]):
@@ -107,6 +114,30 @@ class CertificateReloader(ReloadableSecret[TlsContexts]):
                 expired=expiry,
                 **fields,
             )
+
+
+async def wait_until_renewal_is_due(connection: ssl.SSLObject | None) -> None:
+    """Wait for half of the time until the certificate of either end of an outgoing connection expires.
+
+    The caller then replaces the connection, and waits again. So a certificate that is renewed an hour before
+    it expires is in use at least half an hour before, and neither end has to announce the renewal. This never
+    returns without TLS (``connection`` is None), or in the last seconds before the expiry.
+    """
+    now_s = time.time()
+    remaining_s = 0.0 if connection is None else _get_connection_expiry_s(connection) - now_s
+    if remaining_s < _MIN_RENEWAL_LEAD_S:
+        await asyncio.Future()
+    due_at_s = now_s + remaining_s / 2
+    # Certificates expire by the wall clock, which may jump.
+    while time.time() < due_at_s:  # noqa: ASYNC110 - no event exists
+        await asyncio.sleep(_RENEWAL_POLL_INTERVAL_S)
+
+
+def _get_connection_expiry_s(connection: ssl.SSLObject) -> float:
+    """Return the Unix time at which the first of the two ends' certificates expires."""
+    own_expiry_s = cast(TrustTrackingSslContext, connection.context).certificate_expires_at_s
+    peer_expiry_s = ssl.cert_time_to_seconds(cast(Certificate, connection.getpeercert())["notAfter"])
+    return min(own_expiry_s, peer_expiry_s)
 
 
 def _format_timestamp(unix_s: float) -> str:

@@ -96,8 +96,7 @@ async def test_link_sockets_set_tcp_nodelay_and_tcp_user_timeout() -> None:
         await until(lambda: one.is_connected() and two.is_connected())
         session = one.network._outgoing_links[N2]._main_client
         assert session is not None
-        response = session._upgrade_response
-        assert response is not None
+        (response,) = session._upgrade_responses
         assert response.connection is not None
         assert response.connection.transport is not None
         outgoing = response.connection.transport.get_extra_info("socket")
