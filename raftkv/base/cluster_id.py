@@ -42,6 +42,8 @@ NODE_TOKEN_HEADER = "Raftkv-Node-Token"  # noqa: S105 - a header name, not a sec
 CERT_NAME_HEADER = "Raftkv-Certified"
 # Identifies a long poll across all attempts to forward it.
 REQUEST_ID_HEADER = "Raftkv-Request-Id"
+# In a large RPC: the id by which the sender asks how much of the body has arrived.
+UPLOAD_ID_HEADER = "Raftkv-Upload-Id"
 # In a request with one group's part of a batch: identifies the whole batch, which the idempotency key covers.
 BATCH_IDEMPOTENCY_HEADER = "Raftkv-Batch"
 # In responses: indicates that the group doesn't serve the shard.

@@ -62,5 +62,9 @@ class GroupRpcChannel(Protocol):
     """An untyped RPC channel to a group of a sharded store. ``GroupClient`` is its typed wrapper."""
 
     async def call(self, method: str, *arguments: Any, deadline: float) -> Any:
-        """Call a method. Raises ``RaftkvError``. In a remote group's results, tuples arrive as lists."""
+        """Call a method. Raises ``RaftkvError``. In a remote group's results, tuples arrive as lists.
+
+        The timeout restarts whenever a part of a large request or response arrives. So on a slow link, the
+        call can outlast ``deadline``.
+        """
         ...

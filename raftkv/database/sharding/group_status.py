@@ -18,7 +18,7 @@ from typing import NamedTuple, TypeVar
 
 from raftkv.base.logs import get_logger
 from raftkv.database.sharding.groups import GroupClient, GroupStateResponse, TableUpdater
-from raftkv.errors import InvalidMoveStep, RaftkvError
+from raftkv.errors import InvalidMoveStep, Outcome, RaftkvError, TimedOut
 from raftkv.state_machine.commands import steps
 from raftkv.state_machine.commands.commands import encode
 from raftkv.state_machine.commands.steps import ShardingStep
@@ -33,7 +33,8 @@ logger = get_logger(__name__)
 
 # How often a group announces its addresses to the home group.
 ANNOUNCE_INTERVAL_S = 1.0
-_RPC_TIMEOUT_S = 5.0
+# How long an RPC may make no progress.
+RPC_TIMEOUT_S = 5.0
 
 K = TypeVar("K")
 T = TypeVar("T")
@@ -49,7 +50,7 @@ class GroupStateReport(NamedTuple):
 
 def background_rpc_deadline() -> float:
     """Return the deadline for an RPC between groups that isn't bound to a client request's timeout."""
-    return asyncio.get_running_loop().time() + _RPC_TIMEOUT_S
+    return asyncio.get_running_loop().time() + RPC_TIMEOUT_S
 
 
 async def gather_group_calls(calls: Mapping[K, Awaitable[T]]) -> tuple[dict[K, T], dict[K, RaftkvError]]:
@@ -65,6 +66,15 @@ async def gather_group_calls(calls: Mapping[K, Awaitable[T]]) -> tuple[dict[K, T
         else:
             results[name] = result
     return results, errors
+
+
+async def finish_by_deadline(call: Awaitable[T], deadline: float) -> T:
+    """Await an RPC, and raise ``TimedOut`` at ``deadline`` even if it is still making progress."""
+    try:
+        async with asyncio.timeout_at(deadline):
+            return await call
+    except TimeoutError:
+        raise TimedOut("the group didn't respond in time", outcome=Outcome.UNKNOWN) from None
 
 
 async def fetch_state_reports(groups: GroupClients, deadline: float) -> dict[str, GroupStateReport]:

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from functools import lru_cache
 from typing import Any, Concatenate, NamedTuple, ParamSpec, Protocol, TypeVar, cast
 
@@ -110,6 +111,7 @@ class GroupRpcHandler:
         self._host = host
         self._update_table = update_table
         self._machine = machine
+        self._received_bytes_by_upload: dict[str, int] = {}
 
     async def call(self, method: str, *arguments: Any, deadline: float) -> Any:
         """Call a method by its wire name. Raises ``BadRequest`` for an unknown name or invalid arguments."""
@@ -117,7 +119,7 @@ class GroupRpcHandler:
         if handler is None:
             raise BadRequest(f"unknown method {method!r}")
 
-        if handler not in _METHODS_ORDERED_BY_LOG:
+        if handler not in _METHODS_WITHOUT_READ_BARRIER:
             await self._host.node_interface.read_barrier(deadline)
         try:
             return await handler(self, *arguments, deadline=deadline)
@@ -125,6 +127,22 @@ class GroupRpcHandler:
             raise InvalidMoveStep(str(error)) from None
         except (TypeError, ValueError) as error:
             raise BadRequest(f"{method}: {error}") from None
+
+    @contextmanager
+    def track_upload(self, upload_id: str) -> Iterator[Callable[[int], None]]:
+        """Yield a function that records how many bytes of a call have arrived, for ``get_received_bytes``."""
+
+        def record_progress(received_bytes: int) -> None:
+            self._received_bytes_by_upload[upload_id] = received_bytes
+
+        try:
+            yield record_progress
+        finally:
+            self._received_bytes_by_upload.pop(upload_id, None)
+
+    async def get_received_bytes(self, upload_id: str, /, *, deadline: float) -> int:
+        """Return how much of a running call this node has received, or 0. Version 0.5.0 lacks this method."""
+        return self._received_bytes_by_upload.get(upload_id, 0)
 
     async def get_state(self, *, deadline: float) -> GroupStateResponse:
         """Return the group's addresses and shard state, and the versions of its table and accounts."""
@@ -401,10 +419,16 @@ _RPC_METHODS: dict[str, Callable[..., Awaitable[Any]]] = {
     "keep": GroupRpcHandler.store_table_and_accounts,
     "report": GroupRpcHandler.announce_group,
     "fence": GroupRpcHandler.fence_cluster,
+    "received": GroupRpcHandler.get_received_bytes,
 }
 _WIRE_NAMES = {method: name for name, method in _RPC_METHODS.items()}
-# These need no read barrier, because they go through the log.
-_METHODS_ORDERED_BY_LOG = (GroupRpcHandler.apply_steps, GroupRpcHandler.freeze_shards)
+_METHODS_WITHOUT_READ_BARRIER = (
+    # These go through the log.
+    GroupRpcHandler.apply_steps,
+    GroupRpcHandler.freeze_shards,
+    # These read no replicated state.
+    GroupRpcHandler.get_received_bytes,
+)
 
 
 def _make_rpc_stub(
@@ -458,6 +482,7 @@ class GroupClient:
     get_accounts_version = _make_rpc_stub(GroupRpcHandler.get_accounts_version)
     store_table_and_accounts = _make_rpc_stub(GroupRpcHandler.store_table_and_accounts)
     announce_group = _make_rpc_stub(GroupRpcHandler.announce_group, GroupMembershipStatus)
+    get_received_bytes = _make_rpc_stub(GroupRpcHandler.get_received_bytes)
     fence_cluster = _make_rpc_stub(GroupRpcHandler.fence_cluster)
 
 

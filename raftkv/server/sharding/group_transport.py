@@ -15,6 +15,7 @@ from dataclasses import dataclass
 from http import HTTPStatus
 from itertools import chain
 from math import inf
+from secrets import token_hex
 from typing import Any
 
 import msgpack
@@ -25,8 +26,10 @@ from raftkv.base.cluster_id import (
     NODE_TOKEN_HEADER,
     RECEIVER_HEADER,
     SENDER_HEADER,
+    UPLOAD_ID_HEADER,
     WRONG_CLUSTER_STATUS,
 )
+from raftkv.base.text import format_size
 from raftkv.client.errors import UNKNOWN_OUTCOME_MESSAGE
 from raftkv.client.http.credentials import AUTHORIZATION_HEADER as AUTHORIZATION
 from raftkv.client.http.credentials import Credentials
@@ -38,14 +41,17 @@ from raftkv.client.http.transport import (
     TlsHandshakeFailed,
 )
 from raftkv.client.requests import BufferedResponse, parse_error_response
+from raftkv.database.sharding.groups import GroupClient
 from raftkv.database.sharding.locator import ForwardedRequest, GroupHttpResponse
 from raftkv.database.types import GroupRpcChannel
 from raftkv.errors import (
+    BadRequest,
     IdempotencyKeyReleased,
     NoQuorum,
     Outcome,
     Overloaded,
     RaftkvError,
+    RequestTimeout,
     ShardMoved,
     TimedOut,
     TooManyRequests,
@@ -79,6 +85,15 @@ _MAX_CONCURRENT_HEALTH_CHECKS = 1024
 
 # By default, nodes reject a longer timeout.
 _MAX_RPC_TIMEOUT_S = 60.0
+
+# A larger RPC is an *upload*: it times out only when its receiver stops getting data.
+MAX_SMALL_RPC_BYTES = 16 << 10
+
+# A response's body may pause this long, however short the RPC's timeout is.
+_MIN_STALL_TIMEOUT_S = 1.0
+
+# Below ``_HEALTH_TTL_S``, so that the polls need no health checks.
+_UPLOAD_POLL_INTERVAL_S = 0.5
 
 # These responses aren't stored under the request's idempotency key, so a retry may still succeed.
 _RETRYABLE_STATUSES = frozenset({HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN, HTTPStatus.TOO_MANY_REQUESTS})
@@ -154,7 +169,7 @@ class HttpGroupTransport:
 
         Each node is tried once, not counting attempts on an idle connection that turns out to be closed.
         Recently failed nodes are tried last. A write that may have been applied is retried only if it is
-        idempotent.
+        idempotent. An upload, which has ``UPLOAD_ID_HEADER``, outlasts ``deadline`` while it makes progress.
 
         ``identity`` is the group that must respond, or None for any cluster. An error response is normally
         returned, not raised.
@@ -198,6 +213,10 @@ class HttpGroupTransport:
                     untried_nodes.insert(0, node)
                 else:
                     node.record_failure(error)
+                if UPLOAD_ID_HEADER in request.headers:
+                    # Detecting a stalled upload takes a whole timeout, which leaves none for the next node.
+                    deadline = _now() + timeout_s
+                    retry_deadline = deadline - timeout_s * _MIN_TIMEOUT_FRACTION_FOR_RETRY
                 attempt_error: RaftkvError = TimedOut(
                     f"{node.url}: {error}. {UNKNOWN_OUTCOME_MESSAGE}", outcome=Outcome.UNKNOWN
                 )
@@ -262,20 +281,28 @@ class HttpGroupTransport:
     ) -> GroupHttpResponse:
         """Send ``request`` to ``node``, and return the response.
 
-        An idempotent request is aborted if ``node`` hangs while one of ``fallback_nodes`` is alive. Raises
-        ``RequestNotSent``, ``NoResponse`` or ``Overloaded``.
+        An idempotent request is aborted if ``node`` hangs while one of ``fallback_nodes`` is alive, and an
+        upload if it stalls. Raises ``RequestNotSent``, ``NoResponse`` or ``Overloaded``.
         """
         remaining_s = deadline - _now()
         timed_request = _with_time_limits(request, remaining_s)
         headers_timeout_s = max(0.0, remaining_s) + _DEADLINE_GRACE_S
+        upload_id = request.headers.get(UPLOAD_ID_HEADER)
         watchdog = None
         try:
             # This timeout has no deadline of its own. The watchdog expires it to abort the attempt.
             async with asyncio.timeout(None) as cancel_scope:
-                if request.is_idempotent and fallback_nodes:
+                if upload_id is not None:
+                    watchdog = asyncio.create_task(
+                        self._abort_if_stalled(node, upload_id, headers_timeout_s, cancel_scope)
+                    )
+                    headers_timeout_s = inf
+                elif request.is_idempotent and fallback_nodes:
                     watchdog = asyncio.create_task(self._abort_if_hung(node, fallback_nodes, cancel_scope))
                 response = await self._send_and_verify_responder(node, pool, timed_request, headers_timeout_s)
         except TimeoutError:
+            if upload_id is not None:
+                raise NoResponse(f"sending {format_size(len(request.body))} has stalled") from None
             raise NoResponse("the node doesn't respond to health checks") from None
         finally:
             if watchdog is not None:
@@ -310,6 +337,34 @@ class HttpGroupTransport:
         # A node that has rejected the request as misaddressed hasn't applied it.
         error_type = RequestNotSent if response.status == WRONG_CLUSTER_STATUS else NoResponse
         raise error_type(f"the node belongs to another cluster ({responder.cluster_id})")
+
+    async def _abort_if_stalled(
+        self, node: _RemoteNodeHealth, upload_id: str, timeout_s: float, cancel_scope: asyncio.Timeout
+    ) -> None:
+        """Expire ``cancel_scope`` once ``node`` has received no more of an upload for ``timeout_s``.
+
+        Only the receiver can tell, because kernels and proxies accept megabytes that they haven't delivered.
+        """
+        receiver = GroupClient(self.connect([node.url], node.expected_group))
+        started_at_s = _now()
+        deadline = started_at_s + timeout_s
+        received_bytes = 0
+        while not cancel_scope.expired():
+            cancel_scope.reschedule(deadline)
+            await asyncio.sleep(_UPLOAD_POLL_INTERVAL_S)
+            polled_at_s = _now()
+            previous_bytes = received_bytes
+            try:
+                received_bytes = await receiver.get_received_bytes(upload_id, deadline=deadline)
+                has_progressed = received_bytes > previous_bytes
+            except BadRequest:
+                # A node of 0.5.0 can't tell, but it responds with 408 when the request's timeout is over.
+                has_progressed = _now() < started_at_s + timeout_s
+            except RaftkvError:
+                has_progressed = False
+            if has_progressed:
+                # The polls may wait behind the upload in a router's queue, which can double in a round trip.
+                deadline = _now() + timeout_s + 2 * (_now() - polled_at_s)
 
     # -- health checks -------------------------------------------------------------------------------------
 
@@ -401,19 +456,31 @@ class _HttpGroupRpcChannel:
 
     async def call(self, method: str, *arguments: Any, deadline: float) -> Any:
         body = bytes(msgpack.packb((method, *arguments)))
-        deadline = min(deadline, _now() + _MAX_RPC_TIMEOUT_S)
+        try:
+            result = await self._post(body, min(deadline - _now(), _MAX_RPC_TIMEOUT_S))
+        except RequestTimeout:
+            # A node of 0.5.0 needs the whole body within the timeout. It has applied nothing.
+            result = await self._post(body, _MAX_RPC_TIMEOUT_S)
+        return msgpack.unpackb(result, strict_map_key=False)
+
+    async def _post(self, body: bytes, timeout_s: float) -> bytes:
+        """Send an encoded call, and return the encoded result. Raises ``RaftkvError``."""
+        deadline = _now() + timeout_s
+        headers = dict(_MSGPACK_HEADERS)
+        if len(body) > MAX_SMALL_RPC_BYTES:
+            headers[UPLOAD_ID_HEADER] = token_hex(8)
         # Try each root token until the other group accepts one.
         for auth_headers in chain([self.credentials.get_headers()], self.credentials.iter_fallback_headers()):
             # The RPC is idempotent, because every step of a shard move can safely run twice.
             request = ForwardedRequest(
-                "POST", GROUP_RPC_PATH, {**_MSGPACK_HEADERS, **auth_headers}, body, is_idempotent=True
+                "POST", GROUP_RPC_PATH, {**headers, **auth_headers}, body, is_idempotent=True
             )
             response = await self.transport.send(self.urls, self.expected_group, request, deadline)
             if not isinstance(response.error, Unauthenticated):
                 break
         if response.error is not None:
             raise response.error
-        return msgpack.unpackb(await response.read(deadline), strict_map_key=False)
+        return await response.read_unless_stalled(max(timeout_s, _MIN_STALL_TIMEOUT_S))
 
 
 def _running_health_checks(nodes: Iterable[_RemoteNodeHealth]) -> list[asyncio.Task[None]]:

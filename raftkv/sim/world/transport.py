@@ -158,7 +158,14 @@ async def _read_response_body(
                 yield (await connection.readexactly(size_bytes + _CRLF_BYTES))[:-_CRLF_BYTES]
             await connection.readexactly(_CRLF_BYTES)
         elif "content-length" in headers:
-            yield await connection.readexactly(int(headers["content-length"]))
+            # Like aiohttp, pass on the data as it arrives.
+            remaining_bytes = int(headers["content-length"])
+            while remaining_bytes:
+                chunk = await connection.read(remaining_bytes)
+                if not chunk:
+                    raise NoResponse(TRUNCATED_MESSAGE)
+                remaining_bytes -= len(chunk)
+                yield chunk
         else:
             while chunk := await connection.read(_CHUNK_BYTES):
                 yield chunk
