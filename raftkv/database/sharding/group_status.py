@@ -12,8 +12,9 @@ identifies the state that it expects.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from contextlib import suppress
+from functools import partial
 from typing import NamedTuple, TypeVar
 
 from raftkv.base.logs import get_logger
@@ -39,6 +40,9 @@ RPC_TIMEOUT_S = 5.0
 K = TypeVar("K")
 T = TypeVar("T")
 GroupClients = Mapping[str, GroupClient]
+
+SendCopy = Callable[..., Awaitable[None]]
+"""A group's ``store_table_and_accounts``, with all arguments bound except for ``deadline``."""
 
 
 class GroupStateReport(NamedTuple):
@@ -66,15 +70,6 @@ async def gather_group_calls(calls: Mapping[K, Awaitable[T]]) -> tuple[dict[K, T
         else:
             results[name] = result
     return results, errors
-
-
-async def finish_by_deadline(call: Awaitable[T], deadline: float) -> T:
-    """Await an RPC, and raise ``TimedOut`` at ``deadline`` even if it is still making progress."""
-    try:
-        async with asyncio.timeout_at(deadline):
-            return await call
-    except TimeoutError:
-        raise TimedOut("the group didn't respond in time", outcome=Outcome.UNKNOWN) from None
 
 
 async def fetch_state_reports(groups: GroupClients, deadline: float) -> dict[str, GroupStateReport]:
@@ -141,10 +136,10 @@ async def save_shard_owners(
 # -- tasks of the home group -------------------------------------------------------------------------------
 
 
-async def publish_table_and_accounts(
+async def plan_table_and_account_copies(
     table: ShardOwnerTable, groups: GroupClients, reports: Mapping[str, GroupStateReport], deadline: float
-) -> dict[str, RaftkvError]:
-    """Send the table and accounts to the groups whose copies are outdated. Return the errors by group."""
+) -> dict[str, SendCopy]:
+    """For each group with an outdated table or accounts, return a call that updates them."""
     home = groups[table.home_group_name]
     accounts_version = await home.get_accounts_version(deadline=deadline)
     responses = {name: report.response for name, report in reports.items() if name != table.home_group_name}
@@ -155,15 +150,28 @@ async def publish_table_and_accounts(
     if groups_needing_accounts:
         accounts_version, accounts = await home.get_accounts(deadline=deadline)
     encoded_table = table._replace(accounts_version=accounts_version).encode()
-    _, errors = await gather_group_calls(
-        {
-            name: groups[name].store_table_and_accounts(
-                encoded_table, accounts if name in groups_needing_accounts else None, deadline=deadline
-            )
-            for name, response in responses.items()
-            if name in groups_needing_accounts or response.table_version < table.version
-        }
-    )
+    return {
+        name: partial(
+            groups[name].store_table_and_accounts,
+            encoded_table,
+            accounts if name in groups_needing_accounts else None,
+        )
+        for name, response in responses.items()
+        if name in groups_needing_accounts or response.table_version < table.version
+    }
+
+
+async def send_copies_by_deadline(copies: Mapping[str, SendCopy], deadline: float) -> dict[str, RaftkvError]:
+    """Send copies concurrently, and return the errors by group. Progress doesn't extend ``deadline``."""
+
+    async def send(copy: SendCopy) -> None:
+        try:
+            async with asyncio.timeout_at(deadline):
+                await copy(deadline=deadline)
+        except TimeoutError:
+            raise TimedOut("the group didn't respond in time", outcome=Outcome.UNKNOWN) from None
+
+    _, errors = await gather_group_calls({name: send(copy) for name, copy in copies.items()})
     return errors
 
 
@@ -192,7 +200,8 @@ async def try_confirm_waiting_groups(
     if move_aborts := _plan_move_aborts(table, waiting_states):
         table = await save_shard_owners(update_table, table, move_aborts, deadline)
     # All groups must first learn a restored group's new cluster id, or they could still call the old cluster.
-    errors = await publish_table_and_accounts(table, groups, reports, deadline)
+    copies = await plan_table_and_account_copies(table, groups, reports, deadline)
+    errors = await send_copies_by_deadline(copies, deadline)
     unresponsive = [
         name
         for name in table.groups

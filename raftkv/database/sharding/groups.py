@@ -20,10 +20,10 @@ from raftkv.base.logs import get_logger
 from raftkv.database.auth.accounts import AUTH_REQUIRED_KEY, CHANGE_MARKER_KEY, AccountStore
 from raftkv.database.large_requests import TimeSlicer
 from raftkv.database.node_interface import NodeInterface
-from raftkv.database.sharding.locator import GroupTransport, ShardLocator
+from raftkv.database.sharding.locator import GroupTransport, MoverStatus, ShardLocator
 from raftkv.database.types import GroupRpcChannel
 from raftkv.database.write_admission import WriteAdmission
-from raftkv.errors import BadRequest, InvalidMoveStep
+from raftkv.errors import BadRequest, InvalidMoveStep, NoQuorum
 from raftkv.state_machine.commands.commands import ShardingCommand, decode_sharding_step, encode
 from raftkv.state_machine.commands.operations import Compare, CompareOperator, CompareTarget, Delete, Put, Txn
 from raftkv.state_machine.commands.steps import FenceGroup, FreezeShard, ImportShardChunk
@@ -143,6 +143,21 @@ class GroupRpcHandler:
     async def get_received_bytes(self, upload_id: str, /, *, deadline: float) -> int:
         """Return how much of a running call this node has received, or 0. Version 0.5.0 lacks this method."""
         return self._received_bytes_by_upload.get(upload_id, 0)
+
+    async def get_mover_status(self, may_relay: bool, /, *, deadline: float) -> MoverStatus:
+        """Return what fails on the home cluster's leader. Version 0.5.0 lacks this method.
+
+        With ``may_relay``, a follower asks its leader. Raises ``NoQuorum`` if that isn't possible.
+        """
+        if (status := self._host.sharding.get_local_mover_status()) is not None:
+            return status
+        node = self._host.node_interface
+        transport = self._host.group_transport
+        leader_url = None if node.leader is None else node.client_url(node.leader)
+        if not may_relay or transport is None or not leader_url:
+            raise NoQuorum("this node doesn't lead the home cluster")
+        leader = GroupClient(transport.connect([leader_url], self._host.sharding.identity))
+        return await leader.get_mover_status(False, deadline=deadline)
 
     async def get_state(self, *, deadline: float) -> GroupStateResponse:
         """Return the group's addresses and shard state, and the versions of its table and accounts."""
@@ -420,6 +435,7 @@ _RPC_METHODS: dict[str, Callable[..., Awaitable[Any]]] = {
     "report": GroupRpcHandler.announce_group,
     "fence": GroupRpcHandler.fence_cluster,
     "received": GroupRpcHandler.get_received_bytes,
+    "mover_status": GroupRpcHandler.get_mover_status,
 }
 _WIRE_NAMES = {method: name for name, method in _RPC_METHODS.items()}
 _METHODS_WITHOUT_READ_BARRIER = (
@@ -428,6 +444,7 @@ _METHODS_WITHOUT_READ_BARRIER = (
     GroupRpcHandler.freeze_shards,
     # These read no replicated state.
     GroupRpcHandler.get_received_bytes,
+    GroupRpcHandler.get_mover_status,
 )
 
 
@@ -483,6 +500,7 @@ class GroupClient:
     store_table_and_accounts = _make_rpc_stub(GroupRpcHandler.store_table_and_accounts)
     announce_group = _make_rpc_stub(GroupRpcHandler.announce_group, GroupMembershipStatus)
     get_received_bytes = _make_rpc_stub(GroupRpcHandler.get_received_bytes)
+    get_mover_status = _make_rpc_stub(GroupRpcHandler.get_mover_status, MoverStatus._make)
     fence_cluster = _make_rpc_stub(GroupRpcHandler.fence_cluster)
 
 

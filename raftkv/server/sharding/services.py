@@ -7,7 +7,6 @@ from collections.abc import Awaitable, Callable
 
 from raftkv.database import NodeDatabase
 from raftkv.database.sharding.group_status import ANNOUNCE_INTERVAL_S
-from raftkv.database.sharding.mover import ShardMover
 from raftkv.server.environment import NodeContext
 from raftkv.server.revisions import RevisionWaiters
 from raftkv.state_machine.store.watch import WatchHub
@@ -63,9 +62,8 @@ class ShardingServices:
         """Move shards between groups while this node leads the home cluster of a sharded store."""
         if self._group_transport is None:
             return
-        admin = self._database.shard_admin
         sharding = self._database.sharding
-        mover = ShardMover(admin.get_group_clients, admin.get_table, admin.change_table)
+        mover = self._database.shard_admin.mover
         await mover.run(lambda: sharding.is_home_cluster and self._node.leader == self._node.node_id)
 
     async def _run_group_report_loop(self) -> None:
