@@ -58,6 +58,12 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} has no connection to {{ $labels.peer }}."
+      - alert: RaftkvGroupUnreachable
+        expr: raftkv_group_unreachable == 1
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} leads the home cluster, and can't reach group {{ $labels.group }}. Deleted users and tokens stay valid there."
       - alert: RaftkvDataDiffers
         expr: raftkv_data_differs == 1
         labels: {severity: critical}

@@ -33,6 +33,17 @@ tests:
         exp_samples:
           - {labels: '{queue="resumed"}', value: 1}
 
+  - name: the home cluster's leader can't reach one group for ten minutes, and another for half a minute
+    interval: 15s
+    input_series:
+      - {series: 'raftkv_group_unreachable{job="raftkv", instance="n1", group="g2"}', values: "1x40 0x80"}
+      - {series: 'raftkv_group_unreachable{job="raftkv", instance="n1", group="g3"}', values: "0x4 1x2 0x114"}
+    promql_expr_test:
+      - expr: count by (group) (last_over_time(ALERTS{alertname="RaftkvGroupUnreachable", alertstate="firing"}[5m]))
+        eval_time: 5m
+        exp_samples: [{labels: '{group="g2"}', value: 1}]
+      - {expr: 'ALERTS{alertname="RaftkvGroupUnreachable"}', eval_time: 11m, exp_samples: []}
+
   - name: every problem at once
     interval: 15s
     input_series:
