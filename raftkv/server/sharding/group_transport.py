@@ -244,11 +244,7 @@ class HttpGroupTransport:
             raise unknown_outcome_error
         if last_error_response is not None:
             return last_error_response
-        reasons = "; ".join(f"{node.url}: {node.failure_reason}" for node in nodes) or "it has no nodes"
-        no_quorum = NoQuorum(f"no node of the group answers: {reasons}", retry_after_ms=1000)
-        if any(node.has_tls_failed for node in nodes):
-            no_quorum.extra["tls_failed"] = True
-        raise no_quorum
+        raise _make_unreachable_error(nodes)
 
     def _with_node_tokens(self, request: ForwardedRequest) -> ForwardedRequest:
         """Add this node's root tokens, if any. They prove that a node sent the request, but grant nothing."""
@@ -481,6 +477,14 @@ class _HttpGroupRpcChannel:
         if response.error is not None:
             raise response.error
         return await response.read_unless_stalled(max(timeout_s, _MIN_STALL_TIMEOUT_S))
+
+
+def _make_unreachable_error(nodes: Sequence[_RemoteNodeHealth]) -> NoQuorum:
+    reasons = "; ".join(f"{node.url}: {node.failure_reason}" for node in nodes) or "it has no nodes"
+    error = NoQuorum(f"no node of the group answers: {reasons}", retry_after_ms=1000)
+    if any(node.has_tls_failed for node in nodes):
+        error.extra["tls_failed"] = True
+    return error
 
 
 def _running_health_checks(nodes: Iterable[_RemoteNodeHealth]) -> list[asyncio.Task[None]]:
