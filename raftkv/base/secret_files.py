@@ -75,8 +75,9 @@ class ReloadableSecret(ABC, Generic[T]):
         if is_still_changing or is_forced:
             self._last_logged_error = ""
         is_already_loaded = self._polled_contents == self._loaded_contents
-        if is_already_loaded:
+        if is_already_loaded and self.has_reload_failed:
             self.has_reload_failed = False
+            logger.info(f"The files of the {self.description} are back to those in use")
         if not is_forced and (is_already_loaded or is_still_changing):
             return
         try:

@@ -157,7 +157,7 @@ class GroupSynchronizer:
         if not outage.reason:
             logger.warning(
                 "Group unreachable: deleted users and tokens stay valid there, and its shards can't move. "
-                "Check the group, and the network from this node to its URLs",
+                "Check the group, its certificates, and the network from this node to its URLs",
                 group=name,
                 reason=reason,
             )

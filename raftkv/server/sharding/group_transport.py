@@ -113,7 +113,9 @@ class _RemoteNodeHealth:
     # When the node last failed, returned a node-specific error, or was slower than another node. Nodes are
     # tried in ascending order of this time.
     deprioritized_at_s: float = -inf
-    failure_reason: str = "no response in time"
+    # The latest failure.
+    failed_at_s: float = -inf
+    failure_reason: str = ""
     # Whether that failure was in the TLS handshake.
     has_tls_failed: bool = False
     health_check_task: asyncio.Task[None] | None = None
@@ -121,7 +123,8 @@ class _RemoteNodeHealth:
     def record_failure(self, reason: object) -> None:
         self.responded_at_s = -inf
         self.deprioritized_at_s = _now()
-        self.failure_reason = str(reason)
+        self.failed_at_s = _now()
+        self.failure_reason = str(reason).rstrip(".")
         self.has_tls_failed = isinstance(reason, TlsHandshakeFailed)
 
 
@@ -189,7 +192,8 @@ class HttpGroupTransport:
         untried_nodes = sorted(nodes, key=lambda node: node.deprioritized_at_s)
 
         # A long poll's waiting time isn't part of the timeout, and isn't spent on finding a live node.
-        timeout_s = deadline - _now() - request.remaining_wait_s(_now())
+        started_at_s = _now()
+        timeout_s = deadline - started_at_s - request.remaining_wait_s(started_at_s)
         retry_deadline = deadline - timeout_s * _MIN_TIMEOUT_FRACTION_FOR_RETRY
 
         # Set once an attempt at a write may have been applied. Later failures must not hide that.
@@ -244,7 +248,7 @@ class HttpGroupTransport:
             raise unknown_outcome_error
         if last_error_response is not None:
             return last_error_response
-        raise _make_unreachable_error(nodes)
+        raise _make_unreachable_error(nodes, started_at_s)
 
     def _with_node_tokens(self, request: ForwardedRequest) -> ForwardedRequest:
         """Add this node's root tokens, if any. They prove that a node sent the request, but grant nothing."""
@@ -479,10 +483,16 @@ class _HttpGroupRpcChannel:
         return await response.read_unless_stalled(max(timeout_s, _MIN_STALL_TIMEOUT_S))
 
 
-def _make_unreachable_error(nodes: Sequence[_RemoteNodeHealth]) -> NoQuorum:
-    reasons = "; ".join(f"{node.url}: {node.failure_reason}" for node in nodes) or "it has no nodes"
-    error = NoQuorum(f"no node of the group answers: {reasons}", retry_after_ms=1000)
-    if any(node.has_tls_failed for node in nodes):
+def _make_unreachable_error(nodes: Sequence[_RemoteNodeHealth], since_s: float) -> NoQuorum:
+    """Say why each node has failed. Failures before ``since_s`` may have had another cause."""
+    failed = [node for node in nodes if node.failed_at_s >= since_s]
+    reasons = [
+        f"{node.url}: {node.failure_reason if node in failed else 'no response in time'}" for node in nodes
+    ]
+    error = NoQuorum(
+        f"no node of the group answers: {'; '.join(reasons) or 'it has no nodes'}", retry_after_ms=1000
+    )
+    if any(node.has_tls_failed for node in failed):
         error.extra["tls_failed"] = True
     return error
 

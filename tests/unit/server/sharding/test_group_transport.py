@@ -7,12 +7,13 @@ import ssl
 from collections.abc import AsyncIterator
 from contextlib import closing
 from dataclasses import dataclass, replace
+from unittest.mock import AsyncMock
 from urllib.parse import parse_qs, urlsplit
 
 import pytest
 
 from raftkv.base.cluster_id import FORWARDED_HEADER
-from raftkv.client.http.transport import NoResponse, RequestNotSent, StreamingResponse
+from raftkv.client.http.transport import NoResponse, RequestNotSent, StreamingResponse, TlsHandshakeFailed
 from raftkv.database.sharding.locator import ForwardedRequest, GroupHttpResponse
 from raftkv.errors import (
     NoQuorum,
@@ -438,3 +439,21 @@ async def test_node_with_tls_sends_nothing_to_http_urls(group: Group) -> None:
         await secure.connect(group.urls, None).call("state", deadline=now() + 60)
     await secure.close()
     assert (group.first.writers, group.second.writers) == ([], [])
+
+
+async def test_earlier_certificate_error_is_not_blamed_for_later_silence(
+    group: Group, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(
+        GroupConnectionPool, "send_request", AsyncMock(side_effect=TlsHandshakeFailed("bad name."))
+    )
+    with pytest.raises(NoQuorum, match="bad name;") as rejected:
+        await group.send(GET)
+    assert rejected.value.extra["tls_failed"]
+
+    await asyncio.sleep(1)
+    monkeypatch.setattr(GroupConnectionPool, "send_request", lambda *_: asyncio.sleep(60))
+    with pytest.raises(NoQuorum, match="no response in time") as timed_out:
+        await group.send(GET, timeout_s=2)
+    assert "bad name" not in timed_out.value.detail
+    assert "tls_failed" not in timed_out.value.extra
