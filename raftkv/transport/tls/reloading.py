@@ -28,7 +28,7 @@ _CLOCK_SKEW_S = 5.0
 _WARNING_INTERVAL_S = 12 * 3600.0
 # Warn this long before a certificate expires, but only in the last fifth of its lifetime.
 _EXPIRY_WARNING_S = 14 * 86_400.0
-# A connection with less time left isn't renewed anymore.
+# An expiry that is nearer than this causes no further renewal of a connection.
 _MIN_RENEWAL_LEAD_S = 2.0
 _RENEWAL_POLL_INTERVAL_S = 0.5
 
@@ -117,27 +117,27 @@ class CertificateReloader(ReloadableSecret[TlsContexts]):
 
 
 async def wait_until_renewal_is_due(connection: ssl.SSLObject | None) -> None:
-    """Wait for half of the time until the certificate of either end of an outgoing connection expires.
+    """Wait for half of the time until a CA, or the certificate of either end of a connection, expires.
 
-    The caller then replaces the connection, and waits again. So a certificate that is renewed an hour before
-    it expires is in use at least half an hour before, and neither end has to announce the renewal. This never
-    returns without TLS (``connection`` is None), or in the last seconds before the expiry.
+    The caller then replaces the outgoing ``connection``, and waits again. So a certificate that is renewed an
+    hour before it expires is in use at least half an hour before, and neither end has to announce the
+    renewal. This never returns without TLS (``connection`` is None).
     """
     now_s = time.time()
-    remaining_s = 0.0 if connection is None else _get_connection_expiry_s(connection) - now_s
-    if remaining_s < _MIN_RENEWAL_LEAD_S:
+    expiry_times_s = () if connection is None else _get_expiry_times_s(connection)
+    next_expiry_s = min((at_s for at_s in expiry_times_s if at_s > now_s + _MIN_RENEWAL_LEAD_S), default=inf)
+    if next_expiry_s == inf:
         await asyncio.Future()
-    due_at_s = now_s + remaining_s / 2
+    due_at_s = (now_s + next_expiry_s) / 2
     # Certificates expire by the wall clock, which may jump.
     while time.time() < due_at_s:  # noqa: ASYNC110 - no event exists
         await asyncio.sleep(_RENEWAL_POLL_INTERVAL_S)
 
 
-def _get_connection_expiry_s(connection: ssl.SSLObject) -> float:
-    """Return the Unix time at which the first of the two ends' certificates expires."""
-    own_expiry_s = cast(TrustTrackingSslContext, connection.context).certificate_expires_at_s
+def _get_expiry_times_s(connection: ssl.SSLObject) -> tuple[float, ...]:
+    """Return the Unix times at which the two ends' certificates and this node's CAs expire."""
     peer_expiry_s = ssl.cert_time_to_seconds(cast(Certificate, connection.getpeercert())["notAfter"])
-    return min(own_expiry_s, peer_expiry_s)
+    return (peer_expiry_s, *cast(TrustTrackingSslContext, connection.context).expiry_times_s)
 
 
 def _format_timestamp(unix_s: float) -> str:

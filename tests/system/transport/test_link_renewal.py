@@ -25,11 +25,13 @@ RENEWED = "Renewed the connection to peer"
 class RenewingPair:
     """Two peers, and their wall clock. OpenSSL keeps the real time."""
 
-    def __init__(self, directory: Path, monkeypatch: pytest.MonkeyPatch, lifetime_days: list[int]) -> None:
+    def __init__(
+        self, directory: Path, monkeypatch: pytest.MonkeyPatch, lifetime_days: list[int], ca_days: int = 90
+    ) -> None:
         self.day = 0.0
         self._started_at_s = time.time()
         self._directory = directory
-        self._ca = MinimalCertificate("ca")
+        self.cas = [MinimalCertificate("ca", valid_s=(-DAY_S, ca_days * DAY_S))]
         monkeypatch.setattr("raftkv.transport.tls.reloading.time", self)
         monkeypatch.setattr("raftkv.transport.tls.reloading._RENEWAL_POLL_INTERVAL_S", 0.01)
         monkeypatch.setattr("raftkv.transport.tls.reloading._EXPIRY_WARNING_S", 0)
@@ -43,8 +45,8 @@ class RenewingPair:
         return self._started_at_s + self.day * DAY_S
 
     def _install(self, index: int, expiry_day: int) -> TlsFiles:
-        certificate = MinimalCertificate("node", self._ca, (-DAY_S, expiry_day * DAY_S))
-        return install_certificates(self._directory / str(index), [certificate], [self._ca])
+        certificate = MinimalCertificate("node", self.cas[0], (-DAY_S, expiry_day * DAY_S))
+        return install_certificates(self._directory / str(index), [certificate], self.cas)
 
     async def renew(self, index: int, expiry_day: int) -> None:
         self._install(index, expiry_day)
@@ -101,6 +103,28 @@ def test_links_stay_up_when_renewed_certificates_expire(
             assert pair.one.lost_peers == pair.two.lost_peers == []
 
     run(check())
+
+
+@pytest.mark.parametrize("has_same_key", [True, False])
+async def test_links_stay_up_when_ca_expires_only_if_it_was_renewed_with_its_key(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, has_same_key: bool
+) -> None:
+    pair = RenewingPair(tmp_path, monkeypatch, [80, 80], ca_days=2)
+    async with running_peers(pair.one, pair.two):
+        await pair.wait_until_connected()
+        pair.cas.append(MinimalCertificate("ca", key_of=pair.cas[0] if has_same_key else None))
+        with capture_logs() as lines:
+            for index in (0, 1):
+                await pair.renew(index, 80)
+            await pair.advance_to(1.5)
+            await pair.exchange_messages(lambda: count_events(lines, RENEWED) == 2)
+            await pair.advance_to(2.5)
+            if has_same_key:
+                await pair.exchange_messages()
+                assert [line for line in lines if line["log_level"] in ("warning", "error")] == []
+                assert pair.one.lost_peers == pair.two.lost_peers == []
+            else:
+                await until(lambda: pair.one.lost_peers and pair.two.lost_peers)
 
 
 async def test_message_sent_while_peer_drops_old_connection_arrives(
