@@ -1,0 +1,72 @@
+"""Tests for the output and the exit codes of ``./scripts/explore``. The gate runs all its scopes."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from tools.explore.__main__ import EXIT_INCOMPLETE, EXIT_VIOLATION, main
+from tools.explore.check import ProgressDisplay
+from tools.explore.rules import RULES
+from tools.explore.scopes import SCOPES
+
+STORIES = Path(__file__).with_name("stories")
+
+Capture = pytest.CaptureFixture[str]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("rule", RULES)
+def test_removed_rule_gives_counterexample_in_golden_file(rule: str, capsys: Capture, rewrite: bool) -> None:
+    assert main(["--without", rule]) == EXIT_VIOLATION
+    output = capsys.readouterr().out
+    golden_file = STORIES / f"{rule}.txt"
+    if rewrite:
+        golden_file.write_text(output, encoding="utf-8")
+    assert output == golden_file.read_text(encoding="utf-8"), (
+        "run this test with --rewrite, and read the diff"
+    )
+    assert "!! With the rule" in output
+
+
+def test_help_lists_rules_and_scopes(capsys: Capture) -> None:
+    with pytest.raises(SystemExit):
+        main(["--help"])
+    assert {*RULES, *SCOPES} <= set(capsys.readouterr().out.split())
+
+
+def test_complete_search_prints_its_bounds_and_succeeds(capsys: Capture) -> None:
+    assert main(["votes"]) == 0
+    output = " ".join(capsys.readouterr().out.split())
+    assert "Bounds: 3 nodes with Raft; terms up to 2;" in output
+    assert "Reached: a second candidate asks a node for its vote. Complete" in output
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["promote", "promote-snapshot", "promote-repair", "replace"])
+def test_learner_that_gets_ahead_fails_recovery_check(name: str, capsys: Capture) -> None:
+    with RULES["learners-wait"].mutant.applied():
+        assert main([name, "--recovery"]) == EXIT_VIOLATION
+    assert "The harm (a violation of recovery)" in capsys.readouterr().out
+
+
+def test_search_that_runs_out_of_time_says_so_and_fails(capsys: Capture) -> None:
+    assert main(["votes", "--seconds", "-1"]) == EXIT_INCOMPLETE
+    assert "CUT SHORT" in capsys.readouterr().out
+
+
+def test_interrupted_search_says_so_and_fails(capsys: Capture, monkeypatch: pytest.MonkeyPatch) -> None:
+    def interrupt(*_: object) -> None:
+        raise KeyboardInterrupt
+
+    monkeypatch.setattr(ProgressDisplay, "update", interrupt)
+    assert main(["votes"]) == EXIT_INCOMPLETE
+    assert "CUT SHORT" in capsys.readouterr().out
+
+
+def test_scope_that_misses_its_goal_fails(capsys: Capture, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(SCOPES, "votes", replace(SCOPES["votes"], budget={"timeout": 1}))
+    assert main(["votes"]) == EXIT_INCOMPLETE
+    assert "the bounds are too tight" in capsys.readouterr().out
