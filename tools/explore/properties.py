@@ -11,9 +11,19 @@ from typing import NamedTuple
 from raftkv.consensus.types import Entry, EntryKind, LogEnd, NodeId, Term
 from tools.explore.server import Output, Server
 
+PROPERTIES = {
+    "election safety": "a term has at most one leader",
+    "leader completeness": "a leader has every entry that was committed in an earlier term",
+    "state machine safety": "all nodes apply the same entry at each index",
+    "linearizable reads": "a read sees every entry that was committed before it began",
+    # These two are checked in ``model.py`` and ``recovery.py``.
+    "crash freedom": "the core raises no exception",
+    "recovery": "a connected majority elects a leader, and commits",
+}
+
 
 class Violation(Exception):
-    """A run has broken the property ``name``. ``harm`` is a sentence about what that means for users."""
+    """A run has broken ``PROPERTIES[name]``. ``harm`` is a sentence about what that means for users."""
 
     def __init__(self, name: str, harm: str) -> None:
         super().__init__(f"{name}: {harm}")
@@ -71,7 +81,7 @@ class History(NamedTuple):
         return history
 
     def _with_leader(self, server: Server) -> History:
-        """Election safety: a term has at most one leader."""
+        """Record an election that ``server`` has just won, and check election safety."""
         term = server.node.current_term
         earlier = next((election for election in self.elections if election.term == term), None)
         if earlier is None:
@@ -86,7 +96,6 @@ class History(NamedTuple):
         return self
 
     def _check_leader_completeness(self) -> None:
-        """Leader completeness: a leader has every entry that was committed in an earlier term."""
         for election in sorted(self.elections):
             for entry, commit_term in self.commits[election.snapshot_index :]:
                 if commit_term < election.term and entry not in election.entries:
@@ -97,7 +106,7 @@ class History(NamedTuple):
                     )
 
     def _check_state_machine_safety(self, server: Server, applied: Entry | LogEnd) -> None:
-        """State machine safety: all nodes apply the same entry at each index. A snapshot has a ``LogEnd``."""
+        """Check an applied entry, or the ``LogEnd`` of an installed snapshot."""
         position = LogEnd.from_entry(applied) if isinstance(applied, Entry) else applied
         committed = self.commits[position.last_index - 1].entry
         if applied not in (committed, LogEnd.from_entry(committed)):
@@ -109,13 +118,12 @@ class History(NamedTuple):
             )
 
     def _check_read(self, server: Server, read_id: int, index: int) -> None:
-        """Linearizable reads: a read sees every entry that was committed before it began."""
         if index < self.reads[read_id]:
             missed = self.commits[self.reads[read_id] - 1].entry
             raise Violation(
                 "linearizable reads",
                 f"{describe_commit(missed)}, but a read that began later doesn't see it, because "
-                f"{server.name} answers from its log up to index {index}.",
+                f"{server.name} has only applied the entries up to index {index}.",
             )
 
 

@@ -8,6 +8,7 @@ from itertools import cycle
 from math import inf
 from typing import NamedTuple
 
+from raftkv.base.text import format_count
 from raftkv.consensus.types import Membership, MembershipChange, NodeId, RaftLimits
 from tools.explore.disk import Disk
 from tools.explore.properties import History
@@ -113,17 +114,23 @@ class Scope:
         events = []
         for kind, count in self.budget.items():
             place = f" at {self.only_at[kind].replace(' ', ' or ')}" if kind in self.only_at else ""
-            events.append(f"{kind}{place} ({'any number' if count == inf else count})")
+            events.append(
+                f"{'any number of' if count == inf else count} {kind}{'' if count == 1 else 's'}{place}"
+            )
+        algorithms = (
+            "" if self.algorithms == ("raft",) else f" ({', '.join(map(str.title, self.algorithms))})"
+        )
         bounds = [
-            f"{len(self.names)} nodes with {', '.join(name.title() for name in self.algorithms)}",
+            f"{len(self.names)} nodes{algorithms}",
             f"terms up to {self.max_term}",
-            f"the events {', '.join(events)}",
-            f"messages in flight: {self.max_in_flight}",
+            ", ".join(events),
+            f"at most {format_count(self.max_in_flight, 'message')} under way, while all others are lost",
         ]
         options = {
-            "one entry per message": self.limits.max_append_entries == 1,
+            "a message has room for only one entry, as with large writes": self.limits.max_append_entries
+            == 1,
             "messages may arrive twice": self.has_duplicates,
             "heartbeats are lost": self.loses_heartbeats,
-            "PreVotes are skipped": self.skips_pre_votes,
+            "PreVotes always succeed": self.skips_pre_votes,
         }
         return "; ".join([*bounds, *(text for text, applies in options.items() if applies)])

@@ -42,7 +42,7 @@ N3_LAGS = ELECTED.then(
 )
 DIVERGED = UNREPLICATED.then(
     "n1 led term 1, but was cut off before it could replicate a client's write. Meanwhile, n2 has won "
-    "term 2, and has committed its no-op together with n3. n1 doesn't know that yet.",
+    "term 2, and has committed its no-op together with n3. Now the network works again.",
     ("n2", Event("timeout"), "n2 n3"),
 )
 ONLY_N2_IS_BOUND = ELECTED.then(

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import copy
 import textwrap
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 
 from raftkv.consensus import Envelope
 from raftkv.consensus.messages import (
@@ -17,44 +17,53 @@ from raftkv.consensus.messages import (
     RequestVoteReply,
 )
 from raftkv.consensus.roles import Candidate, role_name
-from raftkv.consensus.types import Entry, Membership
+from raftkv.consensus.types import Entry, EntryKind, LogEnd, Membership
 from raftkv.sim.world.trace import format_envelope
 from tools.explore.check import Result
 from tools.explore.model import State
-from tools.explore.properties import format_entry
+from tools.explore.properties import PROPERTIES, format_entry
 from tools.explore.scope import Step
 from tools.explore.server import Server
 
 _WIDTH = 100
 _INDENT = " " * 4
 _LEGEND = (
-    "n1@3 is the node n1 in term 3. 2@1 is the entry with index 2 from term 1, and 2@1:x is such an entry "
-    "with a client's write. A node knows that the entries left of its | are committed. > marks the node that "
-    "acts. A message is lost unless a later step receives it."
+    "n1@3 is the node n1 in term 3. In a log, 2@1 is the entry with index 2 from term 1, and 2@1:x is such "
+    "an entry with a client's write. A node knows that the entries left of its | are committed. * marks the "
+    "node that has acted. Timers may fire in any order."
 )
+
+IsLost = Callable[[Envelope], bool]
 
 
 def tell(result: Result, rule_effect: str = "") -> Iterator[str]:
     """Yield the lines of the story.
 
-    If a rule was removed for the search, it must be back by now. Each step that then has another effect is
-    marked with ``rule_effect``.
+    If a rule was removed for the search, it must be back by now. The first step that then has another effect
+    is marked with ``rule_effect``.
     """
     assert result.violation is not None
+    received = [step.event.argument for step, _ in result.run if step.event.kind == "receive"]
     yield from wrap(_LEGEND)
     yield ""
     yield from wrap(f"At the start, {result.model.scope.setup.description}")
     yield from _show_servers(result.model.start)
     for number, (step, state) in enumerate(result.run, start=1):
+        # The messages of the last step are still under way.
+        is_lost = (lambda sent: sent not in received) if number < len(result.run) else (lambda sent: False)
+        text = _describe_step(step, is_lost)
         yield ""
-        effect = _describe_effect(step)
-        text = f"{_describe_event(step)} It {effect}." if effect else _describe_event(step)
         yield from textwrap.wrap(text, _WIDTH, initial_indent=f"{number:>2}. ", subsequent_indent=_INDENT)
-        if rule_effect and _describe_effect(_replay(step)) != effect:
-            yield from wrap(f"!! With the rule, {step.before.name} would {rule_effect}.", _INDENT)
         yield from _show_servers(state, step.after)
+        if rule_effect and _describe_step(_replay(step), is_lost) != text:
+            text = f"With the rule, {step.before.name} would {rule_effect}."
+            yield from textwrap.wrap(text, _WIDTH, initial_indent=" !! ", subsequent_indent=_INDENT)
+            rule_effect = ""
+    name = result.violation.name
     yield ""
-    yield from wrap(f"The harm (a violation of {result.violation.name}): {result.violation.harm}")
+    yield from wrap(f"The run stops here, because it violates {name}: {PROPERTIES[name]}.")
+    yield ""
+    yield from wrap(f"The harm: {result.violation.harm}")
 
 
 def wrap(text: str, indent: str = "") -> list[str]:
@@ -84,8 +93,12 @@ def _show_servers(state: State, active: Server | None = None) -> Iterator[str]:
             words.append("(repairing)")
         if node.membership != server.disk.membership:
             words.append(f"({_describe_voters(node.membership)})")
+        if server.is_leader and any(
+            election.term > node.current_term for election in state[2].history.elections
+        ):
+            words.append("(doesn't know that it was replaced)")
         role = "learner" if node.membership.get_learner(server.name) else role_name(node.role)
-        marker = ">" if server is active else " "
+        marker = "*" if server is active else " "
         yield f"{_INDENT}{marker} {server.name}@{node.current_term} {role:<9}  {' '.join(words)}"
 
 
@@ -113,16 +126,16 @@ def _describe_event(step: Step) -> str:
         "timeout": f"{name}'s election timeout expires.",
         "heartbeat": f"{name} sends heartbeats.",
         "clock": "Time passes, and all leases expire.",
-        "write": f"A client sends {name} a write.",
-        "read": f"A client asks {name} for a read.",
-        "lease read": f"A client asks {name} for a lease read.",
+        "write": f"{name} receives a client's write.",
+        "read": f"{name} receives a client's read.",
+        "lease read": f"{name} receives a client's lease read.",
         "transfer": f"{name} begins to transfer leadership to {argument}.",
-        "change": f"An operator asks {name} for the membership change {argument}.",
+        "change": f"{name} is asked for the membership change {argument}.",
         "disconnect": f"{name}'s connection to {argument} breaks.",
         "snapshot": f"{name} takes a snapshot.",
-        "slow disk": f"{name}'s disk becomes slow, so its writes stay in memory for a while.",
+        "slow disk": f"{name}'s disk becomes slow, so new entries stay in memory for a while.",
         "fsync": f"{name}'s disk finishes a write.",
-        "restart": f"{name} crashes, and restarts from its disk, which doesn't store the commit index.",
+        "restart": f"{name} crashes, and restarts from its disk. (That resets its |, which is harmless.)",
         "corruption": f"{name} restarts, and finds its log corrupt.",
     }[kind]
 
@@ -155,19 +168,16 @@ def _describe_message(envelope: Envelope) -> str:
 # -- what the node does ------------------------------------------------------------------------------------
 
 
-def _describe_effect(step: Step) -> str:
-    """Return a phrase such as "appends 2@1, and acknowledges up to index 2", or "" if nothing shows."""
-    phrases = [*_describe_role_change(step), *_describe_log_change(step)]
-    if step.output.committed:
-        verb = "commits" if step.after.is_leader else "applies"
-        phrases.append(f"{verb} {_list_entries(step.output.committed)}")
-    phrases += _describe_messages(step)
-    phrases += [
-        f"answers the read from its log up to index {grant.index}" for grant in step.output.read_grants
-    ]
+def _describe_step(step: Step, is_lost: IsLost) -> str:
+    phrases = [*_describe_role_change(step), *_describe_log_change(step), *_describe_commits(step)]
+    phrases += _describe_messages(step, is_lost)
+    if step.output.read_grants:
+        phrases.append("answers the read")
+    if not phrases:
+        return _describe_event(step)
     if len(phrases) > 1:
         phrases[-1] = f"and {phrases[-1]}"
-    return ", ".join(phrases)
+    return f"{_describe_event(step)} It {', '.join(phrases)}."
 
 
 def _describe_role_change(step: Step) -> Iterator[str]:
@@ -176,10 +186,19 @@ def _describe_role_change(step: Step) -> Iterator[str]:
     if step.after.is_leader and not step.before.is_leader:
         yield "now has a majority, becomes the leader"
     elif step.before.is_leader and not step.after.is_leader:
-        yield "steps down"
+        yield "sees a higher term, steps down" if after.current_term > before.current_term else "steps down"
     elif isinstance(after.role, Candidate) and after.current_term > before.current_term:
         yield f"becomes a candidate for term {after.current_term}"
-        yield "votes for itself"
+
+
+def _describe_commits(step: Step) -> Iterator[str]:
+    committed = step.output.committed
+    if committed and not step.after.is_leader:
+        yield f"applies {_list_entries(committed)}"
+    elif committed:
+        yield f"counts a majority, including itself, commits {_list_entries(committed)}"
+        if any(entry.kind is EntryKind.BATCH for entry in committed):
+            yield "tells the client"
 
 
 def _describe_log_change(step: Step) -> Iterator[str]:
@@ -195,25 +214,45 @@ def _describe_log_change(step: Step) -> Iterator[str]:
         yield f"appends {'the no-op ' if has_won else ''}{_list_entries(added)}"
 
 
-def _describe_messages(step: Step) -> Iterator[str]:
-    """Describe the replies, and the entries that a leader sends."""
+def _describe_messages(step: Step, is_lost: IsLost) -> Iterator[str]:
+    """Describe the replies, the requests for votes, and the entries that a leader sends."""
     request = step.event.argument.message if step.event.kind == "receive" else None
-    log = step.before.node.log
-    receivers_by_entries: dict[tuple[Entry, ...], list[str]] = {}
+    requests_by_phrase: dict[str, list[Envelope]] = {}
     for envelope in step.output.sent:
+        note = " (lost)" if is_lost(envelope) else ""
+        receiver = envelope.receiver
         match envelope.message, request:
-            case RequestVoteReply(granted=granted), RequestVote(last_log_index=index, last_log_term=term):
-                candidate = envelope.receiver
-                own_end = f"{log.last_index}@{log.last_term}"
-                yield f"sees that {candidate}'s log ends with {index}@{term} and its own with {own_end}"
-                yield f"votes for {candidate}" if granted else "refuses"
+            case RequestVoteReply(granted=granted), RequestVote():
+                yield _compare_logs(step.before, receiver, request)
+                yield f"votes for {receiver}{note}" if granted else f"refuses{note}"
             case AppendEntriesReply(match_index=index), _:
-                yield f"acknowledges up to index {index}"
+                yield f"acknowledges up to index {index}{note}"
             case AppendEntriesRejection(), AppendEntries(prev_log_index=index, prev_log_term=term):
-                yield f"rejects that, because it lacks {index}@{term}"
+                yield f"rejects that{note}, because it lacks {index}@{term}"
+            case RequestVote(), _:
+                requests_by_phrase.setdefault("sends a request for votes", []).append(envelope)
             case AppendEntries(entries=entries), _ if entries:
-                receivers_by_entries.setdefault(entries, []).append(envelope.receiver)
-    for entries, receivers in receivers_by_entries.items():
-        yield f"sends {_list_entries(entries)} to {' and '.join(receivers)}"
-    if step.event.kind == "read" and any(isinstance(sent.message, Heartbeat) for sent in step.output.sent):
-        yield "sends heartbeats"
+                requests_by_phrase.setdefault(f"sends {_list_entries(entries)}", []).append(envelope)
+    for phrase, requests in requests_by_phrase.items():
+        reached = " and ".join(sent.receiver for sent in requests if not is_lost(sent))
+        missed = " and ".join(sent.receiver for sent in requests if is_lost(sent))
+        if reached and missed:
+            yield f"{phrase} to {reached} (to {missed}, it is lost)"
+        elif missed:
+            yield f"{phrase} to {missed} ({'all lost' if len(requests) > 1 else 'lost'})"
+        else:
+            yield f"{phrase} to {reached}"
+
+
+def _compare_logs(voter: Server, candidate: str, request: RequestVote) -> str:
+    theirs = LogEnd(request.last_log_term, request.last_log_index)
+    ours = LogEnd(voter.node.log.last_term, voter.node.log.last_index)
+    if theirs == ours:
+        return f"finds {candidate}'s log as up to date as its own"
+    degree = "more" if theirs > ours else "less"
+    reason = (
+        "by its length"
+        if theirs.term == ours.term
+        else f"its last term is {theirs.term}, against {ours.term}"
+    )
+    return f"finds {candidate}'s log {degree} up to date than its own ({reason})"

@@ -40,7 +40,7 @@ def test_help_lists_rules_and_scopes(capsys: Capture) -> None:
 def test_complete_search_prints_its_bounds_and_succeeds(capsys: Capture) -> None:
     assert main(["votes"]) == 0
     output = " ".join(capsys.readouterr().out.split())
-    assert "Bounds: 3 nodes with Raft; terms up to 2;" in output
+    assert "Bounds: 3 nodes; terms up to 2;" in output
     assert "Reached: a second candidate asks a node for its vote. Complete" in output
 
 
@@ -49,7 +49,7 @@ def test_complete_search_prints_its_bounds_and_succeeds(capsys: Capture) -> None
 def test_learner_that_gets_ahead_fails_recovery_check(name: str, capsys: Capture) -> None:
     with RULES["learners-wait"].mutant.applied():
         assert main([name, "--recovery"]) == EXIT_VIOLATION
-    assert "The harm (a violation of recovery)" in capsys.readouterr().out
+    assert "it violates recovery" in capsys.readouterr().out
 
 
 def test_search_that_runs_out_of_time_says_so_and_fails(capsys: Capture) -> None:
