@@ -68,7 +68,7 @@ def _show_why_rule_matters(rule: Rule, limit_s: float) -> int:
         _print(*wrap(f"No run within these bounds needs the rule: {bounds}."))
         return EXIT_INCOMPLETE
     _print("Here is a shortest run that goes wrong without this rule. !! marks where the rule is missed.")
-    _print(*wrap(f"The search tried all runs within these bounds: {bounds}."), "")
+    _print(*wrap(f"No shorter run does so within these bounds: {bounds}."), "")
     _print(*tell(result, rule.effect))
     return EXIT_VIOLATION
 

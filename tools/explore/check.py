@@ -51,7 +51,7 @@ def check(
     try:
         bad_state = search.run(lambda: on_progress(result))
         if bad_state:
-            result.violation = bad_state[2].violation
+            result.violation = bad_state.past.violation
         elif result.recovery and (
             failure := result.recovery.run(search.parents, lambda: on_progress(result))
         ):

@@ -50,7 +50,13 @@ class Past:
 Network = tuple[int, ...]
 """The sorted ids of the messages in flight."""
 
-State = tuple[tuple[ServerState, ...], Network, Past]
+
+class State(NamedTuple):
+    """A state of the whole cluster."""
+
+    servers: tuple[ServerState, ...]
+    network: Network
+    past: Past
 
 
 class Move(NamedTuple):
@@ -82,11 +88,11 @@ class Model:
 
         servers, history = scope.prepare()
         past = self._intern_past(history, tuple(scope.budget.values()))
-        self.start: State = (tuple(map(self._intern_server, servers)), (), past)
+        self.start = State(tuple(map(self._intern_server, servers)), (), past)
 
     @staticmethod
     def is_bad(state: State) -> bool:
-        return state[2].violation is not None
+        return state.past.violation is not None
 
     def successors(self, state: State) -> Iterator[tuple[Step, State]]:
         """Yield every step that is possible in ``state``, with the state that it leads to."""
@@ -98,14 +104,14 @@ class Model:
             for step, new_server, received_id, sent_ids, new_past in moves:
                 new_servers = (*servers[:position], new_server, *servers[position + 1 :])
                 for new_network in self._cached_networks(network, received_id, sent_ids):
-                    yield step, (new_servers, new_network, new_past)
+                    yield step, State(new_servers, new_network, new_past)
 
         # Leases only work if clocks advance together, so time passes for all servers in one step.
         if self.scope.lease_ms:
             event = Event("clock", self.scope.lease_ms)
             for move in self._list_moves(servers[0], past, event):
                 aged_servers = tuple(self._cached_run_event(server, event)[0] for server in servers)
-                yield move.step, (aged_servers, network, move.past)
+                yield move.step, State(aged_servers, network, move.past)
 
     # -- the network ---------------------------------------------------------------------------------------
 

@@ -37,7 +37,7 @@ class RecoveryCheck:
         seen = set()
         for state in states:
             on_progress()
-            everyone = [server_state.server for server_state in state[0]]
+            everyone = [server_state.server for server_state in state.servers]
             for down in (None, *everyone):
                 survivors = [server for server in everyone if server is not down]
                 disks = tuple((server.name, server.disk) for server in survivors)
@@ -69,14 +69,13 @@ def _must_recover(servers: Sequence[Server], *, is_everyone: bool) -> bool:
         intact = [server for server in intact if server.node.can_campaign]
     if not intact:
         return False
-    best_log_end = max(server.disk.log_end for server in intact)
-    able_to_vote = {server.name for server in servers if server.disk.lost_log_end <= best_log_end}
+    best = max(intact, key=lambda server: server.disk.log_end)
+    able_to_vote = {server.name for server in servers if server.disk.lost_log_end <= best.disk.log_end}
 
-    # The last membership in a log may or may not be committed, so the one before it may be in effect, too.
+    # The last membership in its log may or may not be committed, so the one before it may be in effect, too.
     return all(
         len(able_to_vote.intersection(voters)) >= majority_size(len(voters))
-        for server in intact
-        for membership in server.node.committed_and_pending_memberships[-2:]
+        for membership in best.node.committed_and_pending_memberships[-2:]
         for voters in membership.voter_sets
     )
 

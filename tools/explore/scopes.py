@@ -51,6 +51,14 @@ ONLY_N2_IS_BOUND = ELECTED.then(
     ("n1", Event("write"), "all"),
     ("n1", Event("heartbeat"), "n1 n2"),
 )
+N4_WAS_DEMOTED = ELECTED.then(
+    "n1 leads term 1. It has removed the voter n4, and added it again as a learner. n4 has a snapshot.",
+    ("n1", Event("change", RemoveMember(N4)), "all"),
+    ("n1", Event("heartbeat"), "all"),
+    ("n1", Event("change", AddLearner(N4, "n4:7001", promote=False)), "all"),
+    ("n1", Event("heartbeat"), "all"),
+    ("n4", Event("snapshot"), "n4"),
+)
 
 # -- what the searches must reach --------------------------------------------------------------------------
 
@@ -121,6 +129,12 @@ def _paxos_wins_with_adopted_entries(step: Step, history: History) -> bool:
     return isinstance(message, Promise) and bool(message.entries) and step.after.is_leader
 
 
+def _leader_thinks_n4_may_vote(step: Step, history: History) -> bool:
+    node = step.after.node
+    _, committed = node.committed_membership
+    return step.after.is_leader and N4 in committed.voters and node.membership.get_learner(N4) is not None
+
+
 def _later_leader_commits(*voters: NodeId) -> Goal:
     def is_reached(step: Step, history: History) -> bool:
         _, membership = step.after.node.committed_membership
@@ -135,6 +149,19 @@ def _later_leader_commits(*voters: NodeId) -> Goal:
 
 # -- the scopes --------------------------------------------------------------------------------------------
 
+_VOTES = Scope(
+    goal=Goal("a second candidate asks a node for its vote", _second_candidate_asks),
+    setup=N3_LAGS,
+    budget={"timeout": inf, "restart": 1},
+    max_term=2,
+)
+_REPAIR = Scope(
+    goal=Goal("a corrupt node gets its entries back", _repair_finishes),
+    setup=N3_LAGS,
+    budget={"timeout": inf, "corruption": 1},
+    max_term=3,
+    algorithms=ALL_ALGORITHMS,
+)
 _PROMOTE = Scope(
     goal=Goal("a new leader overwrites an unfinished promotion", _log_is_truncated),
     setup=ELECTED,
@@ -146,12 +173,9 @@ _PROMOTE = Scope(
 
 SCOPES = {
     # Elections
-    "votes": Scope(
-        goal=Goal("a second candidate asks a node for its vote", _second_candidate_asks),
-        setup=N3_LAGS,
-        budget={"timeout": inf, "restart": 1},
-        max_term=2,
-    ),
+    "votes": _VOTES,
+    "votes-paxos": replace(_VOTES, algorithms=("paxos",)),
+    "votes-zab": replace(_VOTES, algorithms=("zab",)),
     "pre-votes": Scope(
         goal=Goal("a node wins its PreVote, and gives a lower id a head start", _lower_id_gets_head_start),
         setup=ELECTED,
@@ -193,7 +217,7 @@ SCOPES = {
         loses_heartbeats=False,
         limits=ONE_ENTRY_PER_MESSAGE,
     ),
-    "duplicates": Scope(
+    "late-entries": Scope(
         goal=Goal("entries arrive again after later ones", _old_entries_arrive_again),
         setup=ELECTED,
         budget={"timeout": 1, "write": 2},
@@ -218,13 +242,8 @@ SCOPES = {
         budget={"timeout": 2, "snapshot": 1, "heartbeat": 1, "restart": 1},
         max_term=2,
     ),
-    "repair": Scope(
-        goal=Goal("a corrupt node gets its entries back", _repair_finishes),
-        setup=N3_LAGS,
-        budget={"timeout": inf, "corruption": 1},
-        max_term=3,
-        algorithms=ALL_ALGORITHMS,
-    ),
+    "repair": _REPAIR,
+    "repair-zab": replace(_REPAIR, algorithms=("zab",)),
     # Reads
     "reads": Scope(
         goal=Goal("a read reaches a leader that has been deposed", _read_reaches_deposed_leader),
@@ -321,6 +340,14 @@ SCOPES = {
         max_term=2,
         changes=(RemoveMember(N3), AddLearner(N3, "n3:7001", promote=False), PromoteLearner(N3)),
     ),
+    "promote-again": replace(
+        _PROMOTE,
+        goal=Goal("a new leader doesn't know that a demotion is committed", _leader_thinks_n4_may_vote),
+        setup=N4_WAS_DEMOTED,
+        budget={"timeout": inf, "change": 1, "restart": 1},
+        only_at={"restart": "n2"},
+        membership=Membership.from_voters("n1", "n2", "n3", "n4"),
+    ),
     "shrink": Scope(
         goal=_later_leader_commits(N2),
         setup=ELECTED,
@@ -335,10 +362,13 @@ SCOPES = {
 LARGE_SCOPES = {
     "diverging-logs": replace(SCOPES["figure-8"], only_at={}),
     "mixed-algorithms": replace(SCOPES["mixed-algorithms"], max_in_flight=2),
+    "conflicts": replace(SCOPES["conflicts"], max_in_flight=2),
+    "slow-disks": replace(SCOPES["slow-disks"], max_in_flight=2),
     "snapshots": replace(SCOPES["snapshots"], max_in_flight=2),
     "repair": replace(SCOPES["repair"], max_in_flight=2),
     "reads": replace(SCOPES["reads"], budget={"timeout": 2, "read": 2}, max_in_flight=2),
     "shrink": replace(SCOPES["shrink"], max_in_flight=2),
+    "replace": replace(SCOPES["replace-mixed"], max_in_flight=2),
     # Three of four voters need two messages in flight, so only this scope elects a leader of the new voters.
     "promote": replace(_PROMOTE, goal=_later_leader_commits(N1, N2, N3, N4), max_in_flight=2),
 }

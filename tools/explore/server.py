@@ -1,7 +1,7 @@
 """One real ``ConsensusNode`` with a model of its disk and its driver, and the events that can happen to it.
 
-Time would make the states endless, so there is none: all timeouts are zero, and the clock stands still. Any
-timer can then fire at any step. That allows every order of events that real timeouts do, and more.
+Time would make the states endless, so there is none: all timeouts are zero, and the clock stands still. An
+election or heartbeat timer can then fire at any step, which allows more orders of events than real ones do.
 """
 
 from __future__ import annotations

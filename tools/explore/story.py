@@ -13,12 +13,15 @@ from raftkv.consensus.messages import (
     AppendEntriesReply,
     Heartbeat,
     HeartbeatReply,
+    InstallSnapshot,
+    ReadIndex,
+    ReadIndexReply,
     RequestVote,
     RequestVoteReply,
+    TimeoutNow,
 )
 from raftkv.consensus.roles import Candidate, role_name
 from raftkv.consensus.types import Entry, EntryKind, LogEnd, Membership
-from raftkv.sim.world.trace import format_envelope
 from tools.explore.check import Result
 from tools.explore.model import State
 from tools.explore.properties import PROPERTIES, format_entry
@@ -48,17 +51,19 @@ def tell(result: Result, rule_effect: str = "") -> Iterator[str]:
     yield ""
     yield from wrap(f"At the start, {result.model.scope.setup.description}")
     yield from _show_servers(result.model.start)
+    commit_count = len(result.model.start.past.history.commits)
     for number, (step, state) in enumerate(result.run, start=1):
         # The messages of the last step are still under way.
         is_lost = (lambda sent: sent not in received) if number < len(result.run) else (lambda sent: False)
-        text = _describe_step(step, is_lost)
+        text = _describe_step(step, is_lost, commit_count)
         yield ""
         yield from textwrap.wrap(text, _WIDTH, initial_indent=f"{number:>2}. ", subsequent_indent=_INDENT)
         yield from _show_servers(state, step.after)
-        if rule_effect and _describe_step(_replay(step), is_lost) != text:
+        if rule_effect and _describe_step(_replay(step), is_lost, commit_count) != text:
             text = f"With the rule, {step.before.name} would {rule_effect}."
             yield from textwrap.wrap(text, _WIDTH, initial_indent=" !! ", subsequent_indent=_INDENT)
             rule_effect = ""
+        commit_count = len(state.past.history.commits)
     name = result.violation.name
     yield ""
     yield from wrap(f"The run stops here, because it violates {name}: {PROPERTIES[name]}.")
@@ -81,7 +86,7 @@ def _replay(step: Step) -> Step:
 
 
 def _show_servers(state: State, active: Server | None = None) -> Iterator[str]:
-    for server in (server_state.server for server_state in state[0]):
+    for server in (server_state.server for server_state in state.servers):
         node = server.node
         words = [format_entry(entry) for entry in server.entries]
         words.insert(node.commit_index - node.log.boundary.index, "|")
@@ -94,7 +99,7 @@ def _show_servers(state: State, active: Server | None = None) -> Iterator[str]:
         if node.membership != server.disk.membership:
             words.append(f"({_describe_voters(node.membership)})")
         if server.is_leader and any(
-            election.term > node.current_term for election in state[2].history.elections
+            election.term > node.current_term for election in state.past.history.elections
         ):
             words.append("(doesn't know that it was replaced)")
         role = "learner" if node.membership.get_learner(server.name) else role_name(node.role)
@@ -161,15 +166,28 @@ def _describe_message(envelope: Envelope) -> str:
             return f"{sender}'s heartbeat, with the commit index {commit_index}"
         case HeartbeatReply():
             return f"{sender}'s reply to a heartbeat"
-        case _:
-            return format_envelope(envelope)
+        case InstallSnapshot(meta=meta):
+            return f"{sender}'s snapshot, which ends with {meta.index}@{meta.term}"
+        case ReadIndex():
+            return f"{sender}'s question which index a read must see"
+        case ReadIndexReply(index=index):
+            return f"{sender}'s answer that the read must see index {index}"
+        case TimeoutNow():
+            return f"{sender}'s request to take over"
+        case message:
+            return f"{sender}'s {type(message).__name__}"
 
 
 # -- what the node does ------------------------------------------------------------------------------------
 
 
-def _describe_step(step: Step, is_lost: IsLost) -> str:
-    phrases = [*_describe_role_change(step), *_describe_log_change(step), *_describe_commits(step)]
+def _describe_step(step: Step, is_lost: IsLost, commit_count: int) -> str:
+    """``commit_count`` is the number of entries that any node had committed before ``step``."""
+    phrases = [
+        *_describe_role_change(step),
+        *_describe_log_change(step),
+        *_describe_commits(step, commit_count),
+    ]
     phrases += _describe_messages(step, is_lost)
     if step.output.read_grants:
         phrases.append("answers the read")
@@ -183,6 +201,8 @@ def _describe_step(step: Step, is_lost: IsLost) -> str:
 def _describe_role_change(step: Step) -> Iterator[str]:
     before = step.before.node
     after = step.after.node
+    if step.event.kind in ("restart", "corruption"):
+        return
     if step.after.is_leader and not step.before.is_leader:
         yield "now has a majority, becomes the leader"
     elif step.before.is_leader and not step.after.is_leader:
@@ -191,13 +211,13 @@ def _describe_role_change(step: Step) -> Iterator[str]:
         yield f"becomes a candidate for term {after.current_term}"
 
 
-def _describe_commits(step: Step) -> Iterator[str]:
+def _describe_commits(step: Step, commit_count: int) -> Iterator[str]:
     committed = step.output.committed
     if committed and not step.after.is_leader:
         yield f"applies {_list_entries(committed)}"
     elif committed:
         yield f"counts a majority, including itself, commits {_list_entries(committed)}"
-        if any(entry.kind is EntryKind.BATCH for entry in committed):
+        if any(entry.kind is EntryKind.BATCH and entry.index > commit_count for entry in committed):
             yield "tells the client"
 
 
@@ -207,6 +227,8 @@ def _describe_log_change(step: Step) -> Iterator[str]:
         entry for entry in step.before.entries if entry not in step.after.entries and entry.index > kept_from
     ]
     added = [entry for entry in step.after.entries if entry not in step.before.entries]
+    if step.output.installed_snapshot:
+        yield "installs it"
     if removed:
         yield f"{'deletes' if step.event.kind == 'receive' else 'loses'} {_list_entries(removed)}"
     if added:

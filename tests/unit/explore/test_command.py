@@ -45,7 +45,9 @@ def test_complete_search_prints_its_bounds_and_succeeds(capsys: Capture) -> None
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", ["promote", "promote-snapshot", "promote-repair", "replace"])
+@pytest.mark.parametrize(
+    "name", ["promote", "promote-snapshot", "promote-repair", "promote-again", "replace"]
+)
 def test_learner_that_gets_ahead_fails_recovery_check(name: str, capsys: Capture) -> None:
     with RULES["learners-wait"].mutant.applied():
         assert main([name, "--recovery"]) == EXIT_VIOLATION

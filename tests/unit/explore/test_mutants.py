@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
-
 import pytest
 
 from tools.explore.check import check
@@ -16,26 +14,26 @@ COMPLETENESS = "leader completeness"
 STATE_MACHINE = "state machine safety"
 READS = "linearizable reads"
 
-# The mutant, a scope with any other election algorithm after a slash, and the property that is violated.
+# The mutant, a scope, and the property that is violated.
 DETECTED = [
     ("vote not persisted", "votes", ELECTION),
     ("two votes in a term", "votes", ELECTION),
     ("vote without comparing logs", "votes", COMPLETENESS),
-    ("Paxos promises omit log entries", "votes/paxos", COMPLETENESS),
-    ("Zab epoch accepted from two leaders", "votes/zab", ELECTION),
-    ("Zab leader counts followers that are ahead", "votes/zab", COMPLETENESS),
+    ("Paxos promises omit log entries", "votes-paxos", COMPLETENESS),
+    ("Zab epoch accepted from two leaders", "votes-zab", ELECTION),
+    ("Zab leader counts followers that are ahead", "votes-zab", COMPLETENESS),
     ("second vote granted to a transfer target", "transfers", ELECTION),
     ("old-term entries committed by replica count", "figure-8", COMPLETENESS),
     ("log matching ignores the term", "conflicts", STATE_MACHINE),
     ("follower acknowledges unverified entries", "conflicts", STATE_MACHINE),
     ("AppendEntries commits unverified entries", "conflicts", STATE_MACHINE),
     ("heartbeat commits unverified entries", "conflicts", STATE_MACHINE),
-    ("truncation without a conflict", "duplicates", COMPLETENESS),
+    ("truncation without a conflict", "late-entries", COMPLETENESS),
     ("leader counts itself before its fsync", "slow-disks", COMPLETENESS),
     ("installed snapshot boundary not persisted", "snapshots", "crash freedom"),
     ("corrupt node's vote ignores its lost entries", "repair", COMPLETENESS),
     ("corrupt node campaigns during repair", "repair", COMPLETENESS),
-    ("Zab follower hides lost entries", "repair/zab", COMPLETENESS),
+    ("Zab follower hides lost entries", "repair-zab", COMPLETENESS),
     ("ReadIndex skips the heartbeat round", "reads", READS),
     ("ReadIndex before the term's first commit", "reads", READS),
     ("read joins an in-flight heartbeat round", "late-reads", READS),
@@ -53,19 +51,10 @@ DETECTED = [
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("mutant", "label", "violated"), DETECTED, ids=[row[0] for row in DETECTED])
-def test_mutant_is_detected(mutant: str, label: str, violated: str) -> None:
-    name, _, algorithm = label.partition("/")
-    scope = replace(SCOPES[name], algorithms=(algorithm,)) if algorithm else SCOPES[name]
+@pytest.mark.parametrize(("mutant", "scope", "violated"), DETECTED, ids=[row[0] for row in DETECTED])
+def test_mutant_is_detected(mutant: str, scope: str, violated: str) -> None:
     with MUTANTS_BY_NAME[mutant].applied():
-        violation = check(scope).violation
+        violation = check(SCOPES[scope]).violation
     assert violation is not None
     assert violation.name == violated
     assert not any(error in violation.harm for error in BROKEN_MUTANT_ERRORS)
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("algorithm", ["paxos", "zab"])
-@pytest.mark.parametrize("name", ["votes", "repair"])
-def test_scope_with_other_algorithm_passes_without_mutant(name: str, algorithm: str) -> None:
-    assert check(replace(SCOPES[name], algorithms=(algorithm,))).violation is None
