@@ -102,7 +102,7 @@ def _make_parser() -> argparse.ArgumentParser:
     )
     parser.add_argument("--recovery", action="store_true", help="also check that a majority always recovers")
     parser.add_argument(
-        "--large", action="store_true", help="use larger bounds, which take about five minutes"
+        "--large", action="store_true", help="use larger bounds, which take about four minutes"
     )
     parser.add_argument("--seconds", type=float, default=inf, help="give up on a scope after this time")
     return parser
