@@ -284,8 +284,22 @@ class HistoryReader:
         page.deletions_complete_since_ms = max([self._history_complete_since_ms, *times_after_gaps_ms])
         if changed_only:
             page.current_rows = self._get_rows_for_keys(_collect_changed_keys(deletions))
-        page.next_page_key = deletions.next_key or page.next_page_key
+        else:
+            self._add_new_rows(page, query)
+        next_keys = [key for key in (deletions.next_key, page.next_page_key) if key]
+        page.next_page_key = min(next_keys, default=None)
         page.past_ranges = [_clip_range_gaps(deletions, query.start, query.end)]
+
+    def _add_new_rows(self, page: GroupKeyStatesPage, query: KeyStatesPageQuery) -> None:
+        """Add the keys that were created while the archive was read.
+
+        Such a key has neither a row nor a deletion yet, so a former owner's older deletion would be listed.
+        """
+        rows, next_key = self._read_current_rows(
+            query.start, page.next_page_key or query.end, query.limit, reverse=False
+        )
+        page.current_rows = sorted((dict(rows) | dict(page.current_rows)).items())
+        page.next_page_key = next_key or page.next_page_key
 
     def _get_rows_for_keys(self, keys: set[bytes]) -> list[tuple[bytes, bytes]]:
         """Return (key, current row) for each of ``keys`` that exists."""

@@ -8,9 +8,11 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
+from typing import Any
 
 import pytest
 
+from raftkv.archive.archive import Archive
 from raftkv.base.timestamps import format_rfc3339
 from raftkv.state_machine.commands.commands import Tick, encode
 from tests.support.api.accounts import ROOT_TOKEN, bearer
@@ -18,6 +20,7 @@ from tests.support.api.client import Connection
 from tests.support.api.history import HistoryStore
 from tests.support.archive.archived_machine import START_MS
 from tests.support.virtual_time import MemoryLoop
+from tools.harness.encoded import encode_put
 
 
 @pytest.fixture(params=["single", "sharded"])
@@ -170,3 +173,24 @@ def test_rollback_to_before_group_removal_gets_410_even_if_clock_is_set_back(
     assert unjoined.request("POST /v1/rollback", prefix="", to="1m").status == 410
     assert unjoined.request("POST /v1/rollback", prefix="", to="2s").json["restored"] == 1
     assert unjoined.values() == {"k": "2"}
+
+
+def test_key_that_is_recreated_during_listing_is_not_shown_with_former_owners_deletion(
+    unjoined: HistoryStore, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    assert unjoined.groups is not None
+    add_second_group(unjoined)
+    for group in ("g1", "g2"):
+        unjoined.move(group)
+        unjoined.set("k", group)
+        unjoined.set("k", None)
+    owner = unjoined.groups.other.service
+    read_deletions = Archive.read_deletions
+
+    async def recreate_and_read(archive: Archive, *arguments: Any) -> Any:
+        if archive is owner.archive:
+            await owner.propose(encode_put(b"k", b"again"))
+        return await read_deletions(archive, *arguments)
+
+    monkeypatch.setattr(Archive, "read_deletions", recreate_and_read)
+    assert unjoined.fetch_all("keys", "GET /v1/history/deleted", prefix="") == []
