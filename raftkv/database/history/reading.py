@@ -88,6 +88,8 @@ class GroupKeyStatesPage(Struct):
     next_page_key: bytes | None = field(name="rest")
     # Deletions before this time may be missing. 0 if none are missing.
     deletions_complete_since_ms: int = field(default=0, name="since_ms")
+    # By how much the clocks were set back since each key's deletion, for the keys where they were.
+    rewinds_since_deletion_ms: dict[bytes, int] = field(default_factory=dict, name="rewinds")
 
 
 class KeyChangesQuery(Struct, frozen=True, tag="key"):
@@ -277,6 +279,7 @@ class HistoryReader:
         deletions = await archive.read_deletions(
             query.start, page.next_page_key or query.end, query.limit, deadline
         )
+        page.rewinds_since_deletion_ms = self._get_rewinds_since(deletions.records)
         deletions = deletions._replace(records=self._convert_to_wall_times(deletions.records))
         times_after_gaps_ms = (
             archive.timeline.to_wall_ms(gap.until_history_ms + 1) for gap in deletions.range_gaps
@@ -289,6 +292,17 @@ class HistoryReader:
         next_keys = [key for key in (deletions.next_key, page.next_page_key) if key]
         page.next_page_key = min(next_keys, default=None)
         page.past_ranges = [_clip_range_gaps(deletions, query.start, query.end)]
+
+    def _get_rewinds_since(self, records: list[ChangeRecord]) -> dict[bytes, int]:
+        """Return by how many ms the clocks were set back since each record, by key. Zeros are omitted."""
+        now_ms = self._machine.wall_clock()
+        total_ms = self._archive.resolve_wall_time(now_ms, now_ms, is_relative=True).latest_ms - now_ms
+        timeline = self._machine.timeline
+        rewinds_ms = {
+            record.key: total_ms - (record.wall_ms - timeline.to_wall_ms(record.wall_ms))
+            for record in records
+        }
+        return {key: rewind_ms for key, rewind_ms in rewinds_ms.items() if rewind_ms}
 
     def _add_new_rows(self, page: GroupKeyStatesPage, query: KeyStatesPageQuery) -> None:
         """Add the keys that were created while the archive was read.

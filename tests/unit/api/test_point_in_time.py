@@ -175,6 +175,31 @@ def test_rollback_to_before_group_removal_gets_410_even_if_clock_is_set_back(
     assert unjoined.values() == {"k": "2"}
 
 
+@pytest.mark.parametrize("is_rewind_recorded", [True, False])
+def test_former_owners_deletion_is_not_listed_after_group_removal_even_if_clock_is_set_back(
+    unjoined: HistoryStore, is_rewind_recorded: bool
+) -> None:
+    assert unjoined.groups is not None
+    add_second_group(unjoined)
+    for group in ("g1", "g2"):
+        unjoined.move(group)
+        unjoined.set("k", group)
+        unjoined.set("k", None)
+    advance_time(unjoined, 5)
+    unjoined.now_ms -= 3_600_000
+    for _ in range(3 if is_rewind_recorded else 0):
+        advance_time(unjoined, 5)
+    assert unjoined.request("DELETE /v1/groups/g2").status == 200
+    unjoined.groups.settle()
+    assert unjoined.fetch_all("keys", "GET /v1/history/deleted", prefix="") == []
+
+    for _ in range(3):
+        advance_time(unjoined, 5)
+    unjoined.set("k", "again")
+    unjoined.set("k", None)
+    assert [row["key"] for row in unjoined.fetch_all("keys", "GET /v1/history/deleted", prefix="")] == ["k"]
+
+
 def test_key_that_is_recreated_during_listing_is_not_shown_with_former_owners_deletion(
     unjoined: HistoryStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
