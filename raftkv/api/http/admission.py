@@ -153,8 +153,7 @@ class AdmissionController:
         self, credentials: RequestCredentials, deadline: float, timeout_s: float, *, has_just_caught_up: bool
     ) -> float:
         """Fetch the account changes that could make ``credentials`` valid. Return the retry's deadline."""
-        # Accounts are only recent enough for a write if this node has heard from the leader recently.
-        has_recent_leader_contact = self._accounts.poll_can_check_credentials(for_write=True)
+        has_recent_leader_contact = self._accounts.has_recent_leader_contact
         if has_recent_leader_contact:
             # Password hashing may have used up the timeout. Restart it, so that a wrong password isn't
             # reported as a timeout.

@@ -309,7 +309,7 @@ class GroupRpcHandler:
     ) -> None:
         """Store the home cluster's table and accounts, each only if it is newer than this group's copy.
 
-        If ``accounts`` is given, wait up to two seconds for the group's connected nodes to apply them. Raises
+        If ``accounts`` is given, wait up to two seconds for the group's other nodes to apply them. Raises
         ``InvalidMoveStep`` if the group follows another home cluster.
         """
         is_stored = False

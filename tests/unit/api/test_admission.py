@@ -110,7 +110,7 @@ def test_disconnect_during_admission_does_not_leak_user_connection_slot(
     user = accounts.headers["everywhere"]
 
     # A write is counted after the node has caught up with the accounts.
-    node.service.staleness = 60_000.0
+    node.service.confirmed_age = 60_000.0
     with monkeypatch.context() as patches:
         barriers = HeldBarriers(node, patches)
         with Connection(node) as client:
@@ -119,7 +119,6 @@ def test_disconnect_during_admission_does_not_leak_user_connection_slot(
             (lost,) = node.connections
             node.loop.call(lost.transport.abort)
             node.wait(lambda: lost.transport is None)
-    node.service.staleness = 0.0
     barriers.release(0)
     node.wait(lambda: node.is_idle)
     with Connection(node) as client:

@@ -281,6 +281,7 @@ def test_restarted_or_stale_node_catches_up_before_checking_user_token(
         assert status(user) == 200
     barrier = secured.service.read_barrier
     secured.service.staleness = staleness
+    secured.service.confirmed_age = staleness
     # The node was restarted or partitioned.
     monkeypatch.setattr(account_store(secured), "_is_initial_catch_up_done", staleness is not None)
 

@@ -71,6 +71,7 @@ def test_no_quorum_error_lists_unreachable_members_only_to_authenticated_users(l
     service.peer_views = [peer(name, connected=name == "n2", commit_index=1) for name in ("n2", "n3", "n4")]
     service.leader = None
     service.staleness = None
+    service.confirmed_age = None
     service.barrier_error = NoQuorum("no quorum")
     with Connection(node) as client:
         details = [

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from pathlib import Path
 
 import pytest
@@ -94,6 +95,50 @@ async def test_partitioned_node_accepts_known_token_and_returns_503_for_new_toke
         await advance(3_000)
         assert await statuses(cluster, node, known) == {200}
         assert await statuses(cluster, node, new) == {503}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("fault", ["paused", "just disconnected"])
+async def test_deleted_token_cannot_write_through_node_that_missed_the_deletion(
+    tmp_path: Path, secured: list[str], fault: str
+) -> None:
+    """In both cases, the node has just read a heartbeat when the write arrives."""
+    async with running_with_relays(tmp_path, options=secured) as (cluster, network):
+        leader = await cluster.leader()
+        node = cluster.others(leader)[0]
+        headers = {"Authorization": f"Bearer {await new_token(cluster, leader, 'ada')}"}
+        permissions = [{"actions": ["write"], "prefix": ""}]
+        await cluster.request("PUT", leader, "/v1/roles/monitoring", json={"permissions": permissions})
+        assert (await cluster.request("PUT", node, "/v1/kv/before", headers=headers)).status == 201
+        if fault == "paused":
+            node.pause()
+            await advance(200)
+            network.isolate(node)
+            await advance(5_000)
+        else:
+            for other in cluster.others(node):
+                network.disconnect(node, other)
+        assert (await cluster.request("DELETE", leader, "/v1/users/ada")).status == 200
+        node.resume()
+        await advance(10)
+
+        write = asyncio.create_task(cluster.request("PUT", node, "/v1/kv/after", headers=headers))
+        await advance(100)
+        network.heal()
+        assert (await write).status == 401
+
+
+@pytest.mark.slow
+async def test_account_change_does_not_wait_for_node_that_has_been_down_for_a_while(
+    tmp_path: Path, secured: list[str]
+) -> None:
+    async with launch_cluster(tmp_path, options=secured) as cluster:
+        leader = await cluster.leader()
+        await advance(1_000)
+        cluster.others(leader)[0].kill()
+        await advance(3_000)
+        async with asyncio.timeout(1.5):
+            await new_token(cluster, leader, "ada")
 
 
 @pytest.mark.slow

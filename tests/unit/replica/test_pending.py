@@ -44,6 +44,20 @@ def test_read_index_reply_slower_than_resend_interval_is_accepted(monkeypatch: p
     assert follower.replica.proven_up_to_date_at_ms == requested_ms
 
 
+def test_applied_write_proves_freshness_as_of_its_submission() -> None:
+    """So a follower that keeps writing needs no read barriers to check credentials."""
+    cluster = ReplicaCluster()
+    cluster.elect()
+    follower = cluster.followers[0]
+    submitted_ms = cluster.now_ms
+    follower.put(b"k", ticket="w")
+    follower.run_until_idle()
+    assert follower.replica.proven_up_to_date_at_ms < submitted_ms
+    cluster.advance(100)
+    assert isinstance(follower.get_result("w"), PutResult)
+    assert follower.replica.proven_up_to_date_at_ms == submitted_ms
+
+
 def test_restarted_follower_is_stale_until_committed_entries_are_applied() -> None:
     cluster = ReplicaCluster()
     cluster.elect()
