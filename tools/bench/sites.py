@@ -32,8 +32,8 @@ ROUND_TRIPS_MS = (30, 150)
 # The options that the page recommends, and the additional option for lease reads. The keys are the longest
 # round-trip times in milliseconds.
 SETTINGS = {
-    80: ("", "--leader-lease 250ms"),
-    150: ("--election-timeout-min 500ms --election-timeout-max 1000ms", "--leader-lease 500ms"),
+    80: ("", "--leader-lease 200ms"),
+    150: ("--election-timeout-min 500ms --election-timeout-max 1000ms", "--leader-lease 300ms"),
 }
 LARGE_REQUESTS = 3
 BUSY_PER_S = 100

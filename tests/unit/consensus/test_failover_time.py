@@ -29,9 +29,9 @@ ALGORITHMS = ["raft", "paxos"]
 LONG_TIMEOUTS = RaftTiming(election_timeout_min_ms=500, election_timeout_max_ms=1000)
 SETTINGS = {
     "default": RaftTiming(),
-    "lease": RaftTiming(lease_ms=250),
+    "lease": RaftTiming(lease_ms=200),
     "long-timeouts": LONG_TIMEOUTS,
-    "long-lease": replace(LONG_TIMEOUTS, lease_ms=500),
+    "long-lease": replace(LONG_TIMEOUTS, lease_ms=300),
 }
 
 # Pairs of settings and the longest round-trip time in milliseconds.
@@ -134,6 +134,18 @@ def test_killed_leader_is_replaced_within_four_round_trips(
     # The lease began with the last heartbeat. The harness also checks that no two leases overlap.
     lease_left_ms = scenario.timing.lease_ms - scenario.timing.heartbeat_ms
     assert min(failover.duration_ms for failover in failovers) > lease_left_ms + 3 * round_trip_ms
+
+
+@pytest.mark.parametrize(("settings", "round_trip_ms"), [("lease", 80), ("long-lease", 150)])
+def test_recommended_lease_is_renewed_before_it_lapses(settings: str, round_trip_ms: float) -> None:
+    cluster = Scenario("raft", 3, round_trip_ms, settings=settings).start_cluster(seed=0)
+    leader = cluster.node(cluster.leaders[0])
+
+    def holds_lease() -> bool:
+        return leader.leader_lease_expires_at_ms > cluster.now_ms
+
+    assert cluster.run_until(holds_lease, limit_ms=1_000)
+    assert not cluster.run_until(lambda: not holds_lease(), limit_ms=5_000)
 
 
 @pytest.mark.parametrize(
