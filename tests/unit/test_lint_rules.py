@@ -27,6 +27,7 @@ PURE_STANDARD_LIBRARY = frozenset({
 })
 PURE_LIBRARIES = {
     "consensus": frozenset({"msgspec"}),
+    "protocol": frozenset({"zlib"}),
     "state_machine": frozenset({"msgpack", "msgspec", "zlib"}),
 }
 # fmt: on

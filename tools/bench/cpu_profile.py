@@ -42,7 +42,7 @@ COMPONENTS: tuple[tuple[str, re.Pattern[str]], ...] = (
     ("aiohttp: other", re.compile(r"aiohttp/")),
     ("REST API", re.compile(r"raftkv/api")),
     ("consensus and replica", re.compile(r"raftkv/(consensus|replica)")),
-    ("state machine", re.compile(r"raftkv/state_machine")),
+    ("state machine", re.compile(r"raftkv/(state_machine|protocol)")),
     ("log", re.compile(r"raftkv/storage")),
     ("driver", re.compile(r"raftkv/(server|histograms)")),
     ("event loop", re.compile(r"asyncio/|uvloop")),

@@ -11,8 +11,8 @@ from typing import Any
 
 import msgspec
 
+from raftkv.protocol.numbered_keys import parse_sequenced_key
 from raftkv.state_machine.commands.operations import Compare, Condition
-from raftkv.state_machine.idempotency.numbered_keys import parse_sequenced_key
 
 
 def _pack(*command: Any) -> bytes:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
+from raftkv.protocol.numbered_keys import SequencedKey
 from raftkv.replica.batching import CommandQueue
 from raftkv.server.driver import Driver
 from raftkv.state_machine.commands.cost import BudgetExceeded, WorkBudget
@@ -12,7 +13,7 @@ from raftkv.state_machine.commands.results import RejectionReason, Result
 from raftkv.state_machine.engine.machine import KvMachine
 from raftkv.state_machine.engine.state import MachineState
 from raftkv.state_machine.engine.txn import TxnExecutor
-from raftkv.state_machine.idempotency.numbered_keys import ClientSessionRecord, NumberedKeyTable, SequencedKey
+from raftkv.state_machine.idempotency.numbered_keys import ClientSessionRecord, NumberedKeyTable
 from raftkv.state_machine.idempotency.stored_result import StoredResult
 from raftkv.state_machine.store.leased_keys import LeasedKeyIndex
 from raftkv.state_machine.store.ordered import CopyOnWriteRows, OrderedRows

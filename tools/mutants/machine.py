@@ -8,6 +8,7 @@ from typing import Any
 
 from raftkv.consensus.log import Log
 from raftkv.consensus.roles import Leader
+from raftkv.protocol.numbered_keys import SequencedKey
 from raftkv.server.monitors.housekeeping import LeaderHousekeeper
 from raftkv.sim.node.checked_node import ObservedKvMachine
 from raftkv.state_machine.commands.commands import Tick
@@ -19,7 +20,6 @@ from raftkv.state_machine.engine.idempotency import execute_once
 from raftkv.state_machine.engine.machine import KvMachine
 from raftkv.state_machine.engine.txn import TxnExecutor
 from raftkv.state_machine.idempotency.keys import IdempotencyTable
-from raftkv.state_machine.idempotency.numbered_keys import SequencedKey
 from raftkv.state_machine.idempotency.stored_result import StoredResult
 from raftkv.state_machine.store.history import Change, ChangeHistory
 from raftkv.state_machine.store.lease import Lease, LeaseTable

@@ -31,6 +31,7 @@ from raftkv.client.recipes.locks import BaseLock
 from raftkv.client.recipes.partitions import AsyncPartitions
 from raftkv.client.requests import Request
 from raftkv.errors import Outcome, RaftkvError
+from raftkv.protocol.numbered_keys import SequencedKey, parse_sequenced_key
 from raftkv.sim.programs.faults import ProgramWrite
 from raftkv.sim.programs.formatting import format_call, format_error_suffix, format_result_suffix, short_repr
 from raftkv.sim.programs.host import HostLoop, ProgramLoop
@@ -40,7 +41,6 @@ from raftkv.sim.world.internals import get_running_loop_or_none
 from raftkv.state_machine.commands.commands import SequencedCommand
 from raftkv.state_machine.commands.results import RejectedResult
 from raftkv.state_machine.engine import machine
-from raftkv.state_machine.idempotency.numbered_keys import SequencedKey, parse_sequenced_key
 from raftkv.state_machine.store.slices import Sliced
 
 Method = Callable[..., Any]

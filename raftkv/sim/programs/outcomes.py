@@ -7,8 +7,8 @@ program aren't tracked, because the program may reuse such a key for a retry.
 from __future__ import annotations
 
 from raftkv.errors import RaftkvError
+from raftkv.protocol.numbered_keys import SequencedKey
 from raftkv.sim.programs.conditions import FailureReporter, RunFailure, summarize_error
-from raftkv.state_machine.idempotency.numbered_keys import SequencedKey
 
 
 class WriteOutcomeChecker:

@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import Any
 
+from raftkv.protocol.numbered_keys import SequencedKey
 from raftkv.state_machine.commands.commands import BatchCommand, RequestCommand, SequencedCommand
 from raftkv.state_machine.commands.results import (
     BatchResult,
@@ -22,7 +23,6 @@ from raftkv.state_machine.commands.results import (
 )
 from raftkv.state_machine.engine.plain_writes import as_plain_write
 from raftkv.state_machine.engine.state import MachineState
-from raftkv.state_machine.idempotency.numbered_keys import SequencedKey
 from raftkv.state_machine.idempotency.stored_result import StoredResult
 from raftkv.state_machine.store.slices import Sliced
 from raftkv.state_machine.store.store import PlainWrite

@@ -29,6 +29,7 @@ from typing import assert_never
 
 from raftkv.base.exit_codes import EXIT_CONFIG
 from raftkv.errors import FatalNodeError, UpgradeUnfinished
+from raftkv.protocol.numbered_keys import SequencedKey
 from raftkv.state_machine.commands.commands import (
     BatchableCommand,
     BatchCommand,
@@ -97,7 +98,6 @@ from raftkv.state_machine.engine.sharding import moves
 from raftkv.state_machine.engine.snapshot import StateExporter, StateRestorer
 from raftkv.state_machine.engine.state import MachineState
 from raftkv.state_machine.engine.txn import TxnExecutor, TxnFailed, make_no_such_lease_result
-from raftkv.state_machine.idempotency.numbered_keys import SequencedKey
 from raftkv.state_machine.store.fair_share import NO_USER
 from raftkv.state_machine.store.ordered import Bucket
 from raftkv.state_machine.store.row import unpack_item

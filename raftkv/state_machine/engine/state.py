@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+from raftkv.protocol.numbered_keys import parse_sequenced_key
 from raftkv.state_machine.commands.commands import BatchDeduplicator
 from raftkv.state_machine.commands.features import OLDEST_LEVEL
 from raftkv.state_machine.engine.etcd.state import EtcdState
 from raftkv.state_machine.engine.sharding.state import GroupShardState
 from raftkv.state_machine.engine.timeline import Timeline
 from raftkv.state_machine.idempotency.keys import IdempotencyTable
-from raftkv.state_machine.idempotency.numbered_keys import NumberedKeyTable, parse_sequenced_key
+from raftkv.state_machine.idempotency.numbered_keys import NumberedKeyTable
 from raftkv.state_machine.idempotency.stored_result import StoredResult
 from raftkv.state_machine.store.fair_share import NO_USER
 from raftkv.state_machine.store.lease import Lease, LeaseTable

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from raftkv.playground.stories import describe_ring_vs_modulo_hashing
-from raftkv.state_machine.store.ring import SHARDS, balance_shards, extract_hash_tag, shard_of_key
+from raftkv.protocol.ring import SHARDS, balance_shards, extract_hash_tag, shard_of_key
 
 VECTORS = Path(__file__).resolve().parents[3] / "docs/reference/shard-vectors.json"
 

@@ -1,0 +1,7 @@
+"""Limits that the state machine enforces, and that clients check before they send a request."""
+
+# The shortest TTL of a lease or a key.
+MIN_TTL_MS = 100
+
+# The maximum number of a semaphore's holders. It is small, because each waiter watches that many entries.
+MAX_SEMAPHORE_SIZE = 100
