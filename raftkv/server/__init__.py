@@ -12,7 +12,8 @@ from raftkv.base.platforms import require_unix
 from raftkv.errors import NotInstalled, format_install_hint
 
 require_unix("A raftkv node")
-if find_spec("structlog") is None:
+# An application may have installed some of these for itself.
+if any(find_spec(package) is None for package in ("apsw", "prometheus_client", "structlog")):
     raise NotInstalled(f"This needs raftkv's server, which isn't installed. {format_install_hint('server')}")
 
 # The pure-Python CRC-32C fallback is fast enough for backups, but not for a node.

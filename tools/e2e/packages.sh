@@ -39,13 +39,18 @@ try_python() {
   local wheel=dist/raftkv-$version-py3-none-any.whl
   install wheel "$wheel"
   "$work/wheel/bin/raftkv" --version
-  try wheel 'import raftkv; raftkv.Client().close()'
-  if "$work/wheel/bin/raftkv" serve --id n1 --data-dir "$work/n1" --cluster n1=127.0.0.1:9001 2>"$work/log"; then
-    die 'a node started without the extra "server"'
-  fi
-  grep -F "[server]" "$work/log" || { cat "$work/log" >&2; die "raftkv serve doesn't say what is missing"; }
+  try wheel '
+import importlib.util, raftkv
+assert importlib.util.find_spec("apsw") is None, "apsw is installed, but only nodes need it"
+for name in set(raftkv.__all__) - {"Node", "node_config"}:
+    getattr(raftkv, name)
+raftkv.Client().close()'
+  "$venv_bin/python" -m tools.e2e.without_extras "$work/wheel/bin/raftkv"
   install wheel "${wheel}[server]"
   start_node wheel
+
+  install backup "${wheel}[backup]"
+  try backup 'import raftkv.backup.continuous.replay, raftkv.backup.continuous.runner'
 
   install source "dist/raftkv-$version.tar.gz[server]"
   start_node source

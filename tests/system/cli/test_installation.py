@@ -17,16 +17,15 @@ from click.testing import CliRunner
 from raftkv.cli import main
 from raftkv.cli.completion import SHELLS
 
-SERVER_PACKAGES = ("prometheus_client", "structlog", "uvloop")
-# None in sys.modules makes an import fail.
-RUN = f"""
+# The first argument names the missing packages. None in sys.modules makes an import fail.
+RUN = """
 import json, sys
-sys.modules.update(dict.fromkeys({SERVER_PACKAGES!r}))
+sys.modules.update(dict.fromkeys(sys.argv[1].split()))
 from click.testing import CliRunner
 from raftkv.cli import main
 import raftkv, raftkv.cli.backup.backup, raftkv.backup.download
 import raftkv.backup.data_directory, raftkv.storage.inspect
-results = [CliRunner().invoke(main, line.split()) for line in sys.argv[1:]]
+results = [CliRunner().invoke(main, line.split()) for line in sys.argv[2:]]
 try:
     raftkv.Node
 except ImportError as error:
@@ -44,10 +43,12 @@ HINT = (
 )
 
 
-def test_server_commands_print_install_hint_without_server_extra() -> None:
-    result = subprocess.run(
-        [sys.executable, "-c", RUN, "--version", *SERVER_COMMANDS], capture_output=True, text=True, check=True
-    )
+@pytest.mark.parametrize(
+    "missing", ["apsw prometheus_client structlog uvloop", "apsw", "prometheus_client", "structlog"]
+)
+def test_server_commands_print_install_hint_without_server_extra(missing: str) -> None:
+    command = [sys.executable, "-c", RUN, missing, "--version", *SERVER_COMMANDS]
+    result = subprocess.run(command, capture_output=True, text=True, check=True)
     (version, *others), client, node = json.loads(result.stdout)
     assert version[0] == 0
     assert others == [[1, f"Error: {HINT}\n"]] * len(SERVER_COMMANDS)
