@@ -50,7 +50,7 @@ WSGI_PROGRAM = Path(__file__).parent / "clients/wsgi_program.py"
 DEADLINE_S = 120
 WORKERS = 3
 
-# The number of reports, and of reads, that each server must serve per phase.
+# The number of reports, of reads and of watches that each server must serve per phase.
 REQUESTS_PER_PHASE = 12
 
 SERVERS = {
@@ -173,6 +173,7 @@ class SiteLoad:
         self.is_stopping = False
         self.numbers: list[int] = []
         self.reads = 0
+        self.watches = 0
 
         # The latest greeting that each worker has served, by PID.
         self.greetings: dict[str, int] = {}
@@ -185,6 +186,7 @@ class SiteLoad:
             self._read_loop,
             self._read_loop,
             self._write_loop,
+            self._watch_loop,
         ):
             tasks.create_task(visit())
 
@@ -215,6 +217,13 @@ class SiteLoad:
             page, _ = await self._request("GET", "/key", key=key)
             assert page["value"] == key, f"{self.name}: a read of {key} returns {page['value']}"
             self.reads += 1
+
+    async def _watch_loop(self) -> None:
+        keys = ["config/greeting", *KEYS]
+        while not self.is_stopping:
+            page, _ = await self._request("GET", "/changes", count=str(len(keys)))
+            assert page == {"worker": keys, "master": keys[:3]}, f"{self.name}: watches deliver {page}"
+            self.watches += 1
 
     async def _write_loop(self) -> None:
         """Write and delete a per-server key that path normalization would turn into a shared key."""
@@ -274,9 +283,13 @@ async def run_phase(client: AsyncClient, sites: Sequence[SiteLoad], greeting: in
     def make_condition(site: SiteLoad) -> Callable[[], bool]:
         reports = len(site.numbers) + REQUESTS_PER_PHASE
         reads = site.reads + REQUESTS_PER_PHASE
+        watches = site.watches + REQUESTS_PER_PHASE
         expected = [greeting] * WORKERS
         return lambda: (
-            list(site.greetings.values()) == expected and len(site.numbers) >= reports and site.reads >= reads
+            list(site.greetings.values()) == expected
+            and len(site.numbers) >= reports
+            and site.reads >= reads
+            and site.watches >= watches
         )
 
     await client.put("config/greeting", str(greeting))

@@ -2,59 +2,52 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator
+from collections.abc import AsyncIterator, Iterator
+from contextlib import closing
+from math import inf
 from types import TracebackType
-from typing import Self, TypeVar
+from typing import Any, Self, TypeVar
 
 from raftkv.base.durations import Duration, to_timeout_s
 from raftkv.client.calls.watches import AsyncWatch
 from raftkv.client.results import Event
-from raftkv.client.runtime.interface import Task, wait_for_task
-from raftkv.client.runtime.threads import CLIENT_CLOSED_MESSAGE, ThreadTask
-from raftkv.client.sync.runner import CoroutineRunner, await_next
+from raftkv.client.sync.buffers import FetchBuffer, FetchCancelledError, WatchBuffer
+from raftkv.client.sync.runner import CoroutineRunner
 from raftkv.client.sync.wrapper import BlockingWrapper
 
 T = TypeVar("T")
 
 
-class BlockingIterator(BlockingWrapper[AsyncIterator[T]], Iterator[T]):
+class BlockingIterator(BlockingWrapper[FetchBuffer[Any]], Iterator[T]):
     """An iterator that blocks until an item arrives. Close it, or use it in a ``with`` block.
 
     If the wait for an item is interrupted, for example by Ctrl-C, the next call continues that wait.
     """
 
-    def __init__(
-        self,
-        runner: CoroutineRunner,
-        inner: AsyncIterator[T],
-        on_delivery: Callable[[T], None] = lambda item: None,
-    ) -> None:
-        super().__init__(runner, inner)
-        # Called with each item when the application receives it. A watch advances its ``revision`` then.
-        self._on_delivery = on_delivery
-        # The next item is awaited in another thread, because an interruption in the caller's thread would end
-        # the iterator.
-        self._fetch_task: ThreadTask[T] | None = None
+    def __init__(self, runner: CoroutineRunner, source: AsyncIterator[T] | WatchBuffer) -> None:
+        super().__init__(runner, source if isinstance(source, WatchBuffer) else FetchBuffer(runner, source))
 
     def __iter__(self) -> Iterator[T]:
         """Iterate over the items. The loop ends without an error after ``close`` or the client's ``stop``."""
 
         # This is a coroutine, so that the client's ``stop`` can interrupt its wait.
-        async def next_item_or_stop() -> T:
-            task = self._ensure_fetch_started()
-            await wait_for_task(self._runner.runtime, task)
-            self._fetch_task = None
-            if task.cancelled():
-                raise StopAsyncIteration
-            return self._get_item_and_mark_delivered(task)
+        async def wait_or_stop() -> None:
+            try:
+                await self._wait(inf)
+            except FetchCancelledError:
+                raise StopAsyncIteration from None
 
-        return self._runner.iterate(self._runner.lifecycle.yield_results_until_stopped(next_item_or_stop))
+        runner = self._runner
+        with closing(runner.iterate(runner.lifecycle.yield_results_until_stopped(wait_or_stop))) as waits:
+            for _ in waits:
+                yield self._take()
 
     def __next__(self) -> T:
         try:
-            return self._wait_for_next_item()
+            self._runner.run(self._wait(inf))
         except StopAsyncIteration:
             raise StopIteration from None
+        return self._take()
 
     def poll(self, timeout: Duration) -> T | None:
         """Wait for the next item, with a timeout.
@@ -69,61 +62,31 @@ class BlockingIterator(BlockingWrapper[AsyncIterator[T]], Iterator[T]):
             RuntimeError: The iteration has ended, or was closed.
             RaftkvError: The iteration has failed, as it would in a ``for`` loop.
         """
+        timeout_s = to_timeout_s(timeout)
+
+        async def wait() -> bool:
+            return await self._wait(inf if timeout_s is None else self._runner.runtime.time() + timeout_s)
+
         try:
-            if not self._wait_for_fetch(timeout).done():
-                return None
-            return self._wait_for_next_item()
+            has_item = self._runner.run(wait())
         except StopAsyncIteration:
             raise RuntimeError("this iterator has ended: it was closed, or raised an error earlier") from None
+        return self._take() if has_item else None
 
-    def _ensure_fetch_started(self) -> Task[T]:
-        """Return the task that fetches the next item, starting it if necessary."""
+    async def _wait(self, deadline: float) -> bool:
+        """Wait until ``_take`` has an item to return. Return False at the deadline."""
         self._bind_to_process()
-        runtime = self._runner.runtime
-        task = self._fetch_task or ThreadTask(await_next(self._inner))
-        self._fetch_task = task
-        # NB: Store the task before starting it, because Ctrl-C may arrive while its thread starts.
-        runtime.ensure_task_started(task)
-        return task
+        return await self._inner.wait(deadline)
 
-    def _wait_for_fetch(self, timeout: Duration | None) -> Task[T]:
-        """Wait for the fetch task and return it. After a timeout, the task isn't done yet."""
-        task = self._ensure_fetch_started()
-        self._runner.run(wait_for_task(self._runner.runtime, task, to_timeout_s(timeout)))
-        return task
-
-    def _wait_for_next_item(self) -> T:
-        """Block until the next item arrives. Raises ``RuntimeError`` if the iterator is closed meanwhile."""
-        task = self._wait_for_fetch(timeout=None)
-        self._fetch_task = None
-        if task.cancelled():
-            raise RuntimeError(
-                CLIENT_CLOSED_MESSAGE
-                if self._runner.runtime.is_rejecting_calls
-                else "this iterator was closed"
-            )
-        return self._get_item_and_mark_delivered(task)
-
-    def _get_item_and_mark_delivered(self, task: Task[T]) -> T:
-        """Return the fetched item. It counts as delivered only now, although it may have arrived long ago."""
-        item = task.result()
-        self._on_delivery(item)
+    def _take(self) -> T:
+        item: T = self._inner.take()
         return item
 
     def close(self) -> None:
         """End the iteration, and close its connection if it has one."""
         # A forked child must not close its parent process's stream.
-        if self._is_forked_copy:
-            return
-        task, self._fetch_task = self._fetch_task, None
-        if task is not None:
-            # Ctrl-C may have left the task without a thread, in which case it would never finish.
-            self._runner.runtime.ensure_task_started(task)
-            self._runner.run_cleanup(self._runner.runtime.cancel_and_wait(task))
-        # ``_bind_to_process`` sets ``_owner_pid`` on first use.
-        was_started = self._owner_pid is not None
-        if was_started and isinstance(self._inner, AsyncGenerator):
-            self._runner.run_cleanup(self._inner.aclose())
+        if not self._is_forked_copy:
+            self._runner.run_cleanup(self._inner.close())
 
     def __enter__(self) -> Self:
         return self
@@ -142,17 +105,18 @@ class Watch(BlockingIterator[Event]):
 
     Without ``from_revision``, it starts with its ``with`` block, or else with the first read. To end it,
     leave the block or call ``close``.
+
+    A thread reads ahead of the program, by up to 256 changes or 1 MiB of keys and values, rounded up to a
+    whole revision. An error is raised after the changes that precede it.
     """
 
     def __init__(self, runner: CoroutineRunner, watch: AsyncWatch) -> None:
-        super().__init__(runner, watch._events, on_delivery=watch._mark_delivered)
-        self._watch = watch
+        self._buffer = WatchBuffer(runner, watch)
+        super().__init__(runner, self._buffer)
 
     def start(self, *, timeout: Duration | None = None) -> None:
         self._bind_to_process()
-        # A pending fetch starts the watch itself.
-        if self._fetch_task is None:
-            self._runner.run(self._watch.start(timeout=timeout))
+        self._runner.run(self._buffer.start(timeout))
 
     start.__doc__ = AsyncWatch.start.__doc__
 
@@ -166,16 +130,37 @@ class Watch(BlockingIterator[Event]):
 
         Once you have handled those changes, a new watch from ``revision + 1`` misses nothing.
         """
-        return self._watch.revision
+        return self._buffer.revision
 
     def together(self) -> BlockingIterator[tuple[Event, ...]]:
-        # ``_batches`` yields all events of one revision as a tuple.
-        return BlockingIterator(self._runner, self._watch._batches, on_delivery=self._watch._mark_delivered)
+        return _BatchIterator(self)
 
     together.__doc__ = AsyncWatch.together.__doc__
+
+    async def _wait(self, deadline: float) -> bool:
+        self._bind_to_process()
+        return await self._buffer.wait_for_event(deadline)
+
+    def _take(self) -> Event:
+        return self._buffer.take_event()
 
     def close(self) -> None:
         """End the watch, and close its connection."""
         super().close()
-        if not self._is_forked_copy:
-            self._runner.run_cleanup(self._watch.aclose())
+
+
+class _BatchIterator(BlockingIterator[tuple[Event, ...]]):
+    """The result of ``Watch.together``. It shares the watch's buffer, and belongs to the same process."""
+
+    def __init__(self, watch: Watch) -> None:
+        super().__init__(watch._runner, watch._buffer)
+        self._watch = watch
+
+    def _bind_to_process(self) -> None:
+        self._watch._bind_to_process()
+
+    def _take(self) -> tuple[Event, ...]:
+        return self._watch._buffer.take_batch()
+
+    def close(self) -> None:
+        self._watch.close()

@@ -32,7 +32,7 @@ class CoroutineRunner:
         """Iterate over an asynchronous iterator, waiting for each item in the caller's thread."""
         try:
             while True:
-                yield self.run(await_next(items))
+                yield self.run(_await_next(items))
         except StopAsyncIteration:
             return
         finally:
@@ -56,7 +56,7 @@ class CoroutineRunner:
         self.runtime.join()
 
 
-async def await_next(items: AsyncIterator[T]) -> T:
+async def _await_next(items: AsyncIterator[T]) -> T:
     """Wrap ``anext`` in a coroutine, because the runtime can't run other awaitables."""
     return await anext(items)
 

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import signal
-import sys
 import time
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import contextmanager
@@ -24,7 +23,7 @@ from raftkv.base import threads
 from raftkv.cli.coordination.child import SIGKILL_TTL_FRACTION, SIGTERM_TTL_FRACTION
 from raftkv.client.http.loop_transport import PerLoopTransport
 from raftkv.client.runtime.event_loop import EventLoopRuntime
-from raftkv.client.sync.iterators import BlockingIterator
+from raftkv.client.sync import buffers
 from raftkv.client.sync.runner import CoroutineRunner
 from tests.support.virtual_time import MemoryLoop, advance
 
@@ -46,7 +45,7 @@ def patch_blocking_client(loop: MemoryLoop, patch: pytest.MonkeyPatch) -> None:
 
     patch.setattr(CoroutineRunner, "__init__", create_runner)
     patch.setattr(CoroutineRunner, "close", lambda runner: loop.run(runner.transport.close()))
-    patch.setattr(sys.modules[BlockingIterator.__module__], "ThreadTask", loop.create_task)
+    patch.setattr(buffers, "ThreadTask", loop.create_task)
     patch.setattr(threads, "Thread", lambda target, daemon: SimpleNamespace(start=target))
     patch.setattr(time, "monotonic", loop.time)
     patch.setattr(time, "clock_gettime", lambda clock: loop.time())

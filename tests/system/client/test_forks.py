@@ -307,6 +307,57 @@ def test_async_client_allows_successive_event_loops_but_not_concurrent_loops(url
     )
 
 
+@pytest.mark.parametrize(
+    "patch", ["", "from gevent import monkey; monkey.patch_all()"], ids=["plain", "gevent"]
+)
+def test_fork_during_read_ahead_leaves_buffered_events_to_parent(url: str, patch: str) -> None:
+    program = """
+        import itertools, time
+
+        client, key = raftkv.Client(URL, timeout=600), f"ahead/{os.getpid()}"
+        last = client.batch([raftkv.Put(key, "") for _ in range(10)]).revision
+        watch = client.watch(key, from_revision=last - 9)
+        next(watch), next(watch)
+        while len(watch._buffer._items) < 8:
+            time.sleep(0)
+
+        def drop():
+            global watch
+            del watch
+
+        for read in (lambda: next(watch), lambda: next(iter(watch)), lambda: next(watch.together())):
+            assert in_child(read).startswith("RuntimeError: this Watch belongs to process")
+        assert in_child(lambda: watch.together().close()) == in_child(drop) == "None"
+        for _ in range(6):
+            written = client.batch([raftkv.Put(key, "") for _ in range(100)]).revision
+        revisions = [event.revision for event in itertools.islice(watch, 608)]
+        assert revisions == list(range(last - 7, written + 1))
+        """
+    run(url, program, beginning=patch + PREAMBLE)
+
+
+def test_watch_under_gevent_survives_timeouts_and_frees_its_thread_when_abandoned(url: str) -> None:
+    program = """
+        from gevent import monkey; monkey.patch_all()
+        import gevent, sys, raftkv
+
+        with raftkv.Client(sys.argv[1], timeout=600, learn=False, websocket=False) as client:
+            watch = client.watch("green")
+            watch.start()
+            for _ in range(3):
+                with gevent.Timeout(0.01, False):
+                    next(watch)
+                    raise AssertionError
+                writer = gevent.spawn(client.put, "green", "")
+                assert next(watch).revision == writer.get().revision
+            assert client._runner.runtime._tasks
+            del watch
+            while client._runner.runtime._tasks:
+                gevent.sleep(0.01)
+        """
+    run(url, program, beginning="")
+
+
 def test_thread_waiting_on_watch_gets_error_when_client_is_closed(url: str) -> None:
     run(
         url,
@@ -318,7 +369,7 @@ def test_thread_waiting_on_watch_gets_error_when_client_is_closed(url: str) -> N
         assert watch.poll(0.01) is None
         with ThreadPoolExecutor() as threads:
             waiting = threads.submit(next, watch)
-            while watch._fetch_task is None:
+            while not client._runner.runtime._call_waiters:
                 pass
             client.close()
             assert str(waiting.exception()) == "this client was closed in the meantime"

@@ -74,7 +74,7 @@ def test_watch_revision_excludes_prefetched_events(client: Client, is_together: 
         assert not is_together or next(steps) == ()
         assert not steps.poll(0)
         written = client.put("k", "v").revision
-        block_until(lambda: steps._fetch_task is None or steps._fetch_task.done())
+        block_until(lambda: any(batch.events for batch in watch._buffer._items))
         assert watch.revision < written
         next(filter(None, steps))
         assert watch.revision == written

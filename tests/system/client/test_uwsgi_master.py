@@ -12,7 +12,7 @@ import pytest
 from raftkv import Client
 from raftkv.client.runtime import threads
 from raftkv.testing import LocalCluster
-from tools.harness.waiting import DEADLINE_S
+from tools.harness.waiting import DEADLINE_S, block_until
 
 
 @pytest.fixture(autouse=True)
@@ -40,3 +40,12 @@ def test_view_catches_up_on_wait_for_in_uwsgi_master(raftkv_cluster: LocalCluste
         assert not view.is_current
         view.wait_for(client.put("awaited/a", "1").revision, DEADLINE_S)
         assert view.value("awaited/a") == b"1"
+
+
+def test_watch_keeps_no_thread_between_reads_in_uwsgi_master(raftkv_cluster: LocalCluster) -> None:
+    with raftkv_cluster.client(timeout=DEADLINE_S) as client, client.watch("watched") as watch:
+        for _ in range(3):
+            assert client.put("watched", "1").revision == next(watch).revision
+            # The thread ends without another batch, which would be a progress report.
+            block_until(lambda: watch._buffer._fetch_task is None or watch._buffer._fetch_task.done())
+            assert not watch._buffer._items

@@ -1,0 +1,226 @@
+"""The buffers of the blocking iterators, which a background thread fills.
+
+Items are awaited in another thread, because an interruption in the caller's thread would end the stream. A
+*fetch* is one run of that thread. It starts when the program waits at an empty buffer, so a buffer never
+holds more than the items of one fetch.
+
+NB: Python raises ``KeyboardInterrupt`` only at calls and in loops. So that Ctrl-C loses no item, the ``take``
+methods and their callers make no call from their first change of state until the program has the item. That
+rules out ``popleft``.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Coroutine
+from typing import Any, Generic, NamedTuple, TypeVar
+
+from raftkv.base.durations import Duration
+from raftkv.client.calls.watches import AsyncWatch
+from raftkv.client.forks import is_uwsgi_master
+from raftkv.client.results import Event
+from raftkv.client.runtime.interface import Notifier, Task
+from raftkv.client.runtime.threads import CLIENT_CLOSED_MESSAGE, ThreadTask
+from raftkv.client.sync.runner import CoroutineRunner
+
+T = TypeVar("T")
+
+# A watch's fetch ends with the revision that reaches one of these limits. The bytes are those of keys and
+# values. Starting a thread costs as much as parsing about ten events.
+MAX_READ_AHEAD_EVENTS = 256
+MAX_READ_AHEAD_BYTES = 1 << 20
+
+
+class FetchCancelledError(RuntimeError):
+    """The iterator or its client was closed during a fetch."""
+
+
+class FetchBuffer(Generic[T]):
+    """Fetches one item at a time, for streams of states, which would become stale in a buffer.
+
+    A fetch never references the buffer or the runner. So an abandoned iterator is garbage collected, which
+    cancels its fetch.
+    """
+
+    # The latest fetch, until the program has received all its items and its error.
+    _fetch_task: ThreadTask[None] | None = None
+
+    def __init__(self, runner: CoroutineRunner, source: AsyncIterator[T]) -> None:
+        self._runner = runner
+        self._source = source
+        # The fetch appends, and the program's thread removes.
+        self._items: deque[T] = deque()
+        self._notifier = Notifier(runner.runtime)
+        self._has_fetched = False
+        self._is_closed = False
+
+    async def wait(self, deadline: float) -> bool:
+        """Wait until there is an item, or return False at ``deadline``, a time of the runtime's clock.
+
+        The source's error is raised after all earlier items were taken. Its end, and a wait that begins after
+        ``close``, raise ``StopAsyncIteration``.
+        """
+        while not self._is_closed:
+            if self._items:
+                return True
+            task = self._ensure_fetch_started()
+            if not await self._wait_for_item_or_end(task, deadline):
+                return False
+            if not self._items:
+                self._finish_fetch(task)
+        raise StopAsyncIteration
+
+    def take(self) -> T:
+        """Remove and return the next item, after a successful ``wait``."""
+        item = self._items[0]
+        del self._items[0]
+        return item
+
+    async def close(self) -> None:
+        """End the fetch and the source. The items that weren't taken are never delivered."""
+        self._is_closed = True
+        if (task := self._fetch_task) is not None:
+            # Ctrl-C may have left the task without a thread, in which case it would never finish.
+            self._runner.runtime.ensure_task_started(task)
+            await self._runner.runtime.cancel_and_wait(task)
+        if self._has_fetched and isinstance(self._source, AsyncGenerator):
+            await self._source.aclose()
+
+    def __del__(self) -> None:
+        task = self._fetch_task
+        if task is not None and not task.done() and self._runner.runtime.owns_task(task):
+            self._runner.runtime.cancel(task)
+
+    def _create_fetch(self) -> Coroutine[Any, Any, None]:
+        return _fetch_one(self._source, self._items)
+
+    def _ensure_fetch_started(self) -> Task[None]:
+        task = self._fetch_task or ThreadTask(self._create_fetch())
+        # NB: Store the task before starting it, because Ctrl-C may arrive while its thread starts.
+        self._fetch_task = task
+        self._has_fetched = True
+        self._runner.runtime.ensure_task_started(task)
+        return task
+
+    async def _wait_for_item_or_end(self, task: Task[None], deadline: float) -> bool:
+        task.add_done_callback(self._notifier.notify)
+        try:
+            timeout_s = deadline - self._runner.runtime.time()
+            return await self._notifier.wait_until(lambda: self._items or task.done(), timeout_s)
+        finally:
+            task.remove_done_callback(self._notifier.notify)
+
+    def _finish_fetch(self, task: Task[None]) -> None:
+        """Discard a task that is done, and raise its error if it has one."""
+        error: BaseException | None
+        if task.cancelled():
+            is_client_closed = self._runner.runtime.is_rejecting_calls
+            error = FetchCancelledError(
+                CLIENT_CLOSED_MESSAGE if is_client_closed else "this iterator was closed"
+            )
+        else:
+            error = task.exception()
+        self._fetch_task = None
+        if error is not None:
+            raise error
+
+
+class _Batch(NamedTuple):
+    """The changes of one revision, or none in a progress report, and the watch's revision after them."""
+
+    events: tuple[Event, ...]
+    revision: int
+
+
+class WatchBuffer(FetchBuffer[_Batch]):
+    """Reads a watch ahead, and delivers either single events or whole batches.
+
+    Attributes:
+        revision: The program has taken all changes up to this revision. That of the ``AsyncWatch`` is ahead,
+            because it includes the buffer.
+    """
+
+    def __init__(self, runner: CoroutineRunner, watch: AsyncWatch) -> None:
+        super().__init__(runner, _iter_batches(watch))
+        self.revision = watch.revision
+        self._watch = watch
+        # How many events of the first batch the program has taken.
+        self._taken_count = 0
+
+    async def start(self, timeout: Duration | None) -> None:
+        # A fetch starts the watch itself.
+        if not self._has_fetched:
+            await self._watch.start(timeout=timeout)
+            self.revision = self._watch.revision
+
+    async def wait_for_event(self, deadline: float) -> bool:
+        """Like ``wait``, but consume the progress reports before the next event."""
+        while await self.wait(deadline):
+            if self._items[0].events:
+                return True
+            self.take_batch()
+        return False
+
+    def take_event(self) -> Event:
+        """Remove and return the next event, after a successful ``wait_for_event``."""
+        events = self._items[0].events
+        event = events[self._taken_count]
+        if event is events[-1]:
+            self.take_batch()
+        else:
+            self._taken_count += 1
+            self.revision = event.revision - 1
+        return event
+
+    def take_batch(self) -> tuple[Event, ...]:
+        """Remove and return the remaining events of the next batch, after a successful ``wait``."""
+        batch = self.take()
+        events = batch.events[self._taken_count :]
+        self._taken_count = 0
+        self.revision = batch.revision
+        return events
+
+    async def close(self) -> None:
+        await super().close()
+        await self._watch.aclose()
+
+    def _create_fetch(self) -> Coroutine[Any, Any, None]:
+        # Many programs wait for a single change. They would gain nothing from reading ahead, and ``close``
+        # would have to wait for the thread.
+        max_events = MAX_READ_AHEAD_EVENTS if self._has_fetched else 1
+        return _read_ahead(self._source, self._items, self._notifier.notify, max_events)
+
+
+async def _fetch_one(source: AsyncIterator[T], items: deque[T]) -> None:
+    items.append(await anext(source))
+
+
+async def _iter_batches(watch: AsyncWatch) -> AsyncGenerator[_Batch]:
+    async for events in watch._auto_marked_batches:
+        yield _Batch(events, watch.revision)
+
+
+async def _read_ahead(
+    source: AsyncIterator[_Batch], batches: deque[_Batch], notify: Callable[[], None], max_events: int
+) -> None:
+    """Append each batch as soon as it arrives, until a limit is reached or the changes pause."""
+    event_count = 0
+    size_bytes = 0
+    # This limits the progress reports, too.
+    for _ in range(MAX_READ_AHEAD_EVENTS):
+        batch = await anext(source)
+        batches.append(batch)
+        notify()
+        event_count += len(batch.events)
+        size_bytes += sum(map(_count_bytes, batch.events))
+        is_full = event_count >= max_events or size_bytes >= MAX_READ_AHEAD_BYTES
+        # Don't keep a thread for an idle watch, which the program may never read again. But wait for one
+        # change, or a program that polls rarely would fall behind the progress reports.
+        is_idle = event_count > 0 and not batch.events
+        # uWSGI's workers can hang if a thread is still running when their master forks them.
+        if is_full or is_idle or is_uwsgi_master():
+            return
+
+
+def _count_bytes(event: Event) -> int:
+    return len(event.key) + sum(len(item.value) for item in (event.item, event.previous) if item is not None)
