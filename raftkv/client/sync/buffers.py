@@ -26,7 +26,7 @@ from raftkv.client.sync.runner import CoroutineRunner
 T = TypeVar("T")
 
 # A watch's fetch ends with the revision that reaches one of these limits. The bytes are those of keys and
-# values. Starting a thread costs as much as parsing about ten events.
+# values. Starting a thread costs several times as much as parsing an event.
 MAX_READ_AHEAD_EVENTS = 256
 MAX_READ_AHEAD_BYTES = 1 << 20
 

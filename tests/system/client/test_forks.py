@@ -31,7 +31,7 @@ def in_child(work):
         gc.collect()
         os.write(writer, said.encode())
         sys.exit(0)
-    os.close(writer)
+    open(writer).close()  # gevent's os.close would leave this to its event loop
     with open(reader) as file:
         said = file.read()
     assert os.waitpid(child, 0)[1] == 0, said
