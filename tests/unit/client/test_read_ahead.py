@@ -220,6 +220,7 @@ def test_rare_polls_do_not_fall_behind_progress_reports(loop: MemoryLoop, client
         for _ in range(3):
             assert watch.poll(0) is None
             loop.skip(60)
+            assert is_fetching(watch)
         revision = client.put("k", "v").revision
         loop.skip(1)
         event = watch.poll(0)
