@@ -2,6 +2,7 @@
 
 - ``runner`` runs the coroutines, and ``wrapper`` turns them into blocking methods.
 - ``iterators``, ``locks``, ``view``, ``recipes`` and ``calls`` define the objects that a client returns.
+- ``buffers`` fetches the items of the iterators in the background.
 - ``client`` defines ``Client``.
 
 An object that was started before a fork belongs to the parent process. In the child process, its methods
