@@ -230,7 +230,6 @@ async function jobList(queue, state, cursor, actionButton) {
 }
 
 function groupList(queue, groups, actionButton) {
-  if (!groups) return mutedText("To group failed jobs by task and error type, upgrade all nodes.");
   const rows = groups.slice(0, MAX_GROUP_ROWS).map((group) => {
     const id = getBytesField(group, "example_id");
     return [

@@ -178,14 +178,26 @@ def test_retry_or_delete_of_failed_job_group_does_not_affect_other_groups(
     assert queue.stats().waiting == 30
 
 
-def test_failed_jobs_are_listed_when_older_node_lacks_grouping(page: Page, client: Client) -> None:
+def test_error_of_grouping_failed_jobs_is_shown_until_grouping_works(page: Page, client: Client) -> None:
     add_dead_letters(client, "mail", {"a": "x"})
-    old_response = {"detail": "the name is one part of the path; write a / in it as %2F"}
-    page.route("**/dead/groups?*", lambda route: route.fulfill(status=400, json=old_response))
+    page.route("**/dead/groups?*", lambda route: route.fulfill(status=405, json={"detail": "not allowed"}))
     visit(page, client)
     click(page, "mail")
-    expect_text(page, "upgrade all nodes")
-    expect(rows(page, "Failed jobs")).to_have_count(1)
+    expect_text(page, "Not allowed.")
+    page.unroute("**/dead/groups?*")
+    expect(rows(page, "Groups of failed jobs")).to_have_count(1)
+    expect(page.get_by_text("Not allowed.")).to_have_count(0)
+
+
+@pytest.mark.parametrize("action", ["Retry", "Delete"])
+def test_rejected_change_of_failed_job_group_reports_error(page: Page, client: Client, action: str) -> None:
+    add_dead_letters(client, "mail", {"a": "x"})
+    page.route(
+        f"**/dead/{action.lower()}?*", lambda route: route.fulfill(status=405, json={"detail": "not allowed"})
+    )
+    visit(page, client)
+    click(page, "mail")
+    confirm(page, f"{action} group OSError", "Stopped after 0 jobs. Not allowed.")
 
 
 def test_list_refresh_does_not_move_keyboard_focus_to_another_job(page: Page, client: Client) -> None:

@@ -14,8 +14,6 @@ from raftkv.cli import ambient_options, main
 from raftkv.cli.config_file import get_config_key
 from raftkv.server import process
 from tests.support.cli.contexts import ALL_CONTEXTS
-from tests.support.cli.faults import DEAD_URL
-from tests.support.cli.run_commands import run_at
 
 COMMANDS = {context.command_path.removeprefix("raftkv "): context for context in ALL_CONTEXTS}
 OPTIONS = {
@@ -81,7 +79,7 @@ def test_options_like_dry_run_have_env_vars_but_options_like_yes_and_force_do_no
     for (command, name), option in OPTIONS.items():
         if name in ("dry_run", "check", "replicated", "consistency"):
             assert option.envvar, (command, name)
-        if name in ("yes", "force", *ambient_options.FORMERLY_AMBIENT_OPTIONS):
+        if name in ("yes", "force"):
             assert not option.envvar, (command, name)
 
 
@@ -93,18 +91,9 @@ def test_env_var_allowlists_name_only_existing_options() -> None:
     assert {name for _, name in OPTIONS} >= ambient_options._GLOBAL_OPTIONS
 
 
-def test_no_longer_supported_env_var_causes_warning_only_if_non_empty() -> None:
-    environment = {"RAFTKV_YES": "1", "RAFTKV_FORCE": "", "RAFTKV_ID": "n1", "RAFTKV_DUE": "09:00"}
-    result = CliRunner().invoke(main, ["completion", "zsh"], env=environment)
-    assert result.exit_code == 0
-    (warning,) = result.stderr.splitlines()
-    assert warning.startswith("Warning: RAFTKV_YES is ignored")
-
-
 def test_serve_warns_about_no_longer_supported_top_level_config_keys_and_starts(tmp_path: Path) -> None:
     file = tmp_path / "raftkv.toml"
-    retired = "".join(f"{name} = 1\n" for name in ambient_options.FORMERLY_AMBIENT_OPTIONS)
-    file.write_text(f'id = "a"\ncluster = "a=127.0.0.1:9001"\ndata-dir = "data"\n{retired}')
+    file.write_text('id = "a"\ncluster = "a=127.0.0.1:9001"\ndata-dir = "data"\nforce = true')
     with patch.object(process, "serve") as serve, patch("raftkv.base.logs.configure_logging"):
         result = CliRunner().invoke(main, ["--config", str(file), "serve"])
     assert result.exit_code == 0
@@ -128,13 +117,6 @@ def test_wrong_toml_type_is_usage_error_only_for_configured_command(setting: str
     assert result.exit_code == 2
     assert f"{file} has the wrong type" in result.stderr
     assert CliRunner().invoke(main, ["completion", "zsh", "--config", str(file)]).exit_code == 0
-
-
-@pytest.mark.usefixtures("command_loop")
-def test_user_set_warns_that_limit_env_var_is_ignored(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("RAFTKV_MAX_WATCHES", "5")
-    assert "RAFTKV_MAX_WATCHES is ignored" in run_at(DEAD_URL, "user", "set", "ada").stderr
-    assert "Warning" not in run_at(DEAD_URL, "user", "set", "ada", "--max-watches", "5").stderr
 
 
 def test_toml_number_is_rejected_for_path_option(tmp_path: Path) -> None:

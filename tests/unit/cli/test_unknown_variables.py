@@ -31,10 +31,10 @@ def find_unknown(variables: set[str], value: str = "1") -> list[str]:
 
 
 def test_unknown_variables_are_logged_without_values(caplog: pytest.LogCaptureFixture) -> None:
-    run_serve(RAFTKV_ROOT_TOKEN="secret", RAFTKV_BANANA="secret", RAFTKV_QUOTA_BYTES="1GiB")
+    run_serve(RAFTKV_ROOT_TOKEN="secret", RAFTKV_YES="secret", RAFTKV_QUOTA_BYTES="1GiB")
     assert [set(re.findall(r"RAFTKV_\w+", message)) for message in caplog.messages] == [
-        {"RAFTKV_BANANA"},
         {"RAFTKV_ROOT_TOKEN", "RAFTKV_ROOT_TOKEN_FILE"},
+        {"RAFTKV_YES"},
     ]
     assert "secret" not in caplog.text
 

@@ -7,9 +7,7 @@ import asyncio
 import pytest
 
 from raftkv import AsyncClient, AsyncJob, Increment, NotANumber, Put, QuotaExceeded
-from raftkv.api.rest import queues as routes
 from raftkv.client.recipes.queues.worker_lease import get_worker_name
-from raftkv.errors import BadRequest
 from tests.support.api.node import RestNode
 
 
@@ -179,25 +177,3 @@ async def test_rejected_ack_counts_as_failed_attempt(
     job = await queue.job(job_id)
     assert (job.state, job.attempts) == ("delayed", 1)
     assert error.__name__ in job.error
-
-
-async def test_worker_omits_fields_that_older_node_rejects(
-    client: AsyncClient, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    read = routes.Request.parse_body
-    rejected = []
-
-    async def document(*arguments: object) -> object:
-        body = await read(*arguments)
-        for name in ("worker", "traceback"):
-            if getattr(body, name, ""):
-                rejected.append(name)
-                raise BadRequest(f"the body is invalid: Object contains unknown field `{name}`")
-        return body
-
-    monkeypatch.setattr(routes.Request, "parse_body", document)
-    queue = client.queue("q", max_attempts=1)
-    await queue.put("")
-    await queue.work(charge, until_empty=True)
-    assert [dead.error for dead in await queue.dead_letters()] == ["KeyError(0)"]
-    assert rejected == ["worker", "traceback"]
