@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from datetime import datetime
 
 import pytest
 
@@ -29,6 +30,16 @@ def test_cron_lists_and_shows_schedules_until_deleted(node: RestNode) -> None:
         assert "no schedule 'new'" in result.stderr
     (left,) = json.loads(run(node, "cron", "--list", "--output", "json").stdout)["schedules"]
     assert (left["name"], left["last_run"]["task_id"]) == ("nightly", "default.1")
+
+
+@pytest.mark.parametrize("status", ["succeeded", "failed"])
+def test_schedule_list_reports_failure_and_lateness(node: RestNode, status: str) -> None:
+    for key, value in schedule_keys("nightly", status).items():
+        run(node, "put", key, value.decode())
+    (schedule,) = json.loads(run(node, "cron", "--list", "--output", "json").stdout)["schedules"]
+    assert schedule["failed"] == (status == "failed")
+    now_s = node.loop.call(node.service.wall_ms) / 1000
+    assert schedule["late_s"] == pytest.approx(now_s - datetime.fromisoformat(LONG_AGO).timestamp(), abs=1)
 
 
 @pytest.mark.parametrize("line", ["", "--delete", "a --list", "a --show --delete", "a @daily --delete"])
