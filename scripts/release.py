@@ -87,7 +87,7 @@ def plan_edits(repository: Path, version: str, day: str) -> dict[str, tuple[str,
 
 
 def write_format_samples(repository: Path, directory: Path) -> None:
-    """Use the checkout's code to write a sample of each file format to ``directory``."""
+    """Use the checkout's code to write samples of the file formats and the API to ``directory``."""
     script = '. scripts/venv.sh; ensure_venv dev; run_python -m tools.release_files "$1"'
     if subprocess.run(
         ["bash", "-c", script, "release.py", directory], cwd=repository, check=False

@@ -1,4 +1,4 @@
-"""Access to the data files written by past releases.
+"""Access to the data files and API samples written by past releases.
 
 Each directory of ``tests/releases`` was written by ``tools/release_files.py``, with the release that it is
 named after. Never change the files of a release. ``older`` is from a build before 0.1.
@@ -18,6 +18,7 @@ from tests.support.skips import NOT_APPLICABLE
 
 _ROOT = Path(__file__).parents[1] / "releases"
 PRE_RELEASE_DIR = _ROOT / "older"
+LAST_RELEASE_DIR = max(_ROOT.glob("[0-9]*"), key=lambda path: parse_version(path.name))
 
 
 def parametrize_stores(*names: str, since: str = "0.1.0") -> pytest.MarkDecorator:
