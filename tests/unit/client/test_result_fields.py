@@ -101,9 +101,11 @@ def schemas() -> dict[str, Any]:
 def test_result_type_has_all_fields_of_its_responses(name: str, schemas: dict[str, Any]) -> None:
     result_type = RESULT_TYPES[name]
     attributes = {field.name for field in fields(result_type)}.union(dir(result_type))
+    schema_names = SCHEMA_NAMES.get(name, [name])
+    assert schemas.keys() >= set(schema_names), f"list the schemas of {name} in SCHEMA_NAMES"
     api_fields = {
         field.removesuffix("_base64")
-        for schema_name in SCHEMA_NAMES.get(name, [name])
+        for schema_name in schema_names
         for field in schemas[schema_name]["properties"]
     }
     expected = RENAMED_FIELDS.get(name, set()) | OMITTED_FIELDS.get(name, set())

@@ -13,7 +13,7 @@ from tests.support.releases import LAST_RELEASE_DIR
 from tests.support.server.in_memory import nodes_in_memory  # noqa: F401
 from tools.harness.group_responses import collect_group_responses
 
-# Fields that were added since the last release, as the test reports them. Before you list one, check that
+# The fields that were added since the last release, each as "LOCATION: TYPE". Before you list one, check that
 # the release accepts it, and that the checkout can do without it: some responses are parsed strictly.
 ADDED_FIELDS: set[str] = set()
 
