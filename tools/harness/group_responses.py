@@ -20,7 +20,7 @@ from urllib.parse import urlsplit
 import msgpack
 
 from raftkv import AsyncClient, Node
-from raftkv.state_machine.store.ring import shard_of_key
+from raftkv.protocol.ring import shard_of_key
 from tools.harness.connection import RawHttpConnection
 from tools.harness.embedded import add_group, make_configs
 from tools.harness.waiting import DEADLINE_S, until

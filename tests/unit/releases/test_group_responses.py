@@ -15,7 +15,10 @@ from tools.harness.group_responses import collect_group_responses
 
 # The fields that were added since the last release, each as "LOCATION: TYPE". Before you list one, check that
 # the release accepts it, and that the checkout can do without it: some responses are parsed strictly.
-ADDED_FIELDS: set[str] = set()
+ADDED_FIELDS = {
+    f"POST /v1/history/part {query}['body']['rewinds']: dict"
+    for query in ("at a revision", "at an age", "deleted keys")
+}
 
 
 def iter_types(location: str, value: object) -> Iterator[str]:
