@@ -104,7 +104,9 @@ class SnapshotCoordinator:
         self._compactor.applied_bytes += committed_bytes
         self.policy.add_log_growth(committed_bytes, len(ready.committed))
         if self.policy.should_snapshot(self.newest_snapshot.size_bytes):
-            self._ensure_snapshot_task()
+            # During a replay, the applied state is far behind. Its snapshot would leave most of the log to be
+            # replayed again.
+            self._ensure_snapshot_task(min_index=self._replica.node.commit_index)
 
     async def take_snapshot(self) -> DurableSnapshot:
         """Take a snapshot unless the newest is up to date, or wait for the snapshot in progress.
@@ -114,7 +116,7 @@ class SnapshotCoordinator:
         has_data = self._replica.last_applied > 0
         if self._task is None and has_data and self.newest_snapshot.meta.index == self._replica.last_applied:
             return self.newest_snapshot
-        task = self._ensure_snapshot_task()
+        task = self._ensure_snapshot_task(min_index=self._replica.last_applied)
         if task is None:
             raise SnapshotFailed("this node is stopping, or has no data yet")
         # Unlike ``await task``, this doesn't cancel the shared task if the caller is canceled.
@@ -138,11 +140,16 @@ class SnapshotCoordinator:
         self._is_stopped = True
         self.cancel_snapshot()
 
-    def _ensure_snapshot_task(self) -> asyncio.Task[DurableSnapshot | SnapshotFailed] | None:
-        """Return the running snapshot task, or start one. None if the node is stopping or has no data."""
+    def _ensure_snapshot_task(
+        self, min_index: Index
+    ) -> asyncio.Task[DurableSnapshot | SnapshotFailed] | None:
+        """Return the running snapshot task, or start one. None if the node is stopping or has no data.
+
+        A new task first waits until the log is applied up to ``min_index``, which must be committed.
+        """
         if self._task is None and not self._is_stopped and self._replica.last_applied > 0:
             self.exporter.reset_progress()
-            self._task = asyncio.create_task(self._export_and_prune(), name="snapshot")
+            self._task = asyncio.create_task(self._export_and_prune(min_index), name="snapshot")
             self._task.add_done_callback(self._on_task_done)
         return self._task
 
@@ -150,19 +157,19 @@ class SnapshotCoordinator:
         self._task = None
         self.exporter.reset_progress()
 
-    async def _export_and_prune(self) -> DurableSnapshot | SnapshotFailed:
+    async def _export_and_prune(self, min_index: Index) -> DurableSnapshot | SnapshotFailed:
         """Take a snapshot. Errors are returned instead of raised, because the task may never be awaited."""
-        log_bytes_at_start = self.policy.bytes_since_snapshot
-        log_entries_at_start = self.policy.entries_since_snapshot
         try:
+            await self._wait_until_applied(min_index)
             if self.policy.is_disk_nearly_full:
                 # Free disk space first. Continue after an error: if the newest snapshot is corrupt, a new one
                 # is needed anyway.
                 with suppress(FatalNodeError):
                     await self._verify_newest_and_prune()
+            # Entries that aren't applied yet, or are committed later, count towards the next snapshot.
+            covered_growth = self.policy.compute_applied_log_growth(self._replica.unapplied_entries)
             snapshot = await self.exporter.export()
-            # Entries that were committed during the export count towards the next snapshot.
-            self.policy.subtract_log_growth(log_bytes_at_start, log_entries_at_start)
+            self.policy.subtract_log_growth(*covered_growth)
             await self.record_snapshot_and_prune(snapshot)
             return snapshot
         except asyncio.CancelledError:
@@ -175,6 +182,13 @@ class SnapshotCoordinator:
         except Exception as error:
             self._context.driver.fail(error)
             return SnapshotFailed("this node has failed and is stopping")
+
+    async def _wait_until_applied(self, index: Index) -> None:
+        """Wait until the committed entry at ``index`` is applied, or the driver has stopped."""
+        while self._replica.last_applied < index and not self._context.driver.is_stopped:
+            # The driver applies entries in every event loop iteration, so the snapshot isn't stalled.
+            self.exporter.reset_progress()
+            await asyncio.sleep(0)
 
     # -- snapshots from the leader -------------------------------------------------------------------------
 
