@@ -69,7 +69,7 @@ class RangeView:
         self._end = end
         # The archive isn't used for internal keys, which sort below ``FIRST_CLIENT_KEY``.
         self._archive = archive if start >= FIRST_CLIENT_KEY else None
-        self._memory_reader = RangeReader(store, revision, start, end, hidden_key_filter)
+        self._memory_reader = RangeReader(store, revision, start, end, hidden_key_filter, use_cache=True)
 
     @property
     def is_in_memory(self) -> bool:

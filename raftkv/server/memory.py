@@ -11,6 +11,7 @@ from pathlib import Path, PurePosixPath
 from typing import NamedTuple
 
 from raftkv.base.logs import get_logger
+from raftkv.state_machine.store.range_changes import MAX_CACHE_BYTES
 
 logger = get_logger(__name__)
 
@@ -35,14 +36,15 @@ class MemoryBudget(NamedTuple):
     """The division of a node's memory among its main consumers, in bytes.
 
     The budgets allow for copies: a node that receives a snapshot holds the store and the history twice, and a
-    request is copied about three times on its way to the log. That leaves an eighth of the memory for
-    fragmentation and idempotency keys.
+    request is copied about three times on its way to the log. That leaves about a ninth of the memory
+    for fragmentation and idempotency keys.
     """
 
     store_bytes: float = inf
     history_bytes: float = inf
     log_bytes: float = inf
     buffer_bytes: float = inf  # for client requests and responses
+    range_cache_bytes: float = MAX_CACHE_BYTES  # for the work that a listing's pages share
 
     @staticmethod
     def from_total(memory_bytes: int) -> MemoryBudget:
@@ -50,12 +52,13 @@ class MemoryBudget(NamedTuple):
         if not memory_bytes:
             return MemoryBudget()
         usable_bytes = _subtract_reserve(memory_bytes, _INTERPRETER_RESERVE_BYTES)
-        # With the copies, these add up to 2/4 + 2/24 + 1/6 + 3/24 = 7/8.
+        # With the copies, these add up to 2/4 + 2/24 + 1/6 + 3/24 + 1/96 = 85/96.
         return MemoryBudget(
             store_bytes=usable_bytes // 4,
             history_bytes=usable_bytes // 24,
             log_bytes=usable_bytes // 6,
             buffer_bytes=usable_bytes // 24,
+            range_cache_bytes=min(usable_bytes // 96, MAX_CACHE_BYTES),
         )
 
 

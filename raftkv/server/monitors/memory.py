@@ -88,6 +88,7 @@ class MemoryMonitor:
         budget = MemoryBudget.from_total(memory_bytes)
         self._snapshots.set_log_budget(budget.log_bytes)
         self._housekeeper.max_history_bytes = budget.history_bytes
+        self._context.machine.store.max_range_cache_bytes = budget.range_cache_bytes
         if not self._context.config.quota_bytes:
             self.quota.limit_bytes = budget.store_bytes
             self.quota.limiting_member = member

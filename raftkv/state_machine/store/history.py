@@ -24,6 +24,7 @@ from operator import itemgetter
 from typing import NamedTuple
 from zlib import crc32
 
+from raftkv.state_machine.store.range_changes import RangeChangesCache
 from raftkv.state_machine.store.row import MAX_REVISION, unpack_mod_revision
 from raftkv.state_machine.store.slices import batched
 
@@ -95,6 +96,8 @@ class ChangeHistory:
         self.last_compacted_changes: list[Change] | None = None
         # The current cluster time, which the state machine keeps up to date.
         self.time_ms = 0
+        # What recent listings have derived from the changes. Not replicated, and not stored in snapshots.
+        self.range_cache = RangeChangesCache()
 
         # The blocks, oldest first, with their metadata in parallel lists.
         self._blocks: list[list[Change]] = [[]]
@@ -204,6 +207,8 @@ class ChangeHistory:
         If ``block_start_ms`` is given, the changes go into a new block with that start time (see
         ``export_blocks``).
         """
+        # An import may add changes to a revision that a cached range has already processed.
+        self.range_cache.clear()
         # Lift the retention limits while appending, and undo the updates of the checksum afterwards.
         saved_state = self.checksum, self.checksum_checkpoint, self.extra_retention, self.time_ms
         self.extra_retention = _UNLIMITED_RETENTION
@@ -256,6 +261,7 @@ class ChangeHistory:
         if revision <= self.compacted_revision:
             return
         self.compacted_revision = revision
+        self.range_cache.discard_before(revision)
         self.last_compacted_changes = self._copy_changes_without_old_rows(revision)
         while len(self._blocks) > 1 and _last_revision_in(self._blocks[0]) <= revision:
             self._drop_first_block()

@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from itertools import islice
 
-from raftkv.state_machine.store.ordered import OrderedRows
+from raftkv.state_machine.store.range_changes import ABSENT, RangeChanges
 from raftkv.state_machine.store.row import FIRST_CLIENT_KEY, Item, to_client_key, unpack_item
 from raftkv.state_machine.store.store import Store, prefix_end
 
@@ -22,8 +22,6 @@ from raftkv.state_machine.store.store import Store, prefix_end
 MAX_CHANGES_PER_CATCH_UP = 2_000
 # One call of ``read_page`` skips at most this many newer or hidden keys, which takes a few milliseconds.
 _MAX_SKIPPED_KEYS = 5_000
-# A placeholder row for a key that didn't exist at the reader's revision, or is hidden.
-_ABSENT = b""
 # A placeholder item for keys-only listings, which don't decode rows.
 _EMPTY_ITEM = Item(b"", 0, 0, 0, None)
 
@@ -55,77 +53,86 @@ class RangeReader:
         start: bytes,
         end: bytes | None,
         is_hidden: Callable[[bytes], bool] | None = None,
+        *,
+        use_cache: bool = False,
     ) -> None:
         """Prepare to read the range.
 
         Pages omit the keys for which ``is_hidden`` returns True, unless they have changed since ``revision``.
+
+        With ``use_cache``, the reader shares its work with other readers of ``revision``. The state machine
+        must not set it, because a command's cost can't depend on what a node has read before.
         """
         self._store = store
         self._is_hidden = is_hidden
         self._start = start
         self._end = end
-        # The position in the history, which advances from ``revision``: the last fully processed revision,
-        # and the number of processed changes in the next revision.
-        self._processed_revision = revision
-        self._next_revision_offset = 0
-        # For each key that has changed since ``revision``, its row at that revision, or ``_ABSENT``.
-        self._old_rows = OrderedRows()
-        # How many more keys the range has now than at ``revision``.
-        self._key_count_delta = 0
+        # Most reads are at the current revision and have no second page, so they would only evict others.
+        self._uses_cache = use_cache and store.history.compacted_revision <= revision < store.revision
+        if self._uses_cache:
+            self._changes = store.history.range_cache.get_or_create(revision, start, end)
+        else:
+            self._changes = RangeChanges(revision, start, end)
+        # NB: With the cache, these may include keys outside this reader's range, which its user may not read.
+        self._old_rows = self._changes.old_rows
+        self._enforce_cache_limit()
 
     def preload_old_rows(self, rows: Iterable[tuple[bytes, bytes | None]]) -> None:
         """Substitute these earlier rows for the store's rows. A row is None if the key didn't exist.
 
-        Call this before any other method, and don't use ``count`` afterwards.
+        Call this before any other method, and don't use ``count`` afterwards. Not allowed with ``use_cache``.
         """
         for key, row in rows:
-            self._old_rows.add(key, _ABSENT if row is None else row)
+            self._old_rows.add(key, ABSENT if row is None else row)
 
     def catch_up(self) -> bool:
         """Process a batch of new changes, and return whether the reader has caught up, and may be read.
 
         Raises ``CompactedError`` if the history no longer has those changes.
         """
-        if self._processed_revision == self._store.revision:
+        if self._changes.processed_revision == self._store.revision:
             return True
-        processed_revision = self._processed_revision
-        start = self._start
-        end = self._end
-        old_rows = self._old_rows
-        offset = self._next_revision_offset
-        changes = self._store.history.changes_since(processed_revision, offset)
-        for visited_count, (revision, key, old_row, new_row) in enumerate(changes):
+        has_caught_up = self._process_changes()
+        self._enforce_cache_limit()
+        return has_caught_up
+
+    def _process_changes(self) -> bool:
+        """Record up to ``MAX_CHANGES_PER_CATCH_UP`` changes, and return whether none remain."""
+        changes = self._changes
+        processed_revision = changes.processed_revision
+        offset = changes.next_revision_offset
+        start = changes.start
+        end = changes.end
+        new_changes = self._store.history.changes_since(processed_revision, offset)
+        for visited_count, (revision, key, old_row, new_row) in enumerate(new_changes):
             if revision != processed_revision + 1:
                 # This is the first change of a later revision.
                 processed_revision = revision - 1
                 offset = 0
             if visited_count == MAX_CHANGES_PER_CATCH_UP:
-                self._processed_revision = processed_revision
-                self._next_revision_offset = offset
+                changes.processed_revision = processed_revision
+                changes.next_revision_offset = offset
                 return False
             offset += 1
-            if key < start or (end is not None and key >= end):
-                continue
-            # Only a key's first change has its row at the reader's revision. ``find_bucket`` returns the dict
-            # that would contain the key.
-            if key not in old_rows.find_bucket(key):
-                old_rows.add(key, _ABSENT if old_row is None else old_row)
-            if old_row is None:
-                self._key_count_delta += 1
-            if new_row is None:
-                self._key_count_delta -= 1
-        self._processed_revision = self._store.revision
-        self._next_revision_offset = 0
+            if start <= key and (end is None or key < end):
+                changes.record(key, old_row, new_row)
+        changes.processed_revision = self._store.revision
+        changes.next_revision_offset = 0
         return True
+
+    def _enforce_cache_limit(self) -> None:
+        if self._uses_cache:
+            self._store.history.range_cache.evict(self._store.max_range_cache_bytes)
 
     @property
     def changed_key_count(self) -> int:
-        """The number of keys in the range that are known to have changed since the reader's revision."""
+        """The number of keys in the range that are known to have changed. Meaningless with ``use_cache``."""
         return len(self._old_rows)
 
     def count(self) -> int:
         """Count the keys in the range, including hidden keys, without visiting them all."""
-        return self._store.count(self._start, self._end) - self._key_count_delta
+        added_count = self._changes.count_added_keys(self._start, self._end)
+        return self._store.count(self._start, self._end) - added_count
 
     def read_page(
         self,
@@ -156,7 +163,7 @@ class RangeReader:
         rows = self._iter_rows(resume_key, reverse=reverse)
         while (pair := next(rows, None)) is not None:
             key, row = pair
-            if row == _ABSENT:
+            if row == ABSENT:
                 # Appending NUL gives the smallest key after ``key``.
                 next_resume_key = key if reverse else key + b"\0"
                 skipped_count += 1
@@ -198,7 +205,7 @@ class RangeReader:
             last_key, _ = rows[-1]
             next_resume_key = last_key if reverse else last_key + b"\0"
         if self._old_rows or self._is_hidden is not None:
-            rows = [pair for pair in rows if pair[1] != _ABSENT]
+            rows = [pair for pair in rows if pair[1] != ABSENT]
         return rows, next_resume_key
 
     def _iter_rows(self, bound: bytes | None, *, reverse: bool) -> Iterator[tuple[bytes, bytes]]:
@@ -208,10 +215,13 @@ class RangeReader:
         rows = self._store.iter_rows(start, end, reverse=reverse)
         if self._is_hidden is not None:
             is_hidden = self._is_hidden
-            rows = ((key, _ABSENT if is_hidden(key) else row) for key, row in rows)
+            rows = ((key, ABSENT if is_hidden(key) else row) for key, row in rows)
         if not self._old_rows:
             return rows
-        old_rows = self._old_rows.iter_descending(bound) if reverse else self._old_rows.iter_ascending(start)
+        if reverse:
+            old_rows = self._old_rows.iter_descending(end, start)
+        else:
+            old_rows = self._old_rows.iter_ascending(start, end)
         return _merge_old_rows(rows, old_rows, reverse)
 
 

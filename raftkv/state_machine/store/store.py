@@ -17,6 +17,7 @@ from raftkv.state_machine.store.history import Change, ChangeHistory
 from raftkv.state_machine.store.leased_keys import LeasedKeyIndex
 from raftkv.state_machine.store.lock_order import LockQueueIndex
 from raftkv.state_machine.store.ordered import CopyOnWriteRows, OrderedRows
+from raftkv.state_machine.store.range_changes import MAX_CACHE_BYTES
 from raftkv.state_machine.store.row import (
     FIRST_CLIENT_KEY,
     Item,
@@ -65,6 +66,9 @@ class Store:
         # revisions belong to the previous cluster, which may have kept running after the backup.
         self.restored_revision = 0
         self.history = ChangeHistory(0)
+        # The size limit of ``history.range_cache``, which remains when the history is replaced. A node with
+        # little memory lowers it.
+        self.max_range_cache_bytes: float = MAX_CACHE_BYTES
         # Incremented when an import from etcd adds changes to an existing revision. Watchers check this
         # counter, because they may already have passed that revision.
         self.backdated_change_count = 0

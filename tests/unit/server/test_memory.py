@@ -241,3 +241,12 @@ async def test_full_log_blocks_puts_but_not_deletes() -> None:
     database.quota.overhead_bytes = 990
     with pytest.raises(QuotaExceeded):
         await database.execute(Put(b"k", b"v"), deadline=deadline_after(1000))
+
+
+@pytest.mark.parametrize(("memory_bytes", "cache_bytes"), [(192 * MIB, MIB), (1 << 40, 32 * MIB)])
+async def test_range_cache_gets_share_of_memory_budget(
+    tmp_path: Path, memory_bytes: int, cache_bytes: int
+) -> None:
+    async with standalone_node(tmp_path) as node:
+        create_monitor(node, memory_bytes)
+        assert node.machine.store.max_range_cache_bytes == cache_bytes

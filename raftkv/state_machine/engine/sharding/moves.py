@@ -122,6 +122,8 @@ def _execute_move_step(state: StateForSharding, group: GroupShardState, step: st
         case _:
             assert_never(step)
     group.set_shard_state(shard, new_shard_state)
+    # The history doesn't record that a shard's keys leave or arrive, so nothing else would invalidate them.
+    state.store.history.range_cache.clear()
     return EmptyResult(state.store.revision)
 
 
