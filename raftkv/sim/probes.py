@@ -163,6 +163,7 @@ PROBES = (
     "members changed",
     "history compacted",
     "history read",
+    "listing continued",  # a later page is read at the revision of an earlier listing
     "read at a follower of a stale leader",
     "read at a learner of a stale leader",
     "read confirmed late",  # it takes longer than the resend interval

@@ -13,7 +13,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from raftkv.consensus.types import InvariantViolation
+from raftkv.consensus.types import InvariantViolation, NodeId
 from raftkv.sim.checks.commands import REUSED_LEASE_ID, CommandGenerator, GeneratedCommand
 from raftkv.sim.checks.reference import ReferenceModelChecker
 from raftkv.sim.world.plan import SimulationPlan
@@ -35,9 +35,9 @@ from raftkv.state_machine.commands.results import (
     RejectionCode,
     TxnResult,
 )
-from raftkv.state_machine.engine.machine import KvMachine
 from raftkv.state_machine.store.history import CompactedError
 from raftkv.state_machine.store.range_reader import RangeReader
+from raftkv.state_machine.store.store import Store
 
 # Tolerance for a lease that appears to expire early. Cluster time is rounded to whole milliseconds, and a
 # response may be sent one turn late.
@@ -74,6 +74,8 @@ class ResponseChecker:
         # When each lease actually expired.
         self._expired_at_ms: dict[int, float] = {}
         reference.model.on_lease_expired = self._on_lease_expired
+        # The revision of each node's latest listing.
+        self._listing_revisions: dict[NodeId, int] = {}
 
     def check(self, request: GeneratedCommand, result: Any) -> int:
         """Check a response, and return its revision (0 if it has none). Raises ``InvariantViolation``.
@@ -177,22 +179,23 @@ class ResponseChecker:
                 f"lease {lease} ended at {expired_at_ms:.0f} ms, before {until_ms:.0f} ms"
             )
 
-    def check_historical_read(self, machine: KvMachine) -> None:
-        """Read a key and a range at a random recent revision, and compare the results with the model."""
-        current_revision = machine.store.revision
-        if not current_revision:
+    def check_historical_read(self, node: NodeId, store: Store) -> None:
+        """Read a key and a range at a random recent revision, and compare the results with the model.
+
+        Also read a later page of the node's previous listing, which reuses that listing's cached changes.
+        """
+        if not store.revision:
             return
         random = self._world.random
-        expected_history = self._reference.model_keys
-        revision = random.randint(max(0, current_revision - _MAX_REVISIONS_BACK), current_revision)
+        revision = random.randint(max(0, store.revision - _MAX_REVISIONS_BACK), store.revision)
         key = self._command_generator.draw_key()
+        previous_revision = self._listing_revisions.get(node)
+        if previous_revision is not None and previous_revision >= store.history.compacted_revision:
+            self._check_range(store, previous_revision, key, _KEY_PREFIX_END)
+            self._world.probes["listing continued"] += 1
         try:
-            item = machine.store.get_at_revision(key, revision)
-            reader = RangeReader(machine.store, revision, _KEY_PREFIX, random.choice((None, _KEY_PREFIX_END)))
-            # The reader must first process all changes since ``revision``, a few per call.
-            while not reader.catch_up():
-                pass
-            page = reader.read_page(_PAGE_LIMIT)
+            item = store.get_at_revision(key, revision)
+            self._check_range(store, revision, _KEY_PREFIX, random.choice((None, _KEY_PREFIX_END)))
         except CompactedError as compacted:
             if revision >= compacted.oldest_revision:
                 raise InvariantViolation(
@@ -201,10 +204,10 @@ class ResponseChecker:
                 ) from None
             self._world.probes["history compacted"] += 1
             return
+        self._listing_revisions[node] = revision
         self._world.probes["history read"] += 1
 
-        # Check the single key.
-        expected = expected_history.version_at(key, revision)
+        expected = self._reference.model_keys.version_at(key, revision)
         if item:
             is_correct = (item.mod_revision, item.value) == (expected.mod_revision, expected.value)
         else:
@@ -212,18 +215,28 @@ class ResponseChecker:
         if not is_correct:
             raise InvariantViolation(f"at revision {revision}, {key!r} is {item}, expected {expected}")
 
-        # Check the range.
+    def _check_range(self, store: Store, revision: int, start: bytes, end: bytes | None) -> None:
+        """List and count a range through the node's cache, as a client's request does."""
+        reader = RangeReader(store, revision, start, end, use_cache=True)
+        # The reader must first process all changes since ``revision``, a few per call.
+        while not reader.catch_up():
+            pass
+        page = reader.read_page(_PAGE_LIMIT)
         expected_rows = {
-            row_key: (row.mod_revision, row.value)
-            for row_key, row in expected_history.versions_at(revision).items()
-            if row_key.startswith(_KEY_PREFIX)
+            key: (row.mod_revision, row.value)
+            for key, row in self._reference.model_keys.versions_at(revision).items()
+            if start <= key < _KEY_PREFIX_END
         }
         actual_rows = {
-            row_key: (row.mod_revision, row.value) for row_key, row in page.items if row_key < _KEY_PREFIX_END
+            key: (row.mod_revision, row.value) for key, row in page.items if end or key < _KEY_PREFIX_END
         }
         if actual_rows != expected_rows:
             raise InvariantViolation(
                 f"at revision {revision}, the keys are {page.items}, expected {expected_rows}"
+            )
+        if page.resume_key is None and reader.count() != len(page.items):
+            raise InvariantViolation(
+                f"at revision {revision}, the count is {reader.count()}, but the keys are {page.items}"
             )
 
 

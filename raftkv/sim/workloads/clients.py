@@ -353,7 +353,7 @@ class KeyValueWorkload:
         if actual != (expected.mod_revision, expected.value):
             raise InvariantViolation(f"reads {actual!r}, expected {expected!r}")
         self._mod_revisions[request.key] = expected.mod_revision
-        self._response_checker.check_historical_read(server.machine)
+        self._response_checker.check_historical_read(server.name, store)
         self._record_read_coverage(request)
         return store.revision
 
