@@ -16,7 +16,7 @@ import grpc
 from tools.bench.common.open_loop import percentile
 from tools.bench.common.secured import create_user_token
 from tools.bench.common.wrk import capture_output
-from tools.bench.workloads import backlog_program, client_program
+from tools.bench.workloads import backlog_program, client_program, scan_program
 from tools.bench.workloads.client_program import (
     CONTENDERS,
     JOBS_PER_PUT,
@@ -105,6 +105,10 @@ async def measure_job_rate(store: StoreUnderTest, *, workers: int, job_ms: int) 
     return await _run_program(store, backlog_program.__file__, str(workers), str(job_ms))
 
 
+async def measure_scan_rate(store: StoreUnderTest) -> float:
+    return await _run_program(store, scan_program.__file__)
+
+
 async def _run_program(store: StoreUnderTest, path: str, *arguments: str) -> float:
     """Run a program with the client of the store's build, and return the rate that it prints."""
     python = str(store.program.with_name("python"))
@@ -153,5 +157,11 @@ def make_rows(_: argparse.Namespace) -> list[WorkloadRow]:
         ),
         WorkloadRow(
             f"jobs/s enqueued with `put_many`, {JOBS_PER_PUT} per call", measure_enqueue_rate, with_etcd=False
+        ),
+        # This row comes last, because it leaves many keys in the store.
+        WorkloadRow(
+            f"keys/s of a scan beside writes: {scan_program.KEYS:,} keys, every fourth rewritten",
+            measure_scan_rate,
+            with_etcd=False,
         ),
     ]
