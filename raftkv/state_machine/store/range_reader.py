@@ -3,6 +3,7 @@
 A ``RangeReader`` can list the range, group it into *folders* (common prefixes, as in S3), and count its keys.
 It retains the old *rows* (packed values and metadata) of the keys that have changed since its revision, and
 reads all other rows from the store. Before each read, it must ``catch_up`` with the store's latest changes.
+Readers can share the old rows (``range_changes.py``).
 
 Each call visits a bounded number of rows, because the store may hold 100,000 keys that didn't exist at the
 reader's revision and must be skipped.
@@ -67,7 +68,7 @@ class RangeReader:
         self._is_hidden = is_hidden
         self._start = start
         self._end = end
-        # Most reads are at the current revision and have no second page, so they would only evict others.
+        # A read at the current revision has no changes to share yet, and would only evict other entries.
         self._uses_cache = use_cache and store.history.compacted_revision <= revision < store.revision
         if self._uses_cache:
             self._changes = store.history.range_cache.get_or_create(revision, start, end)

@@ -122,7 +122,7 @@ def _execute_move_step(state: StateForSharding, group: GroupShardState, step: st
         case _:
             assert_never(step)
     group.set_shard_state(shard, new_shard_state)
-    # The history doesn't record that a shard's keys leave or arrive, so nothing else would invalidate them.
+    # The history doesn't record shard moves, so its cache would keep the listings of a shard that has left.
     state.store.history.range_cache.clear()
     return EmptyResult(state.store.revision)
 
