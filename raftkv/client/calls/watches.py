@@ -54,6 +54,7 @@ class AsyncWatch:
     ) -> None:
         self.revision = 0 if from_revision is None else from_revision - 1
         self._runtime = executor.runtime
+        self._patience = options.get("patience")
         self._iterate_until_stopped = iterate_until_stopped
         start_query = build_query(**{"from": from_revision})
         # Whether the starting point is fixed, by ``from_revision`` or by the first batch received.

@@ -13,6 +13,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Coroutine
+from dataclasses import dataclass
 from typing import Any, Generic, NamedTuple, TypeVar
 
 from raftkv.base.durations import Duration
@@ -32,7 +33,7 @@ MAX_READ_AHEAD_BYTES = 1 << 20
 
 
 class FetchCancelledError(RuntimeError):
-    """The iterator or its client was closed during a fetch."""
+    """The iterator was closed during a fetch, or its client, which is still closed."""
 
 
 class FetchBuffer(Generic[T]):
@@ -112,17 +113,18 @@ class FetchBuffer(Generic[T]):
 
     def _finish_fetch(self, task: Task[None]) -> None:
         """Discard a task that is done, and raise its error if it has one."""
-        error: BaseException | None
-        if task.cancelled():
-            is_client_closed = self._runner.runtime.is_rejecting_calls
-            error = FetchCancelledError(
-                CLIENT_CLOSED_MESSAGE if is_client_closed else "this iterator was closed"
-            )
-        else:
-            error = task.exception()
+        error = self._make_cancellation_error() if task.cancelled() else task.exception()
         self._fetch_task = None
         if error is not None:
             raise error
+
+    def _make_cancellation_error(self) -> RuntimeError:
+        if self._runner.runtime.is_rejecting_calls:
+            return FetchCancelledError(CLIENT_CLOSED_MESSAGE)
+        if self._is_closed:
+            return FetchCancelledError("this iterator was closed")
+        # The client was reopened, so a loop that ended silently would hide that it misses all later items.
+        return RuntimeError("this iterator ended when its client was closed: start a new one")
 
 
 class _Batch(NamedTuple):
@@ -130,6 +132,13 @@ class _Batch(NamedTuple):
 
     events: tuple[Event, ...]
     revision: int
+
+
+@dataclass(slots=True)
+class _Demand:
+    """Tells a watch's fetch whether the program has asked for a change that hasn't arrived yet."""
+
+    is_pending: bool = False
 
 
 class WatchBuffer(FetchBuffer[_Batch]):
@@ -146,6 +155,12 @@ class WatchBuffer(FetchBuffer[_Batch]):
         self._watch = watch
         # How many events of the first batch the program has taken.
         self._taken_count = 0
+        self._demand = _Demand()
+
+    async def wait(self, deadline: float) -> bool:
+        if not self._items:
+            self._demand.is_pending = True
+        return await super().wait(deadline)
 
     async def start(self, timeout: Duration | None) -> None:
         # A fetch starts the watch itself.
@@ -186,9 +201,10 @@ class WatchBuffer(FetchBuffer[_Batch]):
 
     def _create_fetch(self) -> Coroutine[Any, Any, None]:
         # Many programs wait for a single change. They would gain nothing from reading ahead, and ``close``
-        # would have to wait for the thread.
-        max_events = MAX_READ_AHEAD_EVENTS if self._has_fetched else 1
-        return _read_ahead(self._source, self._items, self._notifier.notify, max_events)
+        # would have to wait for the thread. And ``patience`` must not run out while the program is busy.
+        reads_ahead = self._has_fetched and self._watch._patience is None
+        max_events = MAX_READ_AHEAD_EVENTS if reads_ahead else 1
+        return _read_ahead(self._source, self._items, self._notifier.notify, self._demand, max_events)
 
 
 async def _fetch_one(source: AsyncIterator[T], items: deque[T]) -> None:
@@ -201,7 +217,11 @@ async def _iter_batches(watch: AsyncWatch) -> AsyncGenerator[_Batch]:
 
 
 async def _read_ahead(
-    source: AsyncIterator[_Batch], batches: deque[_Batch], notify: Callable[[], None], max_events: int
+    source: AsyncIterator[_Batch],
+    batches: deque[_Batch],
+    notify: Callable[[], None],
+    demand: _Demand,
+    max_events: int,
 ) -> None:
     """Append each batch as soon as it arrives, until a limit is reached or the changes pause."""
     event_count = 0
@@ -209,14 +229,16 @@ async def _read_ahead(
     # This limits the progress reports, too.
     for _ in range(MAX_READ_AHEAD_EVENTS):
         batch = await anext(source)
+        if batch.events:
+            demand.is_pending = False
         batches.append(batch)
         notify()
         event_count += len(batch.events)
         size_bytes += sum(map(_count_bytes, batch.events))
         is_full = event_count >= max_events or size_bytes >= MAX_READ_AHEAD_BYTES
-        # Don't keep a thread for an idle watch, which the program may never read again. But wait for one
-        # change, or a program that polls rarely would fall behind the progress reports.
-        is_idle = event_count > 0 and not batch.events
+        # Don't keep a thread for an idle watch, which the program may never read again. But after a poll has
+        # timed out, wait for a change, so that the next poll has it.
+        is_idle = not batch.events and not demand.is_pending
         # uWSGI's workers can hang if a thread is still running when their master forks them.
         if is_full or is_idle or is_uwsgi_master():
             return

@@ -89,6 +89,15 @@ def test_abandoned_watch_leaves_no_thread_or_connection(
     block_until(lambda: len(node.service.hub) == 0)
 
 
+def test_loop_raises_if_client_was_closed_and_reopened_during_read_ahead(client: Client) -> None:
+    watch = client.watch("k", from_revision=client.put("k", "").revision + 1)
+    with client:
+        for _ in range(2):
+            assert client.put("k", "").revision == next(watch).revision
+    with client, watch, pytest.raises(RuntimeError, match="ended when its client was closed"):
+        list(watch)
+
+
 def test_close_in_another_thread_ends_loop(client: Client) -> None:
     last = client.batch([Put("k", "1"), Put("k", "2")]).revision
     with ThreadPoolExecutor() as pool, client.watch("k", from_revision=last - 1) as watch:

@@ -228,6 +228,29 @@ def test_rare_polls_do_not_fall_behind_progress_reports(loop: MemoryLoop, client
         assert event.revision == revision
 
 
+def test_poll_has_change_that_arrived_after_previous_poll_timed_out(loop: MemoryLoop, client: Client) -> None:
+    with client.watch("k") as watch:
+        for _ in range(4):
+            assert watch.poll(0) is None
+            loop.skip(60)
+            assert is_fetching(watch)
+            revision = client.put("k", "v").revision
+            loop.skip(1)
+            event = watch.poll(0)
+            assert event is not None
+            assert event.revision == revision
+
+
+def test_watch_with_patience_does_not_read_while_program_is_busy(loop: MemoryLoop, client: Client) -> None:
+    """An outage in that time would end the watch, even if it is over by the next read."""
+    with client.watch("k", patience=1) as watch:
+        for _ in range(3):
+            revision = client.put("k", "v").revision
+            assert next(watch).revision == revision
+            loop.skip(1)
+            assert not is_fetching(watch)
+
+
 def test_progress_reports_do_not_extend_poll_timeout(loop: MemoryLoop, client: Client) -> None:
     with client.watch("k") as watch:
         started_s = loop.time()
