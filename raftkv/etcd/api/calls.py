@@ -433,6 +433,11 @@ class EtcdCall:
                 return []
             await self.wait_until_woken()
 
+    async def confirm_credentials_for_write(self) -> None:
+        """Check the credentials again for a request that may have arrived long after the call began."""
+        if (session := self.database.session) is not None:
+            await session.confirm_for_write(self.deadline_from_now)
+
     async def receive(self) -> Message | None:
         """Wait for the next request and return it, or None if there are no more."""
         while not (self.queued_requests or self.is_half_closed):

@@ -60,6 +60,7 @@ async def keep_alive(call: EtcdCall) -> None:
 
     while lease_ids := [request.ID for request in await call.receive_batch(_MAX_CONCURRENT_RENEWALS)]:
         call.audit_query = "&".join(f"ID={lease_id}" for lease_id in lease_ids)
+        await call.confirm_credentials_for_write()
         renewals: dict[int, asyncio.Task[Fields]] = {}
         try:
             for lease_id in dict.fromkeys(lease_ids):

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import json
+from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
@@ -30,6 +32,13 @@ async def new_token(cluster: ProcessCluster, node: HarnessNode, user: str) -> st
         "PUT", node, f"/v1/users/{user}", json={"roles": ["monitoring"], "password": PASSWORD}
     )
     token: str = (await cluster.request("POST", node, "/v1/tokens", json={"user": user})).body["token"]
+    return token
+
+
+async def new_writer_token(cluster: ProcessCluster, node: HarnessNode, user: str) -> str:
+    token = await new_token(cluster, node, user)
+    permissions = [{"actions": ["write"], "prefix": ""}]
+    await cluster.request("PUT", node, "/v1/roles/monitoring", json={"permissions": permissions})
     return token
 
 
@@ -106,9 +115,7 @@ async def test_deleted_token_cannot_write_through_node_that_missed_the_deletion(
     async with running_with_relays(tmp_path, options=secured) as (cluster, network):
         leader = await cluster.leader()
         node = cluster.others(leader)[0]
-        headers = {"Authorization": f"Bearer {await new_token(cluster, leader, 'ada')}"}
-        permissions = [{"actions": ["write"], "prefix": ""}]
-        await cluster.request("PUT", leader, "/v1/roles/monitoring", json={"permissions": permissions})
+        headers = {"Authorization": f"Bearer {await new_writer_token(cluster, leader, 'ada')}"}
         assert (await cluster.request("PUT", node, "/v1/kv/before", headers=headers)).status == 201
         if fault == "paused":
             node.pause()
@@ -123,6 +130,43 @@ async def test_deleted_token_cannot_write_through_node_that_missed_the_deletion(
         await advance(10)
 
         write = asyncio.create_task(cluster.request("PUT", node, "/v1/kv/after", headers=headers))
+        await advance(100)
+        network.heal()
+        assert (await write).status == 401
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("method", "path", "document"),
+    [
+        ("PUT", "/v1/kv/late", {}),
+        ("POST", "/v1/locks/late", {"ttl": "10s"}),
+        ("POST", "/v3/kv/put", {"key": "bGF0ZQ=="}),
+        ("POST", "/v3/lease/keepalive", {"ID": 7}),
+    ],
+)
+async def test_deleted_token_cannot_write_through_request_that_began_earlier(
+    tmp_path: Path, secured: list[str], method: str, path: str, document: dict[str, object]
+) -> None:
+    async with running_with_relays(tmp_path, options=secured) as (cluster, network):
+        leader = await cluster.leader()
+        node = cluster.others(leader)[0]
+        headers = {"Authorization": f"Bearer {await new_writer_token(cluster, leader, 'ada')}"}
+        await cluster.request("POST", leader, "/v3/lease/grant", json={"ID": 7, "TTL": 600})
+        is_deleted = asyncio.Event()
+
+        async def send_body_late() -> AsyncIterator[bytes]:
+            yield b" "
+            await is_deleted.wait()
+            yield json.dumps(document).encode()
+
+        write = asyncio.create_task(
+            cluster.request(method, node, path, headers=headers, data=send_body_late())
+        )
+        await advance(200)
+        network.isolate(node)
+        assert (await cluster.request("DELETE", leader, "/v1/users/ada")).status == 200
+        is_deleted.set()
         await advance(100)
         network.heal()
         assert (await write).status == 401
