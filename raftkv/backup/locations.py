@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from importlib.util import find_spec
 from pathlib import Path
 from typing import TYPE_CHECKING, TypeAlias
 
 from raftkv.backup.errors import BackupError
+from raftkv.errors import NotInstalled, format_install_hint
 
 if TYPE_CHECKING:
     from raftkv.backup.s3_path import S3Path
@@ -14,11 +16,16 @@ BackupLocation: TypeAlias = "Path | S3Path"
 
 
 def parse_location(name: str | Path) -> BackupLocation:
-    """Parse a path or an S3 URL into a ``Path`` or an ``S3Path``. Raises ``BackupError``."""
+    """Parse a path or an S3 URL into a ``Path`` or an ``S3Path``.
+
+    Raises ``BackupError`` or ``NotInstalled``.
+    """
     if "://" not in str(name):
         return Path(name)
     if not str(name).startswith("s3://"):
         raise BackupError(f"{name} is neither a path nor a URL such as s3://BUCKET/PATH")
+    if find_spec("obstore") is None:
+        raise NotInstalled(f"Backups in S3 need an extra. {format_install_hint('backup')}")
     from raftkv.backup import s3_path  # noqa: PLC0415 - needs an extra
 
     return s3_path.S3Path.from_url(str(name))

@@ -41,6 +41,8 @@ _EXTRAS = {
     "import etcd-snapshot saved.backup": "etcd",
     "import finish": "etcd",
     "backup --follow continuous": "backup",
+    "backup s3://bucket/saved.backup": "backup",
+    "snapshot verify s3://bucket/saved.backup": "backup",
     "snapshot extract restored extracted.backup": "backup",
     "cert certificates": "cert",
 }
