@@ -113,6 +113,11 @@ class ClientLifecycle:
             self._activity_ended.notify()
             activity.mark_finished()
 
+    def abandon_activity(self, activity: StoppableActivity) -> None:
+        """Stop tracking ``activity``, so that closing the client doesn't wait for its thread."""
+        self._activities.pop(activity, None)
+        self._activity_ended.notify()
+
     def stop_on_sigterm(self) -> AbstractContextManager[None]:
         """Return a context in which SIGTERM stops the main loops, unless the program has its own handler."""
         return stop_on_sigterm(self.runtime, self._stop_main_loops)

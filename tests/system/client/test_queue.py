@@ -173,6 +173,40 @@ def test_sigterm_lets_other_thread_finish_job_after_main_thread_is_done(
     assert list(client.scan("queues/")) == []
 
 
+@pytest.mark.skipif(sys.platform == "win32", reason="signals need Unix")
+@pytest.mark.parametrize("jobs", [3, 4], ids=["with an idle thread", "all threads busy"])
+def test_ctrl_c_releases_jobs_of_all_threads_without_waiting_for_them(
+    node: RestNode, client: Client, jobs: int
+) -> None:
+    program = """if True:
+        import itertools, os, signal, sys, time, raftkv
+        from raftkv.client.runtime import threads
+
+        signal.signal(signal.SIGINT, signal.default_int_handler)
+        started = itertools.count(1)
+
+        def function(job):
+            if next(started) == int(sys.argv[2]):
+                os.kill(os.getpid(), signal.SIGINT)
+            while True:
+                time.sleep(0.01)
+
+        with raftkv.Client(sys.argv[1], timeout=600, learn=False) as client:
+            # On a busy machine, the releases may need more time than a cleanup gets.
+            threads._EXIT_GRACE_S = 600
+            try:
+                client.work({client.queue("q", ttl=3600): function}, concurrency=4, grace=None)
+            finally:
+                threads._EXIT_GRACE_S = 0
+        """
+    queue = client.queue("q")
+    queue.put_many([""] * jobs)
+    command = [sys.executable, "-c", program, node.url, str(jobs)]
+    result = subprocess.run(command, capture_output=True, text=True, check=False, timeout=DEADLINE_S)
+    assert result.stderr.endswith("KeyboardInterrupt\n")
+    assert [(job.state, job.attempts) for job in queue.jobs()] == [("waiting", 0)] * jobs
+
+
 def test_blocking_queue_supports_put_options_listing_pause_and_clear(client: Client) -> None:
     queue = client.queue("q", ttl=TTL_S)
     queue.put("plain", id="plain", writes=[Put("order", "17")])

@@ -5,15 +5,16 @@ from __future__ import annotations
 import asyncio
 import json
 from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import suppress
 from functools import partial
 from typing import Any
 
 import pytest
 
-from raftkv import AsyncClient, AsyncJob, Increment, NotANumber, Outcome, Put, Unreachable
+from raftkv import AsyncClient, AsyncJob, AsyncQueue, Increment, NotANumber, Outcome, Put, Unreachable
 from raftkv.client.operations import Operation
 from raftkv.client.requests import Request
-from raftkv.errors import BadRequest, JobLost, NoQuorum, RaftkvError
+from raftkv.errors import BadRequest, JobLost, NoQuorum, PermissionDenied, QuotaExceeded, RaftkvError
 from tests.support.api.node import RestNode
 
 SLOTS = 8
@@ -140,12 +141,13 @@ async def test_other_slots_learn_outcome_if_first_slot_is_cancelled(
         return response or await send()
 
     worker.send_batch = cancel_first_slot
-    counters = await worker.run()
-    assert counters == once_each(but="" if is_applied else next(iter(worker.acks)))
+    assert await worker.run() == once_each()
     assert not worker.errors
 
 
-async def test_batch_is_cancelled_with_its_last_slot(worker: LockstepWorker) -> None:
+async def test_batch_is_cancelled_with_its_last_slot_and_each_job_is_acknowledged_alone(
+    worker: LockstepWorker,
+) -> None:
     response = asyncio.Future[None]()
 
     async def cancel_all_slots(send: Send) -> None:
@@ -154,8 +156,57 @@ async def test_batch_is_cancelled_with_its_last_slot(worker: LockstepWorker) -> 
         await response
 
     worker.send_batch = cancel_all_slots
-    assert await worker.run() == {}
+    assert await worker.run() == once_each()
     assert response.cancelled()
+
+
+@pytest.mark.parametrize("slots", [1, 32])
+async def test_cancelled_worker_requeues_only_unfinished_jobs(node: RestNode, slots: int) -> None:
+    """The cancellation comes in each of the event loop iterations after a function has returned."""
+    for iterations in range(12):
+        async with AsyncClient(node.url, learn=False) as client:
+            queue = client.queue(f"q{iterations}")
+            ids = set(await queue.put_many([""] * 3 * slots))
+            finished = await cancel_worker_after_jobs(queue, slots, iterations)
+            left = {job.id: (job.state, job.attempts) async for job in queue.jobs()}
+        assert left == dict.fromkeys(ids - finished, ("waiting", 0))
+
+
+async def cancel_worker_after_jobs(queue: AsyncQueue, slots: int, iterations: int) -> set[str]:
+    """Cancel a worker some iterations after ``slots`` jobs have finished, and return all finished ids."""
+    finished = set[str]()
+    has_finished_round = asyncio.Event()
+
+    async def run(job: AsyncJob) -> None:
+        await asyncio.sleep(1)
+        finished.add(job.id)
+        if len(finished) == slots and iterations:
+            has_finished_round.set()
+        elif len(finished) == slots:
+            working.cancel()
+
+    working = asyncio.create_task(queue.work(run, concurrency=slots))
+    if iterations:
+        await has_finished_round.wait()
+        for _ in range(iterations - 1):
+            await asyncio.sleep(0)
+        working.cancel()
+    await asyncio.wait([working])
+    return finished
+
+
+async def test_job_that_suppresses_its_cancellation_is_requeued(node: RestNode) -> None:
+    async def run(job: AsyncJob) -> None:
+        working.cancel()
+        with suppress(asyncio.CancelledError):
+            await asyncio.sleep(60)
+
+    async with AsyncClient(node.url, learn=False) as client:
+        queue = client.queue("q")
+        await queue.put("")
+        working = asyncio.create_task(queue.work(run))
+        await asyncio.wait([working])
+        assert (await queue.stats()).waiting == 1
 
 
 async def test_old_node_gets_single_requests_and_batches_resume_later(worker: LockstepWorker) -> None:
@@ -171,7 +222,7 @@ async def test_old_node_gets_single_requests_and_batches_resume_later(worker: Lo
 @pytest.mark.parametrize(
     "error", [BadRequest(OLD_NODE_DETAIL, outcome=Outcome.UNKNOWN), asyncio.CancelledError()]
 )
-async def test_batch_that_may_be_applied_does_not_fall_back(
+async def test_applied_batch_with_unknown_outcome_is_neither_repeated_nor_reported_as_lost(
     worker: LockstepWorker, error: BaseException
 ) -> None:
     async def lose_response(send: Send) -> None:
@@ -180,9 +231,20 @@ async def test_batch_that_may_be_applied_does_not_fall_back(
 
     worker.send_batch = lose_response
     assert await worker.run() == once_each()
-    assert worker.batch_sizes == [SLOTS]
     outcomes = [(type(error), error.outcome) for error in worker.errors.values()]
     assert outcomes == [(Unreachable, Outcome.UNKNOWN)] * SLOTS
+
+
+@pytest.mark.parametrize("error_type", [QuotaExceeded, PermissionDenied, JobLost])
+async def test_slots_send_own_requests_if_batch_is_rejected_while_another_attempt_is_pending(
+    worker: LockstepWorker, error_type: type[RaftkvError]
+) -> None:
+    async def reject_hedged_request(send: Send) -> None:
+        raise error_type("the second node rejects it", outcome=Outcome.UNKNOWN)
+
+    worker.send_batch = reject_hedged_request
+    assert await worker.run() == once_each()
+    assert not worker.errors
 
 
 async def test_outage_is_reported_to_each_slot(worker: LockstepWorker) -> None:

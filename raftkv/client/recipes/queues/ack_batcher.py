@@ -3,8 +3,8 @@
 - The write also claims at most one job for each of these slots, so no job waits behind a busy slot.
 - A batch leaves once it is large, or as large as all in-flight batches together. It never waits for a timer.
 - A background task sends each batch, so interrupting one slot doesn't affect the others.
-- A batch is atomic. If it was certainly rejected, for example because one job was cancelled, each slot sends
-  its own request. If it may have been applied, each slot gets an error with an unknown outcome.
+- A batch is atomic. If it is rejected, for example because one job was cancelled, each slot sends its own
+  request. That is safe even if the batch was applied, because a receipt can be used only once.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from raftkv.client.errors import Unreachable
 from raftkv.client.forks import register_fork_listener
 from raftkv.client.http.failures import is_cluster_unavailable_error
 from raftkv.client.runtime.interface import Event, Task
-from raftkv.errors import Outcome, RaftkvError
+from raftkv.errors import JobLost, Outcome, RaftkvError
 
 # With fewer running jobs, waiting for an in-flight batch costs more time than batching saves.
 MIN_RUNNING_JOBS = 8
@@ -51,6 +51,8 @@ class _PendingAck:
     result: _AckResult = None
     # Whether the slot was interrupted, and no longer waits for the result.
     is_abandoned: bool = False
+    # Whether the batch has failed in a way that leaves open if it was applied.
+    is_outcome_unknown: bool = False
 
 
 @dataclass(slots=True, eq=False)
@@ -86,13 +88,21 @@ class AckBatcher:
         ``document`` is the body of a single request. ``timeout`` applies to each request that is sent.
         """
         is_small = "then" not in document or len(json.dumps(document["then"])) <= _MAX_WRITES_BYTES
+        ack = _PendingAck(document, timeout, self._runtime.create_event())
         if is_small and self._runtime.time() >= self._paused_until_s:
-            result = await self._join_batch(_PendingAck(document, timeout, self._runtime.create_event()))
+            result = await self._join_batch(ack)
             if isinstance(result, Exception):
                 raise result
             if result is not None:
                 return result
-        return await self._api.report_job_outcome("/ack", document, timeout=timeout)
+        try:
+            return await self._api.report_job_outcome("/ack", document, timeout=timeout)
+        except JobLost as error:
+            if not ack.is_outcome_unknown:
+                raise
+            # ``JobLost`` would claim that the acknowledgement has failed.
+            detail = "the delivery has ended, possibly by a batch of acknowledgements whose response was lost"
+            raise Unreachable(detail, outcome=Outcome.UNKNOWN) from error
 
     async def _join_batch(self, ack: _PendingAck) -> _AckResult:
         try:
@@ -150,7 +160,9 @@ class AckBatcher:
         except BaseException as error:
             if len(acks) > 1 and is_unknown_field_error(error, "also"):
                 self._paused_until_s = self._runtime.time() + _OLD_NODE_PAUSE_S
+            was_not_applied = isinstance(error, RaftkvError) and error.outcome is Outcome.NOT_APPLIED
             for ack in acks:
+                ack.is_outcome_unknown = not was_not_applied
                 ack.result = _derive_slot_error(error, len(acks))
             if not isinstance(error, Exception):
                 raise
@@ -179,10 +191,6 @@ def _derive_slot_error(error: BaseException, batch_size: int) -> Exception | Non
     """Return the error for one slot of a failed batch, or None if the slot must send its own request."""
     if batch_size == 1 and isinstance(error, Exception):
         return error
-    if isinstance(error, RaftkvError) and error.outcome is Outcome.NOT_APPLIED:
-        return copy(error) if is_cluster_unavailable_error(error) else None
-    # Hide the error's type. A retry may have been rejected because of another job, or by a node of 0.4.0.
-    return Unreachable(
-        f"a batch of acknowledgements may have been applied, but ended with {error!r}",
-        outcome=Outcome.UNKNOWN,
-    )
+    if isinstance(error, RaftkvError) and is_cluster_unavailable_error(error):
+        return copy(error)
+    return None
