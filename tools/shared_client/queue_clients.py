@@ -225,6 +225,11 @@ class WorkerProcess:
             raise
         except Exception as error:
             self._world.fail(error)
+        finally:
+            if received._claimed.is_cancelled:
+                self._world.probes["worker told of a cancellation"] += 1
+                if self._model.jobs[received.id].final_state != "cancelled":
+                    self._world.fail(InvariantViolation(f"{received!r} is taken for cancelled, but isn't"))
 
     async def _run_job(self, received: AsyncJob) -> None:
         job, delivery = self._model.record_arrival(received, self._requested_s)
@@ -258,6 +263,11 @@ class WorkerProcess:
             delay_s = self._random.choice(_DELAYS_S)
             until_s = self._model.now_s + delay_s
             await received.retry(delay_s)
+            self._model.record_retry_delay(job, delivery, until_s)
+        elif draw < 0.17:
+            delay_s = self._random.choice(_DELAYS_S)
+            until_s = self._model.now_s + delay_s
+            await received.release(delay=delay_s)
             self._model.record_retry_delay(job, delivery, until_s)
         elif draw < 0.2:
             await received.release()

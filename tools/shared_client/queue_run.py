@@ -30,6 +30,7 @@ PROBES = (
     "job acknowledged",
     "job dead",
     "job cancelled",
+    "worker told of a cancellation",
     "job overtakes an older one",
     "job never reached its worker",
     "acknowledgement of a lost job refused",

@@ -125,11 +125,13 @@ def run_under_lease(
     ttl_s: float,
     on_stop: Callable[[], object] | None = None,
     stdin: IO[bytes] | None = None,
+    is_cancelled: Callable[[], bool] = lambda: False,
 ) -> SupervisedCommand:
     """Run ``command`` while ``lease`` is valid, and return once its whole process group has exited.
 
     ``env_vars`` are added to the command's environment, and ``ttl_s`` is the lease's TTL. Passing ``on_stop``
-    marks the command as a job, which may finish after a stop request: see ``run_job_command``.
+    marks the command as a job, which may finish after a stop request: see ``run_job_command``. Once
+    ``is_cancelled`` returns True, which also makes ``lease`` lost, the command is stopped gracefully.
 
     Raises ``CommandAborted`` if the lease was lost or about to expire, and ``CommandSpawnFailed`` if no
     process can be created. A failed exec doesn't raise: it sets the result's ``start_error``.
@@ -158,7 +160,13 @@ def run_under_lease(
         except OSError as error:
             raise CommandSpawnFailed(command, error) from None
         while child.wait(POLL_S) is None:
-            child.set_lease_deadline(lease.valid_until)
+            # NB: Read the deadline first, or a concurrent cancellation would look like an expired lease.
+            lease_deadline_s = lease.valid_until
+            if is_cancelled():
+                # Nobody takes over cancelled work, so the command gets its whole grace period.
+                lease_deadline_s = inf
+                child.stop()
+            child.set_lease_deadline(lease_deadline_s)
         # ``has_lost_lease`` is also true if the lease was renewed, but too late for the command.
         if child.has_lost_lease or lease.lost:
             raise CommandAborted("the command was stopped")
@@ -174,6 +182,7 @@ def run_job_command(
     ttl_s: float,
     on_stop: Callable[[], object],
     stdin: IO[bytes] | None = None,
+    is_cancelled: Callable[[], bool] = lambda: False,
 ) -> None:
     """Run ``command`` for one queue job or scheduled run, and raise unless it succeeds.
 
@@ -181,7 +190,16 @@ def run_job_command(
     grace period, whereas SIGINT is forwarded immediately. Raises ``CommandAborted`` if a lost lease or the
     stop request interrupted the command, and ``CommandFailed`` for other failures.
     """
-    child = run_under_lease(lease, command, env_vars, supervision, ttl_s=ttl_s, on_stop=on_stop, stdin=stdin)
+    child = run_under_lease(
+        lease,
+        command,
+        env_vars,
+        supervision,
+        ttl_s=ttl_s,
+        on_stop=on_stop,
+        stdin=stdin,
+        is_cancelled=is_cancelled,
+    )
     if child.start_error is not None:
         raise CommandSpawnFailed(command, child.start_error)
     if child.timed_out:

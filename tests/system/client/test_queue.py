@@ -274,6 +274,39 @@ def test_queue_work_command_records_exit_code_and_finishes_job_after_sigterm(
     assert (queue.get().id, queue.get(wait=0)) == ("3", None)
 
 
+@pytest.mark.skipif(sys.platform == "win32", reason="commands need Unix")
+@pytest.mark.parametrize("obeys", [True, False])
+def test_cancel_sends_command_sigterm_and_then_sigkill_after_grace_period(
+    node: RestNode, client: Client, obeys: bool
+) -> None:
+    queue = client.queue("q")
+    queue.put_many({"long": "", "next": ""})
+    cleanup = "sleep 0.5; echo cleaned up; exit 1" if obeys else ""
+    script = f"""trap '{cleanup}' TERM; echo $RAFTKV_JOB_ID
+        while [ $RAFTKV_JOB_ID = long ]; do sleep 0.05; done"""
+    options = ("--ttl", "1h", "--max-jobs", "2", "--grace", "1h" if obeys else "200ms")
+    with spawn_cli(node, "queue", "work", "q", *options, "--", "sh", "-c", script) as worker:
+        assert worker.stdout.readline() == b"long\n"
+        assert queue.cancel("long")
+        assert worker.wait(DEADLINE_S) == 0
+        assert worker.stdout.read() == (b"cleaned up\nnext\n" if obeys else b"next\n")
+        log = worker.stderr.read()
+    assert b"attempt 1> was cancelled" in log
+    assert b"returns to the queue" not in log
+    assert list(client.scan("queues/")) == []
+
+
+def test_blocking_handler_sees_cancellation_as_lost(client: Client, caplog: pytest.LogCaptureFixture) -> None:
+    def export(job: Job) -> None:
+        assert queue.cancel(job.id)
+        block_until(lambda: job.lost)
+
+    queue = client.queue("q", ttl=TTL_S)
+    queue.put("", id="a")
+    queue.work(export, max_jobs=1)
+    assert caplog.messages == ["<job a of the queue 'q', attempt 1> was cancelled"]
+
+
 def test_job_fails_when_blocking_handler_returns_coroutine(client: Client) -> None:
     async def send(job: Job) -> None: ...
 

@@ -194,6 +194,19 @@ def test_async_task_is_cancelled_and_rerun_when_lease_is_lost() -> None:
     assert refreshed(result).return_value == 2
 
 
+def test_cancelled_async_task_is_interrupted_and_not_rerun(caplog: pytest.LogCaptureFixture) -> None:
+    with ThreadPoolExecutor(1) as threads:
+        tasks.sleep_at_first.enqueue()
+        worker = threads.submit(run_worker)
+        block_until(lambda: client.get("hanging"))
+        queue = client.queue(QUEUE)
+        (job,) = queue.jobs()
+        assert queue.cancel(job.id)
+        worker.result(DEADLINE_S)
+    assert "attempt 1> was cancelled" in caplog.text
+    assert (list(queue.jobs()), list(queue.dead_letters())) == ([], [])
+
+
 def test_worker_exits_with_error_when_all_threads_hang(tmp_path: Path, raftkv_endpoints: str) -> None:
     overrides = {
         "RAFTKV": LONG_TIMEOUTS | {"ENDPOINTS": raftkv_endpoints},
