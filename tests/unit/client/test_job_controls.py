@@ -4,12 +4,16 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
+from contextlib import suppress
 from typing import Any
 
 import pytest
 
-from raftkv import AsyncClient, AsyncJob, AsyncQueue, JobLost
+from raftkv import AsyncClient, AsyncJob, AsyncQueue, BadRequest, JobLost
 from raftkv.client.requests import Request
+from raftkv.database.queues.queue import JobQueue, QueueRequestContext
+from raftkv.database.queues.view import StoredJob
+from raftkv.state_machine.commands.results import TxnResult
 from tests.support.api.node import RestNode
 
 HOUR_S = 3600
@@ -117,6 +121,44 @@ async def test_slow_check_cancels_neither_newer_nor_acknowledged_job(
     assert (finished, caplog.messages) == (list(ids), [])
 
 
+@pytest.mark.parametrize("checks_lost", [True, False])
+async def test_job_is_acknowledged_after_outage_unless_its_handler_has_seen_it_lost(
+    client: AsyncClient, checks_lost: bool
+) -> None:
+    """Leases don't expire while the cluster is down, so the worker gives up a lease that still exists."""
+    queue = client.queue("q", ttl=HOUR_S)
+    await queue.put("")
+    job = await queue.get()
+    with suppress(JobLost):
+        async with job:
+            job._claimed._lease.kept_lease._mark_lost("it wasn't renewed in time")
+            assert not checks_lost or job.lost
+    assert (await queue.job(job.id) is not None) == checks_lost
+
+
+async def test_job_that_is_cancelled_while_it_waits_to_run_alone_does_not_start(queue: AsyncQueue) -> None:
+    started = list[str]()
+
+    async def run(job: AsyncJob) -> None:
+        started.append(job.id)
+        await asyncio.sleep(20)
+
+    await put_job_suspected_of_crashing(queue, "suspect")
+    await queue.put("", id="busy", priority=1)
+    working = asyncio.create_task(queue.work(run, concurrency=2, max_jobs=2))
+    await asyncio.sleep(1)
+    assert (await queue.stats()).running == 2
+    await queue.cancel("suspect")
+    await working
+    assert started == ["busy"]
+
+
+async def put_job_suspected_of_crashing(queue: AsyncQueue, job_id: str) -> None:
+    await queue.put("", id=job_id)
+    for _ in range(2):
+        await (await queue.get())._claimed.end_delivery("release", {"crashed": True}, None, None)
+
+
 # -- snooze and retry --------------------------------------------------------------------------------------
 
 
@@ -132,6 +174,48 @@ async def test_snoozed_job_keeps_attempts_and_priority(queue: AsyncQueue, priori
     await job.ack()
 
 
+async def test_snoozed_job_is_no_longer_suspected_of_crashing(queue: AsyncQueue) -> None:
+    await put_job_suspected_of_crashing(queue, "a")
+    for is_suspected in (True, False):
+        job = await queue.get()
+        assert job._claimed.runs_alone == is_suspected
+        await job.release(delay=1)
+    await queue.clear()
+
+
+async def test_rejected_snooze_fails_attempt_instead_of_repeating_job_at_once(
+    client: AsyncClient, queue: AsyncQueue, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    call = client._executor.call
+
+    async def call_old_node(request: Request, *more: Any) -> Any:
+        if request.path.endswith("/release") and b"delay" in (request.body or b""):
+            raise BadRequest("Object contains unknown field `delay`")
+        return await call(request, *more)
+
+    monkeypatch.setattr(client._executor, "call", call_old_node)
+    await queue.put("")
+    with pytest.raises(BadRequest):
+        await (await queue.get()).release(delay=60)
+    assert [(job.state, job.attempts) async for job in queue.jobs()] == [("delayed", 1)]
+    await queue.clear()
+
+
+async def test_retry_does_not_bring_back_job_that_is_cancelled_concurrently(
+    queue: AsyncQueue, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    make_job_due = JobQueue._make_job_due
+
+    async def cancel_first(self: JobQueue, job: StoredJob, request: QueueRequestContext) -> TxnResult:
+        await self.cancel(b"a", request.without_idempotency_key)
+        return await make_job_due(self, job, request)
+
+    await queue.put("", id="a")
+    await (await queue.get()).retry(HOUR_S)
+    monkeypatch.setattr(JobQueue, "_make_job_due", cancel_first)
+    assert not await queue.retry_dead_letter("a")
+
+
 @pytest.mark.parametrize("priority", [0, 5, -5])
 @pytest.mark.parametrize("is_full", [False, True])
 async def test_retry_makes_waiting_retry_due_behind_jobs_of_its_priority(
@@ -139,7 +223,8 @@ async def test_retry_makes_waiting_retry_due_behind_jobs_of_its_priority(
 ) -> None:
     await queue.put("payload", id="a", priority=priority)
     await (await queue.get()).retry(HOUR_S, error="SMTP is down")
-    await queue.put("", id="b", priority=priority)
+    await queue.put("", id="b", priority=priority, delay=1)
+    await asyncio.sleep(3)
     if is_full:
         node.service.database.quota.limit_bytes = 1
     for _ in range(2):
