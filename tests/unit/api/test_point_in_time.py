@@ -14,6 +14,7 @@ import pytest
 
 from raftkv.archive.archive import Archive
 from raftkv.base.timestamps import format_rfc3339
+from raftkv.database.history.reading import HistoryReader
 from raftkv.state_machine.commands.commands import Tick, encode
 from tests.support.api.accounts import ROOT_TOKEN, bearer
 from tests.support.api.client import Connection
@@ -198,6 +199,28 @@ def test_former_owners_deletion_is_not_listed_after_group_removal_even_if_clock_
     unjoined.set("k", "again")
     unjoined.set("k", None)
     assert [row["key"] for row in unjoined.fetch_all("keys", "GET /v1/history/deleted", prefix="")] == ["k"]
+
+
+def test_read_of_past_gets_410_if_group_is_removed_during_local_read(
+    unjoined: HistoryStore, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    assert unjoined.groups is not None
+    add_second_group(unjoined)
+    unjoined.move("g2")
+    before = unjoined.set("k", "1")
+    unjoined.set("k", "2")
+    unjoined.move("g1")
+    admin = unjoined.groups.home.service.database.shard_admin
+    read_page = HistoryReader.read_page
+
+    async def read_and_remove_group(reader: HistoryReader, *arguments: Any) -> Any:
+        monkeypatch.setattr(HistoryReader, "read_page", read_page)
+        page = await read_page(reader, *arguments)
+        await admin.change_table(lambda table: table._replace(groups={"g1": table.groups["g1"]}), 1e9)
+        return page
+
+    monkeypatch.setattr(HistoryReader, "read_page", read_and_remove_group)
+    assert unjoined.request("GET /v1/kv", at=before).status == 410
 
 
 def test_key_that_is_recreated_during_listing_is_not_shown_with_former_owners_deletion(
