@@ -60,12 +60,13 @@ class RangeChanges:
         """Record the next change within the range. A row is None if the key doesn't exist."""
         # Only a key's first change has its row at ``revision``. ``find_bucket`` returns the dict that would
         # contain the key.
-        if key not in self.old_rows.find_bucket(key):
+        is_first_change = key not in self.old_rows.find_bucket(key)
+        if is_first_change:
             self.old_rows.add(key, ABSENT if old_row is None else old_row)
-        # A creation and a deletion of the same key cancel out.
-        if old_row is None and self._deleted_keys.remove(key) is None:
+        # A creation and a deletion of the same key cancel out. A first change has nothing to cancel.
+        if old_row is None and (is_first_change or self._deleted_keys.remove(key) is None):
             self._created_keys.add(key, b"")
-        if new_row is None and self._created_keys.remove(key) is None:
+        if new_row is None and (is_first_change or self._created_keys.remove(key) is None):
             self._deleted_keys.add(key, b"")
 
     def count_added_keys(self, start: bytes, end: bytes | None) -> int:
