@@ -97,6 +97,8 @@ class StatusReportForPeers(
     last_index: int
     # The cluster's current feature level.
     level: int
+    # Always true. Version 0.5.0 omits it, and would drop a job's successor (``queues/successors.py``).
+    supports_job_successors: bool
     warnings: dict[str, str]
 
 

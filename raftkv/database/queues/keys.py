@@ -7,6 +7,7 @@
 | ``jobs/.../claim`` | empty; attached to the lease of the worker that runs the job |
 | ``ids/ID`` | index by job id: the job's *key suffix*, which is the part after ``jobs/`` |
 | ``later/POSITION-ID`` | the priority of a delayed job; absent for priority 0 |
+| ``successors/ID`` | the job that follows this id's current delivery (``successors.py``) |
 | ``dead/ID`` | a dead letter: a job that has used up its attempts |
 | ``errors/ID`` | the last failure of that dead letter (``failures.py``) |
 | ``failures/ID`` | the last failure of a job that will be retried. Version 0.2.0 doesn't clean this key up |
@@ -141,6 +142,7 @@ class QueueKeyLayout:
         self.jobs_end = self.jobs_prefix + b":"
         self.id_index_prefix = prefix + b"ids/"
         self.delayed_priority_prefix = prefix + b"later/"
+        self.successor_prefix = prefix + b"successors/"
         self.dead_letter_prefix = prefix + b"dead/"
         self.dead_failure_prefix = prefix + b"errors/"
         self.retry_failure_prefix = prefix + b"failures/"

@@ -13,8 +13,9 @@ from __future__ import annotations
 import asyncio
 from collections import OrderedDict, deque
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable
-from contextlib import asynccontextmanager, suppress
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
 from typing import Any, TypeVar
+from weakref import WeakValueDictionary
 
 from raftkv.database.queues.keys import QueueKeyLayout
 from raftkv.errors import NoQuorum, ShuttingDown
@@ -63,6 +64,9 @@ class WorkerWaitQueue:
         self.promotion_write_count = 0
         self.promotion_task: asyncio.Task[None] | None = None
 
+        # By job id. Held while that job is replaced.
+        self._replacement_locks = WeakValueDictionary[bytes, asyncio.Lock]()
+
         # In-flight writes, and how many jobs each may claim.
         self._claim_tasks: dict[asyncio.Task[Any], int] = {}
 
@@ -78,18 +82,13 @@ class WorkerWaitQueue:
     def has_no_waiters(self) -> bool:
         return not self._waiters
 
-    @asynccontextmanager
-    async def lock_promotion(self, deadline: float) -> AsyncIterator[None]:
+    def lock_promotion(self, deadline: float) -> AbstractAsyncContextManager[None]:
         """Exclude other promotions. Raises ``NoQuorum`` if they last until the loop time ``deadline``."""
-        try:
-            async with asyncio.timeout_at(deadline):
-                await self._promotion_lock.acquire()
-        except TimeoutError:
-            raise NoQuorum("an earlier write to this queue wasn't committed in time") from None
-        try:
-            yield
-        finally:
-            self._promotion_lock.release()
+        return _hold_lock(self._promotion_lock, deadline)
+
+    def lock_replacement(self, job_id: bytes, deadline: float) -> AbstractAsyncContextManager[None]:
+        """Exclude other replacements of this job. Raises like ``lock_promotion``."""
+        return _hold_lock(self._replacement_locks.setdefault(job_id, asyncio.Lock()), deadline)
 
     def start_claim(self, write: Coroutine[Any, Any, T], job_count: int = 1) -> asyncio.Task[T]:
         """Start a write that may claim jobs, in a task that continues if the request is cancelled."""
@@ -212,3 +211,16 @@ class WorkerWaitQueue:
             hub.limit_exempt_watcher_count -= 1
             timer.cancel()
             hub.remove(watcher)
+
+
+@asynccontextmanager
+async def _hold_lock(lock: asyncio.Lock, deadline: float) -> AsyncIterator[None]:
+    try:
+        async with asyncio.timeout_at(deadline):
+            await lock.acquire()
+    except TimeoutError:
+        raise NoQuorum("an earlier write to this queue wasn't committed in time") from None
+    try:
+        yield
+    finally:
+        lock.release()
