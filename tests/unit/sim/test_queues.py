@@ -8,6 +8,7 @@ from itertools import count
 import pytest
 
 from tests.support.scale import scaled
+from tools.shared_client import queue_replace
 from tools.shared_client.queue_backlog import BATCH_PROBE, simulate_backlog
 from tools.shared_client.queue_fairness import simulate_queue_fairness
 from tools.shared_client.queue_run import PROBES, play
@@ -31,6 +32,19 @@ def test_queue_simulations_match_model_and_hit_every_queue_coverage_probe() -> N
             break
         assert run_count < scaled(4) + 50, f"never seen: {[name for name in PROBES if not probes[name]]}"
         report = play(FIRST_SEED + run_count)
+        assert report.failure is None, f"seed {report.seed}: {report.failure}\n{report.trace}"
+        probes.update(report.probes)
+
+
+@pytest.mark.deep
+def test_replaced_jobs_run_with_their_last_payload_under_faults() -> None:
+    probes = Counter[str]()
+    for run_count in count():
+        missing = [name for name in queue_replace.PROBES if not probes[name]]
+        if run_count >= scaled(4) and not missing:
+            break
+        assert run_count < scaled(4) + 50, f"never seen: {missing}"
+        report = queue_replace.simulate_replacements(FIRST_SEED + run_count)
         assert report.failure is None, f"seed {report.seed}: {report.failure}\n{report.trace}"
         probes.update(report.probes)
 
