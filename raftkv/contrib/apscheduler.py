@@ -28,6 +28,7 @@ from apscheduler.executors.pool import BasePoolExecutor
 from apscheduler.job import Job
 from apscheduler.jobstores.base import BaseJobStore, ConflictingIdError, JobLookupError
 from apscheduler.schedulers.base import BaseScheduler
+from apscheduler.triggers.base import BaseTrigger
 from apscheduler.triggers.date import DateTrigger
 
 import raftkv
@@ -47,6 +48,8 @@ _MAX_BATCH_JOBS = 20
 # space could accept every claim but reject its completion, repeating the run indefinitely. Unpickling ignores
 # trailing bytes.
 _CLAIM_PADDING = b" " * 200
+# Set in the state of a job that returns to its trigger's times after its due run. APScheduler ignores it.
+_REALIGN_FLAG = "realign_after_run"
 _MAY_REPEAT_WARNING = "raftkv was restored or recovered, so the job %r may repeat runs"
 # After a restore, a run that is overdue by more than this gets the warning above.
 _OVERDUE_THRESHOLD = timedelta(seconds=1)
@@ -313,8 +316,12 @@ class RaftkvJobStore(BaseJobStore):  # type: ignore[misc]
                 if _encode_timestamp(state["next_run_time"]) != run_timestamp:
                     break
                 state["next_run_time"] = next_run_time
-                new_state = state if next_run_time else None
-                if self._compare_and_set_job(job_id, item, new_state, _encode_timestamp(next_run_time)):
+                if state.pop(_REALIGN_FLAG, False) and next_run_time:
+                    after_claim = self._claimed_at.astimezone(UTC) + timedelta(microseconds=1)
+                    state["next_run_time"] = state["trigger"].get_next_fire_time(None, after_claim)
+                new_state = state if state["next_run_time"] else None
+                due_timestamp = _encode_timestamp(state["next_run_time"])
+                if self._compare_and_set_job(job_id, item, new_state, due_timestamp):
                     break
         except Exception as error:
             # NB: Raising would kill the scheduler's thread.
@@ -398,8 +405,10 @@ class RaftkvJobStore(BaseJobStore):  # type: ignore[misc]
         """Unpickle a stored job. If that fails, log a warning and return None."""
         job: _LoadedJob = _LoadedJob.__new__(_LoadedJob)
         try:
-            job.__setstate__(_unpickle_job_state(item))
-            job.original_state = _get_job_state(job)
+            stored_state = _unpickle_job_state(item)
+            job.__setstate__(stored_state)
+            # The job itself doesn't keep ``_REALIGN_FLAG``.
+            job.original_state = stored_state | _get_job_state(job)
         except Exception as error:
             # The job isn't deleted, because it may belong to a newer release of the application.
             logger.warning("Can't load the job %r, leaving it to other schedulers: %r", item.key, error)
@@ -433,22 +442,37 @@ def _merge_job_state(stored_state: JobState, job: Job) -> JobState:
     # Every process re-adds its jobs at startup. Keep the stored run time, so that this neither drops a due
     # run nor repeats a finished one.
     stored_run_time = stored_state.get("next_run_time")
-    is_either_paused = not stored_run_time or not state["next_run_time"]
     is_one_off = isinstance(job.trigger, DateTrigger)
-    if is_either_paused or is_one_off:
+    # A paused job has no run time.
+    if not stored_run_time or not state["next_run_time"] or is_one_off:
         return state
     has_same_trigger = repr(stored_state["trigger"]) == repr(job.trigger)
-    if has_same_trigger and _is_first_run_set_by_trigger(job):
-        state["next_run_time"] = stored_run_time
+    if not has_same_trigger or not _is_first_run_set_by_trigger(job):
+        return state
+    if not _was_moved_by_hand(job, stored_run_time):
+        return state | {"next_run_time": stored_run_time}
+
+    # An interval trigger counts from the previous run, so one manual run moves all later ones. Return to the
+    # declared times, but let a due run happen first.
+    if stored_run_time <= datetime.now(UTC):
+        return state | {"next_run_time": stored_run_time, _REALIGN_FLAG: True}
     return state
+
+
+def _was_moved_by_hand(job: Job, stored_run_time: datetime) -> bool:
+    """Return whether the stored run time of a re-added job isn't one of its trigger's own times."""
+    trigger, jitter = _split_off_jitter(job.trigger)
+    run_time = stored_run_time.astimezone(UTC)
+    # An interval's jitter accumulates, so any pending run may be the trigger's own. Don't drop it.
+    if jitter and run_time < job.next_run_time:
+        return False
+    fire_time = trigger.get_next_fire_time(None, run_time - jitter)
+    return fire_time is None or fire_time > run_time
 
 
 def _is_first_run_set_by_trigger(job: Job) -> bool:
     """Return whether a new job's first run time comes from its trigger, rather than from the user."""
-    trigger = copy(job.trigger)
-    jitter = timedelta(seconds=getattr(job.trigger, "jitter", None) or 0)
-    if jitter:
-        trigger.jitter = None
+    trigger, jitter = _split_off_jitter(job.trigger)
     first_run_time = job.next_run_time.astimezone(UTC)
     # Ask the trigger which time it would choose now, and which it would have chosen before the first run. For
     # example, an hourly job added at 11:59:59 got 12:00, but at 12:00:01 its trigger would choose 13:00.
@@ -461,6 +485,15 @@ def _is_first_run_set_by_trigger(job: Job) -> bool:
         fire_time and timedelta(0) <= first_run_time - fire_time <= jitter
         for fire_time in possible_fire_times
     )
+
+
+def _split_off_jitter(trigger: BaseTrigger) -> tuple[BaseTrigger, timedelta]:
+    """Return a copy of ``trigger`` without jitter, and the longest delay that the jitter adds."""
+    exact_trigger = copy(trigger)
+    jitter = timedelta(seconds=getattr(trigger, "jitter", None) or 0)
+    if jitter:
+        exact_trigger.jitter = None
+    return exact_trigger, jitter
 
 
 def _encode_timestamp(time: datetime | None) -> str:

@@ -331,6 +331,99 @@ def test_re_adding_job_preserves_overdue_run(pair: tuple[SteppedScheduler, Stepp
     assert runs == ["run", "run"]
 
 
+def run_by_hand(scheduler: SteppedScheduler, job_id: str, at: datetime) -> None:
+    FakeDatetime.time = at
+    scheduler.modify_job(job_id, next_run_time=at)
+    scheduler.step(at)
+
+
+@pytest.mark.parametrize("restart_after", [7 * HOUR, DAY + HOUR])
+def test_re_adding_job_that_was_run_by_hand_restores_declared_times(
+    pair: tuple[SteppedScheduler, SteppedScheduler], restart_after: timedelta
+) -> None:
+    one, other = pair
+    add_daily(one)
+    run_by_hand(one, "daily", START + 6 * HOUR)
+    assert one.get_job("daily").next_run_time == START + DAY + 6 * HOUR
+    FakeDatetime.time = START + restart_after
+    add_daily(other, replace_existing=True)
+    declared = START + (restart_after.days + 1) * DAY
+    one.step(declared - timedelta(seconds=1))
+    assert runs == ["run"]
+    one.step(declared)
+    assert runs == ["run", "run"]
+    assert one.get_job("daily").next_run_time == declared + DAY
+
+
+@pytest.mark.parametrize(
+    "trigger",
+    [
+        {"trigger": "interval", "days": 7},
+        {"trigger": "interval", "days": 7, "jitter": 60},
+        {"trigger": "calendarinterval", "weeks": 1},
+        {"trigger": "cron", "day": "1,8"},
+    ],
+)
+@pytest.mark.parametrize("moved_to", [START + 2 * DAY, START + 9 * DAY + HOUR], ids=["run", "postponed"])
+def test_re_adding_moved_job_restores_declared_time_for_each_trigger(
+    pair: tuple[SteppedScheduler, SteppedScheduler], trigger: dict[str, Any], moved_to: datetime
+) -> None:
+    one, other = pair
+    job = {"id": "job", "start_date": START, "replace_existing": True} | trigger
+    one.add_job(work, **job)
+    one.modify_job("job", next_run_time=moved_to)
+    one.step(START + 2 * DAY)
+    other.add_job(work, **job)
+    delay = one.get_job("job").next_run_time - (START + 7 * DAY)
+    assert 0 <= delay.total_seconds() <= trigger.get("jitter", 0)
+
+
+@pytest.mark.parametrize("is_claimed", [False, True])
+def test_due_run_of_moved_job_happens_once_before_declared_times_return(
+    pair: tuple[SteppedScheduler, SteppedScheduler], is_claimed: bool
+) -> None:
+    one, other = pair
+    add_daily(one)
+    run_by_hand(one, "daily", START + 6 * HOUR)
+    FakeDatetime.time = START + DAY + 7 * HOUR
+    if is_claimed:
+        during_next_run.append(lambda: add_daily(other, replace_existing=True))
+    else:
+        add_daily(other, replace_existing=True)
+    for scheduler in pair:
+        scheduler.step(FakeDatetime.time)
+    assert runs == ["run", "run"]
+    assert one.get_job("daily").next_run_time == START + 2 * DAY
+
+    # Until the next restart, a manual run moves the job again, as with any job store.
+    run_by_hand(one, "daily", START + DAY + 8 * HOUR)
+    assert one.get_job("daily").next_run_time == START + 2 * DAY + 8 * HOUR
+
+
+def test_moved_job_paused_during_its_due_run_stays_paused(
+    pair: tuple[SteppedScheduler, SteppedScheduler],
+) -> None:
+    one, other = pair
+    add_daily(one)
+    one.modify_job("daily", next_run_time=FakeDatetime.time)
+    add_daily(other, replace_existing=True)
+    during_next_run.append(lambda: other.pause_job("daily"))
+    one.step(FakeDatetime.time)
+    assert (runs, one.get_job("daily").next_run_time) == (["run"], None)
+
+
+def test_re_adding_interval_job_preserves_run_delayed_by_accumulated_jitter(
+    pair: tuple[SteppedScheduler, SteppedScheduler], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("apscheduler.triggers.interval.random.uniform", lambda _, longest: longest)
+    one, other = pair
+    add_daily(one, jitter=3600)
+    one.step(START + HOUR)
+    FakeDatetime.time = START + DAY + HOUR
+    add_daily(other, jitter=3600, replace_existing=True)
+    assert one.get_job("daily").next_run_time == START + DAY + 2 * HOUR
+
+
 def test_job_with_unknown_function_is_left_to_other_schedulers(
     pair: tuple[SteppedScheduler, SteppedScheduler],
 ) -> None:
