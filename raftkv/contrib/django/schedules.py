@@ -36,10 +36,8 @@ def _parse_schedule_entry(name: str, entry: dict[str, Any]) -> Callable[[], None
     )
     if not {"call", "cron"} <= options.keys():
         raise ImproperlyConfigured(f"{setting_name} needs the options CALL and CRON")
-    if not isinstance(options["call"], str) or not isinstance(options["cron"], str):
-        raise ImproperlyConfigured(
-            f"CALL and CRON of {setting_name} must be text, like 'app.f' and '0 3 * * *'"
-        )
+    if not isinstance(options["call"], str):
+        raise ImproperlyConfigured(f"The CALL of {setting_name} must be text, like 'app.f'")
     target_path = options.pop("call")
     try:
         target = import_string(target_path)

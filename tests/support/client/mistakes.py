@@ -6,7 +6,8 @@ from datetime import timedelta
 MISTAKES = {
     "Europe/Berln": lambda client: client.schedule("a", "@daily", lambda _: None, timezone="Europe/Berln"),
     "not a cron expression": lambda client: client.schedule("a", "daily", lambda _: None),
-    "needs a cron expression": lambda client: client.schedule("a", timedelta(minutes=5), lambda _: None),
+    "needs a cron expression": lambda client: client.schedule("a", 300, lambda _: None),
+    "whole number of seconds": lambda client: client.schedule("a", timedelta(seconds=1.5), lambda _: None),
     "work(run)": lambda client: client.schedule("a", "@daily", lambda: None),
     "work(leadership": lambda client: client.run_as_leader("a", lambda: None),
     "work(job)": lambda client: client.queue("a").work(lambda: None),

@@ -11,6 +11,7 @@ import sys
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from datetime import timedelta
 from functools import partial
 from importlib import import_module
 from pathlib import Path
@@ -292,7 +293,9 @@ def test_system_check_reports_invalid_client_options(given: dict[str, str], text
         ({"CALL": COUNT.replace("count", "coroutine"), "CRON": "* * * * *"}, "isn't async"),
         ({"CALL": COUNT, "CRON": "* * * * *", "ZONE": "UTC"}, "unknown option 'ZONE'"),
         ({"CALL": COUNT, "CRON": "0 25 * * *"}, "is not a cron expression"),
-        ({"CALL": COUNT, "CRON": 3}, "must be text"),
+        ({"CALL": COUNT, "CRON": 3}, "give text"),
+        ({"CALL": 3, "CRON": "@daily"}, "must be text"),
+        ({"CALL": COUNT, "CRON": "@every 0s"}, "an interval must be"),
         ({"CALL": COUNT, "CRON": "@daily", "TIMEZONE": "Berlin"}, "is not a time zone"),
         ({"CALL": COUNT, "CRON": "@daily", "MISSED": "never"}, "missed must be one of"),
         ({"CALL": COUNT, "CRON": "@daily", "TTL": "soon"}, "soon"),
@@ -340,6 +343,11 @@ def test_sigterm_terminates_child_processes_of_scheduled_function(
         block_until(lambda: client.get("exit codes"), "the end of the children")
         asyncio.run(scheduler.stop())
     assert set(client.get("exit codes").json()) == {-signal.SIGTERM}
+
+
+def test_system_check_accepts_timedelta_as_schedule() -> None:
+    with override_settings(RAFTKV_SCHEDULES={"poll": {"CALL": COUNT, "CRON": timedelta(seconds=90)}}):
+        assert run_system_checks() == {}
 
 
 def test_scheduler_calls_function_once_per_run_in_project_time_zone(

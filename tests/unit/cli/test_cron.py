@@ -47,6 +47,12 @@ def test_missing_or_conflicting_cron_arguments_are_usage_errors(node: RestNode, 
     assert run(node, "cron", *line.split()).exit_code == 2
 
 
+def test_invalid_interval_is_usage_error(node: RestNode) -> None:
+    result = run(node, "cron", "poll", "@every 1h30m", "--", "work")
+    assert result.exit_code == 2
+    assert "like '@every 90s'" in result.stderr
+
+
 def test_unfinished_run_without_scheduler_is_shown_as_interrupted(node: RestNode) -> None:
     for key, value in schedule_keys("nightly", "running").items():
         run(node, "put", key, value.decode())

@@ -6,6 +6,7 @@ import signal
 import time
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from datetime import datetime
 from itertools import pairwise
 from pathlib import Path
 from typing import Any
@@ -246,6 +247,16 @@ def test_cron_computes_next_runs_from_cluster_clock(
     loop.call_later(1, children.signal_raftkv)
     result = supervise(node, "cron")
     assert (result.exit_code, f"Next runs: {said}" in result.stderr) == (0, True)
+
+
+def test_cron_runs_command_at_interval(node: RestNode, children: FakeChildren) -> None:
+    stop_during_work(children, 1_000)
+    result = run(node, "cron", "report", "@every 1.5m", "--", "work")
+    assert result.exit_code == 0
+    assert datetime.fromisoformat(children[0].variables["RAFTKV_DUE"]).timestamp() % 90 == 0
+    (listed,) = run(node, "cron", "--list").stdout.splitlines()[1:]
+    assert "@every 90s (UTC)" in listed
+    assert "succeeded" in listed
 
 
 @pytest.mark.parametrize(

@@ -34,7 +34,7 @@ class Times(NamedTuple):
     text: str
     hours: Collection[int]
     minutes: Collection[int]
-    is_interval: bool
+    is_wildcard: bool
     seconds: Collection[int] = (0,)
 
 
@@ -130,7 +130,7 @@ def check_against_model(zone: ZoneInfo, change: int) -> None:
             {
                 instant + (second if wall == local else 0)
                 for instant, local, new in minutes
-                for wall in ([local] if times.is_interval else new)
+                for wall in ([local] if times.is_wildcard else new)
                 if wall.minute in times.minutes and wall.hour in times.hours and is_day(wall.date())
                 for second in times.seconds
             }
@@ -220,7 +220,7 @@ def test_zero_seconds_field_is_equivalent_to_five_field_expression(
 def test_six_field_daily_schedule_neither_skips_nor_repeats_run_at_dst(last: str, following: str) -> None:
     """A schedule must continue from the last run of a 0.1.0 worker.
 
-    Such a worker treats six fields as an interval, and restarts the schedule if the stored expression
+    Such a worker treats six fields as a wildcard, and restarts the schedule if the stored expression
     differs.
     """
     cron = CronExpression("0 30 2 * * *", "Europe/Berlin")
@@ -233,6 +233,6 @@ def test_six_field_daily_schedule_neither_skips_nor_repeats_run_at_dst(last: str
     )
 
 
-def test_interval_always_inside_dst_gap_raises_never_due_error() -> None:
+def test_wildcard_always_inside_dst_gap_raises_never_due_error() -> None:
     with pytest.raises(ValueError, match="is never due"):
         CronExpression("*/30 2 * 3 0L", "Europe/Berlin").next_due_after(1_700_000_000)
