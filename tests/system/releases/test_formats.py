@@ -239,8 +239,11 @@ async def test_backup_of_each_release_restores_custom_state(store: Path, tmp_pat
 
 
 @parametrize_stores("custom", since="0.5.0")
-async def test_data_directory_of_each_release_starts_only_with_its_state_machine(store: Path) -> None:
-    (config,) = make_configs(store, 1)
+async def test_data_directory_of_each_release_starts_only_with_its_state_machine(
+    store: Path, tmp_path: Path
+) -> None:
+    shutil.copytree(store / "n1", tmp_path / "n1")
+    (config,) = make_configs(tmp_path, 1)
     with pytest.raises(FatalNodeError, match="this node has a custom state machine"):
         async with Node(config):
             pass
