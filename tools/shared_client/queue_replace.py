@@ -30,6 +30,7 @@ PROBES = (
     "running job given a successor",
     "successor replaced",
     "successor started",
+    "successor started by a claim",
     "successor cancelled",
     "dead letter replaced",
     "job with a successor acknowledged",
@@ -148,13 +149,16 @@ class _ReplacementSimulation(QueueSimulation):
         elif "claim" in deleted:
             is_requeued = "ids" in changed and "successors" not in deleted
             job.require(not (is_requeued and job.has_successor), "is requeued, although it has a successor")
-            self.world.probes["successor started"] += "successors" in deleted
             job.running_token = 0
         elif "claim" in changed:
             job.require(not job.running_token, "is claimed while it runs")
             number = sum(claim.payload == job.latest for claim in job.claims.values()) + 1
             job.claims[revision] = _Claim(job.latest, number, self._queues.now_s)
             job.running_token = revision
+        if "successors" in deleted and job.latest and "put" not in changed:
+            self.world.probes[
+                "successor started by a claim" if "claim" in changed else "successor started"
+            ] += 1
         if "successors" in changed:
             job.has_successor = "successors" not in deleted
         if "dead" in changed:

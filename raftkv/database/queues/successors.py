@@ -4,9 +4,10 @@
    claim's mod revision, but not its create revision, which is the delivery's fencing token.
 2. A request that ends a delivery is conditional on an unchanged claim. If that fails, it deletes only the
    claim. So every ending looks like the expiry of the worker's lease: the old job waits, but is *superseded*.
-3. The node that claims a superseded job replaces it with its successor, instead of delivering it.
+3. The same request then tries to replace that job with its successor. If that fails, or the lease has really
+   expired, the node that next claims the superseded job does so, instead of delivering it.
 
-Jobs without a successor thus need no larger transactions, and only one place starts successors.
+Jobs without a successor thus need no larger transactions, and further replacements can't delay an ending.
 """
 
 from __future__ import annotations

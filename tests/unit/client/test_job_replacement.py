@@ -217,20 +217,21 @@ async def test_successor_that_arrives_while_the_delivery_ends_is_not_lost(
     assert await drain(queue) == [("new", 1)]
 
 
+@pytest.mark.parametrize("ending", ["ack", "crash"])
 async def test_successor_that_is_replaced_while_it_starts_never_runs(
-    queue: AsyncQueue, monkeypatch: pytest.MonkeyPatch
+    client: AsyncClient, queue: AsyncQueue, monkeypatch: pytest.MonkeyPatch, ending: str
 ) -> None:
     running = await start(queue)
     await replace(queue, "skipped")
-    await running.ack()
     start_successor = JobQueue._start_successor
 
-    async def replace_first(self: JobQueue, *arguments: Any) -> None:
+    async def replace_first(self: JobQueue, *arguments: Any) -> bool:
         monkeypatch.undo()
         await replace(queue, "new")
-        await start_successor(self, *arguments)
+        return await start_successor(self, *arguments)
 
     monkeypatch.setattr(JobQueue, "_start_successor", replace_first)
+    await ENDINGS[ending](client, running)
     assert await drain(queue) == [("new", 1)]
 
 
@@ -243,6 +244,21 @@ async def test_successor_counts_its_delay_from_the_call(queue: AsyncQueue) -> No
     assert (await queue.stats()).delayed == 1
     await asyncio.sleep(2)
     assert await drain(queue) == [("new", 1)]
+
+
+@pytest.mark.parametrize("ending", ["ack", "retry"])
+async def test_successor_is_queued_by_its_own_priority_and_delay(
+    client: AsyncClient, queue: AsyncQueue, ending: str
+) -> None:
+    running = await start(queue)
+    await queue.put("other", priority=1)
+    await replace(queue, "urgent", priority=2)
+    await ENDINGS[ending](client, running)
+    running = await queue.get()
+    assert running.text == "urgent"
+    await replace(queue, "later", delay=HOUR_S)
+    await ENDINGS[ending](client, running)
+    assert [await queue.clear(state) for state in ("delayed", "waiting")] == [1, 1]
 
 
 async def test_successor_does_not_overtake_older_jobs(queue: AsyncQueue) -> None:
@@ -307,21 +323,24 @@ async def test_stream_of_replacements_does_not_starve_the_job(queue: AsyncQueue)
 
 
 @pytest.mark.parametrize("has_ended", [False, True])
-async def test_cancel_removes_job_and_successor(queue: AsyncQueue, has_ended: bool) -> None:
+async def test_cancel_removes_job_and_successor(
+    client: AsyncClient, queue: AsyncQueue, has_ended: bool
+) -> None:
     running = await start(queue)
     await replace(queue, "new")
     if has_ended:
-        await running.ack()
+        await ENDINGS["crash"](client, running)
     assert await queue.cancel("a")
-    await asyncio.sleep(5)
-    assert running.lost
+    assert await queue.job("a") is None
 
 
-async def test_clear_removes_successor_only_after_the_delivery(queue: AsyncQueue) -> None:
+async def test_clear_removes_successor_only_after_the_delivery(
+    client: AsyncClient, queue: AsyncQueue
+) -> None:
     running = await start(queue)
     await replace(queue, "new")
     assert await queue.clear() == 0
-    await running.ack()
+    await ENDINGS["crash"](client, running)
     assert await queue.clear() == 1
 
 
