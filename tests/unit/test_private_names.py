@@ -21,7 +21,17 @@ PACKAGE = Path(raftkv.__file__).parent
 EXEMPT = PACKAGE / "sim/world/internals.py"
 
 # Python documents these names.
-DOCUMENTED = {"_asdict", "_current_frames", "_exit", "_fields", "_getframe", "_make", "_replace", "_thread"}
+DOCUMENTED = {
+    "_asdict",
+    "_current_frames",
+    "_exit",
+    "_field_defaults",
+    "_fields",
+    "_getframe",
+    "_make",
+    "_replace",
+    "_thread",
+}
 # APScheduler's ``BaseJobStore`` requires a store to set these on its jobs, from its own attributes. And no
 # public API reports whether a scheduler has a job's executor, without which it deletes the job.
 ALLOWED_NAMES_BY_FILE = {

@@ -110,6 +110,8 @@ def check_keys(shell: Shell) -> None:
 def check_coordination(shell: Shell) -> None:
     shell.run("lock deploy --limit 2 true")
     shell.run("cron --list")
+    for option in ("--pause", "--resume", "--trigger"):
+        shell.fail(f"cron nightly {option}", "there is no schedule")
     shell.fail("partitions workers", "no worker has joined yet")
     lease = shell.run("lease grant 10m")
     shell.run(f"lease get {lease}")

@@ -6,6 +6,7 @@ An unknown name can't be treated as an error, because an empty queue may have no
 from __future__ import annotations
 
 import re
+import shlex
 from difflib import get_close_matches
 
 from raftkv import Client, RaftkvError
@@ -44,6 +45,20 @@ def warn_if_unknown_queue(client: Client, name: str, *, may_be_new: bool = False
         print_to_stderr(f"{problem} Did you mean {' or '.join(similar[:_MAX_SUGGESTIONS])}?")
     elif not may_be_new:
         print_to_stderr(f"{problem} To see all queues, run: raftkv queue list")
+
+
+def warn_if_schedule_name(client: Client, name: str, cron_option: str) -> None:
+    """Warn if a schedule has this name, because the user may have meant ``raftkv cron NAME cron_option``."""
+    try:
+        schedules = client.schedules(timeout=min(_TIMEOUT_S, client.timeout_s))
+    except RaftkvError:
+        return
+    if name in schedules:
+        shown_name = escape_bytes(encode_key(name))
+        print_to_stderr(
+            f"Warning: the schedule {shown_name} isn't affected, only the queue of that name. "
+            f"For the schedule, run: raftkv cron {shlex.quote(shown_name)} {cron_option}"
+        )
 
 
 def _is_similar_name(name: str, other: str) -> bool:

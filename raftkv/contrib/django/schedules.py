@@ -84,8 +84,9 @@ def _run_or_enqueue(schedule_name: str, target_path: str, target: Any, run: raft
     with recycle_connections():
         if not hasattr(target, "enqueue"):
             target()
-        elif hasattr(backend := target.get_backend(), "enqueue_once"):
+        elif not run.manual and hasattr(backend := target.get_backend(), "enqueue_once"):
             # raftkv's task backend can deduplicate the task if this run is retried. Other backends can't.
+            # A manual run is never retried, and its time would make the backend reject earlier due times.
             run.enqueued(target_path, backend.enqueue_once(target, schedule_name, run.due))
         else:
             run.enqueued(target_path, str(getattr(target.enqueue(), "id", "")))

@@ -217,7 +217,7 @@ async def rate_limiter_rejects_acquire_over_limit(store: Store) -> None:
 
 
 @guarantee("Schedules", when=has_python)
-async def schedule_fires_repeatedly_and_records_latest_run(store: Store) -> None:
+async def schedule_fires_repeatedly_and_obeys_pause_and_trigger(store: Store) -> None:
     client, call = await connect(store, "schedules")
     runs: list[Any] = []
 
@@ -226,18 +226,27 @@ async def schedule_fires_repeatedly_and_records_latest_run(store: Store) -> None
 
     def report(run: Any) -> None:
         runs.append(run)
-        if len(runs) == 2:
+        if len(runs) >= 2:
             raise Enough
 
     async def report_async(run: Any) -> None:
         report(run)
 
-    with pytest.raises(Enough):
-        await call(
-            client.schedule,
-            NAME,
-            "* * * * * *",
-            report if store.configuration.api == Api.CLIENT else report_async,
-        )
+    async def run_schedule() -> None:
+        function = report if store.configuration.api == Api.CLIENT else report_async
+        with pytest.raises(Enough):
+            await call(client.schedule, NAME, "* * * * * *", function)
+
+    await run_schedule()
     assert runs[0].due < runs[1].due
     assert (await call(client.schedule_runs, NAME))[0].due == runs[1].due
+
+    await call(client.pause_schedule, NAME)
+    assert not (await call(client.trigger_schedule, NAME)).joined
+    assert (await call(client.trigger_schedule, NAME)).joined
+    assert (await call(client.schedules))[NAME].paused_since
+    await run_schedule()
+    await call(client.resume_schedule, NAME)
+    await run_schedule()
+    assert [run.manual for run in runs] == [False, False, True, False]
+    assert runs[3].due > runs[2].due

@@ -497,7 +497,7 @@ def test_repeated_schedule_run_enqueues_no_duplicate_task(monkeypatch: pytest.Mo
     def schedule(name: str, function: Any, *, retry: bool, **_: object) -> None:
         assert retry
         for day in (1, 1, 2):
-            function(SimpleNamespace(due=datetime(2030, 1, day, tzinfo=UTC), enqueued=enqueued))
+            function(SimpleNamespace(due=datetime(2030, 1, day, tzinfo=UTC), manual=False, enqueued=enqueued))
             run_worker()
 
     monkeypatch.setattr(current_client(), "schedule", schedule)
@@ -505,6 +505,20 @@ def test_repeated_schedule_run_enqueues_no_duplicate_task(monkeypatch: pytest.Mo
         load_schedules()["daily"]()
     assert reported == [(COUNT, "READY"), (COUNT, "SUCCESSFUL"), (COUNT, "READY")]
     assert scan_values("ticks/") == ["1", "1"]
+
+
+def test_manual_run_neither_suppresses_nor_fails_scheduled_runs(monkeypatch: pytest.MonkeyPatch) -> None:
+    def schedule(name: str, function: Any, **_: object) -> None:
+        # A trigger may be later than the next run's due time, or earlier than the last one's.
+        for day, manual in ((3, True), (2, False), (1, True)):
+            due = datetime(2030, 1, day, tzinfo=UTC)
+            function(SimpleNamespace(due=due, manual=manual, enqueued=lambda *_: None))
+
+    monkeypatch.setattr(current_client(), "schedule", schedule)
+    with override_settings(RAFTKV_SCHEDULES={"daily": {"CALL": COUNT, "CRON": "0 0 * * *"}}):
+        load_schedules()["daily"]()
+    run_worker()
+    assert scan_values("ticks/") == ["1", "1", "1"]
 
 
 @pytest.mark.parametrize("concurrency", [1, 2])

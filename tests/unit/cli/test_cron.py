@@ -58,3 +58,46 @@ def test_unfinished_run_without_scheduler_is_shown_as_interrupted(node: RestNode
         run(node, "put", key, value.decode())
     assert "interrupted" in run(node, "cron", "--list").stdout
     assert "interrupted" in run(node, "cron", "nightly", "--show").stdout
+
+
+def store_schedule(node: RestNode, name: str) -> None:
+    for key, value in schedule_keys(name, "succeeded").items():
+        run(node, "put", key, value.decode())
+
+
+def test_paused_schedule_is_listed_as_paused_instead_of_late(node: RestNode) -> None:
+    store_schedule(node, "nightly")
+    assert run(node, "cron", "nightly", "--pause").stdout == "paused the schedule 'nightly'\n"
+    listing = run(node, "cron", "--list").stdout
+    assert "paused since 20" in listing
+    assert "late" not in listing
+    assert json.loads(run(node, "cron", "nightly", "--resume", "--output", "json").stdout) == {
+        "paused": False
+    }
+    assert "paused" not in run(node, "cron", "--list").stdout
+
+
+def test_trigger_says_that_run_waits_for_scheduler(node: RestNode) -> None:
+    store_schedule(node, "nightly")
+    first = run(node, "cron", "nightly", "--trigger")
+    assert first.stdout.startswith("triggered the schedule 'nightly'")
+    assert "waits until one starts" in first.stderr
+    assert "already waiting" in run(node, "cron", "nightly", "--trigger").stdout
+    assert "manual run waiting" in run(node, "cron", "--list").stdout
+
+
+def test_manual_run_is_marked_in_listings(node: RestNode) -> None:
+    for key, value in schedule_keys("nightly", "succeeded").items():
+        run(node, "put", key, json.dumps(json.loads(value) | {"manual": True}))
+    assert f"{LONG_AGO} (manual)" in run(node, "cron", "--list").stdout
+    assert f"{LONG_AGO} (manual)" in run(node, "cron", "nightly", "--show").stdout
+    assert json.loads(run(node, "cron", "nightly", "--show", "--output", "json").stdout)["runs"][0]["manual"]
+
+
+@pytest.mark.parametrize("action", ["pause", "resume"])
+def test_queue_command_says_that_schedule_of_that_name_is_not_affected(node: RestNode, action: str) -> None:
+    store_schedule(node, "nightly")
+    warning = run(node, "queue", action, "nightly").stderr
+    assert "the schedule nightly isn't affected" in warning
+    assert f"raftkv cron nightly --{action}" in warning
+    assert "schedule" not in run(node, "queue", action, "mail").stderr

@@ -54,6 +54,7 @@ SCHEMA_NAMES = {
     "ShardTable": ["ShardTableResponse", "ConfirmGroupsResponse"],
     "SnapshotTaken": ["TakeSnapshotResponse"],
     "TransferResult": ["TransferLeadershipResponse"],
+    "TriggerResult": ["TriggerScheduleResponse"],
     "TxnResult": ["TxnResponse", "NestedTxnResult"],
     "User": ["UserResponse"],
 }

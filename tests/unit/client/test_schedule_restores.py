@@ -8,12 +8,9 @@ from typing import Any
 import pytest
 
 from raftkv import AsyncClient, Run, Txn, TxnResult
-from raftkv.state_machine.engine.restore import choose_unused_revision
-from tests.support.api.node import EPOCH_MS, RestNode
+from tests.support.api.node import RestNode
+from tests.support.client.schedule_clock import EPOCH_S, LOOP_START_S, mark_restored
 
-# The virtual clock starts at this time.
-LOOP_START_S = 1000
-EPOCH_S = EPOCH_MS / 1000 + LOOP_START_S
 PREFIX = "schedules/{invoices}/"
 
 
@@ -36,12 +33,6 @@ async def run_between(
         async with asyncio.timeout_at(LOOP_START_S + end_s):
             await client.schedule("invoices", "*/10 * * * * *", send, **options)
     return due_times
-
-
-def mark_restored(node: RestNode, *, at_s: float = 0, revision: int = 0) -> None:
-    store = node.service.machine.store
-    store.revision = revision or choose_unused_revision(store.revision, EPOCH_S + at_s)
-    store.restored_revision = store.revision
 
 
 async def statuses(client: AsyncClient) -> list[tuple[float, str]]:

@@ -96,7 +96,7 @@ async def test_schedule_pauses_and_logs_after_clocks_are_set_back(
         await asyncio.sleep(1)
         with pytest.raises(TimeoutError):
             await next_due(node.url, 2)
-    assert "The schedule 'tick' pauses until 2027-01-16" in caplog.text
+    assert "The schedule 'tick' stalls until 2027-01-16" in caplog.text
 
 
 @pytest.mark.slow
@@ -121,7 +121,7 @@ async def test_schedule_is_reported_late_after_backward_clock_jump_until_clock_i
         await asyncio.wait([scheduler])
     assert stalled["late"]
     assert stalled["late_s"] == pytest.approx(DAY_S, abs=60)
-    assert caplog.text.count("The schedule 'tick' pauses until") == 1
+    assert caplog.text.count("The schedule 'tick' stalls until") == 1
     assert not resumed.late
 
 

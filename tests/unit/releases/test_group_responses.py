@@ -18,6 +18,14 @@ from tools.harness.group_responses import collect_group_responses
 ADDED_FIELDS = {
     f"POST /v1/history/part {query}['body']['rewinds']: dict"
     for query in ("at a revision", "at an age", "deleted keys")
+} | {
+    f"GET /v1/schedules['body']['schedules'][0]{field}"
+    for field in (
+        "['has_old_scheduler']: bool",
+        "['last_run']['manual']: bool",
+        "['paused_since']: NoneType",
+        "['triggered_at']: NoneType",
+    )
 }
 
 

@@ -1,0 +1,102 @@
+"""A scheduler's view of the pause, resume and trigger that operators request (``protocol/schedules.py``).
+
+The view may be stale, so each claim of a run is conditional on it. The watch only wakes an idle scheduler.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from contextlib import suppress
+from datetime import datetime
+from typing import NamedTuple, NoReturn
+
+from raftkv.client.operations import Compare, ModRevision
+from raftkv.client.recipes.base import RecipeClientProtocol
+from raftkv.client.results import Item
+from raftkv.client.runtime.interface import Notifier, Runtime
+from raftkv.errors import RaftkvError
+from raftkv.protocol.schedules import CONTROLS_PREFIX, PAUSED_KEY, RESUMED_KEY, TRIGGERED_KEY
+
+# The delay before a failed watch is opened again. The controls are read at this interval meanwhile.
+_WATCH_RETRY_S = 2.0
+
+
+class ControlsChanged(Exception):
+    """An operator has paused, resumed or triggered the schedule since the scheduler read it."""
+
+
+class Control(NamedTuple):
+    """One request of an operator: its Unix time, and the ``mod_revision`` of its key."""
+
+    time_s: float
+    revision: int
+
+
+class ScheduleControls:
+    """The controls of the schedule whose keys start with ``prefix``, as of the last ``load``."""
+
+    def __init__(self, runtime: Runtime, client: RecipeClientProtocol, prefix: str) -> None:
+        self._runtime = runtime
+        self._client = client
+        self._prefix = prefix
+        self._by_key: dict[str, Control | None] = {}
+        # Set by ``watch``, which then notifies ``changed``. Cleared by ``check_unchanged``.
+        self.may_have_changed = False
+        self.changed = Notifier(runtime)
+
+    @property
+    def is_paused(self) -> bool:
+        return self._by_key[PAUSED_KEY] is not None
+
+    @property
+    def resumed_at_s(self) -> float:
+        """The Unix time of the latest resume, or 0."""
+        resume = self._by_key[RESUMED_KEY]
+        return 0.0 if resume is None else resume.time_s
+
+    @property
+    def trigger(self) -> Control | None:
+        return self._by_key[TRIGGERED_KEY]
+
+    def load(self, items: Iterable[Item]) -> None:
+        """Take the controls from a listing of the schedule's keys."""
+        self._by_key = self._parse(items)
+
+    def unchanged(self) -> tuple[Compare, ...]:
+        """Create the conditions that the cluster still has these controls."""
+        return tuple(
+            ModRevision(self._prefix + key) == (0 if control is None else control.revision)
+            for key, control in self._by_key.items()
+        )
+
+    async def check_unchanged(self) -> None:
+        """Read the controls, and raise ``ControlsChanged`` if they differ from the loaded ones."""
+        self.may_have_changed = False
+        page = await self._client.page(prefix=self._prefix + CONTROLS_PREFIX)
+        if self._parse(page.items) != self._by_key:
+            raise ControlsChanged
+
+    async def watch(self) -> NoReturn:
+        """Report possible changes until cancelled."""
+        while True:
+            # The schedule must run even without a watch, for example if the nodes have too many.
+            with suppress(RaftkvError):
+                async with self._client.watch(prefix=self._prefix + CONTROLS_PREFIX) as changes:
+                    # The watch doesn't report changes from before it was established.
+                    self._report_change()
+                    async for _ in changes:
+                        self._report_change()
+            self._report_change()
+            await self._runtime.sleep(_WATCH_RETRY_S)
+
+    def _report_change(self) -> None:
+        self.may_have_changed = True
+        self.changed.notify()
+
+    def _parse(self, items: Iterable[Item]) -> dict[str, Control | None]:
+        by_key: dict[str, Control | None] = dict.fromkeys((PAUSED_KEY, RESUMED_KEY, TRIGGERED_KEY))
+        for item in items:
+            if (key := item.key.removeprefix(self._prefix)) in by_key:
+                time_s = datetime.fromisoformat(item.json()["time"]).timestamp()
+                by_key[key] = Control(time_s, item.mod_revision)
+        return by_key
