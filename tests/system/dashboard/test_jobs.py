@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import re
+import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
@@ -292,3 +293,23 @@ def test_schedule_list_shows_failed_and_late_runs_and_links_to_task(
     expect(rows(page, "Job")).to_have_text(re.compile("Succeeded.*days agohost:2"))
     client.delete(key)
     expect_text(page, "No result is stored")
+
+
+def test_buttons_pause_trigger_and_resume_schedule(page: Page, client: Client, check_access: Check) -> None:
+    name = "reports/nightly"
+    state = {"cron": "0 0 1 1 *", "timezone": "UTC", "last": time.time(), "runs": 0}
+    client.put(f"schedules/{{{name}}}/state", json.dumps(state))
+    visit(page, client)
+    click(page, f"Pause schedule {name}")
+    expect(rows(page, "Schedules")).to_contain_text("paused")
+    assert client.schedules()[name].paused_since
+    confirm(page, f"Trigger schedule {name}", "the run waits until one starts")
+    expect(rows(page, "Schedules")).to_contain_text("manual run waiting")
+    check_access()
+
+    with Client(client.endpoints, token=ROOT_TOKEN, timeout=DEADLINE_S) as scheduler:
+        scheduler.schedule(name, "0 0 1 1 *", lambda _: scheduler.stop())
+    expect(rows(page, "Schedules")).to_contain_text(re.compile("manualsucceeded"))
+    click(page, f"Resume schedule {name}")
+    expect(rows(page, "Schedules")).not_to_contain_text("paused")
+    assert client.schedules()[name].paused_since is None
