@@ -120,7 +120,7 @@ class Producer:
             self._probes["queue paused and resumed"] += 1
 
 
-class _ProcessLoop(NetworkLoop):
+class ProcessLoop(NetworkLoop):
     def kill(self) -> None:
         """Kill the process without closing its coroutines, which would run their ``finally`` blocks."""
         self._closed = self._iteration_pending = True
@@ -153,7 +153,7 @@ class WorkerProcess:
         self._concurrency = concurrency
 
         # Retains the loops of dead processes, so that their coroutines aren't closed.
-        self._loops: list[_ProcessLoop] = []
+        self._loops: list[ProcessLoop] = []
         self._client: AsyncClient | None = None
         self._busy_slots = 0
 
@@ -166,7 +166,7 @@ class WorkerProcess:
 
     def start(self) -> None:
         self._world.record_timeline_event(self.name, "starts")
-        self._loops.append(_ProcessLoop(self._sockets, self.name))  # type: ignore[abstract]
+        self._loops.append(ProcessLoop(self._sockets, self.name))  # type: ignore[abstract]
         self._client = None
         self._busy_slots = 0
         self._requested_s = self._model.now_s

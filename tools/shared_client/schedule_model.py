@@ -1,0 +1,105 @@
+"""Checks the promises of pause, resume and trigger against a schedule's changes, in commit order.
+
+The schedule is due every second, with ``missed="all"`` and retries.
+"""
+
+from __future__ import annotations
+
+import json
+from datetime import datetime
+from itertools import groupby
+from typing import Any
+
+from raftkv.consensus.types import InvariantViolation
+from raftkv.protocol.schedules import PAUSED_KEY, RESUMED_KEY, TRIGGERED_KEY
+from raftkv.sim.world.world import SimWorld
+from raftkv.state_machine.store.history import Change
+from raftkv.state_machine.store.row import unpack_item
+
+NAME = "report"
+PREFIX = f"schedules/{{{NAME}}}/"
+
+
+class ScheduleModel:
+    """Follows one schedule's keys, and raises ``InvariantViolation`` if a change breaks a promise."""
+
+    def __init__(self, world: SimWorld) -> None:
+        self._probes = world.probes
+        self.is_paused = False
+        self.trigger_count = 0
+        self.manual_run_count = 0
+        self.scheduled_run_count = 0
+        # These are Unix times.
+        self.waiting_trigger_s: float | None = None
+        self._resumed_at_s = 0.0
+        self._last_due_s = 0.0
+        self._was_paused_since_last_due = False
+        self._latest_record: dict[str, Any] = {}
+
+    def record_changes(self, changes: list[Change]) -> None:
+        for _, revision_changes in groupby(changes, lambda change: change[0]):
+            # Key without the prefix -> new value, or None if the key was deleted.
+            documents = {
+                key.decode().removeprefix(PREFIX): None if row is None else json.loads(unpack_item(row).value)
+                for _, key, _, row in revision_changes
+                if key.startswith(PREFIX.encode())
+            }
+            self._record_transaction(documents)
+
+    def _record_transaction(self, documents: dict[str, Any]) -> None:
+        if PAUSED_KEY in documents:
+            is_paused = documents[PAUSED_KEY] is not None
+            require(is_paused != self.is_paused, "a second pause changes the time of the first")
+            self.is_paused = is_paused
+            self._was_paused_since_last_due = True
+        if RESUMED_KEY in documents:
+            require(PAUSED_KEY in documents, "a resume without a pause skips due times")
+            self._resumed_at_s = _parse_time(documents[RESUMED_KEY]["time"])
+            self._probes["schedule resumed"] += 1
+        if documents.get(TRIGGERED_KEY):
+            require(self.waiting_trigger_s is None, "a trigger doesn't join the waiting one")
+            self.waiting_trigger_s = _parse_time(documents[TRIGGERED_KEY]["time"])
+            self.trigger_count += 1
+
+        is_trigger_consumed = TRIGGERED_KEY in documents and documents[TRIGGERED_KEY] is None
+        for key, record in documents.items():
+            if key.startswith("runs/") and record is not None:
+                if record["status"] == "running":
+                    self._record_claim(record, is_trigger_consumed=is_trigger_consumed)
+                self._latest_record = record
+        require(not is_trigger_consumed or self.waiting_trigger_s is None, "a trigger is dropped")
+
+    def _record_claim(self, record: dict[str, Any], *, is_trigger_consumed: bool) -> None:
+        previous = self._latest_record
+        due_s = _parse_time(record["due"])
+        require(previous.get("status") != "running", f"{record} overlaps {previous}")
+        if record.get("manual"):
+            require(is_trigger_consumed and due_s == self.waiting_trigger_s, f"{record} consumes no trigger")
+            require(due_s % 1 != 0, f"{record} has the time of a scheduled run")
+            self.waiting_trigger_s = None
+            self.manual_run_count += 1
+            self._probes["manual run during a pause"] += self.is_paused
+            return
+
+        require(not self.is_paused, f"{record} is claimed during a pause")
+        if record["attempt"] > 1 or due_s <= self._last_due_s or due_s % 1:
+            is_retry = previous["due"] == record["due"] and previous["status"] != "succeeded"
+            require(is_retry and not previous.get("manual"), f"{record} is a retry after {previous}")
+            self._probes["retry after a pause"] += self._was_paused_since_last_due
+            return
+
+        require(due_s > self._resumed_at_s, f"{record} was due before the resume")
+        if self._last_due_s and not self._was_paused_since_last_due:
+            require(due_s == self._last_due_s + 1, f"a scheduled run before {record} is lost")
+        self._last_due_s = due_s
+        self._was_paused_since_last_due = False
+        self.scheduled_run_count += 1
+
+
+def require(condition: bool, problem: str) -> None:
+    if not condition:
+        raise InvariantViolation(f"schedule: {problem}")
+
+
+def _parse_time(text: str) -> float:
+    return datetime.fromisoformat(text).timestamp()

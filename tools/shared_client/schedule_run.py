@@ -1,0 +1,201 @@
+"""A simulation in which an operator pauses, resumes and triggers a schedule.
+
+Meanwhile, nodes and schedulers fail, and the schedule's shard moves. After the faults, the schedule must obey
+one more pause, trigger and resume.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from contextlib import nullcontext, suppress
+from functools import partial
+from random import Random
+from unittest.mock import patch
+
+from raftkv import AsyncClient, Run
+from raftkv.client.recipes import lifecycle, schedule
+from raftkv.sim.history.plan import HistoryPlan
+from raftkv.sim.report import SimulationReport, run_and_report
+from raftkv.sim.world.internals import disable_coroutine_finalizers
+from raftkv.sim.world.sockets import SocketFaultRates
+from tools.shared_client.queue_clients import ProcessLoop
+from tools.shared_client.schedule_model import NAME, PREFIX, ScheduleModel, require
+from tools.shared_client.store import RealClientSimulation
+from tools.shared_client.workload import UNAVAILABLE
+
+PROBES = (
+    "schedule resumed",
+    "manual run during a pause",
+    "retry after a pause",
+    "trigger joined a waiting one",
+    "scheduler killed",
+    "shard moved under shared clients",
+)
+
+_FAULTS = ("power_cut", "kill", "mass_power_cut", "transfer", "pause", "isolate", "snapshot")
+_SOCKET_FAULTS = SocketFaultRates(lost=0.02, late=0.03, delayed=0.15)
+_FAULTS_S = 30.0
+_MOVE_PERIOD_S = 5.0
+_MAX_REQUEST_GAP_S = 2.0
+_MAX_FAULT_GAP_S = 6.0
+_MAX_SCHEDULER_DOWN_MS = 4_000.0
+
+_SCHEDULERS = ("s1", "s2")
+_TTL_S = 2.0
+_WORK_S = (0.0, 0.1, 0.5, 1.5)
+_FAILURE_PROBABILITY = 0.4
+
+# Time limit for the schedulers to react after the faults. It covers their backoff after errors.
+_REACTION_TIMEOUT_S = 90.0
+_POLL_S = 0.25
+
+
+def simulate_schedule(seed: int) -> SimulationReport:
+    """Run the simulation for one seed."""
+    return run_and_report(_ScheduleSimulation(seed))
+
+
+class _ScheduleSimulation(RealClientSimulation):
+    prefixes = (PREFIX,)
+    actions = ("read", "write", "watch")
+
+    def __init__(self, seed: int) -> None:
+        random = Random(f"schedule of {seed}")
+        plan = HistoryPlan(
+            duration_ms=_FAULTS_S * 1000,
+            archive_limits_bytes=(0,),
+            fault_rates=tuple((kind, 0.05) for kind in random.sample(_FAULTS, random.randint(0, 2))),
+            adds_second_group=seed % 4 >= 2,
+        )
+        super().__init__(seed, plan)
+        self._schedule = ScheduleModel(self.world)
+        self._set_change_observer(self._schedule.record_changes)
+        self._token = ""
+        # Includes the loops of dead schedulers, so that their coroutines aren't closed.
+        self._scheduler_loops: list[ProcessLoop] = []
+        # The number of manual runs that the confirmed triggers demand, and that all triggers allow.
+        self._min_manual_runs = 0
+        self._max_manual_runs = 0
+
+    def play(self) -> None:
+        with (
+            # The schedulers must not handle the signals of the real process, or store its id.
+            patch.object(lifecycle, "stop_on_sigterm", lambda *_: nullcontext()),
+            patch.object(schedule, "describe_current_process", lambda: b"scheduler"),
+        ):
+            try:
+                super().play()
+            finally:
+                for loop in self._scheduler_loops:
+                    loop.kill()
+                disable_coroutine_finalizers()
+
+    async def run_scenario(self) -> None:
+        model = self._schedule
+        if self.plan.adds_second_group:
+            await self.operators.add_second_group()
+        if self.is_secured:
+            self._token = str((await self._retry_while_unavailable(self._create_token)).token)
+        for name in _SCHEDULERS:
+            self._start_scheduler(name)
+        await self._wait_until(lambda: model.scheduled_run_count > 0, "the first run never starts")
+        client = self._connect(self._token)
+        await self._operate_with_faults(client)
+        self._heal_groups()
+        await self._check_controls_without_faults(client)
+        await client.close()
+
+    # -- the schedulers ------------------------------------------------------------------------------------
+
+    def _start_scheduler(self, name: str) -> None:
+        self.world.record_timeline_event(name, "starts")
+        loop = ProcessLoop(self.clusters.sockets, name)  # type: ignore[abstract]
+        self._scheduler_loops.append(loop)
+        loop.create_task(self._run_scheduler())
+
+    async def _run_scheduler(self) -> None:
+        try:
+            async with self._connect(self._token) as client:
+                await client.schedule(
+                    NAME, "* * * * * *", self._work, missed="all", retry=True, max_attempts=2, ttl=_TTL_S
+                )
+        except Exception as error:
+            self.world.fail(error)
+
+    async def _work(self, run: Run) -> None:
+        await asyncio.sleep(self.world.random.choice(_WORK_S))
+        if self.world.random.random() < _FAILURE_PROBABILITY:
+            raise RuntimeError(f"a deliberate failure of the run due at {run.due}")
+
+    async def _inject_scheduler_faults(self) -> None:
+        """Keep killing or pausing random schedulers."""
+        world = self.world
+        while True:
+            await asyncio.sleep(world.random.uniform(0, _MAX_FAULT_GAP_S))
+            loop = world.random.choice(self._scheduler_loops[-len(_SCHEDULERS) :])
+            if loop.is_closed():
+                continue
+            duration_ms = world.random.uniform(0, _MAX_SCHEDULER_DOWN_MS)
+            if world.random.random() < 0.5:
+                world.record_timeline_event(loop.name, "is killed")
+                world.probes["scheduler killed"] += 1
+                loop.kill()
+                world.call_later(duration_ms, partial(self._start_scheduler, loop.name))
+            else:
+                world.record_timeline_event(loop.name, f"is paused for {duration_ms:.0f} ms")
+                loop.pause()
+                world.call_later(duration_ms, loop.resume)
+
+    # -- the operator --------------------------------------------------------------------------------------
+
+    async def _operate_with_faults(self, client: AsyncClient) -> None:
+        random = self.world.random
+        self.clusters.sockets.faults = _SOCKET_FAULTS
+        tasks = [
+            self.clusters.start_client_task(self._move_shards([PREFIX.encode()], _MOVE_PERIOD_S)),
+            self.clusters.start_client_task(self._inject_scheduler_faults()),
+        ]
+        ends_at_s = self._loop.time() + _FAULTS_S
+        while self._loop.time() < ends_at_s:
+            await asyncio.sleep(random.uniform(0, _MAX_REQUEST_GAP_S))
+            request = random.choice((self._pause, self._resume, self._resume, self._trigger, self._trigger))
+            with suppress(*UNAVAILABLE):
+                await request(client)
+        for task in tasks:
+            task.cancel()
+
+    async def _pause(self, client: AsyncClient) -> None:
+        await client.pause_schedule(NAME)
+        require(self._schedule.is_paused, "a pause returns without an effect")
+
+    async def _resume(self, client: AsyncClient) -> None:
+        await client.resume_schedule(NAME)
+        require(not self._schedule.is_paused, "a resume returns without an effect")
+
+    async def _trigger(self, client: AsyncClient) -> None:
+        earlier_run_count = self._schedule.manual_run_count
+        self._max_manual_runs += 1
+        result = await client.trigger_schedule(NAME)
+        self._min_manual_runs = earlier_run_count + 1
+        if result.joined:
+            self._max_manual_runs -= 1
+            self.world.probes["trigger joined a waiting one"] += 1
+        require(self._schedule.trigger_count <= self._max_manual_runs, "one trigger adds two runs")
+
+    async def _check_controls_without_faults(self, client: AsyncClient) -> None:
+        model = self._schedule
+        for request in (self._pause, self._trigger):
+            await self._retry_while_unavailable(partial(request, client))
+        await self._wait_until(
+            lambda: model.manual_run_count >= self._min_manual_runs, "a manual run never starts"
+        )
+        run_count = model.scheduled_run_count
+        await self._retry_while_unavailable(partial(self._resume, client))
+        await self._wait_until(lambda: model.scheduled_run_count > run_count, "no run follows the resume")
+
+    async def _wait_until(self, condition: Callable[[], bool], problem: str) -> None:
+        deadline = self._loop.time() + _REACTION_TIMEOUT_S
+        while not condition():
+            require(self._loop.time() < deadline, problem)
+            await asyncio.sleep(_POLL_S)
