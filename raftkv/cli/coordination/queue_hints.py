@@ -35,7 +35,7 @@ def warn_if_unknown_queue(client: Client, name: str, *, may_be_new: bool = False
         # The command itself may still succeed, for example for a user with write-only permission.
         return
 
-    # An empty queue is listed if a live worker has taken a job from it, which confirms the name. It is also
+    # An empty queue is listed if it has a live worker, which confirms the name. It is also
     # listed if it is paused, but ``queue pause`` may have been run with the same typo.
     if name in queues and not stats.paused:
         return

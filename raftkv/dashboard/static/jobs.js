@@ -137,6 +137,13 @@ function retriesLink(queue, { failing, waiting, delayed }) {
   );
 }
 
+/** Name a queue's workers. Nodes of 0.5.0 don't report them. */
+function workerList({ workers, worker_count: count }) {
+  if (!workers) return null;
+  const more = count > workers.length ? ` and ${formatNumber(count - workers.length)} more` : "";
+  return mutedText(`Workers: ${workers.join(", ") || "none"}${more}`);
+}
+
 async function queueList(cursor, actionButton) {
   const page = await read("/v1/queues", { limit: QUEUES_PER_PAGE, cursor });
   const rows = page.queues.map((stats) => {
@@ -159,6 +166,7 @@ async function queueList(cursor, actionButton) {
       ],
       ...COUNTED_STATES.map(countLink),
       stats.waiting > 0 && formatDuration(stats.oldest_age_s),
+      typeof stats.worker_count === "number" && formatNumber(stats.worker_count),
       pauseButton(queue, stats, actionButton),
     ];
   });
@@ -166,11 +174,12 @@ async function queueList(cursor, actionButton) {
     "Queue",
     ...COUNTED_STATES.map((state) => STATES[state].title),
     "Longest wait",
+    "Workers",
     "Actions",
   ];
   return [
     resultTable(page, "Queues", headings, rows),
-    !rows.length && mutedText("A queue is listed once it has jobs."),
+    !rows.length && mutedText("A queue is listed once it has jobs or workers."),
     pageLinks(cursor, page.cursor, (cursor) => jobsHref({ cursor })),
   ];
 }
@@ -215,6 +224,7 @@ async function jobList(queue, state, cursor, actionButton) {
         ],
       stats.paused && badge("warn", "paused"),
     ),
+    workerList(stats),
     state === "dead" &&
       stats.dead > 0 &&
       h("div", {}, groupList(queue, await queue.groups(stats.dead), actionButton)),

@@ -11,7 +11,7 @@
 | ``dead/ID`` | a dead letter: a job that has used up its attempts |
 | ``errors/ID`` | the last failure of that dead letter (``failures.py``) |
 | ``failures/ID`` | the last failure of a job that will be retried. Version 0.2.0 doesn't clean this key up |
-| ``workers/LEASE`` | a worker's name, attached to its lease and written with the lease's first claim |
+| ``workers/LEASE`` | a worker's name, attached to its lease. Written when it registers, or by a claim |
 | ``paused`` | empty; exists while the queue is paused |
 | ``jobs/waiting/...``, ``jobs/handed/...`` | ignored; may exist in data written by version 0.1.0 |
 
@@ -146,6 +146,7 @@ class QueueKeyLayout:
         self.dead_letter_prefix = prefix + b"dead/"
         self.dead_failure_prefix = prefix + b"errors/"
         self.retry_failure_prefix = prefix + b"failures/"
+        self.worker_prefix = prefix + b"workers/"
         self.paused_key = prefix + b"paused"
 
     def position_start_key(self, position: int) -> bytes:
@@ -176,7 +177,7 @@ class QueueKeyLayout:
         return b"%b%017d" % (prefix, positions.start), b"%b%017d" % (prefix, positions.stop)
 
     def worker_name_key(self, lease: int) -> bytes:
-        return b"%bworkers/%d" % (self.prefix, lease)
+        return b"%b%d" % (self.worker_prefix, lease)
 
     def delayed_priority_key(self, job_key: JobKey) -> bytes:
         return b"%b%017d-%b" % (self.delayed_priority_prefix, job_key.position, job_key.id)
