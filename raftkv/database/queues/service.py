@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from raftkv.database.executor import CommandExecutor
 from raftkv.database.queues.keys import QUEUES_PREFIX, QueueKeyLayout
+from raftkv.database.queues.outcomes import OutcomeCounter
 from raftkv.database.queues.queue import JobQueue, NodeQueueState, QueueAuthorizer
 from raftkv.database.queues.view import QueueMetrics, QueueView
 from raftkv.database.recipes import (
@@ -59,6 +60,9 @@ class QueueService:
         return await read_recipe_page(
             self._machine, QUEUES_PREFIX, compute_metrics, within=within, start=start, limit=limit
         )
+
+    def get_outcome_counter(self) -> OutcomeCounter:
+        return self.node_state.outcome_counter
 
     async def list_for_metrics(self) -> RecipePage[QueueMetrics]:
         """Return job counts for the first ``MAX_RECIPES_IN_METRICS`` queues that this group serves."""
