@@ -71,7 +71,7 @@ class NodeMetrics:
     request_latency: defaultdict[tuple[str, str], Histogram] = field(
         default_factory=lambda: defaultdict(new_latency_histogram)
     )
-    """Request latency by method and route, including the wait time of long polls and lock requests.
+    """Request latency by method and route. The routes of long polls and waiting lock requests end in ?wait.
 
     Plain reads that are served together all record the same latency: from the first arrival to the last
     response.

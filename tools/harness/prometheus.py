@@ -85,20 +85,21 @@ class FakePrometheus:
             for severity, alerts in (("critical", critical), ("warning", warning))
             for name, count in alerts.items()
         ]
-        self._expect(f"count by (alertname, severity) ({_FIRING})", samples)
+        self.expect_query(f"count by (alertname, severity) ({_FIRING})", samples)
 
     def expect_none_so_far(self) -> None:
         """Expect that no alert has fired at any time."""
-        self._expect(f"last_over_time({_FIRING}[1y])", [])
+        self.expect_query(f"last_over_time({_FIRING}[1y])", [])
 
-    def _expect(self, query: str, samples: object) -> None:
+    def expect_query(self, query: str, samples: object) -> None:
+        """Expect that ``query`` now returns ``samples``, in the format of ``promtool``."""
         now_s = (len(self.scrapes) - 1) * self.interval_s
         self._expected.append({"expr": query, "eval_time": f"{now_s}s", "exp_samples": samples})
 
     def check(self, directory: Path) -> None:
-        rules = RULES.read_text()
+        queries = RULES.read_text() + json.dumps(self._expected)
         interval = f"{self.interval_s}s"
-        used = sorted(name for name in set[str]().union(*self.scrapes) if name.partition("{")[0] in rules)
+        used = sorted(name for name in set[str]().union(*self.scrapes) if name.partition("{")[0] in queries)
         series = [{"series": name, "values": self._format_series(name)} for name in used]
         test = {"interval": interval, "input_series": series, "promql_expr_test": self._expected}
         path = directory / "scrapes.json"

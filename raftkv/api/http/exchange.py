@@ -50,6 +50,9 @@ class HttpExchange:
     # Whether the request waits by design, like a watch or a long poll. If so, it is never recorded as slow.
     is_long_running = False
 
+    # Whether the request has a ``wait`` parameter. If so, the metrics keep its duration apart.
+    is_long_poll = False
+
     def __init__(
         self,
         aiohttp_request: web.BaseRequest,
