@@ -1,4 +1,4 @@
-"""Tests for the curl-based producer and worker in docs/guide/queues.md."""
+"""Tests for the curl-based producer in docs/guide/queues.md, and the worker examples/queue_worker.sh."""
 
 from __future__ import annotations
 
@@ -18,6 +18,7 @@ from tools.harness.pages import extract_section, find_code_blocks, read_doc_page
 from tools.harness.waiting import DEADLINE_S, block_until
 
 SECTION = extract_section(read_doc_page("docs/guide/queues.md"), "With curl")
+WORKER = Path(__file__).parents[3] / "examples" / "queue_worker.sh"
 NODE = "http://127.0.0.1:8001"
 pytestmark = pytest.mark.skipif(
     not (shutil.which("curl") and shutil.which("jq")), reason="curl or jq isn't installed"
@@ -32,11 +33,11 @@ def node(raftkv_endpoints: str) -> str:
 @contextmanager
 def worker(node: str, directory: Path, command: str) -> Iterator[None]:
     """Run the worker on the ``mail`` queue, with faster renewals and a TTL long enough for a busy machine."""
-    (script,) = find_code_blocks(SECTION, "bash")
+    script = WORKER.read_text()
     for printed, used in ((NODE, node), ("sleep 3", "sleep 0.2"), ('"10s"', '"10m"')):
         assert printed in script
         script = script.replace(printed, used)
-    arguments = ["bash", "-c", script, "worker.sh", "mail", "sh", "-c", command]
+    arguments = ["bash", "-c", script, WORKER.name, "mail", "sh", "-c", command]
     with subprocess.Popen(arguments, cwd=directory, start_new_session=True) as process:
         try:
             yield
