@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import os
+import subprocess
+import sys
 import tempfile
 from collections.abc import Iterator
 from pathlib import Path
@@ -12,7 +14,7 @@ import pytest
 from raftkv import Client
 from tests.support.api.node import RestNode
 from tests.support.cli.run_commands import run, spawn_cli
-from tools.harness.waiting import DEADLINE_S
+from tools.harness.waiting import DEADLINE_S, block_until
 
 WORK = ("queue", "work", "mail", "--ttl", "1h", "--max-attempts", "1")
 
@@ -42,6 +44,22 @@ def test_worker_alternates_queues_and_exits_at_max_jobs_or_when_queues_are_empty
     assert sorted(capfd.readouterr().out.split()) == ["mail-a", "sms-d"]
     assert run(node, *WORK, "--until-empty", *command).exit_code == 0
     assert (capfd.readouterr().out.split(), client.queues()) == (["mail-b", "mail-c"], {})
+
+
+def test_idle_worker_is_listed_with_each_queue_until_sigterm(raftkv_client: Client) -> None:
+    def list_workers() -> dict[str, list[str]]:
+        queues = raftkv_client.queues().items()
+        return {name: [worker.rpartition(":")[2] for worker in stats.workers] for name, stats in queues}
+
+    environment = os.environ | {"RAFTKV_ENDPOINTS": ",".join(raftkv_client.endpoints)}
+    command = [sys.executable, "-m", "raftkv", *WORK, "--also", "sms", "--", "cat"]
+    with subprocess.Popen(command, env=environment) as worker:
+        try:
+            expected = {name: [str(worker.pid)] for name in ("mail", "sms")}
+            block_until(lambda: list_workers() == expected, "the worker is listed")
+        finally:
+            worker.terminate()
+    assert (worker.returncode, list_workers()) == (0, {})
 
 
 @pytest.mark.skipif(not hasattr(os, "memfd_create"), reason="the system has no files in memory")

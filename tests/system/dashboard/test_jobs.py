@@ -88,6 +88,15 @@ def test_failed_task_shows_escaped_details_and_can_be_retried(
     expect_text(page, "This job isn't in the queue")
 
 
+def test_empty_queue_is_listed_with_its_workers(page: Page, client: Client, check_access: Check) -> None:
+    client.put("queues/{mail}/workers/1", MARKUP)
+    visit(page, client)
+    expect(rows(page, "Queues")).to_have_text("mail00001Pause")
+    click(page, "mail")
+    expect_text(page, f"Workers: {MARKUP}")
+    check_access()
+
+
 def test_queue_page_lists_jobs_by_state_and_supports_cancel_and_pause(page: Page, client: Client) -> None:
     queue = client.queue("bücher/neu", ttl=3600)
     queue.put_many({"again": "null", "hangs": '{"task": 1}', "größe/7": b"\xffscan"})

@@ -49,6 +49,7 @@ def test_queue_routes_require_permissions_and_denial_names_required_permission(
         ("write", "POST /jobs", {"id": "new", "value": "", "priority": 1, "delay": "1s"}),
         ("read", "GET /dead/groups", {}),
         *(("read,write", f"POST /dead/{action}", {"task": "t"}) for action in ("retry", "delete")),
+        ("read,write", "POST /workers", {"lease": lease, "worker": "w"}),
         ("read,write", "POST /take", {"ttl": "1h"}),
         ("read,write", "POST /ack", receipts.pop() | {"next": {"lease": lease}}),
         *(("write", f"POST /{action}", receipts.pop()) for action in ("ack", "fail", "release")),

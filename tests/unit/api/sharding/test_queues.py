@@ -123,3 +123,19 @@ def test_batch_that_is_retried_after_shard_move_gets_same_jobs(groups: GroupPair
     groups.move("g2")
     assert curl.with_idempotency_key("ack").request_ok("POST /ack", **batch) == response
     assert curl.counts() == {"waiting": 1, "running": 3}
+
+
+def test_registered_worker_is_listed_at_both_groups_across_shard_move(groups: GroupPair) -> None:
+    curl = RestQueueClient(groups.other)
+    lease = curl.request_ok("POST /v1/leases", ttl="1h", key=KEY)["lease"]
+    curl.request_ok("POST /workers", lease=lease, worker="host:1")
+
+    def list_workers() -> list[list[str]]:
+        pages = [groups.request(node, "GET", "/v1/queues").json for node in (groups.home, groups.other)]
+        return [queue["workers"] for page in pages for queue in page["queues"]]
+
+    assert list_workers() == [["host:1"]] * 2
+    groups.move("g2")
+    assert list_workers() == [["host:1"]] * 2
+    curl.request_ok(f"DELETE /v1/leases/{lease}")
+    assert list_workers() == []
