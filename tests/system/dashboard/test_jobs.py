@@ -236,7 +236,7 @@ def test_read_only_user_sees_only_permitted_queues_and_no_action_buttons(page: P
     client.roles.set("reader", [Permission(("read",), prefix="queues/{mail}/")])
     client.users.set("ada", roles=["reader"])
     visit(page, client, client.tokens.create("ada").token)
-    expect(rows(page, "Queues")).to_have_text(["mail0001"])
+    expect(rows(page, "Queues")).to_have_text(["mail00010"])
     click(page, "Jobs 1 failed")
     click(page, "mail")
     expect_text(page, "OSError")
