@@ -90,14 +90,15 @@ async def test_get_without_waiting_does_not_register(node: RestNode, client: Asy
     assert not any(b"/workers/" in command for command in node.service.commands)
 
 
-async def test_worker_registers_again_after_its_leases_are_lost(client: AsyncClient) -> None:
-    async with running(client.work(dict.fromkeys("qr", sleep_for_job))):
+async def test_worker_registers_again_after_outage_that_ends_its_leases(account: Account) -> None:
+    async with account.client() as client, running(client.work(dict.fromkeys("qr", sleep_for_job))):
         await asyncio.sleep(1)
-        for lease in await client.leases():
-            await client.revoke(lease.lease)
-        assert await list_workers(client) == {}
-        await asyncio.sleep(7)
-        assert await list_workers(client) == {"q": ME, "r": ME}
+        await account.revoke_token()
+        await asyncio.sleep(20)
+        assert await list_workers(account.admin) == {}
+        await account.renew_token()
+        await asyncio.sleep(10)
+        assert await list_workers(account.admin) == {"q": ME, "r": ME}
 
 
 async def test_worker_gives_up_retired_lease(client: AsyncClient) -> None:
@@ -107,6 +108,8 @@ async def test_worker_gives_up_retired_lease(client: AsyncClient) -> None:
         retired = queue._source.lease_pool._latest_lease
         assert retired is not None
         retired.retire()
+        # This replaces the lease before the worker notices.
+        await queue.get(wait=0)
         await asyncio.sleep(7)
         assert retired.kept_lease.lost
         assert await list_workers(client) == {"q": ME, "r": ME}
