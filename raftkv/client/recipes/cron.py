@@ -86,6 +86,10 @@ class ScheduleExpression(ABC):
     def to_local_time(self, instant: float) -> datetime:
         return datetime.fromtimestamp(instant, self._zone)
 
+    def has_same_due_times(self, expression: str | None, timezone: str | None) -> bool:
+        """Return whether a stored expression and time zone are known to be due when this one is."""
+        return (expression, timezone) == (self.expression, self.timezone)
+
     @abstractmethod
     def next_due_after(self, instant: float) -> float:
         """Return the first due instant after ``instant``. Raises ``ValueError`` if there is none."""
@@ -105,6 +109,9 @@ class IntervalExpression(ScheduleExpression):
         self._length_s = _parse_interval_s(interval)
         unit = next(unit for unit, unit_s in _INTERVAL_UNITS_S.items() if self._length_s % unit_s == 0)
         super().__init__(f"{_INTERVAL_PREFIX} {self._length_s // _INTERVAL_UNITS_S[unit]}{unit}", timezone)
+
+    def has_same_due_times(self, expression: str | None, timezone: str | None) -> bool:
+        return expression == self.expression
 
     def next_due_after(self, instant: float) -> float:
         return self._round_down(instant) + self._length_s

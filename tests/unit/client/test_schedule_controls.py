@@ -210,6 +210,40 @@ async def test_waiting_for_manual_run_does_not_make_scheduled_run_too_late(
     assert report.log == [(1, "manual"), (15, 10)]
 
 
+async def test_scheduled_run_waits_for_at_most_one_manual_run(
+    client: AsyncClient, report: Report, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("raftkv.client.recipes.schedule._MAX_LATENESS_S", 2)
+    report.run_s = 14
+    async with report.scheduler(client, missed="skip"):
+        await client.trigger_schedule(NAME)
+        await sleep_until(2)
+        report.run_s = 1
+        await client.trigger_schedule(NAME)
+        await sleep_until(19)
+    assert report.log == [(1, "manual"), (15, 10), (16, "manual")]
+
+
+async def test_manual_run_that_a_restart_interrupts_does_not_make_scheduled_run_too_late(
+    client: AsyncClient, report: Report, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("raftkv.client.recipes.schedule._MAX_LATENESS_S", 2)
+    report.run_s = 60
+    async with report.scheduler(client, missed="skip"):
+        await client.trigger_schedule(NAME)
+        await sleep_until(15)
+    async with report.scheduler(client, missed="skip"):
+        assert report.log == [(1, "manual"), (15, 10)]
+
+
+async def test_new_time_zone_of_an_interval_drops_no_due_run(client: AsyncClient, report: Report) -> None:
+    async with report.scheduler(client, "@every 10s"):
+        pass
+    await sleep_until(15)
+    async with report.scheduler(client, "@every 10s", timezone="Europe/Berlin"):
+        assert report.log == [(15, 10)]
+
+
 @pytest.mark.usefixtures("declared")
 async def test_trigger_without_scheduler_is_listed_until_one_starts(
     client: AsyncClient, report: Report
