@@ -1,6 +1,9 @@
 #!/usr/bin/env bash
 # A queue worker that needs only bash, curl and jq. See docs/guide/queues.md.
-# Usage: queue_worker.sh QUEUE COMMAND...
+if [ $# -lt 2 ]; then
+  echo "Usage: $0 QUEUE COMMAND..." >&2
+  exit 2
+fi
 node=http://127.0.0.1:8001
 queue=$node/v1/queues/$1
 shift
