@@ -35,16 +35,14 @@ export RAFTKV_PORT_N1=$first_port RAFTKV_PORT_N2=$((first_port + 1)) RAFTKV_PORT
 export COMPOSE_PROJECT_NAME=$project
 
 if docker compose version >/dev/null 2>&1; then
-  compose() { docker compose "$@"; }
-  adapt_quick_start=''
+  compose_command='docker compose'
 elif command -v docker-compose >/dev/null 2>&1; then
-  compose() { docker-compose "$@"; }
-  # docker-compose 1.29 has no --wait.
-  adapt_quick_start='s/--wait/-d/; s/--retry 4/--retry 60 --retry-all-errors/'
+  compose_command=docker-compose
 else
   echo "e2e docker: Docker Compose is not installed" >&2
   exit 1
 fi
+compose() { $compose_command "$@"; }
 
 work=$(mktemp -d)
 # The files are tested with names of images that don't exist yet, so raftkv:local stays as it is.
@@ -133,24 +131,13 @@ set_target() {
   [ -n "$node" ] && target=$(field last_applied "$node") && [ -n "$target" ]
 }
 
-# The README's quick start, as it is pasted, with this test's ports.
-quick_start() {
-  sed -n '/^if docker compose up/,/^```/p' README.md | sed -e '$d' -e 's/docker compose /compose /' -e "$adapt_quick_start" \
-    -e "s/:800\[1-3\]/:[$RAFTKV_PORT_N1-$RAFTKV_PORT_N3]/" \
-    -e "s/:8001/:$RAFTKV_PORT_N1/; s/:8002/:$RAFTKV_PORT_N2/; s/:8003/:$RAFTKV_PORT_N3/"
-}
-
 # expect_no_error WHAT: fails if the output of the last "up" has an error, or an attempt to pull the image.
 expect_no_error() {
-  # The quick start provokes one 503 on purpose.
-  ! grep -v 'urn:raftkv:error:no_quorum' "$work/up" | grep -iE '\berror\b|raftkv:.* pulling' ||
-    fail "$1 has printed the lines above"
+  ! grep -iE '\berror\b|raftkv:.* pulling' "$work/up" || fail "$1 has printed the lines above"
 }
 
 say "building and starting three containers ($project)"
-export -f compose
-timeout "$build_deadline_s" bash -e <(quick_start) >"$work/up" 2>&1 &&
-  [ "$(grep -cx 'still here' "$work/up")" = 2 ] && [ "$(grep -c '"status": *503' "$work/up")" = 1 ] ||
+timeout "$build_deadline_s" python3 -m tools.harness.quick_start "$compose_command" >"$work/up" 2>&1 ||
   { cat "$work/up"; fail "the README's quick start failed"; }
 expect_no_error "the README's quick start"
 compose logs | grep 'Failover complete.*previous_leader=n1' >/dev/null || fail "no node has logged the failover"

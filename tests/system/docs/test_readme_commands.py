@@ -9,22 +9,21 @@ import os
 import re
 import shutil
 import signal
+import socket
 import subprocess
 import sys
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import pytest
 
 from raftkv.launcher import reserve_ports
 from tools.harness.pages import ROOT, extract_section, find_code_blocks, read_doc_page
+from tools.harness.quick_start import STEPS
 from tools.harness.waiting import DEADLINE_S, block_until
 
 README = read_doc_page("README.md")
-WITH_DOCKER, WITHOUT_DOCKER = find_code_blocks(extract_section(README, "Quick start"), "sh")
-# The block ends by restarting the cluster, which takes less time than a reader needs for the next command.
-QUICK_START = WITHOUT_DOCKER + "until [ -f data/cluster/n1.pid ]; do kill -0 $!; sleep 0.1; done\n"
 (RESTORE_DRILL,) = find_code_blocks(
     extract_section(read_doc_page("docs/operations/backups.md"), "Try a restore"), "sh"
 )
@@ -38,7 +37,7 @@ class Checkout:
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
-        self.groups: list[int] = []
+        self.shells: list[subprocess.Popen[bytes]] = []
         ports = [*reserve_ports(3), *reserve_ports(3)]
         self.ports = dict(zip(("8001", "8002", "8003", "8101", "8102", "8103"), map(str, ports), strict=True))
         first = self.ports["8001"]
@@ -75,8 +74,15 @@ class Checkout:
                 stderr=log,
                 process_group=0,
             )
-        self.groups.append(shell.pid)
+        self.shells.append(shell)
         return shell
+
+    def start_cluster(self) -> subprocess.Popen[bytes]:
+        """Run ``./scripts/cluster`` as if in a second terminal, until it has printed its table."""
+        script = self.start("exec ./scripts/cluster")
+        block_until(lambda: script.poll() is not None or (self.directory / "data/cluster/n3.pid").exists())
+        assert script.poll() is None, (self.directory / "cluster.log").read_text()
+        return script
 
     def output(self) -> str:
         return (self.directory / "shell.log").read_text()
@@ -94,60 +100,106 @@ def checkout_in(directory: Path) -> Iterator[Checkout]:
     try:
         yield checkout
     finally:
-        for group in checkout.groups:
-            try:
-                os.killpg(group, signal.SIGTERM)
-            except ProcessLookupError:
-                continue
+        for shell in checkout.shells:
+            with suppress(ProcessLookupError):
+                os.killpg(shell.pid, signal.SIGTERM)
+            shell.wait(DEADLINE_S)
         log = directory / "cluster.log"
         block_until(lambda: log.read_text().count("stopped; ") == log.read_text().count("Dashboard: "))
 
 
-def test_readme_commands_succeed_in_order_in_single_shell(tmp_path: Path) -> None:
-    (program,) = find_code_blocks(README, "python")
-    (tmp_path / "hello.py").write_text(program.replace("Client()", f"Client(timeout={DEADLINE_S})"))
+def test_quick_start_without_docker_prints_what_the_readme_shows(tmp_path: Path) -> None:
+    assert "`kill -9 $(cat data/cluster/n1.pid)`" in README
+    _start, *steps, restart_step = STEPS
+    with checkout_in(tmp_path) as checkout:
+        replacements = {f":{port}": f":{free_port}" for port, free_port in checkout.ports.items()}
+        replacements[r"docker compose kill (\w+)"] = r"kill -9 $(cat data/cluster/\1.pid)"
+        replacements[r"docker compose start .*"] = ""
+        script = checkout.start_cluster()
+        for step in steps:
+            step.run(replacements, tmp_path)
+        script.send_signal(signal.SIGINT)
+        assert script.wait(DEADLINE_S) == 0
+        checkout.start_cluster()
+        restart_step.run(replacements, tmp_path)
+
+
+def test_quick_start_has_plain_commands_that_end_after_a_failed_start() -> None:
+    (port,) = reserve_ports(1)
+    for step in STEPS:
+        assert re.fullmatch(r"((docker compose|curl|sleep) [^;&|\n]*\n)+", step.commands)
+        script = "docker() { false; }\n" + re.sub(r":800[123]", f":{port}", step.commands)
+        result = subprocess.run(["bash", "-c", script], capture_output=True, timeout=DEADLINE_S, check=False)
+        assert (result.returncode != 0, result.stdout.strip()) == (True, b"")
+
+
+def test_first_program_without_a_cluster_shows_one_frame_of_raftkv() -> None:
+    program, _ = find_code_blocks(README, "python")
+    environment = os.environ | {"RAFTKV_ENDPOINTS": f"http://127.0.0.1:{reserve_ports(1)[0]}"}
+    result = subprocess.run(
+        [sys.executable, "-c", program], env=environment, capture_output=True, text=True, check=False
+    )
+    assert re.findall(r'File ".*, in (.*)', result.stderr) == ["<module>", "__enter__"]
+    assert "whether the cluster is running" in result.stderr.splitlines()[-1]
+
+
+def test_other_readme_commands_succeed_in_order_in_single_shell(tmp_path: Path) -> None:
+    for name, program in zip(("hello.py", "jobs.py"), find_code_blocks(README, "python"), strict=True):
+        (tmp_path / name).write_text(program.replace("Client()", f"Client(timeout={DEADLINE_S})"))
     commands = re.findall(r"`((?:python|raftkv) [^`]+)`", README)
 
-    # The playground runs last. It replaces the shell, so that the test can interrupt it.
+    # These run until Ctrl-C. Each replaces its shell, so that the test can interrupt it.
     commands.remove("raftkv playground")
-    assert f"`{ACTIVATE.strip()}`" in README
     playground = f"exec raftkv playground --no-open --port {reserve_ports(10)[0]}"
+    assert f"`{ACTIVATE.strip()}`" in README
     with checkout_in(tmp_path) as checkout:
-        shell = checkout.start(QUICK_START, ACTIVATE, "\n".join([*commands, playground]))
+        checkout.start_cluster()
+        assert "hello from Python\n" in checkout.paste(ACTIVATE, "\n".join(commands))
+        jobs = checkout.start(ACTIVATE, "exec python jobs.py")
+        block_until(lambda: jobs.poll() is not None or "+00:00\n" in checkout.output())
+        jobs.terminate()
+        assert (jobs.wait(DEADLINE_S), checkout.output().splitlines()[0]) == (0, "welcome ada")
+        shell = checkout.start(ACTIVATE, playground)
         block_until(lambda: shell.poll() is not None or "Ctrl-C stops them" in checkout.output())
         shell.send_signal(signal.SIGINT)
         assert shell.wait(DEADLINE_S) == 0, checkout.output()
-
-    failover = r'^world\n.*"leader": ?"n1".*^still here\n'
-    no_quorum = r'.*"status": ?503.*^still here\n.*'
-    rest = r"hello from Python\n.*The playground is at"
-    assert re.search(failover + no_quorum + rest, checkout.output(), re.DOTALL | re.MULTILINE), (
-        checkout.output()
-    )
+        assert "The playground is at" in checkout.output()
     assert not list(tmp_path.glob("data/*/*.pid"))
 
 
-@pytest.mark.parametrize(
-    "block", [WITH_DOCKER, WITHOUT_DOCKER, RESTORE_DRILL], ids=["docker", "script", "drill"]
-)
-def test_failed_start_ends_block_without_sending_requests_or_killing_stale_pid(
-    tmp_path: Path, block: str
+@pytest.mark.parametrize(("options", "offset"), [(["--port", "{}"], 2), (["--nodes=5", "--port={}"], 1004)])
+def test_cluster_script_reports_taken_port_before_it_installs_anything(
+    tmp_path: Path, options: list[str], offset: int
+) -> None:
+    port, *_ = reserve_ports(5)
+    with socket.create_server(("127.0.0.1", port + offset)):
+        result = subprocess.run(
+            [ROOT / "scripts/cluster", *(option.format(port) for option in options)],
+            env=os.environ | {"VENV_DIR": str(tmp_path / "venv"), "PYTHON": "false"},
+            capture_output=True,
+            text=True,
+            timeout=DEADLINE_S,
+            check=False,
+        )
+    assert (result.returncode, f"port {port + offset} is in use" in result.stderr) == (1, True)
+
+
+def test_failed_start_ends_restore_drill_without_sending_requests_or_killing_stale_pid(
+    tmp_path: Path,
 ) -> None:
     (tmp_path / "scripts").mkdir()
     script = tmp_path / "scripts/cluster"
     script.write_text("#!/bin/sh\nexit 1\n")
     script.chmod(0o755)
-    for name in ("cluster/n1.pid", "cluster/n2.pid", "restored/n1.pid"):
-        pid_file = tmp_path / "data" / name
-        pid_file.parent.mkdir(parents=True, exist_ok=True)
-        pid_file.write_text("stale\n")
+    pid_file = tmp_path / "data/restored/n1.pid"
+    pid_file.parent.mkdir(parents=True)
+    pid_file.write_text("stale\n")
     stand_ins = """
-        docker() { false; }
         curl() { echo "curl $*"; }
         raftkv() { echo "raftkv $*"; }
         kill() { if [ "$1" = -0 ]; then builtin kill "$@"; else echo "kill $*"; fi; }
     """
-    command = ["bash", "-c", f"{stand_ins}{block}echo the shell is open"]
+    command = ["bash", "-c", f"{stand_ins}{RESTORE_DRILL}echo the shell is open"]
     output = subprocess.check_output(command, cwd=tmp_path, text=True, timeout=DEADLINE_S)
     assert output == "the shell is open\n"
 
@@ -161,14 +213,15 @@ def test_documented_restore_drill_recovers_quick_start_key(tmp_path: Path) -> No
     page = read_doc_page("docs/operations/backups.md")
     steps = find_code_blocks(extract_section(page, "Back up") + extract_section(page, "Try a restore"), "sh")
     with checkout_in(tmp_path) as checkout:
-        checkout.paste(QUICK_START)
+        checkout.start_cluster()
+        checkout.paste(STEPS[1].commands)
         assert "hello" in checkout.paste(ACTIVATE, *steps)
 
 
 @pytest.mark.deep
 def test_restore_drill_can_be_repeated_with_same_file_name(tmp_path: Path) -> None:
     with checkout_in(tmp_path) as checkout:
-        checkout.paste(QUICK_START)
+        checkout.start_cluster()
         for key in ("first-week", "second-week"):
             back_up = f"raftkv put {key} x >/dev/null\nraftkv backup --force monday.snap\n"
             assert key in checkout.paste(
@@ -184,4 +237,5 @@ def test_django_guide_commands_print_documented_log_message(tmp_path: Path) -> N
     # The packages are installed already.
     _install, *steps = find_code_blocks(DJANGO, "sh")
     with checkout_in(tmp_path) as checkout:
-        assert expected_message in checkout.paste(QUICK_START, ACTIVATE, *steps)
+        checkout.start_cluster()
+        assert expected_message in checkout.paste(ACTIVATE, *steps)
