@@ -21,6 +21,7 @@ from math import inf
 from typing import Self
 
 from raftkv.client.logs import logger
+from raftkv.client.tracebacks import drop_internal_frames
 from raftkv.errors import (
     BadRequest,
     CrossShard,
@@ -89,6 +90,7 @@ class RetryState:
             is_retryable = self.retries_transient_errors_at_startup and is_transient(error)
         remaining_s = self.deadline - self._clock()
         if not is_retryable or remaining_s <= 0:
+            drop_internal_frames(error)
             raise error
         return min(remaining_s, self.record_failure(error))
 

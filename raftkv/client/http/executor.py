@@ -35,6 +35,7 @@ from raftkv.client.http.websocket.dispatcher import WebSocketCapableTransport
 from raftkv.client.requests import BufferedResponse, QueryParams, Request
 from raftkv.client.retry_state import RetryState
 from raftkv.client.runtime.interface import Runtime
+from raftkv.client.tracebacks import drop_internal_frames
 from raftkv.errors import IdempotencyKeyReleased, Outcome, RaftkvError
 
 if TYPE_CHECKING:
@@ -142,6 +143,7 @@ class RequestExecutor:
                 limiter.record_finished_call(
                     admitted_at_s, was_queued=was_queued, was_unavailable=is_cluster_unavailable_error(error)
                 )
+                drop_internal_frames(error)
                 raise
             limiter.record_finished_call(admitted_at_s, was_queued=was_queued, was_unavailable=False)
             return response
