@@ -1,4 +1,4 @@
-"""Output of ``raftkv compare``: the scenario, the sequence diagrams, statistics and an explanation."""
+"""Output of ``raftkv compare``: the scenario, its result and explanation, and then the sequence diagrams."""
 
 from __future__ import annotations
 
@@ -54,10 +54,10 @@ def render_comparison(
     """Render the comparison for a terminal ``width`` columns wide. ``recordings`` is keyed by algorithm."""
     parts: tuple[RenderableType, ...] = (
         Constrain(Text.assemble((scenario.name, "bold"), ": ", scenario.situation), MAX_PROSE_WIDTH),
-        Constrain(_render_legend(), MAX_PROSE_WIDTH),
-        *_render_diagrams(recordings, width),
         _render_stats(recordings),
         Constrain(Text.assemble(("Explanation: ", "bold"), scenario.explanation), MAX_PROSE_WIDTH),
+        Constrain(_render_legend(), MAX_PROSE_WIDTH),
+        *_render_diagrams(recordings, width),
     )
     # Follow each part with a blank line.
     return Group(*(line for part in parts for line in (part, "")))
