@@ -1,4 +1,4 @@
-"""An in-memory log of a node's recent elections, leader changes and link changes, for the dashboard."""
+"""A node's recent elections, leader changes, link changes and discarded entries, for the dashboard."""
 
 from __future__ import annotations
 
@@ -8,7 +8,9 @@ from collections import deque
 from collections.abc import Collection
 from typing import Any, Literal
 
-NodeEventKind = Literal["candidate", "elected", "follows", "transfer", "stepped_down", "link_down", "link_up"]
+NodeEventKind = Literal[
+    "candidate", "elected", "follows", "transfer", "stepped_down", "discarded", "link_down", "link_up"
+]
 
 MAX_EVENTS = 300
 
@@ -21,10 +23,11 @@ class RecentEventLog:
         self._last_event_number = 0
         self._connected_peers: Collection[str] = ()
 
-    def add(self, kind: NodeEventKind, term: int = 0, peer: str | None = None) -> None:
+    def add(self, kind: NodeEventKind, term: int = 0, peer: str | None = None, **details: object) -> None:
         """Record an event. ``term`` is the Raft term or Paxos ballot, or 0 for link events.
 
         ``peer`` is the new leader, the target of a leadership transfer, or the other end of a link.
+        ``details`` are further JSON fields that only this kind of event has.
         """
         self._last_event_number += 1
         self._events.append(
@@ -35,6 +38,7 @@ class RecentEventLog:
                 "kind": kind,
                 "term": term,
                 "peer": peer,
+                **details,
             }
         )
 

@@ -76,6 +76,10 @@ class Ready(Struct):
     snapshot_targets: tuple[NodeId, ...] = ()
     membership: Membership | None = None
 
+    # The first and last index of each run of uncommitted entries that conflicting entries have replaced. Only
+    # for reporting. An installed snapshot adds nothing, because it doesn't say which entries it includes.
+    discarded_ranges: tuple[tuple[Index, Index], ...] = ()
+
     # The leader's replies to ``ConsensusNode.change_members`` requests.
     change_replies: tuple[MembershipReplyWithTerm, ...] = ()
 

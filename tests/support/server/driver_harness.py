@@ -10,6 +10,7 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Any
 
+from raftkv.base.metrics import NodeMetrics
 from raftkv.consensus import ConsensusNode, Log
 from raftkv.consensus.election import RaftElection
 from raftkv.consensus.messages import (
@@ -66,7 +67,10 @@ class DriverHarness:
             election=election,
         )
         self.replica = CountingReplica(node, self.machine, incarnation=1)
-        self.driver = Driver(self.replica, self, self, on_fatal=self.fatal_errors.append)
+        self.metrics = NodeMetrics()
+        self.driver = Driver(
+            self.replica, self, self, on_fatal=self.fatal_errors.append, metrics=self.metrics
+        )
         self.driver.start()
 
     # -- ports.Storage and ports.Transport -------------------------------------------------------------------
