@@ -1,4 +1,4 @@
-// SVG drawings: network diagram, line chart and shard ring. The page also gives their information as text.
+// SVG drawings: network diagram and shard ring. The page also gives their information as text.
 
 import { h } from "./dom.js";
 
@@ -121,18 +121,6 @@ function arrow([x, y], [toX, toY], tone) {
     { class: `link ${tone}`, transform: `translate(${x} ${y}) rotate(${degrees}) translate(0 4)` },
     h("line", { x1: NODE_RADIUS + 5, x2: end }),
     tone !== "idle" && h("path", { d: `M${end - 7} -4 ${end} 0 ${end - 7} 4` }),
-  );
-}
-
-/** Draw a line chart. Each point is [x from 0 to 1, value]. */
-export function lineChart(label, points) {
-  const maxValue = Math.max(1e-9, ...points.map(([, value]) => value));
-  const line = points.map(([x, value]) => `${x * 100} ${98 - (value / maxValue) * 92}`);
-  const d = points.length ? `M${points[0][0] * 100} 110 ${line.join(" ")} V110` : "";
-  return h(
-    "svg",
-    { class: "chart", viewBox: "0 0 100 100", preserveAspectRatio: "none", role: "img", "aria-label": label },
-    h("path", { d }),
   );
 }
 

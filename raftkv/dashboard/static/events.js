@@ -1,4 +1,5 @@
-// Merges the nodes' events into one timeline. An event's timestamp is fixed when the event first arrives.
+// Merges the nodes' events into one timeline. An event's timestamp is set when the event first arrives, and
+// changes only if it turns out to precede the event's cause.
 
 const MAX_EVENTS = 1000;
 const ROUNDING_MS = 2;
@@ -53,7 +54,12 @@ function measureClock(reading, sentAt, receivedAt, previous) {
   return isConsistent && previous.error < error ? previous : { offset, error };
 }
 
-/** Sort by time, but preserve each node's event order, and never put an event before its cause. */
+/**
+ * Sort by time, but preserve each node's event order, and never put an event before its cause.
+ *
+ * Where that contradicts the timestamps, advance the later event's, as a Lamport clock does. This happens even
+ * on one machine, because a new leader sends its first messages before it records its election.
+ */
 function sortCausally(events) {
   const queues = new Map(events.map(({ node }) => [node, []]));
   for (const event of events) queues.get(event.node).push(event);
@@ -63,6 +69,7 @@ function sortCausally(events) {
   while (sorted.length < events.length) {
     const heads = [...queues.values()].flatMap((queue) => queue.slice(0, 1));
     const [next] = heads.sort((a, b) => isBlocked(a) - isBlocked(b) || a.at - b.at);
+    next.at = Math.max(next.at, sorted.at(-1)?.at ?? next.at);
     sorted.push(queues.get(next.node).shift());
     pending.delete(eventKey(next));
   }

@@ -17,6 +17,7 @@ const POLL_INTERVAL_MS = 500;
 const SILENCE_TIMEOUT_MS = 1500;
 const REDRAW_DELAY_MS = 40;
 export const CHART_WINDOW_S = 120; // one sample per second
+const MAX_SAMPLE_INTERVAL_MS = 5000;
 
 const changes = new EventTarget();
 const isLoopback = (url) => /^(localhost|127\.|\[::1\])/.test(new URL(url).hostname);
@@ -301,7 +302,7 @@ function buildNodeState(name, liveReports) {
  * Record a chart sample, about once per second.
  *
  * The write rate is derived from the revision. The latency is averaged across nodes, because each node
- * measures only the writes that it receives.
+ * measures only the writes that it receives. A value is null if it wasn't measured.
  */
 function recordSample(liveReports) {
   const at = liveReports.length ? cluster.lastResponseAt : Date.now();
@@ -317,10 +318,13 @@ function recordSample(liveReports) {
   const totalDelta = (name) => deltas(name).reduce((sum, delta) => sum + delta, 0);
   const revision = Math.max(previousCounters?.revision ?? 0, ...liveReports.map((report) => report.revision));
   if (previousCounters) {
-    const writes = liveReports.length
-      ? ((revision - previousCounters.revision) * 1000) / (at - previousCounters.at)
-      : null;
-    const latency = totalDelta("commits") ? (totalDelta("commit_s") * 1000) / totalDelta("commits") : null;
+    const intervalMs = at - previousCounters.at;
+    // After an outage, or while the page was hidden, the counters don't say when the writes happened.
+    const isMeasured =
+      liveReports.length && previousCounters.liveReports.length && intervalMs <= MAX_SAMPLE_INTERVAL_MS;
+    const commits = totalDelta("commits");
+    const writes = isMeasured ? ((revision - previousCounters.revision) * 1000) / intervalMs : null;
+    const latency = isMeasured && commits ? (totalDelta("commit_s") * 1000) / commits : null;
     cluster.samples = [...cluster.samples, { at, writes, latency }].filter(
       (sample) => at - sample.at < CHART_WINDOW_S * 1000,
     );

@@ -9,8 +9,9 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
-from playwright.sync_api import Browser, Page
+from playwright.sync_api import Browser, Page, Route
 
+from raftkv import dashboard
 from raftkv.testing import LocalCluster
 from tools.harness.browser import CHROMIUM, chromium
 from tools.harness.waiting import DEADLINE_S
@@ -35,6 +36,19 @@ def page(browser: Browser) -> Iterator[Page]:
         page.on("pageerror", lambda error: errors.append(error.stack))
         yield page
     assert not errors
+
+
+@pytest.fixture
+def empty_page(page: Page) -> None:
+    """Open an empty page that can import the dashboard's modules, without any node."""
+
+    def serve(route: Route) -> None:
+        name = route.request.url.rpartition("/")[2]
+        headers, body = dashboard.get_static_file(name) or ({"Content-Type": "text/html"}, b"<p>")
+        route.fulfill(headers=headers, body=body)
+
+    page.route("**/*", serve)
+    page.goto("http://localhost:8999/")
 
 
 @pytest.fixture

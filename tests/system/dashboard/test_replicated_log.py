@@ -50,7 +50,7 @@ def write_more_than_fits(urls: dict[str, str]) -> None:
             client.put("counter", str(number))
 
 
-def test_killed_leader_keeps_dimmed_row_and_catches_up_after_restart(
+def test_killed_leader_causes_timed_failover_keeps_dimmed_row_and_catches_up(
     page: Page, cluster: LocalCluster
 ) -> None:
     urls = {node.name: node.url for node in cluster.nodes}
@@ -68,6 +68,8 @@ def test_killed_leader_keeps_dimmed_row_and_catches_up_after_restart(
     assert max(read_entries(page, old.name).items()) == (last_index, last_entry)
     expect(page.locator(".link")).to_have_count(2)  # only between the survivors
     expect(page.locator(".side")).to_have_count(0)
+    failover = rf"The failover took at most [\d.]+ m?s, counted from when n\d last heard from {old.name}"
+    expect(page.locator(".timeline")).to_contain_text(re.compile(failover))
 
     old.start()
     expect(page.locator(".log-row.stale")).to_have_count(0)
@@ -107,10 +109,15 @@ def test_partition_shows_sides_and_conflicting_entry_until_repair(
             expect(find_log_row(page, old["node"])).to_contain_text(f"{old['last_index']} will be replaced")
             assert read_entries(page, old["node"])[old["last_index"]] == (str(old["term"]), False)
         check_access()
+        discard = f"{old['node']} discarded its uncommitted entry {old['last_index']}"
+        expect(page.locator(".timeline")).not_to_contain_text(discard)
 
         page.request.post(url.replace("ui", "playground/repair"), data="{}")
         expect_rows_to_converge(page, urls)
         expect(page.locator(".side, .log-row .conflict")).to_have_count(0)
+        expect(page.locator(".timeline")).to_contain_text(discard)
+        page.reload()
+        expect(page.locator(".timeline")).to_contain_text(discard)
 
 
 def test_nodes_without_terms_get_rows_and_leader_never_lags(page: Page, cluster: LocalCluster) -> None:

@@ -1,13 +1,11 @@
-"""Tests for the order and timestamps of timeline events, with scripted responses and a fake browser clock."""
+"""Tests for the timeline's text, order and timestamps, with scripted responses and a fake browser clock."""
 
 from __future__ import annotations
 
 from typing import Any
 
 import pytest
-from playwright.sync_api import Page, Route
-
-from raftkv import dashboard
+from playwright.sync_api import Page
 
 pytestmark = pytest.mark.deep
 
@@ -36,14 +34,7 @@ SETUP = """async (now) => {
 
 
 @pytest.fixture(autouse=True)
-def load_modules(page: Page) -> None:
-    def serve(route: Route) -> None:
-        name = route.request.url.rpartition("/")[2]
-        headers, body = dashboard.get_static_file(name) or ({"Content-Type": "text/html"}, b"<p>")
-        route.fulfill(headers=headers, body=body)
-
-    page.route("**/*", serve)
-    page.goto("http://localhost:8999/")
+def load_modules(page: Page, empty_page: None) -> None:
     page.evaluate(SETUP, START_MS + 10_000)
 
 
@@ -54,10 +45,12 @@ def respond(
     delay_ms: int = 0,
     skew_ms: int | None = 0,
     first_number: int = 0,
+    **details: object,
 ) -> list[str]:
     """Respond to a poll that was sent at second 10, and return the timeline's lines, oldest first.
 
     An event is (true time in ms, kind, term, peer). With ``skew_ms=None``, the node sends no wall times.
+    ``details`` are further fields of each event.
     """
 
     def wall_time(at_ms: int) -> dict[str, Any]:
@@ -67,6 +60,7 @@ def respond(
     report |= {"peers": [], "members": [], "voters": [], "outgoing": []}
     report["events"] = [
         {"number": number, "at_ms": at_ms, "kind": kind, "term": term, "peer": peer, **wall_time(at_ms)}
+        | details
         for number, (at_ms, kind, term, peer) in enumerate(events, first_number)
     ]
     return list(page.evaluate("(args) => respond(args)", [report, START_MS + 10_000 + delay_ms]))
@@ -117,4 +111,34 @@ def test_missed_event_is_inserted_before_later_events_of_same_node(page: Page) -
         "01.000 n2 lost the link to n1",
         "04.000 n2 requests votes in term 2",
         "06.000 n2 is elected leader of term 2",
+    ]
+
+
+@pytest.mark.parametrize("order", ["n1 n2 n3", "n2 n3 n1", "n2 n1 n3"])
+def test_election_time_is_not_later_than_followers_times(page: Page, order: str) -> None:
+    events = {
+        "n1": [(1867, "candidate", 2, None), (1906, "elected", 2, "n1")],
+        "n2": [(1887, "follows", 2, "n1"), (1890, "link_up", 0, "n4"), (1950, "link_up", 0, "n5")],
+        "n3": [(1890, "follows", 2, "n1")],
+    }
+    *_, lines = (respond(page, node, *events[node]) for node in order.split())
+    assert lines[:2] == ["01.867 n1 requests votes in term 2", "01.906 n1 is elected leader of term 2"]
+    assert {line.split()[0] for line in lines[2:-1]} == {"01.906"}
+    assert lines[-1] == "01.950 n2 connected to n5"
+
+
+@pytest.mark.parametrize(("duration_ms", "text"), [(45, "45 ms"), (2301, "2.4 s")])
+def test_election_gives_upper_bound_of_failover(page: Page, duration_ms: int, text: str) -> None:
+    failover = {"previous_leader": "n1", "since_last_contact_ms": duration_ms}
+    assert respond(page, "n2", (5000, "elected", 2, "n2"), failover=failover) == [
+        "05.000 n2 is elected leader of term 2"
+        f"The failover took at most {text}, counted from when n2 last heard from n1"
+    ]
+
+
+def test_each_node_gets_own_line_for_discarded_entries(page: Page) -> None:
+    respond(page, "n1", (1000, "discarded", 3, None), first_index=14, last_index=16)
+    assert respond(page, "n2", (1001, "discarded", 3, None), first_index=14, last_index=14) == [
+        "01.000 n1 discarded its uncommitted entries 14 to 16",
+        "01.001 n2 discarded its uncommitted entry 14",
     ]
