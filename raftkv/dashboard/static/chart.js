@@ -6,7 +6,7 @@ const MIN_SPAN_S = 30;
 // The positions of each axis's labels and grid lines, as fractions of its length.
 const TICKS = [0, 0.5, 1];
 
-/** Draw `points` ({ageS, value}), oldest first. A value of null is a gap. `unit` follows the axis's values. */
+/** Draw `points` ({ageS, value}), oldest first. A value of null is a gap. `unit` is for the labels. */
 export function lineChart(label, points, unit) {
   const spanS = MIN_SPAN_S * Math.max(1, Math.ceil((points[0]?.ageS ?? 0) / MIN_SPAN_S));
   const top = roundUpForAxis(Math.max(0, ...points.map(({ value }) => value ?? 0)));

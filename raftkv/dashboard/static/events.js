@@ -1,5 +1,5 @@
 // Merges the nodes' events into one timeline. An event's timestamp is set when the event first arrives, and
-// changes only if it turns out to precede the event's cause.
+// advances only if it contradicts the causal order.
 
 const MAX_EVENTS = 1000;
 const ROUNDING_MS = 2;
@@ -57,8 +57,8 @@ function measureClock(reading, sentAt, receivedAt, previous) {
 /**
  * Sort by time, but preserve each node's event order, and never put an event before its cause.
  *
- * Where that contradicts the timestamps, advance the later event's, as a Lamport clock does. This happens even
- * on one machine, because a new leader sends its first messages before it records its election.
+ * Where that contradicts the timestamps, advance the later event's, as a Lamport clock does. This happens
+ * even on one machine, because a new leader sends its first messages before it records its election.
  */
 function sortCausally(events) {
   const queues = new Map(events.map(({ node }) => [node, []]));
