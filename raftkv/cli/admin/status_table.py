@@ -35,7 +35,7 @@ COLUMNS = (
     "LAG",
     "REVISION",
     "CONSENSUS",
-    "UNDO",
+    "HISTORY",
     "VERSION",
     "LINKS",
 )
@@ -149,7 +149,7 @@ def render_quorum_summary(nodes: Sequence[ObservedNode]) -> Text:
         noun = "more node" if disconnected else "node"
         tolerated = f"The cluster tolerates the loss of {format_count(spare_voters, noun)}."
     else:
-        tolerated = "No more nodes may fail."
+        tolerated = "The cluster has no node to spare."
     return Text(text + tolerated + advice, style="green" if spare_voters and not disconnected else "yellow")
 
 
@@ -223,7 +223,7 @@ def _format_node_row(node: ObservedNode, leader: ObservedNode | None, now_s: flo
 
 
 def _format_history_age(archive: object) -> str:
-    """Format the UNDO column: how far back the node's archive (its on-disk history of keys) reaches."""
+    """Format the HISTORY column: how far back the node's archive (its on-disk history of keys) reaches."""
     reach_ms = archive.get("reach_ms") if isinstance(archive, Mapping) else None
     return format_age_rounded_down(reach_ms) if isinstance(reach_ms, int) else ""
 

@@ -158,13 +158,13 @@ def test_plain_table_has_rows_for_reachable_and_unreachable_nodes(stable_cluster
     stable_cluster.report_status("n2", "follower", 3, "n1", consensus="raft", version="0.1.0")
     stable_cluster.now_s += 7
     assert format_plain_table(stable_cluster.observer.nodes, stable_cluster.now_s).splitlines() == [
-        "NODE  ROLE         TERM  LEADER  COMMIT  APPLIED  LAST  LAG  REVISION  CONSENSUS  UNDO  "
+        "NODE  ROLE         TERM  LEADER  COMMIT  APPLIED  LAST  LAG  REVISION  CONSENSUS  HISTORY  "
         "VERSION  LINKS",
-        "n1    leader       3     n1      10      10       10    0    9         paxos      7d    "
+        "n1    leader       3     n1      10      10       10    0    9         paxos      7d       "
         "-        n2 up, n3 DOWN",
-        "n2    follower     3     n1      10      10       10    0    9         raft       -     "
+        "n2    follower     3     n1      10      10       10    0    9         raft       -        "
         "0.1.0    n1 up, n3 up",
-        "n3    unreachable  -     -       -       -        -     -    -         -          -     "
+        "n3    unreachable  -     -       -       -        -     -    -         -          -        "
         "-        connection refused, 7 s ago",
     ]
 
@@ -181,7 +181,7 @@ def test_live_view_fits_80_columns_and_shows_newest_events(stable_cluster: Obser
         )
     )
     lines = console.export_text().splitlines()
-    assert lines[0].split() == ["NODE", "ROLE", "TERM", "LEADER", "COMMIT", "LAG", "UNDO", "VERSION", "LINKS"]
+    assert lines[0].split() == ["NODE", "ROLE", "TERM", "LEADER", "COMMIT", "LAG", "HISTORY", "VERSION", "LINKS"]
     assert lines[1].split()[-4:] == ["n2", "up,", "n3", "up"]
     assert "n3 is unreachable: connection refused, just now" in lines
     assert sum("respond" in line or "is back" in line for line in lines) == 10
@@ -192,11 +192,11 @@ def test_live_view_fits_80_columns_and_shows_newest_events(stable_cluster: Obser
     ("down", "expected"),
     [
         ((), "Leader n1, term 3. 3 of 3 nodes up. The cluster tolerates the loss of 1 node."),
-        (("n2",), "Leader n1, term 3. 2 of 3 nodes up. No more nodes may fail. Start or reconnect n2."),
+        (("n2",), "Leader n1, term 3. 2 of 3 nodes up. The cluster has no node to spare. Start or reconnect n2."),
         (("n2", "n3"), "Leader n1, term 3. 1 of 3 nodes up. No quorum. Start or reconnect n2, n3."),
     ],
 )
-def test_quorum_summary_states_how_many_more_nodes_may_fail(down: tuple[str, ...], expected: str) -> None:
+def test_quorum_summary_states_how_many_failures_are_tolerated(down: tuple[str, ...], expected: str) -> None:
     links = {node: {"connected": node not in down} for node in ("n2", "n3")}
     view = ObservedNode("http://a", "n1", make_status_report("n1", "leader", 3, "n1", links=links), None, 0.0)
     assert render_quorum_summary([view]).plain == expected
@@ -213,7 +213,7 @@ def test_quorum_summary_states_how_many_more_nodes_may_fail(down: tuple[str, ...
             "3 of 5 nodes up. The cluster tolerates the loss of 1 more node. Start or reconnect n4, n5.",
         ),
         ("n1 n2 n3", "", "n2 n3", "3 of 5 nodes up. No quorum. Start or reconnect n2, n3."),
-        ("n1 n2 n4", "n1 n2 n3", "n3", "4 of 5 nodes up. No more nodes may fail. Start or reconnect n3."),
+        ("n1 n2 n4", "n1 n2 n3", "n3", "4 of 5 nodes up. The cluster has no node to spare. Start or reconnect n3."),
     ],
 )
 def test_only_voters_count_toward_quorum_in_summary(
