@@ -229,7 +229,7 @@ async function jobList(queue, state, cursor, actionButton) {
       stats.dead > 0 &&
       h("div", {}, groupList(queue, await queue.groups(stats.dead), actionButton)),
     !rows.length && page.cursor
-      ? mutedText("There are none in this part of the queue. The next page searches further.")
+      ? mutedText("There are no such jobs in this part of the queue. The next page searches further.")
       : h(
           "div",
           { class: "jobs" },

@@ -22,10 +22,10 @@ export function liveCard(title, signal, load, ...staticContent) {
   return card(title, errorBox, staticContent, content);
 }
 
-/** Render `rows` as a table, with a warning if `response` is stale. */
+/** Render `rows` as a table, with a warning if `response` is stale. `label` is a plural noun. */
 export const resultTable = (response, label, headings, rows, hasMore) => [
   h("div", {}, staleNotice(response)),
-  rows.length ? table(label, headings, rows) : mutedText("There are none."),
+  rows.length ? table(label, headings, rows) : mutedText(`There are no ${label.toLowerCase()}.`),
   hasMore && mutedText("There are more than these."),
 ];
 
