@@ -24,7 +24,7 @@ GIF_PATH = DOCS / "images" / "failover.gif"
 FRAME_S = 0.4
 SCENE_S = 5
 HEALTHY = "tolerates the loss of 1 node"
-DEGRADED = "No more nodes may fail"
+DEGRADED = "The cluster has no node to spare"
 
 # These rules leave only the cluster and its log, and make room for the caption.
 STYLE = """

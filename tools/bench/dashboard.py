@@ -181,7 +181,7 @@ def screenshot_raft_tutorial(browser: Browser, url: str) -> None:
 
     advance_story(page, to_step=2)
     advance_story(page, to_step=3)
-    expect_text(page, "No more nodes may fail")
+    expect_text(page, "The cluster has no node to spare")
     time.sleep(SETTLE_S)
     screenshot_element(locate_card(page, "Cluster"), "raft-election")
     screenshot_element(locate_card(page, "Timeline"), "raft-timeline")

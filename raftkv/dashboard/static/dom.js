@@ -58,6 +58,9 @@ export const formatCount = (count, noun) => `${formatNumber(count)} ${noun}${cou
 
 export const card = (title, ...content) => h("section", {}, h("h2", {}, title), content);
 export const columns = (...content) => h("div", { class: "columns" }, content);
+export const stack = (...content) => h("div", { class: "stack" }, content);
+/** Place a story's `text` beside the `scene` that it describes, so that a laptop's screen shows both. */
+export const stage = (text, scene) => h("div", { class: "stage stack" }, text, scene);
 export const row = (...content) => h("div", { class: "row" }, content);
 export const mutedText = (...content) => h("p", { class: "quiet" }, content);
 /** Return a colored label. A `tone` is a CSS color class, such as "good", "warn" or "bad". */
@@ -132,7 +135,8 @@ export async function confirmDialog(question, consequences, tone = "") {
     h("h2", { id: "question" }, question),
     h("p", { id: "consequences" }, consequences),
     row(
-      button("Cancel", () => dialog.close()),
+      // Not "Cancel", which is itself an action to confirm.
+      button("Go back", () => dialog.close()),
       button("Confirm", () => dialog.close("yes"), { class: `main ${tone}` }),
     ),
   );

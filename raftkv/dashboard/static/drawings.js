@@ -41,6 +41,13 @@ export function networkDiagram(nodes, links, { sides = [], onSelect } = {}) {
   );
 }
 
+/** Return a legend for `links`. Of `texts`, which has a sentence for each tone, it has those that are drawn. */
+export function describeLinks(links, texts) {
+  return Object.entries(texts)
+    .filter(([tone]) => links.some((link) => link.tone.split(" ").includes(tone)))
+    .map(([, text]) => `${text} `);
+}
+
 function layOutCircle(names) {
   const radius = names.length > 1 ? Math.max(130, names.length * 26) : 0;
   const positions = new Map(names.map((name, index) => [name, pointOnCircle(index / names.length, radius)]));

@@ -158,7 +158,7 @@ function assessHealth() {
     return ["good", title, !collectWarnings().length && text];
   }
   const tolerance = spareWritable
-    ? `${formatCount(spareWritable, brokenLinks.length ? "more follower" : "more node")} may fail.`
-    : "No more nodes may fail.";
+    ? `The cluster tolerates the loss of ${formatCount(spareWritable, brokenLinks.length ? "more follower" : "more node")}.`
+    : "The cluster has no node to spare.";
   return ["warn", `${title} ${tolerance}`, ...problems];
 }

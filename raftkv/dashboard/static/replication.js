@@ -6,7 +6,7 @@ import { chooseColumns, findConflict, termAt } from "./log.js";
 
 const COLUMN_COUNT = 12; // as in style.css
 const DIGITS_PER_COLUMN = 3;
-const TERM_COLOR_COUNT = 5;
+const TERM_COLOR_COUNT = 4; // as in style.css
 
 /**
  * Draw `rows` ({name, state, log, isStale, startsSide}) and a legend. log.js describes a `log`.
@@ -16,13 +16,8 @@ const TERM_COLOR_COUNT = 5;
 export function logDiagram(rows) {
   const logs = rows.map((row) => row.log).filter(Boolean);
   const columns = chooseColumns(logs, COLUMN_COUNT);
-  return h(
-    "div",
-    { class: "log" },
-    indexLabels(columns),
-    rows.map((row) => logRow(row, columns, row.log && findConflict(row.log, logs))),
-    legend(),
-  );
+  const drawnRows = rows.map((row) => logRow(row, columns, row.log && findConflict(row.log, logs)));
+  return h("div", { class: "log" }, indexLabels(columns), drawnRows, legend(drawnRows));
 }
 
 /** Label the columns. Long indexes need several columns' width, so some are left out. */
@@ -80,17 +75,27 @@ function logCell(log, { first, last }, conflict) {
   return h("span", { class: className, "data-index": first, title: `Entry ${first}` }, term ?? "?");
 }
 
-function legend() {
-  const item = (className, label, text) =>
-    h("span", {}, h("span", { class: `log-entry ${className}` }, label), text);
+/** Explain the kinds of entries in `drawnRows`. The other items keep their space, so that nothing moves. */
+function legend(drawnRows) {
+  const item = (selector, className, label, text) =>
+    h(
+      "span",
+      { class: !drawnRows.some((row) => row.querySelector(selector)) && "unused" },
+      h("span", { class: `log-entry ${className}` }, label),
+      text,
+    );
   return h(
     "div",
     { class: "log-legend quiet" },
-    h("p", {}, "A box is an entry, labeled and colored by term. Its index is at the top. Some entries are internal."),
-    item("committed", "", "committed"),
-    item("", "", "pending: not known to be committed"),
-    item("conflict", "", "conflicts with a committed entry"),
-    item("term-unknown committed", "?", "term compacted or not reported"),
+    h(
+      "p",
+      {},
+      "A box is an entry, labeled and colored by term. Its index is at the top. Some entries are internal.",
+    ),
+    item(".committed", "committed", "", "committed"),
+    item(".log-entry:not(.committed)", "", "", "pending: not known to be committed"),
+    item(".conflict", "conflict", "", "conflicts with a committed entry"),
+    item(".term-unknown", "term-unknown committed", "?", "term unknown"),
   );
 }
 

@@ -15,8 +15,10 @@ import {
   row,
   runAndReport,
   setChildren,
+  stack,
+  stage,
 } from "./dom.js";
-import { networkDiagram } from "./drawings.js";
+import { describeLinks, networkDiagram } from "./drawings.js";
 import { writeOutcomeTable } from "./faults.js";
 import { send } from "./http.js";
 import { subscribe } from "./model.js";
@@ -66,7 +68,12 @@ function storyMenu(runCommand) {
 function clientDiagram() {
   const { figures, arrows } = playground.scene ?? {};
   if (!figures) return null;
-  const legend = mutedText("Solid arrow: the write is accepted. Dotted arrow: it is rejected.");
+  const legend = mutedText(
+    describeLinks(arrows, {
+      good: "Solid arrow: the write is accepted.",
+      bad: "Dotted arrow: the write is rejected.",
+    }),
+  );
   return card("Clients", networkDiagram(figures, arrows), legend);
 }
 
@@ -93,8 +100,9 @@ function copiesCard(key, signal) {
 /** Build the current story's layout in `container`, and return a function that redraws it. */
 function mountStory(container, signal, runCommand) {
   const narration = h("div", { class: "story", "aria-live": "polite" });
-  const aside = h("div", { class: "columns" });
-  const details = h("div", { class: "stack" });
+  const writes = stack();
+  const scene = columns();
+  const previousSteps = stack();
   const { title, steps, panels, key } = playground.story;
   const controls = playbackControls(
     signal,
@@ -104,19 +112,25 @@ function mountStory(container, signal, runCommand) {
   );
   setChildren(
     container,
-    columns(
-      card(
-        title,
-        narration,
-        row(
-          controls,
-          button("All stories", () => runCommand("reset")),
+    stage(
+      stack(
+        card(
+          title,
+          narration,
+          row(
+            controls,
+            button("All stories", () => runCommand("reset")),
+          ),
         ),
+        key && copiesCard(key, signal),
+        panels.includes("writes") && writes,
       ),
-      key ? copiesCard(key, signal) : aside,
+      scene,
     ),
-    details,
+    previousSteps,
   );
+  // The menu may have been scrolled.
+  scrollTo(0, 0);
   controls[0].focus();
   return () => {
     const { texts, failure } = playground.story;
@@ -129,26 +143,14 @@ function mountStory(container, signal, runCommand) {
       h("p", {}, texts.at(-1)),
       failure && notice("bad", failure),
     );
-    const scene = clientDiagram() ?? shardsCard() ?? clusterDiagram();
-    const writes = panels.includes("writes") && card("Writes", writeOutcomeTable());
-    const previousSteps =
-      texts.length > 1 &&
-      card(
-        "So far",
-        h(
-          "ol",
-          {},
-          texts.slice(0, -1).map((text) => h("li", {}, text)),
-        ),
-      );
-    const events = panels.includes("timeline") && timeline();
-    // The diagram is beside the log if there is one, and otherwise beside the text.
-    if (panels.includes("log")) {
-      patchChildren(aside, writes);
-      patchChildren(details, columns(scene, logCard()), columns(events, previousSteps));
-    } else {
-      patchChildren(aside, scene);
-      patchChildren(details, columns(writes, events, previousSteps));
-    }
+    patchChildren(writes, card("Writes", writeOutcomeTable()));
+    const details = [panels.includes("log") && logCard(), panels.includes("timeline") && timeline()];
+    patchChildren(
+      scene,
+      clientDiagram() ?? shardsCard() ?? clusterDiagram(),
+      details.some(Boolean) && stack(details),
+    );
+    const items = texts.slice(0, -1).map((text) => h("li", {}, text));
+    patchChildren(previousSteps, items.length > 0 && card("So far", h("ol", {}, items)));
   };
 }

@@ -14,8 +14,10 @@ import {
   runAndReport,
   scrollArea,
   setChildren,
+  stack,
+  stage,
 } from "./dom.js";
-import { networkDiagram } from "./drawings.js";
+import { describeLinks, networkDiagram } from "./drawings.js";
 import { send } from "./http.js";
 import { playbackControls } from "./player.js";
 import { logDiagram } from "./replication.js";
@@ -26,7 +28,7 @@ const MAX_TIMELINE_STEPS = 100;
 export function tracesView(container, signal) {
   const [errorBox, scene, narration, timeline] = [
     h("div", { role: "alert" }),
-    h("div"),
+    columns(),
     h("div", { class: "story", "aria-live": "polite" }),
     h("div"),
   ];
@@ -43,7 +45,7 @@ export function tracesView(container, signal) {
     const playedSteps = steps.slice(0, slider.valueAsNumber);
     const isEnd = playedSteps.length === steps.length;
     const frame = buildFrame(story, playedSteps, isEnd);
-    patchChildren(scene, columns(diagramCard(story.title || "Trace", frame), logCard(frame)));
+    patchChildren(scene, diagramCard(story.title || "Trace", frame), logCard(frame));
     const caption = story.caption || "A recorded simulation. Its file has no caption.";
     patchChildren(
       narration,
@@ -101,16 +103,18 @@ export function tracesView(container, signal) {
   );
   setChildren(
     container,
-    columns(
-      card(
-        "Recorded traces",
-        row(field("Trace", traceSelect), field("Show", detailSelect), field("Open a file", fileInput)),
-        hint,
-        errorBox,
+    stage(
+      stack(
+        card(
+          "Recorded traces",
+          row(field("Trace", traceSelect), field("Show", detailSelect), field("Open a file", fileInput)),
+          hint,
+          errorBox,
+        ),
+        card("What happens", narration, controls),
       ),
-      card("What happens", narration, controls),
+      scene,
     ),
-    scene,
     timeline,
   );
   runAndReport(errorBox, loadTraces);
@@ -189,7 +193,7 @@ function findLinks(nodes, cuts) {
 function diagramCard(title, { nodes, cuts, step }) {
   const messages = Object.entries(step?.others ?? {}).map(([other, isAccepted]) =>
     isAccepted === null
-      ? { from: step.node, to: other, tone: "message" }
+      ? { from: step.node, to: other, tone: "message request" }
       : { from: other, to: step.node, tone: isAccepted ? "message good" : "message warn" },
   );
   // A solid line under a rejection would fill the gaps between its dashes.
@@ -202,7 +206,13 @@ function diagramCard(title, { nodes, cuts, step }) {
     h(
       "p",
       { class: "quiet legend" },
-      "Solid arrow: message. Dashed: rejection. Dotted: broken link. ",
+      describeLinks([...links, ...messages], {
+        request: "Solid arrow: message.",
+        good: "Solid arrow: reply.",
+        warn: "Dashed: rejection.",
+        finished: "Line: working link.",
+        bad: "Dotted: broken link.",
+      }),
       [...explanations].join(" "),
     ),
   );

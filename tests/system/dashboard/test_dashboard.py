@@ -95,7 +95,7 @@ def test_dashboard_fails_over_from_killed_node_and_reports_quorum_loss(
     for text in (
         f"lost the link to {old.name}",
         f"{cluster.leader().name} is elected",
-        "No more nodes may fail",
+        "The cluster has no node to spare",
     ):
         expect_text(page, text)
     second.kill()
@@ -236,7 +236,7 @@ def test_saving_invalid_json_requires_confirmation_only_where_json_is_expected(
         page.get_by_role("textbox", name="Value").fill('{"a": 1,}')
         click(page, "Create")
         expect_text(page, "Save invalid JSON?")
-        click(page, "Cancel")
+        click(page, "Go back")
         assert client.get("new") is None
         page.get_by_role("textbox", name="Value").fill('{"a": 1}')
         click(page, "Create")

@@ -94,6 +94,7 @@ def test_empty_queue_is_listed_with_its_workers(page: Page, client: Client, chec
     expect(rows(page, "Queues")).to_have_text("mail00001Pause")
     click(page, "mail")
     expect_text(page, f"Workers: {MARKUP}")
+    expect_text(page, "There are no waiting jobs.")
     check_access()
 
 
@@ -113,6 +114,12 @@ def test_queue_page_lists_jobs_by_state_and_supports_cancel_and_pause(page: Page
     expect(rows(page, "Delayed jobs")).to_contain_text(["again", "laterxin 3 h"])
     click(page, "Waiting 1")
     expect_text(page, "größe/7\\xffscan")
+    click(page, "Cancel größe/7")
+    expect(page.get_by_role("dialog", name="Cancel the job").get_by_role("button")).to_have_text(
+        ["Go back", "Confirm"]
+    )
+    click(page, "Go back")
+    assert queue.job("größe/7") is not None
     confirm(page, "Cancel größe/7", "Cancelled größe/7.")
     assert queue.job("größe/7") is None
     for name, is_paused in (("Pause", True), ("Resume", False)):
@@ -158,7 +165,7 @@ def test_retry_all_and_delete_all_cover_every_page_of_dead_letters(
         expect(rows(page, "Failed jobs").get_by_role("link")).to_have_text(ids[start : start + 25])
         click(page, link)
     click(page, name)
-    click(page, "Cancel")
+    click(page, "Go back")
     confirm(page, "Delete job-01", "a job with this id is waiting now")
     confirm(page, "Delete job-00", "Deleted job-00.")
     confirm(page, name, result)

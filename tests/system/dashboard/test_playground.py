@@ -9,7 +9,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
-from playwright.sync_api import Page, expect
+from playwright.sync_api import Page, ViewportSize, expect
 
 from raftkv import Client
 from raftkv.launcher import PROGRAM
@@ -25,6 +25,9 @@ from tools.harness.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.deep
 
+# What a browser leaves of a screen of 1366 x 768 pixels.
+LAPTOP_WINDOW = ViewportSize(width=1366, height=650)
+
 
 @pytest.fixture(scope="module")
 def url() -> Iterator[str]:
@@ -35,10 +38,24 @@ def url() -> Iterator[str]:
 def play(page: Page) -> None:
     page.get_by_label("Speed").select_option("50")
     click(page, "Play")
+    expect_end(page)
+
+
+def expect_end(page: Page) -> None:
     expect(page.locator(".story")).to_contain_text(re.compile("The end|can't continue"))
     assert "The end" in page.inner_text(".story")
     for name in ("Next", "Play"):
         expect(page.get_by_role("button", name=name, exact=True)).to_have_attribute("aria-disabled", "true")
+
+
+def expect_text_and_scene_in_view(page: Page) -> None:
+    """Check that all cards of a story or trace are entirely in the window, except the list of past steps."""
+    hidden = page.locator("section").evaluate_all("""(cards) => cards.filter((card) => {
+        const {top, bottom, right} = card.getBoundingClientRect();
+        return top < 0 || bottom > innerHeight || right > innerWidth || card.scrollHeight > card.offsetHeight;
+    }).map((card) => card.firstChild.textContent)""")
+    past_steps = "Timeline" if "#traces" in page.url else "So far"
+    assert set(hidden) <= {past_steps}, page.inner_text(".story")
 
 
 def cut_between_followers(page: Page, url: str) -> None:
@@ -51,7 +68,7 @@ def cut_between_followers(page: Page, url: str) -> None:
         cut = {"sources": [one], "targets": [other], "both_ways": True}
         page.request.post(url.replace("ui", "playground/cut"), data=cut)
         successor = page.locator(".node.leader .name").filter(has_not_text=leader)
-        expect(page.get_by_text("1 more follower may fail").or_(successor).first).to_be_visible()
+        expect(page.get_by_text("the loss of 1 more follower").or_(successor).first).to_be_visible()
         if not successor.count():
             return
         page.request.post(url.replace("ui", "playground/repair"), data="{}")
@@ -84,7 +101,7 @@ def test_playground_shows_injected_faults_and_detects_missing_writes(
         click(page, "Cut one way")
         expect(find_node_row(page, "n2")).to_contain_text("lost n1")
         click(page, "Stop writing")
-        expect_text(page, "No more nodes may fail")
+        expect_text(page, "The cluster has no node to spare")
         click(page, "Check for lost writes")
         expect_text(page, "acknowledged writes is missing")
         check_access()
@@ -130,17 +147,18 @@ def test_clicked_node_offers_faults_that_move_no_button_and_repair_gives_no_advi
 
 
 @pytest.mark.parametrize("name", STORIES)
-def test_every_guided_scenario_plays_to_completion(
+def test_every_story_plays_to_completion_with_text_and_scene_in_view(
     page: Page, url: str, name: str, check_access: Callable[[], None]
 ) -> None:
-    page.goto(f"{url}#stories")
-    click(page, f"Begin: {STORIES[name].title}")
-    try:
-        if name == "moving_shard":
-            expect_text(page, "Step 1 of")
-            click(page, "Next")
-            expect_text(page, "Group g2 has no leader that responds")
-        play(page)
+    page.set_viewport_size(LAPTOP_WINDOW)
+    with open_story(page, url, name):
+        expect_text_and_scene_in_view(page)
+        for step in range(2, STORIES[name].step_count + 1):
+            advance(page, step)
+            if (name, step) == ("moving_shard", 2):
+                expect_text(page, "Group g2 has no leader that responds")
+            expect_text_and_scene_in_view(page)
+        expect_end(page)
         assert (
             len(page.request.post(url.replace("ui", "playground/next"), data="{}").json()["story"]["texts"])
             == STORIES[name].step_count
@@ -151,11 +169,10 @@ def test_every_guided_scenario_plays_to_completion(
         if name == "fencing":
             expect(page.get_by_role("img", name="report: by Bob, Bob: holder, Ada: awake")).to_be_visible()
             expect(page.locator(".link.bad")).to_have_count(1)
+            expect_text(page, "Dotted arrow")
+            expect(page.get_by_text("Solid arrow")).to_have_count(0)
             expect(page.locator("h2")).to_have_text([STORIES[name].title, "Clients", "So far"])
             check_access()
-    finally:
-        click(page, "All stories")
-        expect_text(page, "1 of 1 nodes up")
 
 
 def test_guided_split_vote_scenario_completes_with_lagging_follower(page: Page, url: str) -> None:
@@ -241,9 +258,22 @@ def test_traces_show_broken_links_and_zab_votes(page: Page, url: str) -> None:
     select = page.get_by_role("combobox", name="Trace").select_option
     select("stale-hub with Raft")
     expect(page.locator(".link.bad")).to_have_count(6)  # between the four nodes other than the hub
+    expect(page.locator(".legend")).to_have_text(re.compile(r"^Line: working link. Dotted: broken link. A "))
     select("killed-leader with Zab")
     advance(page, 1, 2, 3)
     expect(page.locator(".node").nth(1)).to_have_text("n2lookingterm 1votes for n2")
+
+
+def test_every_trace_has_text_and_scene_in_view(page: Page, url: str) -> None:
+    page.set_viewport_size(LAPTOP_WINDOW)
+    page.goto(f"{url}#traces")
+    expect_text(page, "Step 0 of")
+    traces = page.get_by_role("combobox", name="Trace")
+    for title in traces.locator("option").all_text_contents():
+        traces.select_option(title)
+        expect_text_and_scene_in_view(page)
+        page.get_by_role("slider").press("End")
+        expect_text_and_scene_in_view(page)
 
 
 def test_trace_option_opens_file_from_older_release_first(page: Page) -> None:

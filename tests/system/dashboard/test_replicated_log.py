@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import itertools
+import math
 import re
 from collections.abc import Callable, Iterator
-from typing import Any
+from typing import Any, Literal
 
 import pytest
 from playwright.sync_api import Locator, Page, Route, expect
@@ -66,7 +68,7 @@ def test_killed_leader_causes_timed_failover_keeps_dimmed_row_and_catches_up(
     write_more_than_fits(survivors)
     expect_rows_to_converge(page, survivors)
     assert max(read_entries(page, old.name).items()) == (last_index, last_entry)
-    expect(page.locator(".link")).to_have_count(2)  # only between the survivors
+    expect(page.locator(".link")).to_have_count(1)  # from the new leader to its follower
     expect(page.locator(".side")).to_have_count(0)
     failover = rf"The failover took at most [\d.]+ m?s, counted from when n\d last heard from {old.name}"
     expect(page.locator(".timeline")).to_contain_text(re.compile(failover))
@@ -273,3 +275,108 @@ def test_playground_shows_only_its_own_nodes_as_starting(evaluate: Callable[...,
         return [...module.logCard().querySelectorAll('.log-role')].map((role) => role.textContent);
     })"""
     assert evaluate("cluster.js", expression, *nodes) == ["starting", "unreachable"]
+
+
+def draw_cluster(
+    evaluate: Callable[..., Any], module: str, expression: str, nodes: list[dict[str, Any]], **state: Any
+) -> Any:
+    """Evaluate ``expression`` in a cluster of ``nodes``, which by default are healthy and follow n1."""
+    healthy = {"state": "follower", "leader": "n1", "term": 1, "isUp": True, "votes": True}
+    state["nodes"] = [healthy | {"silent": [], "unheard": []} | node for node in nodes]
+    script = f"""import('/ui/model.js').then(({{cluster, connect}}) => {{
+        connect([]);
+        Object.assign(cluster, args[0]);
+        cluster.leader = cluster.nodes[0];
+        cluster.working = cluster.nodes.filter((node) => node.isUp);
+        return {expression};
+    }})"""
+    return evaluate(module, script, state)
+
+
+@pytest.mark.parametrize(
+    ("n3", "links", "legend"),
+    [
+        pytest.param({}, ["good"] * 2, ["Arrow"], id="healthy"),
+        pytest.param({"silent": ["n2"]}, ["bad", "good", "good"], ["Arrow", "Dotted"], id="broken link"),
+        pytest.param({"leader": None}, ["good", "idle", "idle"], ["Arrow", "Line"], id="no leader"),
+    ],
+)
+def test_diagram_omits_links_between_healthy_followers_and_explains_only_drawn_links(
+    evaluate: Callable[..., Any], n3: dict[str, Any], links: list[str], legend: list[str]
+) -> None:
+    expression = """[
+        [...module.clusterDiagram().querySelectorAll('.link')].map((link) => link.classList[1]).sort(),
+        module.clusterDiagram().querySelector('.legend').textContent.match(/\\w+(?=:)/g),
+    ]"""
+    nodes = [{"name": "n1"}, {"name": "n2"}, {"name": "n3"} | n3]
+    assert draw_cluster(evaluate, "cluster.js", expression, nodes) == [links, legend]
+
+
+def test_banner_states_fault_tolerance_of_degraded_cluster(evaluate: Callable[..., Any]) -> None:
+    nodes = [{"name": f"n{number}", "isUp": number < 5} for number in range(1, 6)]
+    text = draw_cluster(evaluate, "health.js", "module.healthBanner().textContent", nodes, spareVoters=1)
+    assert "4 of 5 nodes up. The cluster tolerates the loss of 1 more node." in text
+
+
+def test_node_table_says_when_history_begins(evaluate: Callable[..., Any]) -> None:
+    expression = """module.nodeTable().querySelector('[data-head="History since"]').textContent"""
+    nodes = [{"name": "n1", "archive": {"reach_ms": 13_500}}]
+    assert draw_cluster(evaluate, "cluster.js", expression, nodes) == "13 seconds ago"
+
+
+def show_logs(page: Page, node_url: str, *logs: dict[str, Any]) -> None:
+    """Draw ``logs`` with the dashboard's styles, in the element ``#logs``."""
+    page.goto(f"{node_url}/ui#keys")
+    script = """async (logs) => {
+        const {logDiagram} = await import('/ui/replication.js');
+        const rows = logs.map((log, index) => ({name: `n${index}`, state: 'follower', log}));
+        document.body.append(Object.assign(logDiagram(rows), {id: 'logs'}));
+    }"""
+    page.evaluate(script, list(logs))
+
+
+@pytest.mark.parametrize(
+    ("logs", "items"),
+    [
+        ([make_log(2, 2, [1, 1])], ["committed"]),
+        ([make_log(2, 0, [1, 1])], ["pending"]),
+        ([make_log(2, 2)], ["committed", "term unknown"]),
+        ([make_log(2, 1, [1, 1]), make_log(2, 2, [1, 1], [2, 2])], ["committed", "pending", "conflicts"]),
+    ],
+)
+def test_log_legend_explains_only_drawn_entries(
+    page: Page, node_url: str, logs: list[dict[str, Any]], items: list[str]
+) -> None:
+    show_logs(page, node_url, *logs)
+    visible_items = page.locator("#logs .log-legend > span:visible")
+    expect(visible_items).to_have_count(len(items))
+    expect(visible_items).to_contain_text(items)
+
+
+@pytest.mark.parametrize("scheme", ["light", "dark"])
+def test_term_colors_are_legible_and_differ_from_each_other_and_from_roles(
+    page: Page, node_url: str, scheme: Literal["light", "dark"]
+) -> None:
+    def read_colors(*colors: str) -> list[list[float]]:
+        """Return CSS colors as CIELAB coordinates."""
+        script = """(colors) => colors.map((color) => {
+            document.body.style.color = `lab(from ${color} l a b)`;
+            return getComputedStyle(document.body).color.match(/-?[\\d.]+(e-\\d+)?/g).map(Number);
+        })"""
+        return page.evaluate(script, list(colors))
+
+    page.emulate_media(color_scheme=scheme)
+    show_logs(page, node_url, make_log(12, 12, *([term, term] for term in range(1, 13))))
+    colors = page.locator("#logs .log-row .log-entry").evaluate_all(
+        "(entries) => entries.map((entry) => getComputedStyle(entry).backgroundColor)"
+    )
+    assert len(set(colors[:4])) == 4
+    terms = read_colors(*set(colors))
+    card, *roles = read_colors(
+        *(f"var(--{name})" for name in ("card", "green", "blue", "amber", "red", "violet"))
+    )
+    for one, other in [*itertools.combinations(terms, 2), *itertools.product(terms, roles)]:
+        assert math.dist(one, other) > 20  # about 2 is just noticeable
+    for term in terms:
+        darker, lighter = sorted(((color[0] + 16) / 116) ** 3 for color in (term, card))  # luminance
+        assert (lighter + 0.05) / (darker + 0.05) >= 4.5  # WCAG's minimum contrast for text
