@@ -181,7 +181,17 @@ def test_live_view_fits_80_columns_and_shows_newest_events(stable_cluster: Obser
         )
     )
     lines = console.export_text().splitlines()
-    assert lines[0].split() == ["NODE", "ROLE", "TERM", "LEADER", "COMMIT", "LAG", "HISTORY", "VERSION", "LINKS"]
+    assert lines[0].split() == [
+        "NODE",
+        "ROLE",
+        "TERM",
+        "LEADER",
+        "COMMIT",
+        "LAG",
+        "HISTORY",
+        "VERSION",
+        "LINKS",
+    ]
     assert lines[1].split()[-4:] == ["n2", "up,", "n3", "up"]
     assert "n3 is unreachable: connection refused, just now" in lines
     assert sum("respond" in line or "is back" in line for line in lines) == 10
@@ -192,7 +202,10 @@ def test_live_view_fits_80_columns_and_shows_newest_events(stable_cluster: Obser
     ("down", "expected"),
     [
         ((), "Leader n1, term 3. 3 of 3 nodes up. The cluster tolerates the loss of 1 node."),
-        (("n2",), "Leader n1, term 3. 2 of 3 nodes up. The cluster has no node to spare. Start or reconnect n2."),
+        (
+            ("n2",),
+            "Leader n1, term 3. 2 of 3 nodes up. The cluster has no node to spare. Start or reconnect n2.",
+        ),
         (("n2", "n3"), "Leader n1, term 3. 1 of 3 nodes up. No quorum. Start or reconnect n2, n3."),
     ],
 )
@@ -213,7 +226,12 @@ def test_quorum_summary_states_how_many_failures_are_tolerated(down: tuple[str, 
             "3 of 5 nodes up. The cluster tolerates the loss of 1 more node. Start or reconnect n4, n5.",
         ),
         ("n1 n2 n3", "", "n2 n3", "3 of 5 nodes up. No quorum. Start or reconnect n2, n3."),
-        ("n1 n2 n4", "n1 n2 n3", "n3", "4 of 5 nodes up. The cluster has no node to spare. Start or reconnect n3."),
+        (
+            "n1 n2 n4",
+            "n1 n2 n3",
+            "n3",
+            "4 of 5 nodes up. The cluster has no node to spare. Start or reconnect n3.",
+        ),
     ],
 )
 def test_only_voters_count_toward_quorum_in_summary(

@@ -67,7 +67,9 @@ def test_piped_output_names_unreachable_node_and_warns_that_no_more_nodes_may_fa
     links = {"n2": {"connected": True}, "n3": {"connected": False, **link}}
     result = run_at(f"{DEAD_URL},{reporting(LEADER | {'links': links}, FOLLOWER)}", "status")
     assert result.stdout.splitlines()[-1].split()[:2] == [name, "unreachable"]
-    assert result.stderr.endswith("2 of 3 nodes up. The cluster has no node to spare. Start or reconnect n3.\n")
+    assert result.stderr.endswith(
+        "2 of 3 nodes up. The cluster has no node to spare. Start or reconnect n3.\n"
+    )
 
 
 def test_status_exits_4_if_neither_client_nor_follower_reaches_leader(reporting: Reporting) -> None:
