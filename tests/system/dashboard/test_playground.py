@@ -157,6 +157,8 @@ def test_every_story_plays_to_completion_with_text_and_scene_in_view(
             advance(page, step)
             if (name, step) == ("moving_shard", 2):
                 expect_text(page, "Group g2 has no leader that responds")
+            if (name, step) == ("fencing", 2):
+                expect(page.get_by_text("Solid arrow")).to_have_text("Solid arrow: the write is accepted.")
             expect_text_and_scene_in_view(page)
         expect_end(page)
         assert (
@@ -170,7 +172,6 @@ def test_every_story_plays_to_completion_with_text_and_scene_in_view(
             expect(page.get_by_role("img", name="report: by Bob, Bob: holder, Ada: awake")).to_be_visible()
             expect(page.locator(".link.bad")).to_have_count(1)
             expect_text(page, "Dotted arrow")
-            expect(page.get_by_text("Solid arrow")).to_have_count(0)
             expect(page.locator("h2")).to_have_text([STORIES[name].title, "Clients", "So far"])
             check_access()
 
