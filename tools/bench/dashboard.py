@@ -161,7 +161,7 @@ def screenshot_playground(browser: Browser, url: str) -> None:
     click(page, "Check for lost writes")
     screenshot_page(page, "playground")
     light.close()
-    page.set_viewport_size({"width": 1200, "height": 1000})
+    page.set_viewport_size({"width": 1366, "height": 650})
     click(page, "Stories")
     start_story(page, "A minority rejects requests")
     advance_story(page, to_step=2)
