@@ -1,4 +1,4 @@
-"""Sites with delayed links between them, for scripts/bench sites (Linux, as root).
+"""Sites with delayed links between them, for scripts/bench sites and failover (Linux, as root).
 
 Each host is a network namespace, and each site is a bridge. A site's link to the central bridge passes
 through ``wirefilter``, which needs no kernel support, unlike netem. A round trip between two sites crosses

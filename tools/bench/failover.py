@@ -30,17 +30,27 @@ from tools.bench.common.harness import (
     run_main,
     running_cluster,
 )
+from tools.bench.delayed_links import running_sites
 from tools.bench.failover_metrics import AFTER_S, BEFORE_S, RoundMetrics, compute_round_metrics
 from tools.bench.failover_report import format_table, plot, write_document
-from tools.bench.faults import FAULTS, PartitionableNetwork, inject_fault, repair_fault, running_network
+from tools.bench.faults import (
+    FAULTS,
+    ROUND_TRIP_MS,
+    PartitionableNetwork,
+    inject_fault,
+    repair_fault,
+    running_network,
+)
 from tools.harness.cluster import HarnessNode
 from tools.harness.load import PutFunction, WriteLoad, WriteOutcomes, raftkv_put
+from tools.nemesis.hosts import make_hosts
 from tools.nemesis.network import namespace_skip_reason
 
 RECOVERY_DEADLINE_S = 20.0
 SETTLE_S = 0.5  # how long writes continue after recovery
 CLIENT_TIMEOUT_S = 10.0
 NODES = 3
+MAX_ROUND_TRIP_MS = 1.25 * ROUND_TRIP_MS  # processes emulate the links, and need CPU time
 
 
 @dataclass(frozen=True, slots=True)
@@ -122,12 +132,21 @@ async def running_trial(options: argparse.Namespace, fault: str) -> AsyncIterato
     names = ["raftkv"] if options.against is None else [options.against, "raftkv"]
     async with AsyncExitStack() as stack:
         network = None
+        hosts: Sequence[Host] = [Host()] * (NODES * len(names))
         if fault == "partition":
-            network = stack.enter_context(running_network(NODES * len(names)))
-        stores = []
-        for i, name in enumerate(names):
-            hosts = network.hosts[NODES * i : NODES * (i + 1)] if network else [Host()] * NODES
-            stores.append(await start_store(stack, name, options.directory, hosts))
+            network = stack.enter_context(running_network(len(hosts)))
+            hosts = network.hosts
+        elif fault == "kill-between-sites":
+            site_hosts = make_hosts(Path(), len(hosts))
+            sites = [site_hosts[site::NODES] for site in range(NODES)]
+            site_network = stack.enter_context(running_sites(sites, ROUND_TRIP_MS))
+            if (measured_ms := site_network.round_trip_ms(*site_hosts[:2])) > MAX_ROUND_TRIP_MS:
+                raise RunError(f"The round trip takes {measured_ms:.0f} ms, so this machine is too busy")
+            hosts = [Host(host.ip, host.command_prefix) for host in site_hosts]
+        stores = [
+            await start_store(stack, name, options.directory, hosts[NODES * i : NODES * (i + 1)])
+            for i, name in enumerate(names)
+        ]
         yield FailoverTrial(stores, network, options.rate, random.Random(options.seed), asyncio.Lock())
 
 
@@ -146,10 +165,11 @@ async def start_store(
 
 def filter_supported_faults(requested: Sequence[str]) -> list[str]:
     """Return the requested faults that this machine supports. Raises RunError if there are none."""
-    skip_reason = namespace_skip_reason() if "partition" in requested else None
+    in_namespaces = [fault for fault in requested if fault in ("partition", "kill-between-sites")]
+    skip_reason = namespace_skip_reason() if in_namespaces else None
     if skip_reason:
-        echo(f"WARNING: Skipping partitions: {skip_reason}")
-    faults = [fault for fault in requested if fault != "partition" or not skip_reason]
+        echo(f"WARNING: Skipping {' and '.join(in_namespaces)}: {skip_reason}")
+    faults = [fault for fault in requested if fault not in in_namespaces or not skip_reason]
     if not faults:
         raise RunError("No event is left")
     return faults

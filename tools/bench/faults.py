@@ -19,13 +19,21 @@ from tools.harness.cluster import HarnessNode
 from tools.nemesis.hosts import make_hosts
 from tools.nemesis.network import NamespaceNetwork
 
+# For "kill-between-sites", each node is at a site of its own, with this round trip to the others.
+ROUND_TRIP_MS = 30
 FAULTS: Mapping[str, str] = {
     "kill": "kill -9",
     "term": "SIGTERM",
     "stop": "SIGSTOP",
     "partition": "silent partition",
+    "kill-between-sites": f"kill -9, {ROUND_TRIP_MS} ms between sites",
 }
-_SIGNALS = {"kill": signal.SIGKILL, "term": signal.SIGTERM, "stop": signal.SIGSTOP}
+_SIGNALS = {
+    "kill": signal.SIGKILL,
+    "kill-between-sites": signal.SIGKILL,
+    "term": signal.SIGTERM,
+    "stop": signal.SIGSTOP,
+}
 
 
 class PartitionableNetwork:
