@@ -77,6 +77,17 @@ def check_store(client: Client, store: Path) -> None:
         check_failures_and_workers(client)
         check_enqueued_runs(client)
         check_types_of_settings(client)
+    if is_release_at_least(store, "0.6.0"):
+        check_job_controls(client)
+
+
+def check_job_controls(client: Client) -> None:
+    schedule = client.schedules()["cleanup"]
+    assert schedule.paused_since is not None
+    assert schedule.triggered_at is not None
+    client.revoke(next(item.lease for item in client.scan("queues/{exports}/jobs/") if item.lease))
+    with client.queue("exports").get(wait=DEADLINE_S) as job:
+        assert (job.value, job.priority, job.attempt) == (b"successor", 7, 1)
 
 
 def check_failures_and_workers(client: Client) -> None:
