@@ -12,6 +12,7 @@ chunk can allocate.
 from __future__ import annotations
 
 import operator
+from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from itertools import chain
 from typing import Any, Generic, NamedTuple, TypeVar
@@ -173,7 +174,7 @@ def _export_tables_and_history(
     """Return header fields, and the chunks for the leases, idempotency keys, clients and history."""
     leases = machine.leases.iter_snapshot()
     idempotency_keys = machine.idempotency_keys.export_results()
-    history_blocks = history.export_blocks()
+    history_blocks = deque(history.export_blocks())
     client_sessions = machine.client_sessions.export_sessions()
     header_fields = {
         "feature_level": machine.feature_level,
@@ -215,8 +216,8 @@ def _split_records_into_chunks(records: Iterable[tuple[Any, ...]]) -> Iterator[l
         yield chunk
 
 
-def _split_history_into_chunks(blocks: list[tuple[int, list[Any]]]) -> Iterator[list[Any]]:
-    """Yield the chunks for the history's ``blocks``, which are (start time, changes) pairs.
+def _split_history_into_chunks(blocks: deque[tuple[int, list[Any]]]) -> Iterator[list[Any]]:
+    """Consume the history's ``blocks``, which are (start time, changes) pairs, and yield their chunks.
 
     A block's first chunk begins with the start time, and its other chunks begin with None. A row of None
     means that the key doesn't exist. For example, if a block starts at 5000 ms, creates a key at revision 7
@@ -233,7 +234,9 @@ def _split_history_into_chunks(blocks: list[tuple[int, list[Any]]]) -> Iterator[
             yield revision, key, new_row, _SAME_AS_PREVIOUS_ROW if is_repeated else old_row
             latest_rows[key] = new_row
 
-    for block_start_ms, changes in blocks:
+    # Release each block once it is exported, because the history may be trimmed while the export runs.
+    while blocks:
+        block_start_ms, changes = blocks.popleft()
         start_marker: int | None = block_start_ms
         for chunk in _split_records_into_chunks(encode_changes(changes)):
             yield [start_marker, *chunk]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+import sys
 from collections.abc import Iterable
 from typing import Any
 
@@ -17,6 +18,7 @@ from raftkv.state_machine.engine.machine import KvMachine
 from raftkv.state_machine.engine.snapshot import StateExporter
 from raftkv.state_machine.store import row as row_module
 from raftkv.state_machine.store import store_snapshot
+from raftkv.state_machine.store.history import BLOCK_BYTES
 from raftkv.state_machine.store.store import MAX_OPEN_SNAPSHOTS
 from tests.support.state_machine.dump import get_visible_state
 from tests.support.state_machine.snapshots import (
@@ -246,6 +248,25 @@ def test_closed_or_exhausted_export_retains_no_old_values() -> None:
 
 
 @pytest.mark.slow
+def test_export_does_not_retain_trimmed_changes_that_it_has_written() -> None:
+    machine = KvMachine()
+    history = machine.store.history
+    for version in range(8):
+        machine.store.put(b"key", bytes([version]) * BLOCK_BYTES, None)
+    rows = [new_row for _, _, _, new_row in history.changes_since(0)]
+    expected = export_chunks(machine)
+    export = machine.export()
+    history.compact(machine.store.revision)
+    history.free_compacted()
+
+    # The header, and five blocks of one change each.
+    chunks = [next(export) for _ in range(6)]
+    # The other two references are the list's and the argument.
+    is_retained = [sys.getrefcount(rows[index]) > 2 for index in range(len(rows))]
+    assert is_retained == [False] * 3 + [True] * 5, "the fifth change has the fourth row as its old row"
+    assert [chunk for chunk in (*chunks, *export) if chunk] == expected
+
+
 def test_restore_replaces_state_only_at_finish_and_leaves_open_export_intact() -> None:
     source = make_machine_with_keys(3_000)
     machine = make_machine_with_keys(2_000, seed=5)
