@@ -23,6 +23,9 @@ _DISK_SHARE_DIVISOR = 32
 _MAX_RESERVE_BYTES = 32 << 20
 # The reserve is split into several files, so that it can be released in steps.
 _MAX_RESERVE_FILES = 8
+# NB: pathlib interns file names, and a node checks these files several times a second. If nothing kept their
+# names alive, Python's table of interned strings would grow (findings/cpython-pathlib-interns-names.sh).
+_RESERVE_FILES = tuple(Path(f"RESERVE.{number}") for number in range(_MAX_RESERVE_FILES))
 _MIN_FILE_BYTES = 8192
 # Space that startup may need for files other than the log.
 _STARTUP_BYTES = 64 << 10
@@ -48,8 +51,8 @@ class DiskSpaceReserve:
             existing_names = self._list_files()
             # Allocate only if more than the reserve's own size would remain free.
             if usage.free_bytes > 2 * reserve_bytes:
-                for number in range(reserve_bytes // file_bytes):
-                    path = self._directory / f"RESERVE.{number}"
+                for file in _RESERVE_FILES[: reserve_bytes // file_bytes]:
+                    path = self._directory / file
                     if path.name not in existing_names or self._files.size_bytes(path) < file_bytes:
                         self._files.allocate(path, file_bytes)
 

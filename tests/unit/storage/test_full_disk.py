@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import os
+import sys
 from pathlib import Path
 from random import Random
 
@@ -222,3 +223,28 @@ def test_allocating_reserve_extends_partial_file_to_full_size() -> None:
     reserve = DiskSpaceReserve(files, DIRECTORY)
     reserve.allocate()
     assert len(set(reserve.file_sizes())) == 1
+
+
+def test_checking_reserve_adds_no_names_to_table_of_interned_strings(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    files = OsFileSystem()
+    usage = files.disk_usage(tmp_path)._replace(total_bytes=4 << 20, free_bytes=4 << 20)
+    monkeypatch.setattr(files, "disk_usage", lambda _: usage)
+    reserve = DiskSpaceReserve(files, tmp_path)
+    reserve.allocate()
+    intern = sys.intern
+    added_names = []
+
+    def recording_intern(name: str) -> str:
+        # ``intern`` returns a copy of the name only if the table lacks it.
+        copy = name.encode().decode()
+        if name.startswith("RESERVE") and intern(copy) is copy:
+            added_names.append(name)
+        return intern(name)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(sys, "intern", recording_intern)
+        reserve.allocate()
+        assert len(reserve.file_sizes()) == 8
+    assert not added_names
