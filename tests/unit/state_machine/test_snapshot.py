@@ -247,7 +247,6 @@ def test_closed_or_exhausted_export_retains_no_old_values() -> None:
         assert not export._store_snapshot._retained_rows
 
 
-@pytest.mark.slow
 def test_export_does_not_retain_trimmed_changes_that_it_has_written() -> None:
     machine = KvMachine()
     history = machine.store.history
@@ -267,6 +266,7 @@ def test_export_does_not_retain_trimmed_changes_that_it_has_written() -> None:
     assert [chunk for chunk in (*chunks, *export) if chunk] == expected
 
 
+@pytest.mark.slow
 def test_restore_replaces_state_only_at_finish_and_leaves_open_export_intact() -> None:
     source = make_machine_with_keys(3_000)
     machine = make_machine_with_keys(2_000, seed=5)
