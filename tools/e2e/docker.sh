@@ -137,7 +137,7 @@ expect_no_error() {
 }
 
 say "building and starting three containers ($project)"
-timeout "$build_deadline_s" python3 -m tools.harness.quick_start "$compose_command" >"$work/up" 2>&1 ||
+timeout "$build_deadline_s" python3 -m tools.harness.quick_start "$compose_command" "$first_port" >"$work/up" 2>&1 ||
   { cat "$work/up"; fail "the README's quick start failed"; }
 expect_no_error "the README's quick start"
 compose logs | grep 'Failover complete.*previous_leader=n1' >/dev/null || fail "no node has logged the failover"

@@ -1,12 +1,11 @@
 """Runs the steps of the README's quick start, and compares their output with what the README shows.
 
-It needs only the standard library. As a program, it runs the steps with Docker, on the ports in
-``RAFTKV_PORT_N1`` and so on. Its argument is the command for Compose.
+It needs only the standard library. As a program, it runs the steps with Docker. Its arguments are the command
+for Compose, and the first of the three ports that Compose will publish.
 """
 
 from __future__ import annotations
 
-import os
 import re
 import subprocess
 import sys
@@ -41,8 +40,8 @@ class Step(NamedTuple):
 STEPS = [Step(commands, output or "…") for commands, output in _STEP_PATTERN.findall(SECTION)]
 
 
-def run_with_docker(compose: str) -> None:
-    ports = {f":800{number}": f":{os.environ[f'RAFTKV_PORT_N{number}']}" for number in (1, 2, 3)}
+def run_with_docker(compose: str, first_port: int) -> None:
+    ports = {f":{8001 + offset}": f":{first_port + offset}" for offset in range(3)}
     replacements = {**ports, "docker compose": compose}
     if compose == "docker-compose":
         # The README says to give the nodes a few seconds.
@@ -53,4 +52,4 @@ def run_with_docker(compose: str) -> None:
 
 
 if __name__ == "__main__":
-    run_with_docker(sys.argv[1])
+    run_with_docker(sys.argv[1], int(sys.argv[2]))
