@@ -5,6 +5,8 @@ const MAX_EVENTS = 1000;
 const ROUNDING_MS = 2;
 // Maximum offset from the browser's clock for a node's clock to become the reference clock.
 const MAX_REFERENCE_OFFSET_MS = 60_000;
+// A larger contradiction means that the clock was set back. Advancing would freeze all later timestamps.
+const MAX_ADVANCE_MS = 5000;
 
 export class EventLog {
   /** Events, oldest first: the fields from /v1/overview, plus `id`, `node` and `at` (Unix time in ms). */
@@ -69,7 +71,8 @@ function sortCausally(events) {
   while (sorted.length < events.length) {
     const heads = [...queues.values()].flatMap((queue) => queue.slice(0, 1));
     const [next] = heads.sort((a, b) => isBlocked(a) - isBlocked(b) || a.at - b.at);
-    next.at = Math.max(next.at, sorted.at(-1)?.at ?? next.at);
+    const previousAt = sorted.at(-1)?.at ?? next.at;
+    if (previousAt - next.at < MAX_ADVANCE_MS) next.at = Math.max(next.at, previousAt);
     sorted.push(queues.get(next.node).shift());
     pending.delete(eventKey(next));
   }

@@ -70,7 +70,7 @@ def test_killed_leader_causes_timed_failover_keeps_dimmed_row_and_catches_up(
     assert max(read_entries(page, old.name).items()) == (last_index, last_entry)
     expect(page.locator(".link")).to_have_count(1)  # from the new leader to its follower
     expect(page.locator(".side")).to_have_count(0)
-    failover = rf"The failover took at most [\d.]+ m?s, counted from when n\d last heard from {old.name}"
+    failover = rf"The failover took [\d.]+ m?s, counted from when n\d last heard from {old.name}"
     expect(page.locator(".timeline")).to_contain_text(re.compile(failover))
 
     old.start()

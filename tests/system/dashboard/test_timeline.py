@@ -127,13 +127,25 @@ def test_election_time_is_not_later_than_followers_times(page: Page, order: str)
     assert lines[-1] == "01.950 n2 connected to n5"
 
 
-@pytest.mark.parametrize(("duration_ms", "text"), [(45, "45 ms"), (2301, "2.4 s")])
-def test_election_gives_upper_bound_of_failover(page: Page, duration_ms: int, text: str) -> None:
+@pytest.mark.parametrize(("duration_ms", "text"), [(45, "45 ms"), (2301, "2.3 s")])
+def test_election_gives_duration_of_failover(page: Page, duration_ms: int, text: str) -> None:
     failover = {"previous_leader": "n1", "since_last_contact_ms": duration_ms}
     assert respond(page, "n2", (5000, "elected", 2, "n2"), failover=failover) == [
         "05.000 n2 is elected leader of term 2"
-        f"The failover took at most {text}, counted from when n2 last heard from n1"
+        f"The failover took {text}, counted from when n2 last heard from n1"
     ]
+
+
+def test_winner_that_missed_a_term_gives_no_duration(page: Page) -> None:
+    respond(page, "n2", (1000, "elected", 2, "n2"))
+    failover = {"previous_leader": "n1", "since_last_contact_ms": 4500}
+    lines = respond(page, "n3", (5000, "elected", 3, "n3"), failover=failover)
+    assert lines[-1] == "05.000 n3 is elected leader of term 3"
+
+
+def test_clock_that_is_set_back_does_not_freeze_later_times(page: Page) -> None:
+    lines = respond(page, "n1", (9000, "candidate", 2, None), (1000, "candidate", 3, None))
+    assert [line.split()[0] for line in lines] == ["09.000", "01.000"]
 
 
 def test_each_node_gets_own_line_for_discarded_entries(page: Page) -> None:
