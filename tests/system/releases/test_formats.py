@@ -35,12 +35,14 @@ from tools.harness.waiting import DEADLINE_S
 from tools.harness.word_list import WordListMachine
 from tools.release_files import (
     DJANGO_RUN,
+    INTERVAL,
     RETENTION_DAYS,
     TRACEBACK,
     create_celery_beat,
     describe_keys,
     maybe_enqueue_for_django,
     paused_apscheduler,
+    run_schedule,
 )
 
 backups = pytest.mark.parametrize("name", ["backup.snap", "continuous"])
@@ -85,6 +87,13 @@ def check_job_controls(client: Client) -> None:
     schedule = client.schedules()["cleanup"]
     assert schedule.paused_since is not None
     assert schedule.triggered_at is not None
+    assert schedule.last_run.manual
+
+    # A schedule starts over if the stored text of its interval changes.
+    client.resume_schedule("cleanup")
+    run_schedule(client, "cleanup", cron=INTERVAL)
+    assert client.schedules()["cleanup"].cron == schedule.cron
+
     client.revoke(next(item.lease for item in client.scan("queues/{exports}/jobs/") if item.lease))
     with client.queue("exports").get(wait=DEADLINE_S) as job:
         assert (job.value, job.priority, job.attempt) == (b"successor", 7, 1)
