@@ -61,6 +61,9 @@ def record_failover(page: Page, cluster: LocalCluster) -> Iterator[Frame]:
     follower = next(node for node in cluster.nodes if node.name != leader.name)
     page.goto(f"{follower.url}/ui")
     expect_text(page, HEALTHY)
+
+    # Until the page has connected to each node, it doesn't know the terms of that node's entries.
+    page.wait_for_function("() => !document.querySelector('.log-row .term-unknown')")
     page.add_style_tag(content=STYLE)
     with cluster.client() as client:
         yield from record_scene(page, client, f"1. {leader.name} is the leader. A client writes.", HEALTHY)
@@ -75,8 +78,12 @@ def save_gif(frames: Sequence[Frame]) -> None:
     """Write the GIF. Its frames share one palette, so that each stores only the pixels that change."""
     images = [Image.open(io.BytesIO(frame.png)).convert("RGB") for frame in frames]
 
-    # The middle scene has all colors, including those of a failure and of both terms.
-    palette = images[len(images) // 2].quantize(128, Image.Quantize.MAXCOVERAGE)
+    # No single frame has the colors of all terms, so take the palette from a strip of all frames.
+    width, height = images[0].size
+    strip = Image.new("RGB", (width, height * len(images)))
+    for position, image in enumerate(images):
+        strip.paste(image, (0, height * position))
+    palette = strip.quantize(128, Image.Quantize.MAXCOVERAGE)
     first, *others = (image.quantize(palette=palette, dither=Image.Dither.NONE) for image in images)
     durations_ms = [frame.duration_ms for frame in frames]
     first.save(GIF_PATH, save_all=True, append_images=others, duration=durations_ms, loop=0, optimize=True)
