@@ -20,11 +20,16 @@ def read_benchmark_row(row: str) -> list[str]:
     return list(match.groups())
 
 
+def read_failover_medians(event: str) -> list[str]:
+    return [read_benchmark_row(f"{event} | {store}")[0] for store in ("raftkv", "etcd")]
+
+
 def test_readme_etcd_comparison_matches_benchmarks_page() -> None:
     table = extract_section(read_doc_page("README.md"), "Compared with etcd")
     shown = [list(row) for row in re.findall(rf"^\|[^|]+\| {FIGURE}[^|]*\| {FIGURE}", table, re.M)]
     assert shown == [
-        [read_benchmark_row("kill -9 | raftkv")[0], read_benchmark_row("kill -9 | etcd")[0]],
+        read_failover_medians("kill -9"),
+        read_failover_medians("kill -9, 30 ms between sites"),
         read_benchmark_row("puts/s, 50 tasks (`AsyncClient`)"),
         read_benchmark_row("puts/s, one at a time"),
     ]
