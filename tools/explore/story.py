@@ -54,12 +54,12 @@ def tell(result: Result, rule_effect: str = "") -> Iterator[str]:
     commit_count = len(result.model.start.past.history.commits)
     for number, (step, state) in enumerate(result.run, start=1):
         # The messages of the last step are still under way.
-        is_lost = (lambda sent: sent not in received) if number < len(result.run) else (lambda sent: False)
+        is_lost = (lambda sent: sent not in received) if number < len(result.run) else _is_never_lost
         text = _describe_step(step, is_lost, commit_count)
         yield ""
         yield from textwrap.wrap(text, _WIDTH, initial_indent=f"{number:>2}. ", subsequent_indent=_INDENT)
         yield from _show_servers(state, step.after)
-        if rule_effect and _describe_step(_replay(step), is_lost, commit_count) != text:
+        if rule_effect and _differs_on_replay(step, commit_count):
             text = f"With the rule, {step.before.name} would {rule_effect}."
             yield from textwrap.wrap(text, _WIDTH, initial_indent=" !! ", subsequent_indent=_INDENT)
             rule_effect = ""
@@ -77,9 +77,19 @@ def wrap(text: str, indent: str = "") -> list[str]:
     )
 
 
-def _replay(step: Step) -> Step:
+def _differs_on_replay(step: Step, commit_count: int) -> bool:
+    """Return whether the current code does something else in ``step``.
+
+    Losses don't count: a replayed message that differs in any detail was never received, and so looks lost.
+    """
     server = copy.deepcopy(step.before)
-    return Step(step.event, step.before, server, server.handle(step.event))
+    replayed = Step(step.event, step.before, server, server.handle(step.event))
+    original_text = _describe_step(step, _is_never_lost, commit_count)
+    return _describe_step(replayed, _is_never_lost, commit_count) != original_text
+
+
+def _is_never_lost(_: Envelope) -> bool:
+    return False
 
 
 # -- the nodes ---------------------------------------------------------------------------------------------

@@ -31,6 +31,13 @@ def test_removed_rule_gives_counterexample_in_golden_file(rule: str, capsys: Cap
     assert "!! With the rule" in output
 
 
+@pytest.mark.slow
+def test_story_without_one_vote_marks_second_vote(capsys: Capture) -> None:
+    main(["--without", "one-vote"])
+    steps = [" ".join(paragraph.split()) for paragraph in capsys.readouterr().out.split("\n\n")]
+    assert ["!!" in step for step in steps if "and votes for" in step] == [False, True]
+
+
 def test_help_lists_rules_and_scopes(capsys: Capture) -> None:
     with pytest.raises(SystemExit):
         main(["--help"])
