@@ -33,7 +33,7 @@ from time import perf_counter
 from typing import NamedTuple
 
 from raftkv.consensus.types import Index, StorageWrite
-from raftkv.storage.files import DiskUsage, LockHeldError, ReadableFile, is_out_of_space
+from raftkv.storage.files import DiskUsage, LockHeldError, SeekableFile, is_out_of_space
 from raftkv.storage.wal import Wal
 
 # A batch takes no further writes once it has this much entry data.
@@ -575,7 +575,7 @@ class OsFileSystem:
     def read(self, path: Path) -> bytes:
         return path.read_bytes()
 
-    def open(self, path: Path) -> ReadableFile:
+    def open(self, path: Path) -> SeekableFile:
         return path.open("rb")
 
     def drop_page_cache(self, path: Path) -> None:

@@ -70,6 +70,14 @@ class ReadableFile(Protocol):
     def close(self) -> None: ...
 
 
+class SeekableFile(ReadableFile, Protocol):
+    """An open file that can be read again, even after it has been unlinked."""
+
+    def seek(self, offset: int, /) -> object:
+        """Continue reading at ``offset`` bytes from the start."""
+        ...
+
+
 class FileLock(Protocol):
     """A lock that is held until ``release`` is called or the process exits."""
 
@@ -113,8 +121,8 @@ class FileSystem(Protocol):
         """Return the file's entire contents."""
         ...
 
-    def open(self, path: Path) -> ReadableFile:
-        """Open a file for sequential reading, without loading all of it into memory."""
+    def open(self, path: Path) -> SeekableFile:
+        """Open a file for reading, without loading all of it into memory."""
         ...
 
     def drop_page_cache(self, path: Path) -> None:

@@ -39,7 +39,7 @@ import google_crc32c
 
 from raftkv.consensus.types import Index, SnapshotMeta, Term
 from raftkv.storage.datadir import DiskSpaceReserve
-from raftkv.storage.files import AppendFile, FileSystem, ReadableFile, is_out_of_space
+from raftkv.storage.files import AppendFile, FileSystem, ReadableFile, SeekableFile, is_out_of_space
 from raftkv.storage.segment import (
     CRC_OFFSET,
     FILE_HEADER_BYTES,
@@ -50,6 +50,7 @@ from raftkv.storage.segment import (
     encode_file_header,
     make_disk_failure_error,
     make_newer_format_error,
+    translate_disk_errors,
 )
 
 MAX_CHUNK_BYTES = 64 << 20
@@ -340,3 +341,27 @@ class SnapshotReader(AbstractContextManager["SnapshotReader"]):
 
     def __exit__(self, *error: object) -> None:
         self.close()
+
+
+class SeekableSnapshotReader(SnapshotReader):
+    """A reader for a snapshot in a data directory, which can return to a chunk that it has already read."""
+
+    _file: SeekableFile
+
+    def __init__(self, file: SeekableFile, path: Path, owner: OwningNode | None) -> None:
+        super().__init__(file, path, owner, verify_file_name=True)
+        # The file offset and the running checksum before each chunk, by chunk number.
+        self._chunk_starts = {0: (self.offset, self._running_crc)}
+
+    def __next__(self) -> bytes:
+        chunk = super().__next__()
+        self._chunk_starts[self._chunk_count] = self.offset, self._running_crc
+        return chunk
+
+    def seek_chunk(self, number: int) -> None:
+        """Continue with chunk ``number``, counted from 0. Raises ``KeyError`` if it hasn't been reached."""
+        self.offset, self._running_crc = self._chunk_starts[number]
+        self._chunk_count = number
+        self._is_done = False
+        with translate_disk_errors(self.path, "reading a snapshot"):
+            self._file.seek(self.offset)

@@ -15,7 +15,12 @@ from raftkv.storage.datadir import DiskSpaceReserve
 from raftkv.storage.discard_marker import LogDiscardMarker
 from raftkv.storage.files import DiskUsage, FileSystem
 from raftkv.storage.segment import TEMPORARY_SUFFIX, OwningNode, parse_segment_names, translate_disk_errors
-from raftkv.storage.snapshot import CorruptSnapshotError, SnapshotReader, SnapshotWriter, snapshot_file_name
+from raftkv.storage.snapshot import (
+    CorruptSnapshotError,
+    SeekableSnapshotReader,
+    SnapshotWriter,
+    snapshot_file_name,
+)
 
 QUARANTINE_SUFFIX = ".damaged"
 
@@ -80,15 +85,15 @@ class SnapshotStore:
                 continue
         return metas
 
-    def open(self, meta: SnapshotMeta) -> SnapshotReader:
+    def open(self, meta: SnapshotMeta) -> SeekableSnapshotReader:
         """Open the snapshot with the index and term of ``meta``. See ``SnapshotReader`` for errors."""
         return self.open_path(self._snapshot_path(meta))
 
-    def open_path(self, path: Path) -> SnapshotReader:
+    def open_path(self, path: Path) -> SeekableSnapshotReader:
         """Open a path returned by ``list_paths``. See ``SnapshotReader`` for errors."""
         with translate_disk_errors(path, "reading a snapshot"):
             file = self._files.open(path)
-        return SnapshotReader(file, path, self._owner, verify_file_name=True)
+        return SeekableSnapshotReader(file, path, self._owner)
 
     def verify(self, meta: SnapshotMeta) -> None:
         """Read and verify the whole snapshot. Raises ``CorruptSnapshotError`` with the file and offset."""

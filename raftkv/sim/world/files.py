@@ -240,7 +240,7 @@ class SimAppendFile:
 
 
 class SimReadableFile:
-    """Implements ``storage.files.ReadableFile``. Data that is appended while it is open can be read."""
+    """Implements ``storage.files.SeekableFile``. Data that is appended while it is open can be read."""
 
     def __init__(self, files: SimFileSystem, inode: Inode) -> None:
         self._files = files
@@ -252,6 +252,9 @@ class SimReadableFile:
         data = bytes(self._inode.cached[self._offset : self._offset + size_bytes])
         self._offset += len(data)
         return data
+
+    def seek(self, offset: int) -> None:
+        self._offset = offset
 
     def close(self) -> None:
         pass
