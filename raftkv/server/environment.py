@@ -31,7 +31,7 @@ from raftkv.storage.wal import Wal
 from raftkv.transport.events import PeerCallbacks
 from raftkv.transport.hello import CloseCode
 from raftkv.transport.wire.control_frames import Hello
-from raftkv.transport.wire.snapshot_stream import SnapshotOffer
+from raftkv.transport.wire.snapshot_stream import SnapshotOffer, TransferStatus
 
 T = TypeVar("T")
 
@@ -100,10 +100,18 @@ class PeerTransport(Transport, Protocol):
 
     def count_dropped_messages(self) -> dict[NodeId, int]: ...
 
+    async def query_snapshot_transfer(self, peer: NodeId, transfer_id: str) -> TransferStatus | None:
+        """Ask the peer where a transfer stands. See ``SnapshotClient.query``."""
+        ...
+
     async def send_snapshot(
-        self, peer: NodeId, offer: SnapshotOffer, chunks: AsyncIterator[Sequence[bytes]]
+        self,
+        peer: NodeId,
+        offer: SnapshotOffer,
+        chunks: AsyncIterator[Sequence[bytes]],
+        status: TransferStatus | None,
     ) -> str:
-        """Send a snapshot, and return the peer's response text. Raises ``SnapshotTransferError``."""
+        """Send a snapshot, and return the peer's response text. See ``SnapshotClient.send``."""
         ...
 
     async def query_archive(self, peer: NodeId, request: bytes) -> bytes:

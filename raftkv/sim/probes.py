@@ -46,6 +46,7 @@ LOGGED_PROBES = frozenset(
         "Leadership transferred",
         "Removed an incomplete write from the end of the log: it was never acknowledged",
         "Replication paused until the snapshot is finished: the log is full",
+        "Resuming snapshot",
         "Snapshot canceled",
         "Snapshot failed: the log grows until the next one",
         "Snapshot is corrupt: renamed it, taking a new one",

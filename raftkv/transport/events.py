@@ -14,7 +14,7 @@ from typing import Protocol
 from raftkv.consensus.messages import Envelope
 from raftkv.consensus.types import NodeId
 from raftkv.transport.wire.control_frames import Hello
-from raftkv.transport.wire.snapshot_stream import SnapshotOffer
+from raftkv.transport.wire.snapshot_stream import SnapshotOffer, TransferPosition
 
 BootstrapRequestHandler = Callable[[bytes], bytes | None]
 """Returns the response to a request from a node that is creating the cluster (``server/bootstrap/rules.py``).
@@ -35,7 +35,10 @@ async def _default_archive_request_handler(request: bytes) -> None:
 
 
 class IncomingSnapshot(Protocol):
-    """A snapshot that is being received. ``write_chunk`` and ``finish`` may raise ``SnapshotRejected``."""
+    """Receives the chunks of one request, which must end with either ``suspend`` or ``abort``.
+
+    ``write_chunk`` and ``finish`` may raise ``SnapshotRejected``.
+    """
 
     async def write_chunk(self, chunk: bytes) -> None:
         """Process the next chunk. Waiting here applies backpressure to the sender."""
@@ -45,13 +48,20 @@ class IncomingSnapshot(Protocol):
         """Install the complete snapshot, and return once it is durable and in use."""
         ...
 
+    def suspend(self) -> None:
+        """Report a broken connection. The chunks are kept for a while if the sender can resume."""
+        ...
+
     def abort(self) -> None:
         """Discard an incomplete or rejected snapshot. A finished snapshot is unaffected."""
         ...
 
 
-SnapshotOfferHandler = Callable[[NodeId, SnapshotOffer], IncomingSnapshot | None]
-"""Accepts an offered snapshot, or returns None if it isn't needed. Raises ``SnapshotRejected``."""
+SnapshotOfferHandler = Callable[[NodeId, SnapshotOffer, TransferPosition | None], IncomingSnapshot | None]
+"""Accepts an offered snapshot, or returns None if it isn't needed. Raises ``SnapshotRejected``.
+
+The position is None if the sender can't resume transfers.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,17 +80,19 @@ class PeerCallbacks:
       before the hello is rejected. With TLS, the sender has a verified node certificate.
     - ``get_acknowledged_index`` returns the highest committed log index that a node has acknowledged to this
       process. A node whose log ends before that index is rejected.
+    - ``get_snapshot_offset`` returns how many chunks this node has of the transfer with the given id.
     - ``get_last_index`` returns the last index of the local log. While this node is being repaired after
       losing its log, it returns the last index of the lost log if that is greater.
     """
 
     on_envelopes: Callable[[Sequence[Envelope]], None]
     on_peer_lost: Callable[[NodeId], None]
-    on_snapshot_offer: SnapshotOfferHandler = lambda sender, offer: None
+    on_snapshot_offer: SnapshotOfferHandler = lambda sender, offer, position: None
     on_bootstrap_request: BootstrapRequestHandler = lambda request: None
     on_archive_request: ArchiveRequestHandler = _default_archive_request_handler
     on_bulk_link_up: Callable[[NodeId], None] = lambda peer: None
     on_link_change: Callable[[NodeId, str, bool], None] = lambda node, direction, up: None
     on_other_cluster_hello: Callable[[Hello], None] = lambda hello: None
     get_acknowledged_index: Callable[[NodeId], int] = lambda node: 0
+    get_snapshot_offset: Callable[[str], int] = lambda transfer_id: 0
     get_last_index: Callable[[], int] = lambda: 0

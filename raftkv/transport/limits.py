@@ -39,10 +39,12 @@ class LinkLimits:
     bulk_ping_interval_ms: int = 8_000
     # The timeout for a graceful close.
     close_timeout_ms: int = 500
-    # How long a snapshot transfer may go without progress.
+    # How long the receiver of a snapshot waits for the next byte, and the sender for a status.
     snapshot_idle_timeout_ms: int = 10_000
-    # How long to wait for the response after sending a snapshot. The receiver must first make it durable.
-    snapshot_response_timeout_ms: int = 60_000
+    # How often the sender of a snapshot asks the receiver whether bytes still arrive.
+    snapshot_poll_interval_ms: int = 2_000
+    # How long the sender waits without any sign of progress, such as while the snapshot is made durable.
+    snapshot_progress_timeout_ms: int = 60_000
 
     def __post_init__(self) -> None:
         for name in self.__slots__:

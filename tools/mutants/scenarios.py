@@ -16,13 +16,13 @@ from raftkv.sim.node.bootstrap import DATA_DIRECTORY
 from raftkv.sim.node.server import SimServer
 from raftkv.sim.world.durable import ExpectedDiskState
 from raftkv.sim.world.files import SimFileSystem
-from raftkv.state_machine.commands.commands import GrantLease, RevokeLease
+from raftkv.state_machine.commands.commands import GrantLease, KeepAlive, RevokeLease
 from raftkv.state_machine.commands.cost import SHORT_COMMAND_COST, max_keys_per_lease
 from raftkv.state_machine.commands.operations import Put, Txn
 from raftkv.state_machine.engine.restore import convert_for_new_cluster
 from raftkv.state_machine.idempotency import keys as idempotency_keys
 from raftkv.storage.bootstrap import write_restored_data
-from tools.mutants.cluster import PLAN, ScriptedCluster, scenario
+from tools.mutants.cluster import PLAN, ScriptedCluster, checked_scenario, scenario
 
 MINUTE_MS = 60_000
 
@@ -44,12 +44,7 @@ def slow_follower(cluster: ScriptedCluster) -> None:
 @scenario(snapshots=replace(PLAN.snapshots, trigger_bytes=300, chunk_delay_ms=300.0))
 def slow_snapshot(cluster: ScriptedCluster) -> None:
     """Make the leader take several snapshots while it sends one. The follower must still catch up."""
-    leader = cluster.leader
-    follower = cluster.follower
-    follower.kill()
-    cluster.network.disconnect(leader.name, follower.name, notified=[leader.name])
-    for _ in range(20):
-        cluster.put(leader, b"missed")
+    leader, follower = _leave_follower_behind(cluster)
     follower.start()
     for _ in range(150):
         revision = cluster.put(leader, b"more")
@@ -58,6 +53,76 @@ def slow_snapshot(cluster: ScriptedCluster) -> None:
             assert follower.expected_disk.has_installed_snapshot, "the follower needed no snapshot"
             return
     raise AssertionError(f"{follower.name} never catches up")
+
+
+def _leave_follower_behind(cluster: ScriptedCluster) -> tuple[SimServer, SimServer]:
+    """Stop a follower until it needs a snapshot, and return the leader and that follower."""
+    leader = cluster.leader
+    follower = cluster.follower
+    follower.kill()
+    cluster.network.disconnect(leader.name, follower.name, notified=[leader.name])
+    for number in range(20):
+        cluster.put(leader, b"missed %d" % number)
+    return leader, follower
+
+
+def _renew_lease_repeatedly(cluster: ScriptedCluster, leader: SimServer) -> None:
+    """Cause snapshots that differ, but have the same revision."""
+    for _ in range(20):
+        cluster.call(leader, lambda db, until: db.execute(KeepAlive(1), deadline=until))
+
+
+def _get_received_bytes(server: SimServer) -> int:
+    receiving = None if server.node is None else server.node._snapshots.receiver.status()
+    return 0 if receiving is None else int(receiving["received_bytes"])
+
+
+@checked_scenario(snapshots=replace(PLAN.snapshots, trigger_bytes=300, chunk_delay_ms=20.0, timeout_ms=500.0))
+def snapshot_on_breaking_link(cluster: ScriptedCluster) -> None:
+    """Break the connection after every chunk, under writes. The follower must still catch up."""
+    leader, follower = _leave_follower_behind(cluster)
+    follower.start()
+    received_bytes = 0
+
+    def has_advanced() -> bool:
+        return (
+            follower.expected_disk.has_installed_snapshot or _get_received_bytes(follower) != received_bytes
+        )
+
+    for _ in range(10):
+        cluster.wait_until(has_advanced, "the transfer doesn't advance")
+        if follower.expected_disk.has_installed_snapshot:
+            cluster.wait_until(lambda: cluster.has_converged(cluster.nodes), "the follower doesn't catch up")
+            return
+        received_bytes = _get_received_bytes(follower)
+        cluster.network.disconnect(leader.name, follower.name, notified=[leader.name])
+        for _ in range(5):
+            cluster.put(leader, b"after %d" % leader.machine.store.revision)
+    raise AssertionError(f"{follower.name} never gets a whole snapshot")
+
+
+@checked_scenario(snapshots=replace(PLAN.snapshots, trigger_bytes=300, chunk_delay_ms=20.0, timeout_ms=500.0))
+def new_snapshot_after_partial_one(cluster: ScriptedCluster) -> None:
+    """Make the leader give up a transfer before the follower does, and send another snapshot in that term.
+
+    Both snapshots have the same revision, so the state machine would load a mixture of them.
+    """
+    leader, follower = _leave_follower_behind(cluster)
+    cluster.call(leader, lambda db, until: db.execute(GrantLease(1, 10 * MINUTE_MS), deadline=until))
+    _renew_lease_repeatedly(cluster, leader)
+    follower.start()
+    # Small steps interrupt the transfer right after its first chunk.
+    while _get_received_bytes(follower) == 0:
+        assert cluster.world.now_ms < MINUTE_MS, "the transfer doesn't start"
+        cluster.wait(0.5)
+    with patch("raftkv.server.snapshots.sending.RESUME_TIMEOUT_S", 1.0):
+        cluster.network.cut_links(cluster.network.node_links(follower.name))
+        cluster.network.disconnect(leader.name, follower.name, notified=[leader.name])
+        _renew_lease_repeatedly(cluster, leader)
+        cluster.wait(5_000)
+    assert _get_received_bytes(follower) > 0, "the follower has discarded its part"
+    cluster.network.heal_all()
+    cluster.wait_until(lambda: cluster.has_converged(cluster.nodes), "the follower doesn't catch up")
 
 
 @scenario(limits=RaftLimits(max_pending_bytes=1_000))

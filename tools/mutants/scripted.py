@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from contextlib import nullcontext
 from dataclasses import replace
+from typing import Any
 
 from raftkv.consensus import membership as membership_module
 from raftkv.consensus.backlog import ProposalBacklogHandler
@@ -16,6 +17,7 @@ from raftkv.database import consistency as consistency_module
 from raftkv.database import database as database_module
 from raftkv.server.bootstrap import initial_members
 from raftkv.server.bootstrap.rules import InitialMemberMessage, find_blocking_members
+from raftkv.server.snapshots.receiving import SnapshotReceiver
 from raftkv.server.snapshots.retention import LogRetention
 from raftkv.state_machine.commands.results import RejectionReason
 from raftkv.state_machine.engine.txn import TxnExecutor
@@ -83,6 +85,15 @@ def _compare_incarnations_by_number(
     return find_incarnation_conflict(known, claimed, *earlier)
 
 
+def _continue_any_transfer() -> Patch:
+    original = SnapshotReceiver._start_transfer
+
+    def start_transfer(self: SnapshotReceiver, *args: Any) -> object:
+        return self._current_transfer or original(self, *args)
+
+    return SnapshotReceiver, "_start_transfer", start_transfer
+
+
 ALL = (
     Mutant(
         "log not retained for a slow follower",
@@ -93,6 +104,16 @@ ALL = (
         "log not retained during a snapshot transfer",
         ((LogRetention, "retain_while_sending", lambda self, peer, index: nullcontext()),),
         scenario=scenarios.slow_snapshot,
+    ),
+    Mutant(
+        "snapshot transfer doesn't resume",
+        ((SnapshotReceiver, "get_offset", lambda self, transfer_id: 0),),
+        scenario=scenarios.snapshot_on_breaking_link,
+    ),
+    Mutant(
+        "parts of two snapshots joined",
+        (_continue_any_transfer(),),
+        scenario=scenarios.new_snapshot_after_partial_one,
     ),
     Mutant(
         "backlogged leader drops forwarded batches",

@@ -22,6 +22,9 @@ from raftkv.consensus.types import Index, NodeId
 
 STALL_TIMEOUT_S = 60.0
 
+# How long both nodes keep an interrupted snapshot transfer.
+RESUME_TIMEOUT_S = 60.0
+
 # The pseudo peer id of the continuous backup. No member can have this id.
 BACKUP_PEER_ID = NodeId("(backup)")
 

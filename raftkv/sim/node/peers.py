@@ -18,7 +18,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, NamedTuple, Protocol
@@ -35,7 +34,7 @@ from raftkv.transport.link import NODE_REJECTION_CODES
 from raftkv.transport.peers import LinkDirection, PeerRegistry
 from raftkv.transport.snapshot_transfer import SnapshotRejected, SnapshotTransferError
 from raftkv.transport.wire.control_frames import Hello
-from raftkv.transport.wire.snapshot_stream import SnapshotOffer
+from raftkv.transport.wire.snapshot_stream import SnapshotOffer, TransferPosition, TransferStatus
 
 # Timeout multiplier for the last message of a transfer, which waits for the snapshot to become durable.
 LAST_MESSAGE_TIMEOUT_FACTOR = 4
@@ -86,6 +85,7 @@ class _SnapshotTransferState:
 
     sender: PeerTransportServerProtocol
     offer: SnapshotOffer
+    position: TransferPosition | None
 
     # The link's connection number when the transfer started.
     connection_number: int
@@ -316,19 +316,41 @@ class SimPeerTransport:
             else:
                 reply(response)
 
+    async def query_snapshot_transfer(self, peer: NodeId, transfer_id: str) -> TransferStatus:
+        """Ask the peer for its offset. Raises ``SnapshotTransferError``."""
+        if peer not in self.server.servers:
+            raise SnapshotTransferError(f"{peer} can't be found")
+        remote = self.server.servers[peer]
+
+        def on_arrival(reply: ReplyCallback) -> None:
+            if remote.peer_transport is not None:
+                get_offset = remote.peer_transport.callbacks.get_snapshot_offset
+                remote.loop.post_external_callback(lambda: reply(get_offset(transfer_id)))
+
+        try:
+            offset = await call_peer(
+                self.server, peer, on_arrival, self._context.plan.snapshots.timeout_ms / 1000
+            )
+        except TimeoutError:
+            raise SnapshotTransferError(f"{peer} doesn't respond") from None
+        return TransferStatus(TransferPosition(transfer_id, offset))
+
     async def send_snapshot(
-        self, peer: NodeId, offer: SnapshotOffer, chunks: AsyncIterator[Sequence[bytes]]
+        self,
+        peer: NodeId,
+        offer: SnapshotOffer,
+        chunks: AsyncIterator[Sequence[bytes]],
+        status: TransferStatus | None,
     ) -> str:
         """Send a snapshot, and return ``_SNAPSHOT_INSTALLED`` or ``_SNAPSHOT_NOT_NEEDED``.
 
         Raises ``SnapshotTransferError``, and whatever ``chunks`` raises.
         """
         server = self.server
-        if peer not in self.server.servers:
-            raise SnapshotTransferError(f"{peer} can't be found")
+        position = None if status is None else status.position
         connection_number = self._context.network.links[server.name, peer].connection_number
         transfer = _SnapshotTransferState(
-            server, offer, connection_number, is_relayed=server.expected_disk.has_installed_snapshot
+            server, offer, position, connection_number, is_relayed=server.expected_disk.has_installed_snapshot
         )
         meta = offer.meta
         self._context.world.trace(f"{server.name}@{offer.term} → {peer} snapshot {meta.index}@{meta.term}")
@@ -403,17 +425,24 @@ class SimPeerTransport:
         timeout_s = RECEIVER_TIMEOUT_FACTOR * self._context.plan.snapshots.timeout_ms / 1000
         if len(self._incoming_snapshots) > 1:
             self._record_coverage("snapshot offered during another")
-        with suppress(TimeoutError):
-            try:
-                expects_more = True
-                while expects_more:
-                    async with asyncio.timeout(timeout_s):
-                        message, reply = await queue.get()
-                    expects_more = await self._handle_snapshot_message(transfer, message, reply)
-            finally:
-                del self._incoming_snapshots[transfer]
-                if transfer.incoming_snapshot is not None:
-                    transfer.incoming_snapshot.abort()
+        is_interrupted = False
+        try:
+            expects_more = True
+            while expects_more:
+                async with asyncio.timeout(timeout_s):
+                    message, reply = await queue.get()
+                expects_more = await self._handle_snapshot_message(transfer, message, reply)
+        except TimeoutError:
+            is_interrupted = True
+        except Exception as error:
+            # Nothing awaits this task, so a violated invariant would go unnoticed.
+            self._context.world.fail(error)
+        finally:
+            del self._incoming_snapshots[transfer]
+            if transfer.incoming_snapshot is not None and is_interrupted:
+                transfer.incoming_snapshot.suspend()
+            elif transfer.incoming_snapshot is not None:
+                transfer.incoming_snapshot.abort()
 
     async def _handle_snapshot_message(
         self, transfer: _SnapshotTransferState, message: SnapshotMessage, reply: ReplyCallback
@@ -454,7 +483,7 @@ class SimPeerTransport:
         """Pass the transfer's offer to the node. Return None if the node doesn't need the snapshot."""
         if self.server.consensus is not None:
             transfer.receiver_commit_index = self.server.consensus.commit_index
-        return self.callbacks.on_snapshot_offer(transfer.sender.name, transfer.offer)
+        return self.callbacks.on_snapshot_offer(transfer.sender.name, transfer.offer, transfer.position)
 
     def _record_coverage(self, situation: str) -> None:
         """Record that the simulation has reached ``situation`` (see ``sim/probes.py``)."""

@@ -18,9 +18,10 @@ from collections.abc import Iterable
 from enum import IntEnum
 
 import google_crc32c
+from msgspec import Struct
 from msgspec.msgpack import Decoder
 
-from raftkv.consensus.types import SnapshotMeta, Term, WireStruct
+from raftkv.consensus.types import NonNegativeInt, SnapshotMeta, Term, WireStruct
 from raftkv.transport.wire.control_frames import MAX_HELLO_BYTES, Hello, decode_hello, encode_hello
 from raftkv.transport.wire.frames import WireError, decode, encode
 
@@ -59,6 +60,26 @@ class SnapshotOffer(WireStruct, frozen=True):
     # Identifies the last log entry that the snapshot includes.
     meta: SnapshotMeta
     encoded_membership: bytes
+
+
+class TransferPosition(Struct, frozen=True):
+    """Where the chunks of a stream belong, like the offset of InstallSnapshot (Raft paper, figure 13)."""
+
+    # Identifies the file that is being sent. Two snapshots of the same log position may differ in their
+    # chunks, so the offer doesn't suffice.
+    transfer_id: str
+    # The number of chunks that precede the stream.
+    offset: NonNegativeInt
+
+
+class TransferStatus(Struct, frozen=True):
+    """The receiver's view of a transfer. Readers ignore unknown keys."""
+
+    # Where the next stream must start. The offset is 0 if the receiver has nothing of this transfer.
+    position: TransferPosition
+    # The bytes that have arrived in the current request, or None if there is no request.
+    request_bytes: int | None = None
+    accepts_zstd: bool = False
 
 
 _OFFER_DECODER = Decoder(SnapshotOffer)

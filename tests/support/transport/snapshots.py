@@ -14,7 +14,7 @@ from raftkv.transport.snapshot_transfer import (
     IncomingSnapshot,
     SnapshotRejected,
 )
-from raftkv.transport.wire.snapshot_stream import SnapshotOffer
+from raftkv.transport.wire.snapshot_stream import SnapshotOffer, TransferPosition
 from tests.support.transport.nodes import make_identity
 
 N1 = NodeId("n1")
@@ -30,11 +30,15 @@ class FakeSnapshotReceiver:
     needs_snapshot: bool = True
     hangs: bool = False  # in ``finish``
     offers: list[tuple[NodeId, SnapshotOffer]] = field(default_factory=list)
+    position: TransferPosition | None = None
     chunks: list[bytes] = field(default_factory=list)
     outcomes: list[str] = field(default_factory=list)
 
-    def on_offer(self, sender: NodeId, offer: SnapshotOffer) -> IncomingSnapshot | None:
+    def on_offer(
+        self, sender: NodeId, offer: SnapshotOffer, position: TransferPosition | None
+    ) -> IncomingSnapshot | None:
         self.offers.append((sender, offer))
+        self.position = position
         if self.offer_rejection is not None:
             raise self.offer_rejection
         return self if self.needs_snapshot else None
@@ -48,6 +52,9 @@ class FakeSnapshotReceiver:
         if self.hangs:
             await asyncio.Event().wait()
         self.outcomes.append("finished")
+
+    def suspend(self) -> None:
+        self.outcomes.append("suspended")
 
     def abort(self) -> None:
         self.outcomes.append("given up")
@@ -63,7 +70,12 @@ async def snapshot_peers(
     """
     receiver = PeerNetwork(
         make_identity("n1"),
-        PeerCallbacks(lambda _: None, lambda _: None, receiving.on_offer),
+        PeerCallbacks(
+            lambda _: None,
+            lambda _: None,
+            receiving.on_offer,
+            get_snapshot_offset=lambda _: len(receiving.chunks),
+        ),
         listen_address=("127.0.0.1", 0),
     )
     receiver.set_peers({N2: "127.0.0.1:1"})

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 from typing import cast
 
@@ -16,6 +17,7 @@ from tests.support.server.in_memory import FakeIoThread
 from tests.support.virtual_time import MemoryLoop
 from tools.harness.cluster import HarnessNode, ProcessCluster, launch_cluster
 from tools.harness.load import WriteLoad, WriteOutcomes
+from tools.harness.relays import running_with_relays
 
 THROTTLED_SNAPSHOTS = (*FREQUENT_SNAPSHOT_OPTIONS, "--snapshot-send-bytes-per-s", "150000")
 
@@ -154,3 +156,36 @@ async def test_sending_two_snapshots_from_slow_disk_causes_no_election_timeout(
         assert (after["role"], after["term"]) == ("leader", before["term"])
         assert [len(node.events("Leader lost")) for node in cluster.nodes] == losses
         await writes.check(cluster, away[0], "")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("fault", ["reset", "silence"])
+async def test_transfer_under_writes_resumes_after_link_breaks_at_every_third(
+    tmp_path: Path, fault: str
+) -> None:
+    async with running_with_relays(tmp_path, options=THROTTLED_SNAPSHOTS) as (cluster, network):
+        writes = WriteOutcomes()
+        (follower,) = await followers_without_entries(cluster, writes)
+        await until_receiving(cluster, follower)
+        leader = await cluster.leader()
+        sent = (await cluster.require_status(leader))["snapshot"]["sending"][follower.name]
+
+        async def has_received(share: float) -> bool:
+            receiving = (await cluster.require_status(follower))["snapshot"]["receiving"]
+            return bool(receiving["received_bytes"] >= share * sent["bytes"])
+
+        async with WriteLoad([leader], "more/", writes=writes, writers=1):
+            for share in (1 / 3, 2 / 3):
+                await cluster.until(partial(has_received, share), "another third has arrived")
+                if fault == "reset":
+                    network.disconnect(leader, follower)
+                else:
+                    network.isolate(follower)
+                await asyncio.sleep(15)
+                assert (await cluster.request("POST", leader, "/v1/snapshot")).status == 200
+                network.heal()
+            await cluster.until_caught_up(follower)
+        assert len(follower.events("Receiving snapshot")) == 1
+        assert len(follower.events("Resuming snapshot")) == 2
+        assert [event["index"] for event in follower.events("Snapshot installed")] == [sent["index"]]
+        await writes.check(cluster, follower, "")

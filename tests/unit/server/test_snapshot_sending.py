@@ -13,10 +13,11 @@ from typing import Any, cast
 import pytest
 
 from raftkv.consensus.ready import Ready
-from raftkv.consensus.types import Index, NodeId, StorageWriteId, Term
+from raftkv.consensus.types import AddLearner, Index, NodeId, RemoveMember, StorageWriteId, Term
+from raftkv.server.snapshots.retention import RESUME_TIMEOUT_S
 from raftkv.server.snapshots.sending import SnapshotSender
 from raftkv.transport.snapshot_transfer import SnapshotTransferError
-from raftkv.transport.wire.snapshot_stream import SnapshotOffer
+from raftkv.transport.wire.snapshot_stream import SnapshotOffer, TransferPosition, TransferStatus
 from tests.support.server.in_memory import FakeIoThread
 from tests.support.server.standalone_node import StandaloneNode, standalone_node
 from tools.harness.waiting import until
@@ -41,15 +42,32 @@ class FakeSnapshotTransport:
         self.open = asyncio.Event()
         self.open.set()
         self.under_way = 0
+        # The offset that the peer reports. None for a peer that can't resume.
+        self.offset: int | None = None
+        self.is_reachable = True
+        self.longest_silence_s = 0.0
+
+    async def query_snapshot_transfer(self, peer: NodeId, transfer_id: str) -> TransferStatus | None:
+        if not self.is_reachable:
+            raise SnapshotTransferError("unreachable")
+        return None if self.offset is None else TransferStatus(TransferPosition(transfer_id, self.offset))
 
     async def send_snapshot(
-        self, peer: NodeId, offer: SnapshotOffer, chunks: AsyncIterator[Sequence[bytes]]
+        self,
+        peer: NodeId,
+        offer: SnapshotOffer,
+        chunks: AsyncIterator[Sequence[bytes]],
+        status: TransferStatus | None,
     ) -> str:
         self.attempts += 1
         self.under_way += 1
         try:
             received: list[bytes] = []
+            clock = asyncio.get_running_loop().time
+            heard_at_s = clock()
             async for batch in chunks:
+                self.longest_silence_s = max(self.longest_silence_s, clock() - heard_at_s)
+                heard_at_s = clock()
                 received += batch
                 await self.open.wait()
             if self.failures:
@@ -63,10 +81,10 @@ class FakeSnapshotTransport:
 
 @asynccontextmanager
 async def leader(
-    directory: Path, bytes_per_s: float = UNLIMITED_BYTES_PER_S
+    directory: Path, bytes_per_s: float = UNLIMITED_BYTES_PER_S, **options: Any
 ) -> AsyncIterator[tuple[StandaloneNode, SnapshotSender, FakeSnapshotTransport, list[NodeId]]]:
     """Yield a leader with a snapshot, its sender and transport, and the peers whose transfers finished."""
-    async with standalone_node(directory) as node:
+    async with standalone_node(directory, **options) as node:
         await node.put_keys(1, 200, value_bytes=1000)
         await node.snapshots.take_snapshot()
         ended: list[NodeId] = []
@@ -198,3 +216,69 @@ async def test_log_is_not_compacted_past_snapshot_being_sent(tmp_path: Path) -> 
         assert node.replica.node.log.boundary == sent
         wire.open.set()
         await until(lambda: ended)
+
+
+async def test_chunk_that_waits_for_rate_limit_is_preceded_by_keepalives(tmp_path: Path) -> None:
+    async with leader(tmp_path, bytes_per_s=2_000) as (_, sender, wire, ended):
+        sender.start_requested_transfers(ready_with_transfers(N2))
+        await asyncio.sleep(300)
+        assert ended
+        assert wire.longest_silence_s < 2
+
+
+async def interrupt_transfer(
+    node: StandaloneNode, sender: SnapshotSender, wire: FakeSnapshotTransport
+) -> None:
+    """Break the link once n2 has two chunks, and replace the snapshot with newer ones."""
+    await node.core.driver.change_members(AddLearner(N2, "b:2", promote=False), force=False, deadline=1e12)
+    wire.offset = 0
+    wire.failures = 1
+    wire.open.clear()
+    sender.start_requested_transfers(ready_with_transfers(N2))
+    await until(lambda: wire.under_way)
+    wire.offset = 2
+    wire.is_reachable = False
+    wire.open.set()
+    for _ in range(3):
+        await node.put_keys(1, 5)
+        await node.snapshots.take_snapshot()
+
+
+async def test_interrupted_transfer_resumes_although_newer_snapshots_replaced_its_file(
+    tmp_path: Path,
+) -> None:
+    async with leader(tmp_path) as (node, sender, wire, ended):
+        meta = node.snapshots.newest_snapshot.meta
+        chunks = [chunk for chunk in node.export_chunks() if chunk]
+        await interrupt_transfer(node, sender, wire)
+        assert meta not in node.files.list_metadata()
+        await asyncio.sleep(RESUME_TIMEOUT_S - 5)
+        wire.is_reachable = True
+        await until(lambda: ended)
+        ((_, offer, rest),) = wire.arrived
+        assert (offer.meta, rest, node.replica.node.log.boundary) == (meta, chunks[2:], meta)
+
+
+@pytest.mark.parametrize("cause", ["timeout", "new term", "removal", "restart", "full disk", "log limit"])
+async def test_interrupted_transfer_ends_if_it_cannot_resume(tmp_path: Path, cause: str) -> None:
+    async with leader(tmp_path, max_kept_log_bytes=10_000) as (node, sender, wire, ended):
+        await interrupt_transfer(node, sender, wire)
+        await asyncio.sleep(5)
+        assert not ended
+        if cause == "timeout":
+            await asyncio.sleep(RESUME_TIMEOUT_S)
+        elif cause == "new term":
+            node.replica.node._state.current_term = Term(99)
+        elif cause == "removal":
+            await node.core.driver.change_members(RemoveMember(N2), force=False, deadline=1e12)
+        elif cause == "restart":
+            wire.offset = 0
+            wire.is_reachable = True
+        elif cause == "full disk":
+            node.snapshots.policy.is_disk_nearly_full = True
+        elif cause == "log limit":
+            for _ in range(10):
+                await node.put_keys(1, 10, value_bytes=20_000)
+            await node.snapshots.take_snapshot()
+        await asyncio.sleep(5)
+        assert (ended, wire.attempts) == ([N2], 1)

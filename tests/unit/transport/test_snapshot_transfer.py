@@ -4,22 +4,29 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import random
+import tracemalloc
 import weakref
 from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager, suppress
+from dataclasses import dataclass
 from typing import Any
 
 import aiohttp
 import pytest
+from msgspec.structs import replace
 
 from raftkv.consensus.types import Index, NodeId, SnapshotMeta, Term
+from raftkv.transport.network import PeerNetwork
 from raftkv.transport.snapshot_transfer import (
     SNAPSHOT_PATH,
     IncomingSnapshot,
     SnapshotRejected,
+    SnapshotServer,
     SnapshotTransferError,
 )
 from raftkv.transport.wire.control_frames import Hello
-from raftkv.transport.wire.snapshot_stream import SnapshotOffer, SnapshotStreamEncoder
+from raftkv.transport.wire.snapshot_stream import SnapshotOffer, SnapshotStreamEncoder, TransferPosition
 from tests.support.transport.nodes import make_hello, set_peer_address
 from tests.support.transport.snapshots import N1, N2, FakeSnapshotReceiver, snapshot_peers
 from tools.harness.waiting import DEADLINE_S, until
@@ -140,7 +147,7 @@ class ChunkSourceError(Exception):
     pass
 
 
-async def test_chunk_source_error_aborts_transfer_on_both_sides() -> None:
+async def test_chunk_source_error_ends_upload_on_both_sides() -> None:
     async def failing() -> AsyncIterator[Sequence[bytes]]:
         yield [b"one"]
         await until(lambda: receiver.chunks)
@@ -151,10 +158,10 @@ async def test_chunk_source_error_aborts_transfer_on_both_sides() -> None:
         with pytest.raises(ChunkSourceError):
             await sender.send_snapshot(N1, OFFER, failing())
         await until(lambda: receiver.outcomes)
-    assert receiver.outcomes == ["given up"]
+    assert receiver.outcomes == ["suspended"]
 
 
-async def test_stalled_stream_is_aborted_with_408() -> None:
+async def test_stalled_stream_is_suspended_with_408() -> None:
     async def stuck() -> AsyncIterator[bytes]:
         encoder = SnapshotStreamEncoder()
         yield encoder.encode_preamble(make_hello(), OFFER) + encoder.encode_chunks(CHUNKS)
@@ -164,7 +171,7 @@ async def test_stalled_stream_is_aborted_with_408() -> None:
     async with snapshot_peers(receiver) as (_, address), asyncio.timeout(DEADLINE_S):
         status, text = await post(address, stuck())
     assert (status, text) == (408, "no data for 10 s\n")
-    assert receiver.outcomes == ["given up"]
+    assert receiver.outcomes == ["suspended"]
 
 
 async def test_sender_times_out_when_receiver_never_reads() -> None:
@@ -179,11 +186,11 @@ async def test_sender_times_out_when_receiver_never_reads() -> None:
     gone = asyncio.Event()
     server = await asyncio.start_server(never_read, "127.0.0.1", 0)
     port = server.sockets[0].getsockname()[1]
-    async with snapshot_peers(FakeSnapshotReceiver()) as (sender, _), asyncio.timeout(DEADLINE_S):
+    async with snapshot_peers(FakeSnapshotReceiver()) as (sender, _):
         set_peer_address(sender, N1, f"127.0.0.1:{port}")
         for chunks in (nothing(), endless_chunks()):
             with pytest.raises(SnapshotTransferError, match="no progress"):
-                await sender.send_snapshot(N1, OFFER, chunks)
+                await asyncio.wait_for(sender.send_snapshot(N1, OFFER, chunks), 61)
     gone.set()
     server.close()
     await server.wait_closed()
@@ -214,9 +221,9 @@ async def test_partial_snapshot_is_freed_on_disconnect_without_garbage_collectio
     class Part:
         write_chunk = receiver.write_chunk
         finish = receiver.finish
-        abort = receiver.abort
+        suspend = receiver.suspend
 
-    def offered(sender: NodeId, offer: SnapshotOffer) -> IncomingSnapshot | None:
+    def offered(sender: NodeId, offer: SnapshotOffer, position: object) -> IncomingSnapshot | None:
         parts.add(part := Part())
         return part
 
@@ -236,3 +243,120 @@ async def test_partial_snapshot_is_freed_on_disconnect_without_garbage_collectio
             assert not parts
         finally:
             gc.enable()
+
+
+@dataclass
+class BufferingProxy:
+    """Accepts the sender's bytes immediately, like large socket buffers, and forwards them slowly."""
+
+    bytes_per_s: float = 1e9
+    # A connection silently drops everything after this many bytes, in both directions.
+    max_connection_bytes: float = 1e9
+    forwarded_bytes: int = 0
+
+    @asynccontextmanager
+    async def connect(self, receiver: FakeSnapshotReceiver) -> AsyncIterator[PeerNetwork]:
+        async def forward(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+            target_reader, target_writer = await asyncio.open_connection(*address.split(":"))
+            connection_bytes = 0
+
+            async def copy(source: asyncio.StreamReader, sink: asyncio.StreamWriter) -> None:
+                nonlocal connection_bytes
+                with suppress(ConnectionError):
+                    while data := await source.read(4_000):
+                        await asyncio.sleep(len(data) / self.bytes_per_s)
+                        connection_bytes += len(data)
+                        if connection_bytes < self.max_connection_bytes:
+                            self.forwarded_bytes += len(data)
+                            sink.write(data)
+
+            writers.extend((writer, target_writer))
+            await asyncio.gather(copy(reader, target_writer), copy(target_reader, writer))
+
+        writers: list[asyncio.StreamWriter] = []
+        server = await asyncio.start_server(forward, "127.0.0.1", 0, limit=1 << 30)
+        async with snapshot_peers(receiver) as (sender, address):
+            set_peer_address(sender, N1, f"127.0.0.1:{server.sockets[0].getsockname()[1]}")
+            yield sender
+            for writer in writers:
+                writer.close()
+        server.close()
+        await asyncio.sleep(1)
+
+
+async def query_and_send(sender: PeerNetwork, chunks: AsyncIterator[Sequence[bytes]]) -> str:
+    return await sender.send_snapshot(N1, OFFER, chunks, await sender.query_snapshot_transfer(N1, "7-1"))
+
+
+async def test_upload_starts_at_offset_that_receiver_reports() -> None:
+    receiver = FakeSnapshotReceiver(chunks=CHUNKS[:2])
+    async with snapshot_peers(receiver) as (sender, _):
+        assert await query_and_send(sender, stream_chunks(CHUNKS[2:])) == "taken"
+    assert (receiver.position, receiver.chunks) == (TransferPosition("7-1", 2), CHUNKS)
+
+
+@pytest.mark.parametrize("accepts_zstd", [True, False])
+async def test_snapshot_is_compressed_if_receiver_accepts_zstd(accepts_zstd: bool) -> None:
+    receiver = FakeSnapshotReceiver()
+    proxy = BufferingProxy()
+    async with proxy.connect(receiver) as sender:
+        status = await sender.query_snapshot_transfer(N1, "7-1")
+        assert status is not None
+        assert status.accepts_zstd
+        await sender.send_snapshot(N1, OFFER, stream_chunks(), replace(status, accepts_zstd=accepts_zstd))
+    assert receiver.chunks == CHUNKS
+    assert (proxy.forwarded_bytes < len(CHUNKS[1])) == accepts_zstd
+
+
+async def test_receiver_of_0_6_0_gets_whole_uncompressed_snapshot(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(
+        SnapshotServer, "add_routes", lambda self, router: router.add_post(SNAPSHOT_PATH, self._handle_upload)
+    )
+    receiver = FakeSnapshotReceiver()
+    proxy = BufferingProxy()
+    async with proxy.connect(receiver) as sender:
+        assert await query_and_send(sender, stream_chunks()) == "taken"
+    assert (receiver.position, receiver.chunks) == (None, CHUNKS)
+    assert proxy.forwarded_bytes > len(CHUNKS[1])
+
+
+@pytest.mark.slow
+async def test_busy_receiver_does_not_decompress_far_ahead(monkeypatch: pytest.MonkeyPatch) -> None:
+    receiver = FakeSnapshotReceiver()
+    monkeypatch.setattr(receiver, "write_chunk", lambda chunk: asyncio.sleep(0.01))
+    async with snapshot_peers(receiver) as (sender, _):
+        tracemalloc.start()
+        try:
+            assert await query_and_send(sender, stream_chunks([bytes(1 << 20)] * 100)) == "taken"
+            _, peak_bytes = tracemalloc.get_traced_memory()
+        finally:
+            tracemalloc.stop()
+    assert peak_bytes < 20 << 20
+
+
+async def test_transfer_continues_while_bytes_arrive() -> None:
+    """Each compressed block takes half a minute, and the sender's last write is minutes before the end."""
+    chunks = [random.Random(0).randbytes(300_000).hex().encode()]
+    receiver = FakeSnapshotReceiver()
+    async with BufferingProxy(bytes_per_s=2_000).connect(receiver) as sender:
+        assert await query_and_send(sender, stream_chunks(chunks)) == "taken"
+    assert receiver.chunks == chunks
+
+
+async def test_empty_batches_keep_transfer_alive() -> None:
+    async def throttled() -> AsyncIterator[Sequence[bytes]]:
+        for _ in range(30):
+            await asyncio.sleep(1)
+            yield []
+        yield CHUNKS
+
+    async with snapshot_peers(FakeSnapshotReceiver()) as (sender, _):
+        assert await query_and_send(sender, throttled()) == "taken"
+
+
+async def test_sender_notices_that_receiver_gave_up_on_silently_dropped_connection() -> None:
+    receiver = FakeSnapshotReceiver()
+    async with BufferingProxy(max_connection_bytes=10_000).connect(receiver) as sender, asyncio.timeout(30):
+        with pytest.raises(SnapshotTransferError, match="no progress"):
+            await query_and_send(sender, stream_chunks([b"one", random.Random(0).randbytes(50_000)]))
+    assert (receiver.chunks, receiver.outcomes) == ([b"one"], ["suspended"])
