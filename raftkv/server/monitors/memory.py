@@ -86,7 +86,7 @@ class MemoryMonitor:
     def _apply_budget(self, memory_bytes: int, member: NodeId) -> None:
         """Divide ``memory_bytes``, the memory of ``member``, among the log, the history and the store."""
         budget = MemoryBudget.from_total(memory_bytes)
-        self._snapshots.set_log_budget(budget.log_bytes)
+        self._snapshots.set_log_budget(budget.log_bytes, member)
         self._housekeeper.max_history_bytes = budget.history_bytes
         self._context.machine.store.max_range_cache_bytes = budget.range_cache_bytes
         if not self._context.config.quota_bytes:

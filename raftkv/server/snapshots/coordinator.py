@@ -13,7 +13,7 @@ from typing import Any
 
 from raftkv.base.logs import get_logger
 from raftkv.consensus.ready import Ready
-from raftkv.consensus.types import Index, SnapshotMeta
+from raftkv.consensus.types import Index, NodeId, SnapshotMeta
 from raftkv.database.status import LogStatus
 from raftkv.errors import FatalNodeError, SnapshotFailed
 from raftkv.server.bootstrap.startup import StartupState
@@ -308,9 +308,9 @@ class SnapshotCoordinator:
 
     # -- backpressure --------------------------------------------------------------------------------------
 
-    def set_log_budget(self, max_bytes: float) -> None:
-        """Set the soft limit for the size of the in-memory log."""
-        self.policy.set_log_budget(max_bytes, self.newest_snapshot.size_bytes)
+    def set_log_budget(self, max_bytes: float, limiting_member: NodeId) -> None:
+        """Set the soft limit for the size of the in-memory log, from the memory of ``limiting_member``."""
+        self.policy.set_log_budget(max_bytes, limiting_member, self.newest_snapshot.size_bytes)
 
     @property
     def is_log_over_soft_limit(self) -> bool:

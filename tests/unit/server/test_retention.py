@@ -68,6 +68,29 @@ async def test_exceeding_retention_limit_drops_log_only_for_slowest_member(tmp_p
         assert (line["peer"], line["max_kept_log_bytes"]) == (N2, 100_000)
 
 
+@pytest.mark.parametrize(
+    ("option_bytes", "budget_bytes", "limited_by", "remedy"),
+    [
+        (80_000, 1 << 30, "--max-kept-log-bytes", "raise --max-kept-log-bytes"),
+        (1, 1 << 30, "half the store's size", "raise --max-kept-log-bytes"),
+        (1 << 32, 90_000, "the memory of n3", "give n3 "),
+        (1, 90_000, "the memory of n3", "give n3 "),
+    ],
+)
+async def test_warning_names_retention_limit_that_applies(
+    tmp_path: Path, option_bytes: int, budget_bytes: int, limited_by: str, remedy: str
+) -> None:
+    async with standalone_node(tmp_path, max_kept_log_bytes=option_bytes) as node:
+        simulate_lagging_members(node, n2=2)
+        with capture_logs() as lines:
+            await node.put_keys(1, 10, value_bytes=10_000)
+            node.snapshots.set_log_budget(budget_bytes, N3)
+            await node.snapshots.take_snapshot()
+        (line,) = [line for line in lines if "is too far behind" in line["event"]]
+        assert line["limited_by"] == limited_by
+        assert remedy in line["hint"]
+
+
 @pytest.mark.slow
 async def test_large_store_retains_log_beyond_limit_during_snapshot_transfer(tmp_path: Path) -> None:
     """Otherwise the next snapshot would waste a transfer in progress, however little was written."""
