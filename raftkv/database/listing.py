@@ -42,7 +42,8 @@ _NEXT_KEY_SUFFIX = b"\0"
 class RangeView:
     """A key range as of one revision.
 
-    Reads raise ``RevisionCompacted`` once neither memory nor the archive has that revision.
+    Reads raise ``RevisionCompacted`` once neither memory nor the archive has that revision, and ``TimedOut``
+    while the archive is blocked, or still fetching the revision from other members.
     """
 
     def __init__(

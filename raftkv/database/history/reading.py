@@ -127,7 +127,7 @@ class HistoryReader:
     A result never reveals a key outside the queried range, which may be all that the user may read.
 
     The methods raise ``RevisionCompacted`` if the history doesn't reach back far enough, and ``TimedOut`` if
-    the deadline passes.
+    this node is still fetching it.
     """
 
     def __init__(self, machine: KvMachine, shard_locator: ShardLocator, archive: Archive | None) -> None:

@@ -23,7 +23,7 @@ from raftkv.database.large_requests import (
     pause_if_large_request,
     yield_to_event_loop,
 )
-from raftkv.errors import QuotaExceeded, RevisionCompacted, WorkBudgetExceeded
+from raftkv.errors import QuotaExceeded, WorkBudgetExceeded
 from raftkv.etcd.api.calls import EtcdCall, rpc_method
 from raftkv.etcd.api.maintenance import activate_no_space_alarm, check_alarms_allow_write
 from raftkv.etcd.api.status import invalid_argument_error
@@ -184,10 +184,11 @@ async def compact(call: EtcdCall, request: Message) -> Fields:
     database.etcd.require_admin()
     await database.node_interface.read_barrier(call.deadline_from_now)
     # Compaction must go beyond the previous one. If there was none, even revision 0 is accepted.
-    compacted_revision = database.etcd.oldest_revision
-    min_revision = compacted_revision + 1 if compacted_revision else 0
+    oldest_revision = database.etcd.oldest_revision
+    min_revision = oldest_revision + 1 if oldest_revision else 0
     if request.revision < min_revision:
-        raise RevisionCompacted("the revision is already compacted")
+        # This raises ``RevisionCompacted``, unless the node is still fetching that history.
+        await database.require_history_after(request.revision - 1, call.deadline_from_now)
     result: CompactResult = await database.execute(Compact(request.revision), deadline=call.deadline_from_now)
     return {"header": call.make_header(result.revision)}
 

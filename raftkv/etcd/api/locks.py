@@ -157,7 +157,7 @@ async def observe(call: EtcdCall, request: Message) -> None:
     while not call.is_no_longer_allowed:
         with (
             _open_watch(call, head_query.start, head_query.end) as watch,
-            suppress(CompactedError, RevisionCompacted),
+            suppress(CompactedError, RevisionCompacted, TimedOut),
         ):
             last_sent = await _send_leader_if_changed(call, head_query, last_sent)
             await send_leader_changes(watch)

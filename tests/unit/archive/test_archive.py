@@ -264,6 +264,14 @@ async def test_read_of_history_that_no_reachable_member_has_raises_compacted(
     task.cancel()
 
 
+async def test_read_that_a_snapshot_interrupts_is_retryable(node: ArchivedMachine, tmp_path: Path) -> None:
+    """The read has passed ``wait_until_readable`` before the snapshot is installed."""
+    node.run(Put(b"k", b"1"), Put(b"k", b"2"))
+    late = ArchivedMachine(tmp_path / "late", copy_via_snapshot(node.machine))
+    with pytest.raises(TimedOut, match="still fetching"):
+        await late.archive.read_range_at(b"k", None, revision=1, limit=1)
+
+
 async def test_corrupt_archive_file_is_rebuilt_by_backfill(node: ArchivedMachine, tmp_path: Path) -> None:
     node.run(Put(b"k", b"1"), Put(b"k", b"2"))
     node.trim()
@@ -283,7 +291,7 @@ async def test_history_waiting_to_be_archived_is_dropped_over_memory_limit(
     node.run(*[Put(b"k", bytes(1000))] * 50, Tick())
     assert len(node.archive._pending_events) < 20
     node.trim()
-    with pytest.raises(RevisionCompacted):
+    with pytest.raises(TimedOut, match="still fetching"):
         await node.values(1)
 
 
@@ -369,19 +377,22 @@ async def test_deleted_key_listing_waits_for_backfill(node: ArchivedMachine, tmp
 async def test_read_retries_backfill_before_reporting_history_as_compacted(
     node: ArchivedMachine, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """This happens after startup, if no member was connected during the first attempt."""
+    """This happens after startup, if the member with the history wasn't connected at the first attempt."""
     monkeypatch.setattr(backfill, "_RETRY_DELAY_S", 1e6)
     node.run(Put(b"k", b"1"), Put(b"k", b"2"))
     late = ArchivedMachine(tmp_path / "late", copy_via_snapshot(node.machine))
     is_up = False
 
-    async def send(_: NodeId, request: bytes) -> bytes:
+    async def send(peer: NodeId, request: bytes) -> bytes:
+        if peer == "empty":
+            return await backfill.handle_backfill_request(None, request) or b""
         if not is_up:
             raise OSError("it isn't connected")
         return await backfill.handle_backfill_request(node.archive, request) or b""
 
     await late.archive.flush()
-    task = asyncio.create_task(backfill.run_backfill_loop(late.archive, lambda: [NodeId("0")], send))
+    peers = [NodeId("empty"), NodeId("complete")]
+    task = asyncio.create_task(backfill.run_backfill_loop(late.archive, lambda: peers, send))
     with pytest.raises(RevisionCompacted):
         await late.archive.revision_at(START_MS - 1, NEVER)
     is_up = True
