@@ -33,6 +33,7 @@ class Transport(Protocol):
 
         Envelopes are dropped if the queue is full or the connection is down. Those marked ``bulk`` use a
         separate connection for large messages, and order is preserved only within each connection.
+        Heartbeats, their replies and lease grants may also arrive a second time, earlier or later.
         """
         ...
 

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from collections.abc import Container
 from dataclasses import dataclass
-from enum import IntEnum
+from enum import Enum, IntEnum
 
 from msgspec.structs import replace
 
@@ -22,11 +22,21 @@ from raftkv.consensus.types import Incarnation, NodeId
 from raftkv.transport.wire.control_frames import Hello
 
 LINK_PATH = "/raft/v1/link"
-# The path of the bulk link, which carries large messages (``link.py``).
-BULK_PATH = "/raft/v1/bulk"
 
 # The payload of a WebSocket close frame is at most 125 bytes, two of which hold the code.
 _MAX_REASON_BYTES = 123
+
+
+class AuxiliaryLink(Enum):
+    """The kinds of links that accompany a main link (``link.py``). The values are their paths."""
+
+    BULK = "/raft/v1/bulk"
+    HEARTBEAT = "/raft/v1/heartbeat"
+
+    @property
+    def title(self) -> str:
+        """The name with which log messages begin."""
+        return f"{self.name.capitalize()} connection"
 
 
 class CloseCode(IntEnum):

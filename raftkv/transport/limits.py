@@ -23,8 +23,8 @@ class LinkLimits:
     target_frame_bytes: int = 256 << 10
     # A larger message isn't sent, and receiving a larger frame closes the connection.
     max_frame_bytes: int = 32 << 20
-    # The size of the kernel's send buffer for the bulk link: the connection that carries large messages.
-    bulk_send_buffer_bytes: int = 256 << 10
+    # The size of the kernel's send buffer for the *auxiliary* links: the bulk link and the heartbeat link.
+    auxiliary_send_buffer_bytes: int = 256 << 10
     # Covers everything from name resolution to receiving the peer's handshake message.
     connect_timeout_ms: int = 2_000
     # Initial and maximum delay between connection attempts. The delay doubles with each attempt.
@@ -32,11 +32,11 @@ class LinkLimits:
     backoff_max_ms: int = 1_000
     # A ping is sent after this time without data from the peer, which has half of this time to reply.
     ping_interval_ms: int = 2_000
-    # The interval of the keepalive frames that both ends of the bulk link send. They need no reply.
-    bulk_keepalive_interval_ms: int = 5_000
-    # Like ``ping_interval_ms``, for the bulk link. It exceeds the keepalive interval, so a ping is only sent
-    # on a link that has stalled.
-    bulk_ping_interval_ms: int = 8_000
+    # The interval of the keepalive frames that both ends of an auxiliary link send. They need no reply.
+    auxiliary_keepalive_interval_ms: int = 5_000
+    # Like ``ping_interval_ms``, for auxiliary links. It exceeds the keepalive interval, so a ping is only
+    # sent on a link that has stalled.
+    auxiliary_ping_interval_ms: int = 8_000
     # The timeout for a graceful close.
     close_timeout_ms: int = 500
     # How long the receiver of a snapshot waits for the next byte, and the sender for a status.

@@ -10,7 +10,7 @@ from typing import Any
 
 import aiohttp
 
-from raftkv.consensus.messages import Envelope, HeartbeatReply, Message
+from raftkv.consensus.messages import Envelope, Message, ReadIndex
 from raftkv.consensus.types import NodeId, Term
 from raftkv.launcher import reserve_ports
 from raftkv.transport.events import PeerCallbacks
@@ -53,7 +53,7 @@ def make_hello(node: str = "n2", **fields: Any) -> Hello:
 
 
 def make_envelope(sender: str, receiver: str, number: int = 0, message: Message | None = None) -> Envelope:
-    return Envelope(NodeId(sender), NodeId(receiver), Term(1), message or HeartbeatReply(round=number))
+    return Envelope(NodeId(sender), NodeId(receiver), Term(1), message or ReadIndex(number))
 
 
 class RecordingPeer:
@@ -122,11 +122,10 @@ class RecordingPeer:
         return [incoming for frame in self.frames for incoming in frame]
 
     @property
-    def rounds(self) -> list[int]:
+    def numbers(self) -> list[int]:
+        """The numbers of the received messages that ``make_envelope`` has built."""
         return [
-            incoming.message.round
-            for incoming in self.envelopes
-            if isinstance(incoming.message, HeartbeatReply)
+            incoming.message.context for incoming in self.envelopes if isinstance(incoming.message, ReadIndex)
         ]
 
     def is_connected(self) -> bool:
@@ -176,11 +175,13 @@ def free_port() -> int:
 
 
 @asynccontextmanager
-async def raw_link(node: RecordingPeer) -> AsyncIterator[aiohttp.ClientWebSocketResponse]:
+async def raw_link(
+    node: RecordingPeer, path: str = LINK_PATH
+) -> AsyncIterator[aiohttp.ClientWebSocketResponse]:
     """Open a WebSocket to ``node``'s peer port, without sending a hello."""
     async with (
         aiohttp.ClientSession() as session,
-        session.ws_connect(f"http://{node.address}{LINK_PATH}", autoclose=False) as socket,
+        session.ws_connect(f"http://{node.address}{path}", autoclose=False) as socket,
     ):
         yield socket
 

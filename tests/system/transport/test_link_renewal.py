@@ -12,6 +12,7 @@ import pytest
 import uvloop
 from msgspec.structs import replace
 
+from raftkv.consensus.messages import HeartbeatReply
 from raftkv.transport.tls.certificates import TlsFiles
 from raftkv.transport.tls.reloading import CertificateReloader
 from tests.support.logs import capture_logs
@@ -61,7 +62,7 @@ class RenewingPair:
 
     async def exchange_messages(self, condition: Callable[[], object] = lambda: True) -> None:
         """Send messages both ways until ``condition`` holds, and check that all of them arrive in order."""
-        count = len(self.one.rounds)
+        count = len(self.one.numbers)
 
         def send_and_check() -> object:
             nonlocal count
@@ -71,8 +72,20 @@ class RenewingPair:
             return condition()
 
         await until(send_and_check)
-        await until(lambda: count - 1 in self.one.rounds and count - 1 in self.two.rounds)
-        assert self.one.rounds == self.two.rounds == list(range(count))
+        await until(lambda: count - 1 in self.one.numbers and count - 1 in self.two.numbers)
+        assert self.one.numbers == self.two.numbers == list(range(count))
+
+    async def wait_until_heartbeats_are_copied(self) -> None:
+        sent: list[HeartbeatReply] = []
+        already_received = len(self.two.envelopes)
+
+        def send_and_check() -> bool:
+            sent.append(HeartbeatReply(round=already_received + len(sent)))
+            self.one.network.send([make_envelope("n1", "n2", message=sent[-1])])
+            received = [envelope.message for envelope in self.two.envelopes[already_received:]]
+            return any(received.count(reply) == 2 for reply in sent)
+
+        await until(send_and_check)
 
     async def wait_until_connected(self) -> None:
         await until(lambda: all(peer.is_connected() and peer.bulk_up for peer in (self.one, self.two)))
@@ -99,6 +112,7 @@ def test_links_stay_up_when_renewed_certificates_expire(
                     await pair.exchange_messages(lambda: count_events(lines, RENEWED) == 2)
                     await pair.advance_to(old_expiry_day + 0.5)
                     await pair.exchange_messages()
+                    await pair.wait_until_heartbeats_are_copied()
                 assert [line for line in lines if line["log_level"] in ("warning", "error")] == []
             assert pair.one.lost_peers == pair.two.lost_peers == []
 
@@ -142,7 +156,7 @@ async def test_message_sent_while_peer_drops_old_connection_arrives(
 
         monkeypatch.setattr(listener, "_register_main_link", send_and_register)
         await pair.advance_to(1.5)
-        await until(lambda: pair.two.rounds == [7])
+        await until(lambda: pair.two.numbers == [7])
 
 
 async def test_links_close_when_certificate_expires_without_renewal(

@@ -48,7 +48,7 @@ async def test_source_address_of_incoming_link_overrides_stale_dns_result(hosts:
         one.move_peer("n2", f"{NAME}:{two.port}")
         await until(lambda: one.is_connected() and one.bulk_up)
         one.network.send([make_envelope("n1", "n2", 7)])
-        await until(lambda: two.rounds == [7])
+        await until(lambda: two.numbers == [7])
 
 
 async def test_certificate_must_match_host_name_even_when_dns_is_bypassed() -> None:

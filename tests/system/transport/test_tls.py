@@ -19,7 +19,7 @@ import uvloop
 
 from raftkv.cli.admin.certificates import CertificatePaths
 from raftkv.consensus.messages import Propose
-from raftkv.transport.hello import BULK_PATH, LINK_PATH
+from raftkv.transport.hello import LINK_PATH, AuxiliaryLink
 from raftkv.transport.peers import PeerRoute
 from raftkv.transport.port import BOOTSTRAP_PATH
 from raftkv.transport.snapshot_transfer import SNAPSHOT_PATH
@@ -75,11 +75,13 @@ async def test_messages_arrive_in_order_over_tls_link() -> None:
         one.network.send([make_envelope("n1", "n2", number) for number in range(3000)])
         # The link was idle, so nothing waits for a later pass of the event loop.
         assert one.network._outgoing_links[two.name].main_sender.queue.pop_frame() is None
-        await until(lambda: len(two.rounds) == 3000)
-        assert two.rounds == list(range(3000))
+        await until(lambda: len(two.numbers) == 3000)
+        assert two.numbers == list(range(3000))
 
 
-@pytest.mark.parametrize("path", [LINK_PATH, BULK_PATH, SNAPSHOT_PATH, BOOTSTRAP_PATH, "/"])
+@pytest.mark.parametrize(
+    "path", [LINK_PATH, *(kind.value for kind in AuxiliaryLink), SNAPSHOT_PATH, BOOTSTRAP_PATH, "/"]
+)
 async def test_peer_port_rejects_user_certificate_signed_by_same_ca(log_lines: Lines, path: str) -> None:
     one = RecordingPeer("n1", {"n2": UNREACHABLE_ADDRESS}, certificates=certificates())
     tls = certificates().current.outgoing
@@ -244,7 +246,7 @@ def test_outgoing_link_closes_when_peer_certificate_expires_or_loses_trust(run: 
                 trust.set_trusted_cas(CaBundle(frozenset(), ()))
             one.network.send([make_envelope("n1", "n2")])
             await until(lambda: ("n2", "out", False) in one.link_changes)
-            assert two.rounds == []
+            assert two.numbers == []
         assert errors == []
 
     run(check())

@@ -3,16 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
 
 import pytest
 
 from raftkv.consensus.messages import Envelope, Propose
 from raftkv.consensus.types import NodeId, Term
 from raftkv.transport import listener
-from raftkv.transport.hello import BULK_PATH
+from raftkv.transport.hello import AuxiliaryLink
 from raftkv.transport.wire.frames import BULK_KEEPALIVE_VERSION
 from tests.support.logs import capture_logs
 from tests.support.transport.nodes import (
@@ -22,11 +19,13 @@ from tests.support.transport.nodes import (
     make_peer_pair,
     running_peers,
 )
+from tests.support.transport.relay import relayed
 from tests.support.virtual_time import advance
 from tools.harness.waiting import until
 
 N1 = NodeId("n1")
 N2 = NodeId("n2")
+BULK_PATH = AuxiliaryLink.BULK.value
 
 
 def bulk_envelope(size: int) -> Envelope:
@@ -42,77 +41,16 @@ def received_sizes(node: RecordingPeer) -> list[int]:
     ]
 
 
-class Relay:
-    """A TCP relay to ``node`` that stalls bulk connections until ``is_open`` is set.
-
-    Afterwards, it passes 4 KiB of a bulk connection every ``delay_s``.
-    """
-
-    def __init__(self, node: RecordingPeer) -> None:
-        self._node = node
-        self.is_open = asyncio.Event()
-        self.address = ""
-        self.bulk: list[asyncio.StreamWriter] = []
-        self.bulk_bytes = 0
-        self.delay_s = 0.0
-        # The relay silently drops what it should write to these, and doesn't close them.
-        self.black_holes: set[asyncio.StreamWriter] = set()
-        self.bulk_upstream: list[asyncio.StreamWriter] = []
-
-    async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        head = await reader.readuntil(b"\r\n\r\n")
-        upstream_reader, upstream_writer = await asyncio.open_connection(*self._node.network.listen_address)
-        upstream_writer.write(head)
-        is_bulk = BULK_PATH.encode() in head
-        if is_bulk:
-            self.bulk.append(writer)
-            self.bulk_upstream.append(upstream_writer)
-        await asyncio.gather(
-            self._pump(reader, upstream_writer, is_bulk), self._pump(upstream_reader, writer, False)
-        )
-
-    async def _pump(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, is_bulk: bool) -> None:
-        passed = 0
-        with contextlib.suppress(OSError):
-            while data := await reader.read(4096):
-                passed += len(data)
-                if is_bulk:
-                    self.bulk_bytes += len(data)
-                if is_bulk and passed > 4096:  # after the hello
-                    await self.is_open.wait()
-                    await asyncio.sleep(self.delay_s)
-                if writer not in self.black_holes:
-                    writer.write(data)
-                    await writer.drain()
-        if writer not in self.black_holes:
-            writer.close()
-
-
-@asynccontextmanager
-async def relayed(node: RecordingPeer) -> AsyncIterator[Relay]:
-    relay = Relay(node)
-    server = await asyncio.start_server(relay.serve, "127.0.0.1", 0, limit=8192)
-    host, port = server.sockets[0].getsockname()
-    relay.address = f"{host}:{port}"
-    try:
-        yield relay
-    finally:
-        relay.is_open.set()
-        for writer in relay.black_holes:
-            writer.close()
-        server.close()
-
-
 async def test_small_messages_are_not_blocked_by_stalled_large_message() -> None:
     sender = RecordingPeer("n1", {})
     receiver = RecordingPeer("n2", {"n1": UNREACHABLE_ADDRESS})
-    async with running_peers(receiver, sender), relayed(receiver) as relay:
+    async with running_peers(receiver, sender), relayed(receiver, BULK_PATH) as relay:
         sender.network.set_peers({N2: relay.address})
         await until(lambda: sender.bulk_up)
         sender.network.send([bulk_envelope(4 << 20)])
         for number in range(100):
             sender.network.send([make_envelope("n1", "n2", number)])
-            await until(lambda number=number: number in receiver.rounds)  # type: ignore[misc]
+            await until(lambda number=number: number in receiver.numbers)  # type: ignore[misc]
         assert received_sizes(receiver) == []
         relay.is_open.set()
         await until(lambda: received_sizes(receiver) == [4 << 20])
@@ -128,14 +66,14 @@ async def test_idle_or_slow_connection_stays_open(
         monkeypatch.setattr(listener, "send_keepalives", lambda *_: asyncio.sleep(0))
     sender = RecordingPeer("n1", {}, version=version, max_version=BULK_KEEPALIVE_VERSION)
     receiver = RecordingPeer("n2", {"n1": UNREACHABLE_ADDRESS}, version=version)
-    async with running_peers(receiver, sender), relayed(receiver) as relay:
+    async with running_peers(receiver, sender), relayed(receiver, BULK_PATH) as relay:
         relay.is_open.set()
         sender.network.set_peers({N2: relay.address})
         await until(lambda: sender.bulk_up)
         for _ in range(5):
-            bytes_before = relay.bulk_bytes
+            bytes_before = relay.received_bytes
             await advance(6_000)
-            assert relay.bulk_bytes > bytes_before
+            assert relay.received_bytes > bytes_before
 
         # One message takes more than a minute.
         relay.delay_s = 0.25
@@ -150,13 +88,13 @@ async def test_idle_or_slow_connection_stays_open(
 async def test_connection_that_stalls_beyond_a_proxy_is_replaced(drops_replies: bool) -> None:
     sender = RecordingPeer("n1", {})
     receiver = RecordingPeer("n2", {"n1": UNREACHABLE_ADDRESS})
-    async with running_peers(receiver, sender), relayed(receiver) as relay:
+    async with running_peers(receiver, sender), relayed(receiver, BULK_PATH) as relay:
         relay.is_open.set()
         sender.network.set_peers({N2: relay.address})
         await until(lambda: sender.bulk_up)
-        relay.black_holes.add(relay.bulk_upstream[0])
+        relay.black_holes.add(relay.upstream[0])
         if drops_replies:
-            relay.black_holes.add(relay.bulk[0])
+            relay.black_holes.add(relay.downstream[0])
         with capture_logs() as lines:
             sender.network.send([bulk_envelope(300_000)])
             await advance(15_000)
@@ -181,11 +119,11 @@ async def test_large_messages_arrive_in_order() -> None:
 async def test_broken_connection_for_large_messages_reconnects_without_reporting_peer_lost() -> None:
     sender = RecordingPeer("n1", {})
     receiver = RecordingPeer("n2", {"n1": UNREACHABLE_ADDRESS})
-    async with running_peers(receiver, sender), relayed(receiver) as relay:
+    async with running_peers(receiver, sender), relayed(receiver, BULK_PATH) as relay:
         relay.is_open.set()
         sender.network.set_peers({N2: relay.address})
         await until(lambda: sender.bulk_up)
-        relay.bulk[0].transport.abort()
+        relay.downstream[0].transport.abort()
         await until(lambda: len(sender.bulk_up) == 2)
         sender.network.send([bulk_envelope(100_000)])
         await until(lambda: received_sizes(receiver) == [100_000])
@@ -196,9 +134,9 @@ async def test_connection_for_large_messages_is_reopened_when_main_connection_br
     """The receiver must also drop the old connection, because a dead peer never closes it."""
     sender, receiver = make_peer_pair()
     async with running_peers(sender, receiver):
-        await until(lambda: sender.bulk_up and receiver.network._listener._bulk_links)
+        await until(lambda: sender.bulk_up and receiver.network._listener._auxiliary_links)
         link = receiver.network._listener._main_links[N1]
         assert link.request.transport is not None
         link.request.transport.abort()
         await until(lambda: len(sender.bulk_up) == 2)
-        assert list(receiver.network._listener._bulk_links) == [N1]
+        assert (N1, AuxiliaryLink.BULK) in receiver.network._listener._auxiliary_links

@@ -41,9 +41,9 @@ async def test_messages_are_delivered_in_order_in_both_directions() -> None:
             two.network.send([make_envelope("n2", "n1", 1000 + number)])
             if number % 7 == 0:
                 await asyncio.sleep(0)
-        await until(lambda: len(one.rounds) == len(two.rounds) == 1000)
-        assert two.rounds == list(range(1000))
-        assert one.rounds == list(range(1000, 2000))
+        await until(lambda: len(one.numbers) == len(two.numbers) == 1000)
+        assert two.numbers == list(range(1000))
+        assert one.numbers == list(range(1000, 2000))
         assert one.network.count_dropped_messages() == {N2: 0}
 
 
@@ -52,7 +52,7 @@ async def test_messages_sent_together_share_one_frame() -> None:
     async with running_peers(one, two):
         await until(one.is_connected)
         one.network.send([make_envelope("n1", "n2", number) for number in (1, 2, 3)])
-        await until(lambda: two.rounds == [1, 2, 3])
+        await until(lambda: two.numbers == [1, 2, 3])
         assert len(two.frames) == 1
 
 
@@ -81,7 +81,7 @@ async def test_messages_are_routed_to_their_addressed_peers() -> None:
     async with running_peers(*nodes):
         await until(lambda: all(node.is_connected() for node in nodes))
         nodes[0].network.send([make_envelope("n1", "n3", 3), make_envelope("n1", "n2", 2)])
-        await until(lambda: nodes[1].rounds == [2] and nodes[2].rounds == [3])
+        await until(lambda: nodes[1].numbers == [2] and nodes[2].numbers == [3])
         assert [view.node for view in nodes[1].network.get_peer_views()] == ["n1", "n3"]
 
 
@@ -135,7 +135,7 @@ async def test_stopped_peer_is_reported_lost_once_per_stop_and_reconnects_after_
         async with running_peers(restarted):
             await until(lambda: one.is_connected() and restarted.is_connected())
             one.network.send([make_envelope("n1", "n2", 2)])
-            await until(lambda: restarted.rounds == [2])
+            await until(lambda: restarted.numbers == [2])
             assert one.lost_peers == [N2]
         await until(lambda: one.lost_peers == [N2, N2])
         links = [("n2", "out", False), ("n2", "out", True), ("n2", "out", False)]

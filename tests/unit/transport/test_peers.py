@@ -46,7 +46,7 @@ async def test_added_peer_connects_and_receives_messages_and_status() -> None:
         await until(lambda: one.is_connected() and two.is_connected())
         assert (peer_ids(one), peer_ids(two)) == ([N2], [N1])
         one.network.send([make_envelope("n1", "n2", 7)])
-        await until(lambda: two.rounds == [7])
+        await until(lambda: two.numbers == [7])
         await until(lambda: two.network.get_peer_views()[0].status == {"of": "n1"})
 
 
@@ -117,9 +117,9 @@ async def test_removed_peer_exchanges_messages_while_its_incoming_link_is_open()
         one.set_peers()
         assert peer_ids(one) == []
         two.network.send([make_envelope("n2", "n1", 1)])
-        await until(lambda: one.rounds == [1])
+        await until(lambda: one.numbers == [1])
         one.network.send([make_envelope("n1", "n2", 2)])
-        await until(lambda: two.rounds == [2])
+        await until(lambda: two.numbers == [2])
         assert one.network.client_url(N2) == "http://n2:8001"
         assert (one.lost_peers, two.lost_peers) == ([], [])
         await two.network.close()
@@ -136,9 +136,9 @@ async def test_non_member_of_same_cluster_can_exchange_messages() -> None:
         two.set_peers(one)
         await until(two.is_connected)
         two.network.send([make_envelope("n2", "n1", 1)])
-        await until(lambda: one.rounds == [1])
+        await until(lambda: one.numbers == [1])
         one.network.send([make_envelope("n1", "n2", 2)])
-        await until(lambda: two.rounds == [2])
+        await until(lambda: two.numbers == [2])
         assert peer_ids(one) == []
         one.set_peers(two)
         assert peer_ids(one) == [N2]

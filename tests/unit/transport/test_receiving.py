@@ -40,12 +40,12 @@ async def test_bad_frame_closes_link_and_later_frames_are_not_delivered(bad: byt
     async with running_peers(node), raw_link(node) as socket:
         await perform_handshake(socket)
         write_raw(socket, encode_websocket_frame(heartbeat_reply(0)))
-        await until(lambda: node.rounds)
+        await until(lambda: node.numbers)
         write_raw(
             socket, b"".join(map(encode_websocket_frame, [heartbeat_reply(1), bad, heartbeat_reply(3)]))
         )
         assert (await receive_close(socket))[0] == code
-        assert node.rounds == [0, 1]
+        assert node.numbers == [0, 1]
 
 
 async def test_slowly_arriving_frame_keeps_link_alive_without_pongs() -> None:

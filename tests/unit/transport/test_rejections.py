@@ -37,9 +37,9 @@ from tools.harness.waiting import DEADLINE_S, until
 
 REJECTIONS: list[tuple[dict[str, Any], CloseCode, str]] = [
     (
-        {"version": 10, "max_version": 11},
+        {"version": 11, "max_version": 12},
         CloseCode.INCOMPATIBLE_VERSION,
-        "n1 supports protocol 9, n2 10-11: upgrade n1, one release at a time",
+        "n1 supports protocol 10, n2 11-12: upgrade n1, one release at a time",
     ),
     ({"cluster_id": "c2"}, CloseCode.WRONG_CLUSTER, "n1 belongs to cluster c1, not c2"),
     (
@@ -81,7 +81,7 @@ async def test_protocol_6_hello_is_rejected_with_upgrade_advice() -> None:
         b"\xa6groups\x91\x00\xaaclient_url\xadhttp://a:8001\xabmax_version\x06\xacpeer_address\xa6a:9001"
         b"\xa5moved\xc2\xa9directory\xa2d1\xa4runs\x91\x92\x07\xa1x\xaalast_index\x09"
     )
-    reason = "n1 supports protocol 9, n2 6: upgrade n2, one release at a time"
+    reason = "n1 supports protocol 10, n2 6: upgrade n2, one release at a time"
     one = RecordingPeer("n1", {"n2": UNREACHABLE_ADDRESS})
     with capture_logs() as lines:
         async with running_peers(one), raw_link(one) as socket:
@@ -326,7 +326,7 @@ async def test_garbage_on_peer_port_leaves_links_up_and_logs_no_traceback(
             response = await send_raw_request(one, data, eof=not expected)
             assert response.startswith(expected), response
             two.network.send([make_envelope("n2", "n1", 1)])
-            await until(lambda: one.rounds == [1])
+            await until(lambda: one.numbers == [1])
             assert one.lost_peers == []
             about_garbage = [line for line in lines if not line["event"].startswith("Peer ")]
             about_garbage = [
@@ -350,7 +350,7 @@ def test_peer_port_still_serves_links_after_random_bytes(
             async with raw_link(one) as socket:
                 await perform_handshake(socket)
                 await socket.send_bytes(encode_envelopes([make_envelope("n2", "n1", 5)]))
-                await until(lambda: one.rounds == [5])
+                await until(lambda: one.numbers == [5])
 
     loop.run(scenario())
 

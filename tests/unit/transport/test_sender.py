@@ -39,7 +39,7 @@ class Connection:
         self.sender.flush()
 
     async def send_bytes(self, frame: bytes) -> None:
-        self.frames.append([sent.message.round for sent in decode_envelopes(frame)])
+        self.frames.append([sent.message.context for sent in decode_envelopes(frame)])
         await self.has_room.wait()
         if self.error is not None:
             raise self.error
@@ -55,7 +55,7 @@ async def test_idle_link_sends_immediately_without_creating_task() -> None:
         assert one.network._outgoing_links[two.name].main_sender.queue.pop_frame() is None
         assert asyncio.all_tasks() == tasks
         await until(lambda: two.network.get_peer_views()[0].status)
-        assert two.rounds == [1, 2]
+        assert two.numbers == [1, 2]
 
 
 async def test_messages_queued_behind_blocked_send_share_next_frame() -> None:

@@ -1,0 +1,38 @@
+"""Selects the messages that are also sent on a peer's *heartbeat link*, where no entries can delay them.
+
+After a packet loss, TCP may take longer than an election timeout to deliver the entries on the main link. The
+heartbeat link carries only copies, so the main link keeps all messages in their order, and works without it.
+Consensus acts on whichever arrives first (docs/decisions/peer-messages.md).
+
+This module does no I/O, because the simulator uses it too.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from math import inf
+
+from raftkv.consensus.messages import Envelope, Heartbeat, HeartbeatReply, LeaseGrant
+
+# NB: the leader ignores a grant that arrives after its reply, so a reply must never be copied alone.
+HEARTBEAT_MESSAGES = (Heartbeat, HeartbeatReply, LeaseGrant)
+# Reads and commits cause thousands of heartbeats per second, but a few copies prevent an election. This is
+# half of the default heartbeat interval, so that jitter suppresses no periodic heartbeat.
+MIN_COPY_INTERVAL_MS = 25.0
+
+
+@dataclass(slots=True)
+class HeartbeatCopier:
+    """Selects the copies for one peer, at most once per ``MIN_COPY_INTERVAL_MS``."""
+
+    _next_copy_at_ms: float = -inf
+
+    def select(self, envelopes: Sequence[Envelope], now_ms: float) -> list[Envelope]:
+        """Return the envelopes to copy, in order. ``envelopes`` are those of one turn for this peer."""
+        if now_ms < self._next_copy_at_ms:
+            return []
+        copies = [envelope for envelope in envelopes if isinstance(envelope.message, HEARTBEAT_MESSAGES)]
+        if copies:
+            self._next_copy_at_ms = now_ms + MIN_COPY_INTERVAL_MS
+        return copies
