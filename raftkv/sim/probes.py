@@ -141,6 +141,7 @@ PROBES = (
     "initial member lost its disk",
     "frame dropped by partition",  # a frame is a batch of messages between nodes
     "frame duplicated",
+    "heartbeat copied",
     "frame encoded",  # it passes through the real codec
     "frame lost",
     "frame overtaken",  # frames arrive out of order

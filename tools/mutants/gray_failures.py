@@ -7,13 +7,14 @@ from typing import Any
 from raftkv.consensus.core import RaftState
 from raftkv.consensus.flow_control import SendWindow
 from raftkv.consensus.health import LocalHealthTracker
-from raftkv.consensus.messages import Message
+from raftkv.consensus.messages import Heartbeat, HeartbeatReply, LeaseGrant, Message
 from raftkv.consensus.progress import Progress
 from raftkv.consensus.step_down import StepDownPolicy
 from raftkv.consensus.types import Index, NodeId
 from raftkv.server.monitors import disk_space
 from raftkv.server.monitors.disk_space import LocalDiskSpace
 from raftkv.storage.datadir import DiskSpaceReserve
+from raftkv.transport import heartbeat_copies
 
 Patch = tuple[Any, str, Any]
 
@@ -34,6 +35,11 @@ def _disable_bulk_connection() -> Patch:
         original(self, receiver, message)
 
     return RaftState, "send", send
+
+
+def _copy_only(*message_types: type) -> Patch:
+    """Send only these messages on the heartbeat link."""
+    return heartbeat_copies, "HEARTBEAT_MESSAGES", message_types
 
 
 def _let_small_entries_overtake() -> Patch:
@@ -66,7 +72,10 @@ def _local_free_bytes(voters: object, me: object, own: LocalDiskSpace, views: ob
 ALL: dict[str, Patch] = {
     "stalled disk not detected": (LocalHealthTracker, "is_disk_stalled", _return_false),
     "leader steps down without a healthy quorum": (StepDownPolicy, "_has_healthy_quorum", _return_true),
-    "heartbeats wait behind large entries": _disable_bulk_connection(),
+    "heartbeats wait behind entries": _copy_only(HeartbeatReply, LeaseGrant),
+    "heartbeat replies wait behind forwarded writes": _copy_only(Heartbeat),
+    "heartbeat replies overtake lease grants": _copy_only(Heartbeat, HeartbeatReply),
+    "follower reads wait behind large entries": _disable_bulk_connection(),
     "small entries overtake large ones": _let_small_entries_overtake(),
     "large entries overtake small ones": (SendWindow, "defer_to_preserve_order", _never_defer),
     "leader appends duplicate forwarded batches": (

@@ -84,10 +84,14 @@ class NetworkFaults:
         self._network.disconnect(node, peer, notified)
 
     def inject_clog(self) -> None:
-        """Hold back the messages on one link for a while."""
+        """Hold back the messages on one link, or on some of its connections, for a while."""
         link = self._pick_link()
         duration_ms = self._injector.random.expovariate(1 / self._plan.outage_ms)
-        self._network.clog_links([link], self._world.now_ms + duration_ms)
+        network = self._network
+        clog = self._injector.random.choice(
+            (network.clog_links, network.stall_entries, network.stall_heartbeat_copies)
+        )
+        clog([link], self._world.now_ms + duration_ms)
 
     def inject_swizzle(self) -> None:
         """Clog and unclog nodes at different times, like FoundationDB's swizzle-clogging."""

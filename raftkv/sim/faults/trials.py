@@ -28,7 +28,7 @@ FAILOVER_ELECTION_TIMEOUTS = 10
 
 # Duration of the low-bandwidth trial, in maximum election timeouts.
 LOW_BANDWIDTH_ELECTION_TIMEOUTS = 10
-# Size of a large value, as a multiple of the limit for entries on the connection that carries heartbeats.
+# Size of a large value, as a multiple of the limit for entries on the main connection.
 LARGE_VALUE_FACTOR = 10
 POLL_INTERVAL_MS = 5.0
 _MAX_PENDING_REQUESTS_PER_SERVER = 3
@@ -160,7 +160,9 @@ def _run_low_bandwidth_trial(sim: ClusterUnderTest, servers: Sequence[SimServer]
 
     _run_large_value_workload(sim, servers, leader, bytes_per_ms)
     sim.run_until_converged(servers)
-    _overfill_heartbeat_connection(sim, leader)
+    _overfill_main_connection(sim, leader)
+    sim.run_until_converged(servers)
+    _stall_entries(sim, leader)
     sim.run_until_converged(servers)
 
     if sim.safety_checker.election_count != elections_before:
@@ -204,8 +206,8 @@ def _run_large_value_workload(
             raise InvariantViolation(f"{leader.name} appended a batch again before it was committed")
 
 
-def _overfill_heartbeat_connection(sim: ClusterUnderTest, leader: SimServer) -> None:
-    """Write two values that together exceed the limit of the connection that carries heartbeats.
+def _overfill_main_connection(sim: ClusterUnderTest, leader: SimServer) -> None:
+    """Write two values that together exceed the limit of the main connection.
 
     If the second were sent on the connection for bulk data instead, it could overtake the first.
     """
@@ -213,6 +215,14 @@ def _overfill_heartbeat_connection(sim: ClusterUnderTest, leader: SimServer) -> 
         value_bytes = int(fraction * sim.plan.limits.max_urgent_bytes)
         leader.put(b"filler", bytes(value_bytes), sim.recovery_timeout_ms)
         sim.world.run(sim.world.now_ms + 1)
+
+
+def _stall_entries(sim: ClusterUnderTest, leader: SimServer) -> None:
+    """Write a value while only the copies of heartbeats arrive, for two election timeouts."""
+    until_ms = sim.world.now_ms + 2 * sim.plan.timing.election_timeout_max_ms
+    sim.network.stall_entries(sim.network.links, until_ms)
+    leader.put(b"filler", b"stalled", sim.recovery_timeout_ms)
+    sim.world.run(until_ms)
 
 
 def _run_full_disk_trial(sim: ClusterUnderTest, servers: Sequence[SimServer]) -> None:

@@ -6,7 +6,9 @@ separately. A full link drops frames. A *cut* link drops everything, and a *clog
 Cuts can overlap: a link works again only when all of its cuts are healed.
 
 If a link's bandwidth is limited, large (*bulk*) messages use a separate connection, as in
-``transport/link.py``. Each of the two connections preserves order.
+``transport/link.py``. Each of the two connections preserves order. A third connection carries copies of
+heartbeats (``transport/heartbeat_copies.py``). It is only simulated while the bandwidth is limited or a
+connection is *stalled*, because a copy otherwise arrives with its original, like any duplicate.
 
 ``world.probes`` counts rare events, to show which situations a run has covered.
 """
@@ -22,9 +24,6 @@ from raftkv.consensus.messages import (
     AppendEntries,
     AppendEntriesRejection,
     Envelope,
-    Heartbeat,
-    HeartbeatReply,
-    LeaseGrant,
     PreVoteReply,
     Promise,
     Propose,
@@ -35,6 +34,7 @@ from raftkv.consensus.types import NodeId
 from raftkv.sim.world.plan import NetworkPlan
 from raftkv.sim.world.trace import format_envelope, to_story_event
 from raftkv.sim.world.world import SimWorld
+from raftkv.transport.heartbeat_copies import HEARTBEAT_MESSAGES, HeartbeatCopier
 from raftkv.transport.wire.codec import decode_envelopes, encode_envelopes
 
 # Stream chunks (see ``send_stream_chunk``) are lost at the frame loss rate divided by this number.
@@ -48,7 +48,6 @@ _MAX_DISCONNECT_DETECTION_MS = 10
 
 # The size of a message without its payload. Unrealistically small, because simulated bandwidths are too.
 MESSAGE_OVERHEAD_BYTES = 5
-_PERIODIC_MESSAGES = (Heartbeat, HeartbeatReply, LeaseGrant)
 
 Link = tuple[NodeId, NodeId]
 """One direction between two nodes: (sender, receiver)."""
@@ -68,11 +67,17 @@ class LinkState:
     clogged_until_ms: float = 0.0
     last_arrival_at_ms: float = 0.0
 
-    # The bandwidth of each of the link's two connections, or 0 for unlimited.
+    # The bandwidth of the main and of the bulk connection, or 0 for unlimited.
     bytes_per_ms: float = 0.0
 
     # When each connection finishes sending its backlog, keyed by ``Envelope.bulk``.
     busy_until_ms: dict[bool, float] = field(default_factory=dict)
+
+    # Until when nothing arrives on the main and bulk connections, and on the heartbeat connection.
+    entries_stalled_until_ms: float = 0.0
+    copies_stalled_until_ms: float = 0.0
+
+    heartbeat_copier: HeartbeatCopier = field(default_factory=HeartbeatCopier)
 
 
 def estimate_wire_bytes(envelope: Envelope) -> int:
@@ -134,6 +139,21 @@ class SimNetwork:
             else:
                 for envelope in frame:
                     self._send_frame(link, [envelope], is_bulk)
+            self._send_heartbeat_copies(link, frame)
+
+    def _send_heartbeat_copies(self, link: Link, frame: list[Envelope]) -> None:
+        state = self.links[link]
+        now_ms = self.world.now_ms
+        is_stalled = now_ms < max(state.entries_stalled_until_ms, state.copies_stalled_until_ms)
+        if not is_stalled and not state.bytes_per_ms:
+            return
+        if copies := state.heartbeat_copier.select(frame, now_ms):
+            self.world.probes["heartbeat copied"] += 1
+            _, receiver = link
+            stall_ms = max(0.0, state.copies_stalled_until_ms - now_ms)
+            self.send_stream_chunk(
+                link, state.connection_number, stall_ms, partial(self.deliver, receiver, copies)
+            )
 
     def _round_trip_through_codec(self, frame: list[Envelope]) -> list[Envelope]:
         self.world.probes["frame encoded"] += 1
@@ -175,13 +195,14 @@ class SimNetwork:
         world = self.world
         plan = self.plan
         delay_ms = plan.min_delay_ms + world.random.expovariate(1 / plan.mean_delay_ms) + extra_delay_ms
-        arrival_at_ms = max(world.now_ms + delay_ms, state.clogged_until_ms)
+        held_until_ms = max(state.clogged_until_ms, state.entries_stalled_until_ms)
+        arrival_at_ms = max(world.now_ms + delay_ms, held_until_ms)
         if state.bytes_per_ms:
             # With limited bandwidth, the time to send the backlog replaces the random delay.
             transmit_ms = sum(map(estimate_wire_bytes, frame)) / state.bytes_per_ms
             sent_at_ms = max(world.now_ms, state.busy_until_ms.get(is_bulk, 0.0)) + transmit_ms
             state.busy_until_ms[is_bulk] = sent_at_ms
-            arrival_at_ms = max(sent_at_ms + plan.min_delay_ms, state.clogged_until_ms)
+            arrival_at_ms = max(sent_at_ms + plan.min_delay_ms, held_until_ms)
         elif plan.keeps_order:
             arrival_at_ms = max(arrival_at_ms, state.last_arrival_at_ms)
         elif arrival_at_ms < state.last_arrival_at_ms:
@@ -223,7 +244,7 @@ class SimNetwork:
         self.world.trace(format_envelope(envelope))
 
         # Fast path: most messages are periodic, and these are left out of the probes and the timeline.
-        if isinstance(envelope.message, _PERIODIC_MESSAGES):
+        if isinstance(envelope.message, HEARTBEAT_MESSAGES):
             return
         if self.world.is_story_detailed:
             self.world.append_to_timeline(to_story_event(envelope, self.world.now_ms))
@@ -266,6 +287,8 @@ class SimNetwork:
         for state in self.links.values():
             state.cut_count = 0
             state.clogged_until_ms = 0.0
+            state.entries_stalled_until_ms = 0.0
+            state.copies_stalled_until_ms = 0.0
         self.limit_bandwidth(self.links, 0.0)
 
     def limit_bandwidth(self, links: Iterable[Link], bytes_per_ms: float) -> None:
@@ -278,6 +301,16 @@ class SimNetwork:
         """Delay the arrival of everything sent on ``links`` until at least ``until_ms``."""
         for link in links:
             self.links[link].clogged_until_ms = until_ms
+
+    def stall_entries(self, links: Iterable[Link], until_ms: float) -> None:
+        """Clog only the main and bulk connections of ``links``, as TCP does while it resends entries."""
+        for link in links:
+            self.links[link].entries_stalled_until_ms = until_ms
+
+    def stall_heartbeat_copies(self, links: Iterable[Link], until_ms: float) -> None:
+        """Clog only the heartbeat connections of ``links``."""
+        for link in links:
+            self.links[link].copies_stalled_until_ms = until_ms
 
     def disconnect(self, node_a: NodeId, node_b: NodeId, notified: Iterable[NodeId]) -> None:
         """Break the connections between two nodes. The ``notified`` nodes detect it after a short delay."""
