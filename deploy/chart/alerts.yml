@@ -47,11 +47,12 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has no connection to a leader."
       - alert: RaftkvNodeBehind
-        expr: raftkv_staleness_seconds > 5 and on (job, instance) raftkv_has_leader == 1
+        # A restarted node reports no staleness until it has caught up.
+        expr: raftkv_has_leader == 1 unless on (job, instance) raftkv_staleness_seconds <= 5
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} is {{ $value | humanizeDuration }} behind its leader. If another node fails, writes may wait for it."
+          summary: "{{ $labels.instance }} is catching up with its leader. If another node fails, writes may wait for it."
       - alert: RaftkvPeerDisconnected
         expr: raftkv_peer_connected == 0
         for: 5m

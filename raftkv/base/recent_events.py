@@ -9,7 +9,16 @@ from collections.abc import Collection
 from typing import Any, Literal
 
 NodeEventKind = Literal[
-    "candidate", "elected", "follows", "transfer", "stepped_down", "discarded", "link_down", "link_up"
+    "candidate",
+    "elected",
+    "follows",
+    "transfer",
+    "stepped_down",
+    "discarded",
+    "link_down",
+    "link_up",
+    "catching_up",
+    "caught_up",
 ]
 
 MAX_EVENTS = 300
@@ -26,7 +35,8 @@ class RecentEventLog:
     def add(self, kind: NodeEventKind, term: int = 0, peer: str | None = None, **details: object) -> None:
         """Record an event. ``term`` is the Raft term or Paxos ballot, or 0 for link events.
 
-        ``peer`` is the new leader, the target of a leadership transfer, or the other end of a link.
+        ``peer`` is the new leader, the target of a leadership transfer, the other end of a link, or the
+        member that catches up.
         ``details`` are further JSON fields that only this kind of event has.
         """
         self._last_event_number += 1

@@ -32,6 +32,7 @@ Where to start reading
   A leader lease (``lease.py``) avoids even the heartbeat round.
 - ``changes.py``: membership changes by joint consensus. ``membership.py`` encodes memberships, tracks their
   history in the log, and computes the effect of each change.
+- ``catch_up.py``: which members are so far behind that a majority shouldn't depend on them.
 - ``transfer.py``: leadership transfer, on request and before a node shuts down.
 - ``core.py``, ``log.py``, ``roles.py``, ``progress.py``, ``quorum.py``: the state and the majority
   calculations that these modules share.

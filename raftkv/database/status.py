@@ -43,6 +43,22 @@ class LogStallReport(TypedDict):
     log_stuck: bool
 
 
+class CatchUpProgress(TypedDict):
+    # The number of committed entries that the member lacks.
+    missing_entries: int
+    needs_snapshot: bool
+    # The size of the snapshot, and how much of it has arrived. Both are 0 unless one is being sent.
+    snapshot_bytes: int
+    received_bytes: int
+
+
+class CatchUpReport(TypedDict):
+    # The members that are catching up, as the leader says. Only a report for peers has disconnected ones.
+    catching_up: dict[NodeId, CatchUpProgress]
+    # See ``SnapshotReceiver.status``.
+    receiving_snapshot: dict[str, Any] | None
+
+
 class LogMemoryReport(TypedDict, total=False):
     """Memory pressure caused by the log. Fields are omitted if false."""
 
@@ -78,6 +94,7 @@ class StatusReportForPeers(
     DiskSpaceReport,
     ChecksumReport,
     LogStallReport,
+    CatchUpReport,
     LogMemoryReport,
     VersionReport,
     MembershipReport,

@@ -213,8 +213,11 @@ class PendingMembershipChanges:
             detail = "Cluster unavailable: no quorum"
             return NoQuorum(detail, outcome=outcome)
         if outcome is Outcome.NOT_APPLIED and request.busy_reason is not None:
-            return ChangeRefused(f"{request.busy_reason}; retry later", leader=leader, retry_after_ms=1000)
+            detail = self._context.catch_up_reason or f"{request.busy_reason}; retry later"
+            return ChangeRefused(detail, leader=leader, retry_after_ms=1000)
         detail = "The membership change was not committed in time. See /v1/cluster for the members, and retry"
+        if reason := self._context.delay_reason:
+            detail += f". {reason}"
         return TimedOut(detail, outcome=outcome, leader=leader)
 
     def _complete(self, request: _PendingChange, result: Index | RaftkvError) -> None:

@@ -90,16 +90,16 @@ def make_replica_lag_error(leader: NodeId | None, disk_full_reason: str = "") ->
 
 
 def make_deadline_error(
-    leader: NodeId | None, outcome: Outcome, disk_full_reason: str, *, is_read: bool
+    leader: NodeId | None, outcome: Outcome, delay_reason: str, *, is_read: bool
 ) -> RaftkvError:
     """Build the error for a request that missed its deadline.
 
     ``leader`` is None if no leader is known, ``outcome`` says whether the request may have been applied, and
-    ``disk_full_reason`` is "" unless a full disk blocks requests.
+    ``delay_reason`` is "" unless a full disk or a catch-up blocks requests.
     """
     # Don't use ``DiskFull`` here: clients treat it as cluster-wide, and wouldn't try another node.
-    if disk_full_reason and not is_read:
-        detail = f"This node could not confirm the write in time. {disk_full_reason}"
+    if delay_reason and not is_read:
+        detail = f"This node could not confirm the write in time. {delay_reason}"
         return TimedOut(detail, outcome=outcome, leader=leader)
     if leader is not None and not is_read:
         detail = "This node could not confirm the write in time, although the cluster has a leader"
@@ -108,8 +108,8 @@ def make_deadline_error(
         detail = "Cluster unavailable: no quorum"
     else:
         detail = "The leader could not confirm the read with a quorum in time"
-    if disk_full_reason:
-        detail += f". {disk_full_reason}"
+    if delay_reason:
+        detail += f". {delay_reason}"
     # Retry-After makes clients retry, so it must not be set for a write that may have been applied.
     retry_after_ms = 1000 if outcome is Outcome.NOT_APPLIED else None
     return NoQuorum(detail, outcome=outcome, retry_after_ms=retry_after_ms)

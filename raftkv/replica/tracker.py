@@ -60,3 +60,11 @@ class TrackerContext:
 
     # A sentence for error messages while a full disk blocks requests; otherwise empty.
     disk_full_reason: str = ""
+
+    # The same while this node, or a voter that the quorum needs, is catching up.
+    catch_up_reason: str = ""
+
+    @property
+    def delay_reason(self) -> str:
+        """Why requests time out, or "" if unknown. A full disk comes first, as it also blocks a catch-up."""
+        return self.disk_full_reason or self.catch_up_reason

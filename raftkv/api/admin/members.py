@@ -50,7 +50,8 @@ class MoveMemberRequest(ApiDocument):
 class Member(ApiDocument):
     """A cluster member and its replication progress.
 
-    `version` is the raftkv release that it last reported.
+    `version` is the raftkv release that it last reported. A member is `catching_up` if it needs a snapshot,
+    or lacks entries that were committed about five seconds ago. It may be `healthy` meanwhile.
 
     A learner doesn't replace its predecessor while the predecessor has history that would be lost. The reason
     is in `waiting` if the delay will end automatically, and in `blocked` if it won't.
@@ -62,6 +63,7 @@ class Member(ApiDocument):
     match_index: NonNegativeInt | None
     lag: NonNegativeInt | None
     healthy: bool
+    catching_up: bool | UnsetType = UNSET
     version: str | UnsetType | None = UNSET
     # ``promote`` and ``replaces`` are as in ``AddMemberRequest``.
     promote: bool | UnsetType = UNSET

@@ -94,6 +94,12 @@ class ObservedNode:
         return [set(map(str, voters)) for voters in voter_lists if voters and isinstance(voters, list)]
 
     @property
+    def members_catching_up(self) -> set[str]:
+        """The ids of the members that this node reports as catching up. A node of 0.6.0 reports none."""
+        progress = self.report.get("catching_up") if self.report is not None else None
+        return set(progress) if isinstance(progress, Mapping) else set()
+
+    @property
     def warnings(self) -> Mapping[str, str]:
         """The node's warning messages by condition name. See ``server/warnings.py``."""
         warnings = self.report.get("warnings") if self.report is not None else None

@@ -135,22 +135,25 @@ def render_quorum_summary(nodes: Sequence[ObservedNode]) -> Text:
 
     # During a membership change, there are two voter sets, and each needs a majority.
     voter_sets = leader.voter_sets or [members]
-    spare_voters = min(_count_voters_beyond_majority(voters, connected) for voters in voter_sets)
+    quorum_margin = min(_count_voters_beyond_majority(voters, connected) for voters in voter_sets)
     text = (
         f"Leader {leader.name}, term {leader.get_reported_int('term')}. "
         f"{len(connected)} of {len(members)} nodes up. "
     )
     advice = f" Start or reconnect {', '.join(sorted(disconnected))}." if disconnected else ""
-    if spare_voters < 0:
+    if quorum_margin < 0:
         return Text(f"{text}No quorum.{advice}", style="bold red")
     if is_log_stuck(nodes):
         return Text(text + _STUCK_LOG_MESSAGE + advice, style="bold red")
+    up_to_date = connected - leader.members_catching_up
+    spare_voters = max(0, min(_count_voters_beyond_majority(voters, up_to_date) for voters in voter_sets))
     if spare_voters:
         noun = "more node" if disconnected else "node"
         tolerated = f"The cluster tolerates the loss of {format_count(spare_voters, noun)}."
     else:
         tolerated = "The cluster has no node to spare."
-    return Text(text + tolerated + advice, style="green" if spare_voters and not disconnected else "yellow")
+    style = "green" if spare_voters and up_to_date == members else "yellow"
+    return Text(text + tolerated + advice, style=style)
 
 
 def _count_voters_beyond_majority(voters: set[str], connected: set[str]) -> int:
@@ -162,11 +165,12 @@ def _count_voters_beyond_majority(voters: set[str], connected: set[str]) -> int:
 def render_plain_footer(nodes: Sequence[ObservedNode]) -> list[Text]:
     """Return the lines below ``format_plain_table``.
 
-    They contain the warnings, preceded by the summary if the log is stuck or the leader has lost a peer.
+    They contain the warnings, preceded by the summary if the log is stuck, or a member is down or behind.
     """
     leader = find_leader(nodes)
     is_node_down = leader is not None and not all(link.is_connected for link in leader.peer_links)
-    if is_node_down or is_log_stuck(nodes):
+    is_catching_up = leader is not None and bool(leader.members_catching_up)
+    if is_node_down or is_catching_up or is_log_stuck(nodes):
         return [render_quorum_summary(nodes), *render_warnings(nodes)]
     return render_warnings(nodes)
 

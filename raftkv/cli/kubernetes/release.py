@@ -157,8 +157,9 @@ class HelmReleasePreparer:
             # Every retained pod must also be a member.
             must_be_healthy |= {f"{self._name}-{ordinal}" for ordinal in range(retained_count)}
             _require_no_upgrade_blockers(list(_describe_unready_members(membership, sorted(must_be_healthy))))
-            # Remove unhealthy members first, so that the healthy ones remain a majority.
-            for node in sorted(leaving, key=lambda node: membership[node].healthy):
+            # Remove members that are unhealthy or catching up first, so that the others remain a majority.
+            leaving.sort(key=lambda node: (membership[node].healthy, not membership[node].catching_up))
+            for node in leaving:
                 client.remove_member(node)
                 click.echo(f"Removed the member {node}")
         if change.may_scale:
@@ -206,6 +207,8 @@ def _describe_unready_members(membership: Members, must_be_healthy: Sequence[str
             yield f"the member {node} doesn't respond"
         elif members[node].role not in ("leader", "voter"):
             yield f"the member {node} doesn't vote yet"
+        elif members[node].catching_up:
+            yield f"the member {node} is catching up"
 
 
 def _require_no_upgrade_blockers(blockers: Sequence[str]) -> None:

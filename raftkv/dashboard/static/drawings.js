@@ -8,7 +8,7 @@ const SIDE_HEADING_HEIGHT = 46;
 const SIDE_GAP = 28;
 const TONE_COUNT = 6;
 
-export const formatState = (state) => state.replace("pre_candidate", "pre-candidate");
+export const formatState = (state) => state.replace("pre_candidate", "pre-candidate").replace("_", " ");
 export const groupTone = (index) => `tone-${index % TONE_COUNT}`;
 const pointOnCircle = (fraction, radius) => [
   Math.sin(fraction * 2 * Math.PI) * radius,
@@ -16,15 +16,15 @@ const pointOnCircle = (fraction, radius) => [
 ];
 
 /**
- * Draw `nodes` ({name, state, detail, fault}) in a circle, connected by `links` ({from, to, tone}).
+ * Draw `nodes` ({name, state, detail, fault, progress}) in a circle, connected by `links` ({from, to, tone}).
  *
  * A link with the tone "idle" has no arrowhead. With `sides` (see partition.js), each side has its own circle.
- * With `onSelect(name)`, the nodes are buttons.
+ * With `onSelect(name)`, the nodes are buttons. `progress`, from 0 to 1, is an arc around its node.
  */
 export function networkDiagram(nodes, links, { sides = [], onSelect } = {}) {
   const names = nodes.map((node) => node.name);
   const { positions, viewBox, background } = sides.length ? layOutSides(names, sides) : layOutCircle(names);
-  const label = nodes.map((node) => `${node.name}: ${node.state}`).join(", ") || "No nodes";
+  const label = nodes.map((node) => `${node.name}: ${formatState(node.state)}`).join(", ") || "No nodes";
   return h(
     "svg",
     { class: "network", viewBox, role: onSelect ? "group" : "img", "aria-label": label },
@@ -97,7 +97,7 @@ function sidePanel({ title, votes, tone }, { x, y, width, height }, hasDivider) 
   );
 }
 
-function nodeFigure({ name, state, detail, fault }, position, onSelect) {
+function nodeFigure({ name, state, detail, fault, progress }, position, onSelect) {
   const asButton = onSelect && {
     role: "button",
     tabindex: 0,
@@ -117,6 +117,8 @@ function nodeFigure({ name, state, detail, fault }, position, onSelect) {
     h("text", { y: 8 }, formatState(state)),
     h("text", { y: 23 }, detail),
     fault && h("g", { class: "fault" }, h("text", { y: NODE_RADIUS + 14 }, fault)),
+    progress > 0 &&
+      h("circle", { class: "arc", r: NODE_RADIUS, pathLength: 1, "stroke-dasharray": `${progress} 1` }),
   );
 }
 

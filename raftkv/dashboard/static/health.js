@@ -6,7 +6,7 @@ import { cluster } from "./model.js";
 // How long the playground's nodes may take to recover from a repaired fault before the banner gives advice.
 const RECOVERY_TIMEOUT_MS = 60_000;
 // The warnings that an injected fault can cause.
-const FAULT_CONDITION = /\/(disk_slow|disk_full|repairing|replication_paused)$/;
+const FAULT_CONDITION = /(disk_slow|disk_full|repairing|replication_paused|catching_up)$/;
 
 const isRecentlyRepaired = () => Date.now() - cluster.faults?.repairedAt < RECOVERY_TIMEOUT_MS;
 const formatList = (names) => new Intl.ListFormat("en").format(names);
@@ -66,7 +66,7 @@ function describePartition(sides) {
 
 /** Return the banner's content as [tone, title, ...details]. */
 function assessHealth() {
-  const { nodes, leader, sides, working, spareVoters, failure, lastResponseAt } = cluster;
+  const { nodes, leader, sides, working, spareVoters, spareWriters, failure, lastResponseAt } = cluster;
   if (failure?.code === "wrong_cluster")
     return ["bad", "Another cluster has this address now.", "Reload the page to see it."];
   if (failure && lastResponseAt) {
@@ -142,23 +142,24 @@ function assessHealth() {
       ...problems,
     ];
   }
-  const spareWritable = spareVoters - diskFull.filter((node) => node.votes && working.includes(node)).length;
-  if (spareWritable < 0) {
-    const text = `Only ${quorum + spareWritable} of ${voters.length} nodes can write to disk, and ${quorum} are needed.`;
+  const spareDisks = spareVoters - diskFull.filter((node) => node.votes && working.includes(node)).length;
+  if (spareDisks < 0) {
+    const text = `Only ${quorum + spareDisks} of ${voters.length} nodes can write to disk, and ${quorum} are needed.`;
     return ["bad", text, "Writes are rejected.", ...problems];
   }
+  if (spareWriters < 0) return ["bad", "Writes wait until a node has caught up.", ...problems];
   const nodeCount = sides.length
     ? `It reaches ${connected.length} of ${voters.length} nodes.`
     : `${upCount} of ${voters.length} nodes up.`;
   const title = `Leader ${leader.name}, term ${leader.term}. ${nodeCount}`;
-  if (!problems.length && !diskFull.length) {
+  if (!problems.length && !diskFull.length && !voters.some((node) => node.catchUp)) {
     const text = spareVoters
       ? `The cluster tolerates the loss of ${formatCount(spareVoters, "node")}.`
       : "Fault tolerance begins at three nodes.";
     return ["good", title, !collectWarnings().length && text];
   }
-  const tolerance = spareWritable
-    ? `The cluster tolerates the loss of ${formatCount(spareWritable, brokenLinks.length ? "more follower" : "more node")}.`
+  const tolerance = spareWriters
+    ? `The cluster tolerates the loss of ${formatCount(spareWriters, brokenLinks.length ? "more follower" : "more node")}.`
     : "The cluster has no node to spare.";
   return ["warn", `${title} ${tolerance}`, ...problems];
 }

@@ -27,6 +27,7 @@ let sources, reports, previousCounters, redrawTimer;
  * The state that the views render. The less obvious fields:
  * - `working`: the leader, and the nodes that follow it and are connected to it.
  * - `spareVoters`: how many more voters may fail. Negative without a leader or quorum.
+ * - `spareWriters`: the same, without the voters that are catching up or have a full disk.
  * - `sides`: the sides of a network partition (see partition.js), or [].
  * - `faults`: what the playground has injected, or null elsewhere: `states` ("killed" or "paused", by node
  *   name), `isCut(from, to)`, whether any fault `isActive`, and else when the last one was `repairedAt`.
@@ -48,6 +49,7 @@ export function connect(urls) {
     faults: null,
     leader: null,
     spareVoters: -1,
+    spareWriters: -1,
     eventLog: new EventLog(),
     samples: [],
     urls,
@@ -202,6 +204,7 @@ function updateClusterState() {
   for (const node of nodes) {
     node.lag = node.last_applied == null ? null : Math.max(0, last_applied - node.last_applied);
     if (node.state === "leader" && node !== leader) node.state = "deposed";
+    node.catchUp = node.isUp ? leader?.catching_up?.[node.name] : undefined;
   }
   const voterSets = outgoing.length ? [voters, outgoing] : [voters];
   const sides = findCurrentSides(nodes, voterSets);
@@ -209,9 +212,12 @@ function updateClusterState() {
   const working = nodes
     .filter((node) => node.isUp && leader && node.leader === leader.name)
     .filter(({ name }) => leaderSide.includes(name) && !leader.unheard.includes(name));
-  const countSpareVoters = (names) =>
-    working.filter((node) => names.includes(node.name)).length - Math.floor(names.length / 2) - 1;
-  const spareVoters = Math.min(...voterSets.map(countSpareVoters));
+  const countBeyondMajority = (available, names) =>
+    available.filter((node) => names.includes(node.name)).length - Math.floor(names.length / 2) - 1;
+  const countSpare = (available) =>
+    Math.min(...voterSets.map((names) => countBeyondMajority(available, names)));
+  const spareVoters = countSpare(working);
+  const spareWriters = countSpare(working.filter((node) => !node.catchUp && !node.disk_full));
   const rank = (source) =>
     source.failure || !source.at ? 2 : working.some((node) => node.name === source.node) ? 0 : 1;
   for (const [url, { node, failure }] of sources)
@@ -232,6 +238,7 @@ function updateClusterState() {
     sides,
     working,
     spareVoters,
+    spareWriters,
     failover,
     urls: rankedSources.map((source) => source.url),
   });

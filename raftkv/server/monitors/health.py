@@ -9,6 +9,7 @@ from raftkv.server.bootstrap import startup
 from raftkv.server.environment import NodeContext, NodeEnvironment, TaskIntervals
 from raftkv.server.machine_errors import SkippedCustomCommandMonitor
 from raftkv.server.monitors.alarms import AlarmMonitor
+from raftkv.server.monitors.catch_up import CatchUpMonitor
 from raftkv.server.monitors.cluster_conflict import ClusterConflictMonitor
 from raftkv.server.monitors.corruption import CorruptionMonitor
 from raftkv.server.monitors.data_dir import DataDirMonitor
@@ -65,6 +66,7 @@ class HealthMonitors:
         # Memory, the log and the state machine.
         self.memory = MemoryMonitor(context, coordinator, housekeeper)
         self.divergence = DivergenceMonitor(context, on_fatal)
+        self.catch_up = CatchUpMonitor(context, snapshots)
         self.stuck_log = StuckLogMonitor(context)
         self.alarms = AlarmMonitor(context.machine)
         self.skipped_commands = SkippedCustomCommandMonitor(context.config.node_id, context.machine)

@@ -84,8 +84,13 @@ class StuckLogMonitor:
         self._previous_applied_index = applied_index
         self._no_progress_s = self._no_progress_s + interval_s if is_waiting else 0.0
         if self._no_progress_s >= self._stuck_after_s and not was_stuck:
+            message = "The log is stuck, so all writes time out"
+            if reason := self._replica.catch_up_reason:
+                message += f". {reason}"
+            else:
+                message += ": check the disks of the members, and their links"
             logger.error(
-                "The log is stuck, so all writes time out: check the disks of the members, and their links",
+                message,
                 applied_index=applied_index,
                 commit_index=node.commit_index,
                 last_index=node.log.last_index,

@@ -15,7 +15,7 @@ from raftkv.consensus.progress import Progress
 from raftkv.consensus.ready import Ready
 from raftkv.consensus.roles import Leader
 from raftkv.consensus.types import EntryKind, Incarnation, Index, Membership, NodeId, RegisterIncarnation
-from raftkv.errors import RaftkvError
+from raftkv.errors import RaftkvError, TimedOut
 from raftkv.replica.interfaces import PeerView
 from raftkv.server.environment import NodeContext
 from raftkv.server.monitors.rejection import find_replaced_members
@@ -229,7 +229,10 @@ class MembershipMonitor:
         except RaftkvError as error:
             if str(error) != self._last_logged_register_error:
                 self._last_logged_register_error = str(error)
-                logger.warning("Connecting to the cluster failed, retrying", reason=str(error))
+                if isinstance(error, TimedOut) and self._context.replica.catch_up_reason:
+                    logger.info("Connecting to the cluster waits for a catch-up")
+                else:
+                    logger.warning("Connecting to the cluster failed, retrying", reason=str(error))
             await asyncio.sleep(_REGISTER_RETRY_S)
         else:
             self._last_logged_register_error = ""

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import itertools
 import math
+import os
 import re
 from collections.abc import Callable, Iterator
+from pathlib import Path
 from typing import Any, Literal
 
 import pytest
@@ -314,7 +316,9 @@ def test_diagram_omits_links_between_healthy_followers_and_explains_only_drawn_l
 
 def test_banner_states_fault_tolerance_of_degraded_cluster(evaluate: Callable[..., Any]) -> None:
     nodes = [{"name": f"n{number}", "isUp": number < 5} for number in range(1, 6)]
-    text = draw_cluster(evaluate, "health.js", "module.healthBanner().textContent", nodes, spareVoters=1)
+    text = draw_cluster(
+        evaluate, "health.js", "module.healthBanner().textContent", nodes, spareVoters=1, spareWriters=1
+    )
     assert "4 of 5 nodes up. The cluster tolerates the loss of 1 more node." in text
 
 
@@ -380,3 +384,29 @@ def test_term_colors_are_legible_and_differ_from_each_other_and_from_roles(
     for term in terms:
         darker, lighter = sorted(((color[0] + 16) / 116) ** 3 for color in (term, card))  # luminance
         assert (lighter + 0.05) / (darker + 0.05) >= 4.5  # WCAG's minimum contrast for text
+
+
+def test_catch_up_is_drawn_at_its_node_and_ends_in_timeline(page: Page, tmp_path: Path) -> None:
+    options = ["--election-timeout-min=2s", "--election-timeout-max=3s", "--snapshot-margin-bytes=1KiB"]
+    with LocalCluster(directory=tmp_path, options=[*options, "--snapshot-send-bytes-per-s=64KiB"]) as cluster:
+        leader = cluster.leader()
+        behind = next(node for node in cluster.nodes if node is not leader)
+        page.goto(f"{leader.url}/ui")
+        behind.kill()
+        with Client(leader.url, timeout=DEADLINE_S) as client:
+            for number in range(60):
+                client.put(f"k{number}", os.urandom(10_000))
+        assert page.request.post(f"{leader.url}/v1/snapshot").ok
+        behind.start()
+        expect(page.locator(".node.catching_up:has(.arc)")).to_contain_text(
+            re.compile(rf"{behind.name}catching up.*snapshot [1-9]\d*%")
+        )
+        expect_text(page, "3 of 3 nodes up. The cluster has no node to spare.")
+        expect(page.locator(".timeline")).to_contain_text(f"{behind.name} has caught up")
+        expect_text(page, "tolerates the loss of 1 node")
+
+
+def test_diagram_shows_entries_that_node_lacks(evaluate: Callable[..., Any]) -> None:
+    nodes: list[dict[str, Any]] = [{"name": "n1"}, {"name": "n2", "catchUp": {"missing_entries": 1200}}]
+    expression = "module.clusterDiagram().querySelector('.catching_up .fault').textContent"
+    assert draw_cluster(evaluate, "cluster.js", expression, nodes) == "1,200 behind"

@@ -7,6 +7,7 @@ tests:
     interval: 15s
     input_series:
       - {series: 'raftkv_has_leader{job="raftkv", instance="n1"}', values: "1x120"}
+      - {series: 'raftkv_staleness_seconds{job="raftkv", instance="n1"}', values: "0x120"}
       - {series: 'raftkv_queue_oldest_age_seconds{job="raftkv", instance="n1", queue="mail"}', values: "30x120"}
       - {series: 'raftkv_queue_jobs{job="raftkv", instance="n1", queue="mail", state="dead"}', values: "0x120"}
       - {series: 'raftkv_store_bytes{job="raftkv", instance="n1"}', values: "1000x120"}
@@ -23,6 +24,7 @@ tests:
     interval: 15s
     input_series:
       - {series: 'raftkv_has_leader{job="raftkv", instance="n1"}', values: "1x120"}
+      - {series: 'raftkv_staleness_seconds{job="raftkv", instance="n1"}', values: "0x120"}
       - {series: 'raftkv_queue_oldest_age_seconds{job="raftkv", instance="n1", queue="paused"}', values: "900+15x120"}
       - {series: 'raftkv_queue_paused{job="raftkv", instance="n1", queue="paused"}', values: "1x120"}
       - {series: 'raftkv_queue_oldest_age_seconds{job="raftkv", instance="n1", queue="resumed"}', values: "900+15x120"}
@@ -48,6 +50,7 @@ tests:
     interval: 15s
     input_series:
       - {series: 'raftkv_has_leader{job="jobs", instance="q1"}', values: "1x120"}
+      - {series: 'raftkv_staleness_seconds{job="jobs", instance="q1"}', values: "0x120"}
       - {series: 'raftkv_queue_oldest_age_seconds{job="jobs", instance="q1", queue="mail"}', values: "900+15x120"}
       - {series: 'raftkv_queue_jobs{job="jobs", instance="q1", queue="mail", state="dead"}', values: "2x120"}
       - {series: 'raftkv_store_bytes{job="raftkv", instance="n1"}', values: "950x120"}
@@ -149,3 +152,12 @@ tests:
       - {series: 'raftkv_backup_lag_seconds{job="raftkv-backup", namespace="a", instance="old"}', values: "1x30"}
     promql_expr_test:
       - {expr: 'last_over_time(ALERTS{alertstate="firing"}[1h])', eval_time: 30m, exp_samples: []}
+
+  - name: a restarted node that doesn't catch up alerts, although it reports no staleness
+    interval: 1m
+    input_series:
+      - {series: 'raftkv_has_leader{job="raftkv", instance="n3"}', values: "1x10"}
+    promql_expr_test:
+      - expr: count by (instance) (ALERTS{alertname="RaftkvNodeBehind", alertstate="firing"})
+        eval_time: 6m
+        exp_samples: [{labels: '{instance="n3"}', value: 1}]

@@ -115,6 +115,9 @@ OBSTACLES = {
     "kv-0 doesn't vote yet": lambda world: world.listed.update(
         {"kv-0": Member("kv-0", "", "learner", 1, 0, True)}
     ),
+    "kv-1 is catching up": lambda world: world.listed.update(
+        {"kv-1": Member("kv-1", "", "voter", 1, 9, True, catching_up=True)}
+    ),
     "n9 doesn't respond": lambda world: world.listed.update(n9=Member("n9", "", "voter", 1, 0, False)),
     "has no leader": lambda world: setattr(world, "leader", None),
     "the cluster doesn't respond": lambda world: setattr(world, "answers", False),

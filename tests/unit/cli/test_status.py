@@ -14,6 +14,7 @@ from raftkv import Client
 from raftkv.consensus.types import NodeId
 from raftkv.errors import BadRequest
 from raftkv.replica.interfaces import PeerView
+from raftkv.server.warnings import build_catch_up_warnings
 from tests.support.api.accounts import ROOT_TOKEN
 from tests.support.api.node import RestNode
 from tests.support.api.statuses import warnings_with
@@ -203,3 +204,25 @@ def test_discovery_skips_http_urls_when_https_endpoint_is_configured(start_node:
         assert client.nodes.urls() == (node.url, "https://c:1", "https://b:1")
     with Client(node.url, learn=False) as client:
         assert client.nodes.urls() == (node.url, "http://a:1", "https://b:1")
+
+
+def test_member_that_is_catching_up_is_no_spare(reporting: Reporting) -> None:
+    result = run_at(reporting(LEADER | {"catching_up": {"n3": {}}}), "status")
+    assert result.exit_code == 0
+    assert "3 of 3 nodes up. The cluster has no node to spare." in result.stderr
+
+
+def test_stuck_log_is_explained_by_catch_up(reporting: Reporting) -> None:
+    warnings = build_catch_up_warnings({}, [NodeId("n3")])
+    result = run_at(reporting(LEADER | {"log_stuck": True, "warnings": warnings}), "status")
+    assert "log is stuck. The majority needs a voter that is catching up: n3" in result.stderr
+
+
+def test_members_notes_catch_up(start_node: StartNode, monkeypatch: pytest.MonkeyPatch) -> None:
+    node = start_node()
+    member = {"id": "n3", "address": "c:1", "role": "voter", "match_index": 1, "lag": 9, "healthy": True}
+    membership = {"leader": "n1", "joint": False, "index": 1, "committed": True}
+    monkeypatch.setattr(
+        node.service, "members", lambda: {**membership, "members": [member | {"catching_up": True}]}
+    )
+    assert "catching up" in run_at(node.url, "members").stdout

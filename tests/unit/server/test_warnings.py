@@ -42,9 +42,10 @@ READ_BY_STATUS = {
         "last_index",
         "revision",
         "knows_members",
+        "catching_up",
     ),
 }
-READ_BY_DASHBOARD = {"name", "isUp", "votes", "unheard", "disk_full"}
+READ_BY_DASHBOARD = {"name", "isUp", "votes", "unheard", "disk_full", "catchUp"}
 
 
 @pytest.mark.parametrize("name", CONDITIONS)

@@ -1,0 +1,85 @@
+"""Tests for what nodes report while a member receives a snapshot."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+
+import pytest
+
+from tools.harness.cluster import HarnessNode, ProcessCluster, launch_cluster
+
+pytestmark = pytest.mark.slow
+
+SLOW_SNAPSHOTS = ("--snapshot-margin-bytes", "1KiB", "--snapshot-send-bytes-per-s", "32KiB")
+
+
+@asynccontextmanager
+async def needing_snapshot(
+    directory: Path, *options: str
+) -> AsyncIterator[tuple[ProcessCluster, HarnessNode, HarnessNode, HarnessNode]]:
+    """Yield a cluster, its leader, a follower, and a stopped member that needs a snapshot."""
+    async with launch_cluster(directory, options=[*SLOW_SNAPSHOTS, *options]) as cluster:
+        leader = await cluster.leader()
+        other, behind = cluster.others(leader)
+        await asyncio.sleep(2)
+        behind.kill()
+        for number in range(40):
+            await cluster.put(leader, f"k{number}", random.Random(number).randbytes(10_000).hex())
+        await asyncio.sleep(1)
+        for node in (leader, other):
+            await cluster.request("POST", node, "/v1/snapshot")
+        await asyncio.sleep(6)
+        yield cluster, leader, other, behind
+
+
+async def count_spares(cluster: ProcessCluster, node: HarnessNode) -> int:
+    return int((await cluster.request("GET", node, "/v1/cluster")).body["failures_tolerated"])
+
+
+@pytest.mark.parametrize("consensus", ["raft", "paxos", "zab"])
+async def test_member_is_no_spare_until_it_has_caught_up(tmp_path: Path, consensus: str) -> None:
+    async with needing_snapshot(tmp_path, "--consensus", consensus) as (cluster, leader, other, behind):
+        assert not (await cluster.require_status(leader))["catching_up"], "a stopped member is only down"
+        behind.start()
+        for _ in range(40):
+            assert [await count_spares(cluster, node) for node in (leader, other)] == [0, 0]
+            await asyncio.sleep(0.05)
+
+        await cluster.request("POST", leader, "/v1/cluster/leader", json={"id": other.name})
+        await asyncio.sleep(8)
+        for node in cluster.nodes:
+            assert await count_spares(cluster, node) == 0
+            status = await cluster.require_status(node)
+            assert "of a snapshot of" in status["warnings"][f"{behind.name}/catching_up"]
+            received_bytes = (await cluster.require_status(behind))["snapshot"]["receiving"]["received_bytes"]
+            assert 0 < status["catching_up"][behind.name]["received_bytes"] <= received_bytes
+            members = (await cluster.request("GET", node, "/v1/cluster/members")).body["members"]
+            assert [member["id"] for member in members if member["catching_up"]] == [behind.name]
+            assert all(member["healthy"] for member in members)
+        assert not other.events("A member has caught up")
+
+        await cluster.until_logged(other, "A member has caught up")
+        await asyncio.sleep(1)
+        assert [await count_spares(cluster, node) for node in cluster.nodes] == [1, 1, 1]
+        assert len(other.events("A member is catching up")) == 1
+        assert not behind.events("Connecting to the cluster failed")
+
+
+async def test_errors_name_catch_up(tmp_path: Path) -> None:
+    async with needing_snapshot(tmp_path) as (cluster, leader, other, behind):
+        behind.start()
+        await asyncio.sleep(2)
+        assert "did not catch up" in (await cluster.put(behind, "k", "v")).body["detail"]
+        other.kill()
+        cause = f"needs a voter that is catching up: {behind.name}"
+        assert cause in (await cluster.put(leader, "k", "v")).body["detail"]
+        (line,) = await cluster.until_logged(leader, "The log is stuck")
+        assert cause in line["event"]
+        assert cause in (await cluster.require_status(leader))["warnings"]["quorum_catching_up"]
+        for member in (other, behind):  # the second change waits for the first
+            removal = await cluster.request("DELETE", leader, f"/v1/cluster/members/{member.name}?timeout=1s")
+            assert cause in removal.body["detail"]
