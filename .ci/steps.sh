@@ -67,6 +67,7 @@ provide() {
     postgresql) compgen -G '/usr/lib/postgresql/*/bin/initdb' >/dev/null || from_debian initdb postgresql ;;
     promtool) from_debian promtool prometheus ;;
     systemd-analyze) from_debian systemd-analyze systemd ;;
+    wirefilter) from_debian vde_switch vde-switch && from_debian wirefilter vde-wirefilter ;;
     *) from_debian "$1" "$1" ;;
   esac </dev/null
 }

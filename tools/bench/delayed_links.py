@@ -1,4 +1,4 @@
-"""Sites with delayed links between them, for scripts/bench sites and failover (Linux, as root).
+"""Sites with delayed links, for scripts/bench sites, lossy-links and failover (Linux, as root).
 
 Each host is a network namespace, and each site is a bridge. A site's link to the central bridge passes
 through ``wirefilter``, which needs no kernel support, unlike netem. A round trip between two sites crosses
@@ -41,7 +41,9 @@ print(1000 * statistics.median(times[1:]))
 class SiteNetwork(NamespaceNetwork):
     """Namespaces whose hosts can be moved to sites."""
 
-    def add_site(self, name: str, hosts: Sequence[Host], delay_ms: float, stack: ExitStack) -> None:
+    def add_site(
+        self, name: str, hosts: Sequence[Host], delay_ms: float, loss_percent: float, stack: ExitStack
+    ) -> None:
         """Move ``hosts`` behind a link that delays both directions. Closing ``stack`` stops the link."""
         near = f"{name}near"
         far = f"{name}far"
@@ -59,7 +61,12 @@ class SiteNetwork(NamespaceNetwork):
             if time.monotonic() > deadline:
                 raise RunError(f"vde_switch didn't start within {_START_DEADLINE_S:g} s")
             time.sleep(0.01)
-        self._start(stack, f"wirefilter -v {switch}:tap://{far} -d {delay_ms}")
+        self._start(stack, f"wirefilter -v {switch}:tap://{far} -d {delay_ms} -l {loss_percent}")
+
+    def use_cubic(self) -> None:
+        """Use Linux's default congestion control, which slows down after a loss, unlike BBR."""
+        for host in self._hosts:
+            _run_ip(f"-n {self._namespace(host)} route replace {self._subnet}.0/24 dev eth0 congctl cubic")
 
     def round_trip_ms(self, source: Host, target: Host) -> float:
         """Measure the median round trip between two hosts."""
@@ -90,8 +97,13 @@ class SiteNetwork(NamespaceNetwork):
 
 
 @contextmanager
-def running_sites(sites: Sequence[Sequence[Host]], round_trip_ms: float) -> Iterator[SiteNetwork]:
-    """Create the network, and set the hosts' addresses. Raises RunError if this machine can't do that."""
+def running_sites(
+    sites: Sequence[Sequence[Host]], round_trip_ms: float, loss_percent: float = 0
+) -> Iterator[SiteNetwork]:
+    """Create the network, and set the hosts' addresses. Raises RunError if this machine can't do that.
+
+    About ``loss_percent`` of the packets from one site to another are lost, half on each site's link.
+    """
     if reason := namespace_skip_reason():
         raise RunError(reason)
     if not all(map(shutil.which, ("vde_switch", "wirefilter"))):
@@ -104,7 +116,7 @@ def running_sites(sites: Sequence[Sequence[Host]], round_trip_ms: float) -> Iter
         stack.callback(network.remove)
         network.create()
         for number, hosts in enumerate(sites):
-            network.add_site(f"site{number}", hosts, round_trip_ms / 4, stack)
+            network.add_site(f"site{number}", hosts, round_trip_ms / 4, loss_percent / 2, stack)
         yield network
 
 
