@@ -26,6 +26,9 @@ from raftkv.server.warnings import build_catch_up_warnings, describe_awaited_vot
 
 logger = get_logger(__name__)
 
+# Reports are sent four times a second.
+_MAX_REPORT_AGE_MS = 2_000.0
+
 
 class CatchUpMonitor:
     """Provides the status fields, warnings, events and error texts about members that are catching up."""
@@ -53,7 +56,8 @@ class CatchUpMonitor:
         return {member: progress for member, progress in report.items() if member in self._get_connected()}
 
     def build_warnings(self) -> dict[str, str]:
-        progress = self.get_progress()
+        report = self.get_progress()
+        progress = {member: report[member] for member in report if member in self._get_following()}
         return build_catch_up_warnings(progress, self._find_awaited_voters(progress))
 
     def check(self) -> None:
@@ -90,12 +94,23 @@ class CatchUpMonitor:
             return []
         # Waiting doesn't help a member whose disk is full, and that has its own warning.
         writable = {
-            node for node in self._get_connected() if not self._get_peer_report(node).get("disk_full")
+            node for node in self._get_following() if not self._get_peer_report(node).get("disk_full")
         }
         return catch_up.find_awaited_voters(self._node.membership, writable, progress)
 
     def _get_connected(self) -> set[NodeId]:
         return {self._node.node_id, *(view.node for view in self._network.get_peer_views() if view.connected)}
+
+    def _get_following(self) -> set[NodeId]:
+        """Return the nodes that have this node's leader. The others are down or partitioned."""
+        peers = (
+            view.node
+            for view in self._network.get_peer_views()
+            if view.connected
+            and (view.status_age_ms or 0.0) <= _MAX_REPORT_AGE_MS
+            and (view.status or {}).get("leader") == self._node.leader
+        )
+        return {self._node.node_id, *peers}
 
     def _get_peer_report(self, peer: NodeId | None) -> Mapping[str, Any]:
         return next((view.status or {} for view in self._network.get_peer_views() if view.node == peer), {})
