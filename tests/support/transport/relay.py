@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 
 from tests.support.transport.nodes import (
@@ -15,7 +15,7 @@ from tests.support.transport.nodes import (
 class Relay:
     """A TCP relay to ``node`` that stalls the connections to ``path`` until ``is_open`` is set.
 
-    Afterwards, it passes 4 KiB of such a connection every ``delay_s``.
+    Afterwards, it awaits ``throttle`` before each 4 KiB of such a connection.
     """
 
     def __init__(self, node: RecordingPeer, path: str) -> None:
@@ -25,7 +25,7 @@ class Relay:
         self.address = ""
         self.downstream: list[asyncio.StreamWriter] = []
         self.received_bytes = 0
-        self.delay_s = 0.0
+        self.throttle: Callable[[], Awaitable[None]] = lambda: asyncio.sleep(0)
         # The relay silently drops what it should write to these, and doesn't close them.
         self.black_holes: set[asyncio.StreamWriter] = set()
         self.upstream: list[asyncio.StreamWriter] = []
@@ -53,7 +53,7 @@ class Relay:
                     self.received_bytes += len(data)
                 if is_disturbed and passed > 4096:  # after the hello
                     await self.is_open.wait()
-                    await asyncio.sleep(self.delay_s)
+                    await self.throttle()
                 if writer not in self.black_holes:
                     writer.write(data)
                     await writer.drain()

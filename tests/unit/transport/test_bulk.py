@@ -76,7 +76,7 @@ async def test_idle_or_slow_connection_stays_open(
             assert relay.received_bytes > bytes_before
 
         # One message takes more than a minute.
-        relay.delay_s = 0.25
+        relay.throttle = lambda: asyncio.sleep(0.25)
         sender.network.send([bulk_envelope(1 << 20)])
         await advance(60_000)
         assert received_sizes(receiver) == []

@@ -108,7 +108,7 @@ async def test_stalled_main_link_is_replaced_although_heartbeats_arrive(drops_re
 async def test_slow_entries_do_not_break_main_link() -> None:
     """A ping would wait behind the entries for longer than its timeout."""
     async with relayed_pair(LINK_PATH) as pair:
-        pair.relay.delay_s = 0.3
+        pair.relay.throttle = lambda: asyncio.sleep(0.3)
         pair.relay.is_open.set()
         assert await pair.send(WRITE, wait_ms=6_000) == [WRITE]
         assert pair.sender.lost_peers == pair.receiver.lost_peers == []
