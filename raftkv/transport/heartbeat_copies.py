@@ -28,6 +28,10 @@ class HeartbeatCopier:
 
     _next_copy_at_ms: float = -inf
 
+    def pause_until(self, resume_at_ms: float) -> None:
+        """Select no copies before ``resume_at_ms``."""
+        self._next_copy_at_ms = resume_at_ms
+
     def select(self, envelopes: Sequence[Envelope], now_ms: float) -> list[Envelope]:
         """Return the envelopes to copy, in order. ``envelopes`` are those of one turn for this peer."""
         if now_ms < self._next_copy_at_ms:

@@ -37,6 +37,8 @@ class LinkLimits:
     # Like ``ping_interval_ms``, for auxiliary links. It exceeds the keepalive interval, so a ping is only
     # sent on a link that has stalled.
     auxiliary_ping_interval_ms: int = 8_000
+    # How long no heartbeats are copied after a reconnect. It exceeds the time to detect a stalled main link.
+    heartbeat_copy_pause_ms: int = 6_000
     # The timeout for a graceful close.
     close_timeout_ms: int = 500
     # How long the receiver of a snapshot waits for the next byte, and the sender for a status.

@@ -105,6 +105,19 @@ async def test_stalled_main_link_is_replaced_although_heartbeats_arrive(drops_re
         assert await pair.send(PROBE) == [PROBE]
 
 
+async def test_copies_do_not_hide_main_link_that_stalls_again() -> None:
+    """Otherwise, followers whose links time out at different moments would never replace the leader."""
+    async with relayed_pair(LINK_PATH) as pair:
+        assert await pair.send(WRITE, HEARTBEAT, wait_ms=4_000) == [HEARTBEAT]
+        assert await pair.send(PROBE) == [PROBE]
+        assert await pair.send(WRITE, HEARTBEAT, wait_ms=2_000) == []
+        assert await pair.send(HEARTBEAT) == []
+
+        pair.relay.is_open.set()
+        await advance(5_000)
+        assert await pair.send(HEARTBEAT) == [HEARTBEAT, HEARTBEAT]
+
+
 async def test_slow_entries_do_not_break_main_link() -> None:
     """A ping would wait behind the entries for longer than its timeout."""
     async with relayed_pair(LINK_PATH) as pair:
