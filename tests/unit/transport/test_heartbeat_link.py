@@ -105,6 +105,16 @@ async def test_stalled_main_link_is_replaced_although_heartbeats_arrive(drops_re
         assert await pair.send(PROBE) == [PROBE]
 
 
+async def test_copies_end_in_time_for_election_before_stalled_main_link_is_replaced() -> None:
+    async with relayed_pair(LINK_PATH) as pair:
+        await advance(5_000)
+        await pair.send(PROBE)
+        await pair.send(WRITE, wait_ms=1_800)
+        assert await pair.send(HEARTBEAT, wait_ms=300) == [HEARTBEAT]
+        assert await pair.send(HEARTBEAT, wait_ms=600) == []
+        assert pair.receiver.lost_peers == []
+
+
 async def test_copies_do_not_hide_main_link_that_stalls_again() -> None:
     """Otherwise, followers whose links time out at different moments would never replace the leader."""
     async with relayed_pair(LINK_PATH) as pair:
