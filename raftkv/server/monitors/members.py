@@ -15,7 +15,7 @@ from raftkv.consensus.progress import Progress
 from raftkv.consensus.ready import Ready
 from raftkv.consensus.roles import Leader
 from raftkv.consensus.types import EntryKind, Incarnation, Index, Membership, NodeId, RegisterIncarnation
-from raftkv.errors import RaftkvError, TimedOut
+from raftkv.errors import RaftkvError
 from raftkv.replica.interfaces import PeerView
 from raftkv.server.environment import NodeContext
 from raftkv.server.monitors.rejection import find_replaced_members
@@ -229,7 +229,8 @@ class MembershipMonitor:
         except RaftkvError as error:
             if str(error) != self._last_logged_register_error:
                 self._last_logged_register_error = str(error)
-                if isinstance(error, TimedOut) and self._context.replica.catch_up_reason:
+                catch_up_reason = self._context.replica.catch_up_reason
+                if catch_up_reason and catch_up_reason in error.detail:
                     logger.info("Connecting to the cluster waits for a catch-up")
                 else:
                     logger.warning("Connecting to the cluster failed, retrying", reason=str(error))
@@ -250,6 +251,11 @@ class MembershipMonitor:
         peers_by_id = {peer.node: peer for peer in peers}
         progress_by_id = node.role.progress if isinstance(node.role, Leader) else {}
         now_ms = asyncio.get_running_loop().time() * 1000
+        # This node may be the one that lags.
+        reported_indexes = [
+            (peer.status or {}).get("commit_index") for peer in peers if peer.node == node.leader
+        ]
+        commit_index = max([node.commit_index, *(index for index in reported_indexes if type(index) is int)])
         rows = []
         for member in membership.members:
             peer = peers_by_id.get(member)
@@ -269,7 +275,7 @@ class MembershipMonitor:
                 "address": membership.get_address(member) or (peer.address if peer else self._peer_address),
                 "role": _get_member_role(membership, member, node.leader),
                 "match_index": match_index,
-                "lag": None if match_index is None else max(0, node.commit_index - match_index),
+                "lag": None if match_index is None else max(0, commit_index - match_index),
                 "healthy": is_self or self._is_peer_responsive(peer, progress, now_ms),
                 "version": version if type(version) is str else None,
                 **_build_learner_fields(membership, member),

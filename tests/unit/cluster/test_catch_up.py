@@ -59,6 +59,7 @@ async def test_member_is_no_spare_until_it_has_caught_up(tmp_path: Path, consens
             assert 0 < status["catching_up"][behind.name]["received_bytes"] <= received_bytes
             members = (await cluster.request("GET", node, "/v1/cluster/members")).body["members"]
             assert [member["id"] for member in members if member["catching_up"]] == [behind.name]
+            assert [member["id"] for member in members if member["lag"] >= 40] == [behind.name]
             assert all(member["healthy"] for member in members)
         assert not other.events("A member has caught up")
 
