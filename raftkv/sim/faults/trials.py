@@ -15,12 +15,14 @@ from raftkv.server.memory import MemoryBudget
 from raftkv.sim.checks.safety_checks import SafetyChecker
 from raftkv.sim.faults.disk_faults import FULL_DISK_FREE_BYTES_CHOICES
 from raftkv.sim.faults.swarm import SLOW_MEMBER_TRIAL, min_bandwidth_bytes_per_ms
+from raftkv.sim.node.bootstrap import DATA_DIRECTORY
 from raftkv.sim.node.server import SimServer
 from raftkv.sim.workloads.clients import ClientRequest, KeyValueWorkload
 from raftkv.sim.world.network import SimNetwork
 from raftkv.sim.world.plan import SimulationPlan
 from raftkv.sim.world.world import SimWorld
 from raftkv.state_machine.commands.operations import Put
+from raftkv.storage.datadir import DiskSpaceReserve
 
 # After the disk timeout, a leader with a hung disk must be replaced within this many maximum election
 # timeouts.
@@ -231,6 +233,14 @@ def _run_full_disk_trial(sim: ClusterUnderTest, servers: Sequence[SimServer]) ->
     If any voter has free space, such a voter must become the leader. If a majority has free space, all nodes
     must accept writes. In any case, deletes and small writes must succeed, and nodes must be able to restart.
     """
+    # That promise rests on the reserve, which an earlier fault may have deleted only moments ago.
+    sim.run_until(
+        _MAX_SPACE_CHECK_DELAY_MS + sim.recovery_timeout_ms,
+        lambda: all(DiskSpaceReserve(server.files, DATA_DIRECTORY).file_sizes() for server in servers),
+        servers,
+        error="a node has disk space, but doesn't reserve any",
+    )
+    sim.run_until_converged(servers)
     random = sim.world.random
     leader = _find_leader(servers)
     follower_full_probability = random.choice((0.0, 0.5, 1.0))
