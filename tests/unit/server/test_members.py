@@ -76,7 +76,7 @@ class MonitorHarness:
             log=log or Log(),
             can_campaign=N1 in membership.all_voters,
         )
-        self.replica: Any = SimpleNamespace(node=self.node, last_applied=Index(0))
+        self.replica: Any = SimpleNamespace(node=self.node, last_applied=Index(0), catch_up_reason="")
         self.linked: list[tuple[Mapping[NodeId, str], str]] = []
         self.refusing: str | None = None
         self.asked: list[MembershipChange] = []
@@ -254,6 +254,17 @@ async def test_incarnation_and_address_registration_is_retried_until_membership_
     count = len(process.asked)
     await process.reconcile_for(3)
     assert len(process.asked) == count
+    await process.members.stop()
+
+
+async def test_registration_that_waits_for_a_catch_up_logs_no_warning() -> None:
+    process = MonitorHarness(THREE, at="new:1")
+    process.members.start()
+    process.replica.catch_up_reason = "This node is catching up: use another node"
+    process.move_error = ChangeRefused(process.replica.catch_up_reason)
+    with capture_logs() as lines:
+        await process.reconcile_for(2)
+    assert [line["log_level"] for line in lines] == ["info"]
     await process.members.stop()
 
 
