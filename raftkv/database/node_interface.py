@@ -88,6 +88,10 @@ class UnprivilegedNode(Protocol):
         """
         ...
 
+    def is_catching_up(self, member: NodeId) -> bool:
+        """Return whether ``member`` is connected, and the leader reports it as catching up."""
+        ...
+
     def wait_for_revision(self, revision: int, deadline: float) -> Awaitable[None]:
         """Wait until this node has applied ``revision``.
 

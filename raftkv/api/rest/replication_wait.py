@@ -52,6 +52,8 @@ async def wait_for_replication(request: Request, revision: int) -> None:
         group_suffix = "" if local_group is None else f" of group {local_group.group_name}"
         when = "before this node stopped" if local_node.stopping else "in time"
         reason = f"{members_phrase}{group_suffix} did not confirm it {when}"
+        if catching_up := [node for node in unconfirmed_members if local_node.is_catching_up(node)]:
+            reason += f" (catching up: {', '.join(catching_up)})"
         raise _make_not_replicated_error(
             [reason], unconfirmed_members, [] if local_group is None else [local_group.group_name], revision
         )

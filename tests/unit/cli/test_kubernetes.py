@@ -134,6 +134,13 @@ def test_upgrade_is_rejected_while_cluster_is_unhealthy(obstacle: str, replicas:
     assert not world.changes
 
 
+def test_scale_down_removes_member_that_is_catching_up_first() -> None:
+    world = FakeRelease(5)
+    world.listed["kv-4"] = replace(world.listed["kv-4"], catching_up=True)
+    world.prepare(HelmReleaseChange(3, may_scale=True))
+    assert world.changes[:2] == ["remove kv-4", "remove kv-3"]
+
+
 def test_scale_down_removes_unhealthy_members_first_and_volumes_last() -> None:
     world = FakeRelease(5)
     world.fail("kv-4")

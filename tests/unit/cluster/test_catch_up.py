@@ -75,6 +75,8 @@ async def test_errors_name_catch_up(tmp_path: Path) -> None:
         behind.start()
         await asyncio.sleep(2)
         assert "did not catch up" in (await cluster.put(behind, "k", "v")).body["detail"]
+        unconfirmed = await cluster.put(leader, "k", "v", "?replicated=all&timeout=1s")
+        assert f"(catching up: {behind.name})" in unconfirmed.body["detail"]
         other.kill()
         cause = f"needs a voter that is catching up: {behind.name}"
         assert cause in (await cluster.put(leader, "k", "v")).body["detail"]
