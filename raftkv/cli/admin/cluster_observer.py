@@ -115,7 +115,8 @@ class ClusterEvent:
     - "leader": a leader was seen for the first time in its term, or is back.
     - "leaderless": no leader responds.
     - "election": a node started an election or a pre-vote.
-    - "lost": a node, or another group of a sharded store, went down, or the log got stuck.
+    - "lost": a node, or another group of a sharded store, went down, the log got stuck, or a member began
+      to catch up.
     - "returned": it recovered.
     """
 
@@ -198,6 +199,8 @@ class ClusterObserver:
         self._leader_seen_at_s = now_s
         self._is_leaderless = False
         self._was_log_stuck = False
+        # The members whose catch-up was seen to begin, but not to end.
+        self._members_catching_up: set[str] = set()
         self.events: deque[ClusterEvent] = deque(maxlen=MAX_EVENTS)
 
     @property
@@ -239,7 +242,10 @@ class ClusterObserver:
             events.append(
                 ClusterEvent(now_s, "election", f"{node_id} {action}, term {after.get_reported_int('term')}")
             )
-        return self._record_events(events + self._track_leader_change(now_s) + self._track_stuck_log(now_s))
+        events += self._track_leader_change(now_s)
+        events += self._track_stuck_log(now_s)
+        events += self._track_catch_ups(now_s)
+        return self._record_events(events)
 
     def record_unreachable(self, endpoint: str, reason: str, now_s: float) -> list[ClusterEvent]:
         before = self._nodes_by_endpoint[endpoint]
@@ -304,6 +310,21 @@ class ClusterObserver:
         if is_stuck:
             return [ClusterEvent(now_s, "lost", "the log is stuck, and writes time out")]
         return [ClusterEvent(now_s, "returned", "the log is no longer stuck")]
+
+    def _track_catch_ups(self, now_s: float) -> list[ClusterEvent]:
+        """Return an event for each member that began to catch up, or has caught up."""
+        leader = find_leader(self.nodes)
+        if leader is None:
+            return []
+        began = leader.members_catching_up - self._members_catching_up
+        # The leader doesn't list disconnected members, although they haven't caught up.
+        connected = {leader.name, *(link.peer_id for link in leader.peer_links if link.is_connected)}
+        ended = (self._members_catching_up - leader.members_catching_up) & connected
+        self._members_catching_up = (self._members_catching_up | began) - ended
+        return [
+            *(ClusterEvent(now_s, "lost", f"{member} is catching up") for member in sorted(began)),
+            *(ClusterEvent(now_s, "returned", f"{member} has caught up") for member in sorted(ended)),
+        ]
 
     def _record_events(self, events: list[ClusterEvent]) -> list[ClusterEvent]:
         self.events.extend(events)

@@ -146,7 +146,9 @@ def render_quorum_summary(nodes: Sequence[ObservedNode]) -> Text:
     if is_log_stuck(nodes):
         return Text(text + _STUCK_LOG_MESSAGE + advice, style="bold red")
     up_to_date = connected - leader.members_catching_up
-    spare_voters = max(0, min(_count_voters_beyond_majority(voters, up_to_date) for voters in voter_sets))
+    spare_voters = min(_count_voters_beyond_majority(voters, up_to_date) for voters in voter_sets)
+    if spare_voters < 0:
+        return Text(f"{text}Writes wait until a node has caught up.{advice}", style="bold red")
     if spare_voters:
         noun = "more node" if disconnected else "node"
         tolerated = f"The cluster tolerates the loss of {format_count(spare_voters, noun)}."

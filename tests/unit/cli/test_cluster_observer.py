@@ -248,3 +248,23 @@ def test_malformed_status_report_is_rendered_without_error() -> None:
     observer = ClusterObserver(["e"], 0.0)
     observer.record_status("e", {"term": "x", "links": 7, "role": None, "commit_index": None}, 1.0)
     assert format_plain_table(observer.nodes, 1.0).splitlines()[1].split()[:3] == ["e", "None", "-"]
+
+
+def test_catch_up_ends_only_while_the_member_is_connected() -> None:
+    observer = ClusterObserver(["a"], 0)
+
+    def poll(*, is_connected: bool, catching_up: list[str]) -> list[str]:
+        report = {
+            "node": "n1",
+            "role": "leader",
+            "term": 1,
+            "links": {"n3": {"connected": is_connected}},
+            "catching_up": {member: {} for member in catching_up},
+        }
+        return [event.text for event in observer.record_status("a", report, 1)]
+
+    poll(is_connected=False, catching_up=[])
+    assert poll(is_connected=True, catching_up=["n3"]) == ["n3 is catching up"]
+    assert poll(is_connected=False, catching_up=[]) == []
+    assert poll(is_connected=True, catching_up=["n3"]) == []
+    assert poll(is_connected=True, catching_up=[]) == ["n3 has caught up"]

@@ -212,6 +212,11 @@ def test_member_that_is_catching_up_is_no_spare(reporting: Reporting) -> None:
     assert "3 of 3 nodes up. The cluster has no node to spare." in result.stderr
 
 
+def test_summary_says_that_writes_wait_if_the_majority_needs_a_catch_up(reporting: Reporting) -> None:
+    result = run_at(reporting(LEADER | {"catching_up": {"n2": {}, "n3": {}}}), "status")
+    assert "3 of 3 nodes up. Writes wait until a node has caught up." in result.stderr
+
+
 def test_stuck_log_is_explained_by_catch_up(reporting: Reporting) -> None:
     warnings = build_catch_up_warnings({}, [NodeId("n3")])
     result = run_at(reporting(LEADER | {"log_stuck": True, "warnings": warnings}), "status")
