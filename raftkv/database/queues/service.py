@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from raftkv.database.executor import CommandExecutor
+from raftkv.database.queues.access import NodeQueueState, QueueAuthorizer
 from raftkv.database.queues.keys import QUEUES_PREFIX, QueueKeyLayout
 from raftkv.database.queues.outcomes import OutcomeCounter
-from raftkv.database.queues.queue import JobQueue, NodeQueueState, QueueAuthorizer
+from raftkv.database.queues.queue import JobQueue
 from raftkv.database.queues.view import QueueMetrics, QueueView
 from raftkv.database.recipes import (
     ALL_KEYS,

@@ -1,6 +1,6 @@
 """A *successor*: the job that replaces a running job with the same id, once that delivery has ended.
 
-1. ``JobQueue.replace`` stores it at ``successors/ID``, and rewrites the running job's claim. That changes the
+1. ``set_successor`` stores it at ``successors/ID``, and rewrites the running job's claim. That changes the
    claim's mod revision, but not its create revision, which is the delivery's fencing token.
 2. A request that ends a delivery is conditional on an unchanged claim. If that fails, it deletes only the
    claim. So every ending looks like the expiry of the worker's lease: the old job waits, but is *superseded*.

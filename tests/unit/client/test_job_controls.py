@@ -11,7 +11,8 @@ import pytest
 
 from raftkv import AsyncClient, AsyncJob, AsyncQueue, BadRequest, JobLost
 from raftkv.client.requests import Request
-from raftkv.database.queues.queue import JobQueue, QueueRequestContext
+from raftkv.database.queues.admin import QueueAdmin
+from raftkv.database.queues.requests import QueueRequestContext
 from raftkv.database.queues.view import StoredJob
 from raftkv.state_machine.commands.results import TxnResult
 from tests.support.api.node import RestNode
@@ -204,15 +205,15 @@ async def test_rejected_snooze_fails_attempt_instead_of_repeating_job_at_once(
 async def test_retry_does_not_bring_back_job_that_is_cancelled_concurrently(
     queue: AsyncQueue, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    make_job_due = JobQueue._make_job_due
+    make_job_due = QueueAdmin._make_job_due
 
-    async def cancel_first(self: JobQueue, job: StoredJob, request: QueueRequestContext) -> TxnResult:
+    async def cancel_first(self: QueueAdmin, job: StoredJob, request: QueueRequestContext) -> TxnResult:
         await self.cancel(b"a", request.without_idempotency_key)
         return await make_job_due(self, job, request)
 
     await queue.put("", id="a")
     await (await queue.get()).retry(HOUR_S)
-    monkeypatch.setattr(JobQueue, "_make_job_due", cancel_first)
+    monkeypatch.setattr(QueueAdmin, "_make_job_due", cancel_first)
     assert not await queue.retry_dead_letter("a")
 
 

@@ -22,7 +22,11 @@ from raftkv import (
     exists,
 )
 from raftkv.client.requests import Request
-from raftkv.database.queues.queue import JobQueue, NewJob, QueueRequestContext
+from raftkv.database.queues.access import QueueAccess
+from raftkv.database.queues.endings import DeliveryEnder
+from raftkv.database.queues.producer import JobProducer
+from raftkv.database.queues.queue import JobQueue
+from raftkv.database.queues.requests import NewJob, QueueRequestContext
 from raftkv.errors import UpgradeUnfinished
 from raftkv.replica.interfaces import PeerView
 from raftkv.state_machine.commands.operations import Txn
@@ -128,13 +132,13 @@ async def test_concurrent_calls_take_one_write_each(
     client: AsyncClient, queue: AsyncQueue, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     plans = list[Txn]()
-    plan = JobQueue._plan_replacement
+    plan = JobProducer._plan_replacement
 
-    def record_plan(self: JobQueue, job: NewJob) -> Txn:
+    def record_plan(self: JobProducer, job: NewJob) -> Txn:
         plans.append(plan(self, job))
         return plans[-1]
 
-    monkeypatch.setattr(JobQueue, "_plan_replacement", record_plan)
+    monkeypatch.setattr(JobProducer, "_plan_replacement", record_plan)
     values = map(str, range(30))
     await asyncio.gather(*(replace(queue, value, delay=1, writes=[Put("last", value)]) for value in values))
     await asyncio.sleep(2)
@@ -147,14 +151,15 @@ async def test_concurrent_calls_take_one_write_each(
 async def test_duplicate_request_after_a_conflict_is_applied_once(
     client: AsyncClient, queue: AsyncQueue, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    commit = JobQueue._commit
+    commit = QueueAccess.commit
 
-    async def put_rival_first(self: JobQueue, txn: Txn, request: QueueRequestContext, *more: Any) -> Any:
+    async def put_rival_first(self: QueueAccess, txn: Txn, request: QueueRequestContext, *more: Any) -> Any:
         monkeypatch.undo()
-        await self.put([NewJob(b"a", b"rival")], None, 0, request.without_idempotency_key)
+        producer = JobQueue(self.node_state, self.name, self.authorizer).producer
+        await producer.put([NewJob(b"a", b"rival")], None, 0, request.without_idempotency_key)
         return await commit(self, txn, request, *more)
 
-    monkeypatch.setattr(JobQueue, "_commit", put_rival_first)
+    monkeypatch.setattr(QueueAccess, "commit", put_rival_first)
     await replace(queue, "older", writes=[Increment("count")], idempotency_key="once")
     assert [job.text async for job in queue.jobs()] == ["older"]
     await replace(queue, "newer")
@@ -205,14 +210,14 @@ async def test_successor_that_arrives_while_the_delivery_ends_is_not_lost(
     client: AsyncClient, queue: AsyncQueue, monkeypatch: pytest.MonkeyPatch, ending: str
 ) -> None:
     running = await start(queue)
-    commit = JobQueue._commit
+    commit = QueueAccess.commit
 
-    async def replace_first(self: JobQueue, *arguments: Any) -> Any:
+    async def replace_first(self: QueueAccess, *arguments: Any) -> Any:
         monkeypatch.undo()
         await replace(queue, "new")
         return await commit(self, *arguments)
 
-    monkeypatch.setattr(JobQueue, "_commit", replace_first)
+    monkeypatch.setattr(QueueAccess, "commit", replace_first)
     await ENDINGS[ending](client, running)
     assert await drain(queue) == [("new", 1)]
 
@@ -223,14 +228,14 @@ async def test_successor_that_is_replaced_while_it_starts_never_runs(
 ) -> None:
     running = await start(queue)
     await replace(queue, "skipped")
-    start_successor = JobQueue._start_successor
+    start_successor = DeliveryEnder.start_successor
 
-    async def replace_first(self: JobQueue, *arguments: Any) -> bool:
+    async def replace_first(self: DeliveryEnder, *arguments: Any) -> bool:
         monkeypatch.undo()
         await replace(queue, "new")
         return await start_successor(self, *arguments)
 
-    monkeypatch.setattr(JobQueue, "_start_successor", replace_first)
+    monkeypatch.setattr(DeliveryEnder, "start_successor", replace_first)
     await ENDINGS[ending](client, running)
     assert await drain(queue) == [("new", 1)]
 

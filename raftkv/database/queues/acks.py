@@ -1,0 +1,156 @@
+"""Acknowledgements, which may also claim the worker's next jobs."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from contextlib import suppress
+
+from raftkv.database.auth.permissions import Action
+from raftkv.database.queues.access import QueueAccess
+from raftkv.database.queues.claims import JobDispatcher
+from raftkv.database.queues.endings import SUCCESSOR_LABEL, DeliveryEnder, make_job_lost_error
+from raftkv.database.queues.keys import JobKey
+from raftkv.database.queues.requests import (
+    ClientWritesResult,
+    QueueRequestContext,
+    TakeJobOptions,
+    TakeResult,
+    check_only_txn,
+    extract_client_write_results,
+    is_successful_txn,
+)
+from raftkv.database.queues.transitions import DeliveryReceipt, merge
+from raftkv.errors import (
+    ConditionFailed,
+    NoSuchLease,
+    QuotaExceeded,
+    RaftkvError,
+    TooLarge,
+    WorkBudgetExceeded,
+)
+from raftkv.state_machine.commands.operations import CLAIM_SUFFIX, Claim, Txn
+from raftkv.state_machine.commands.results import TxnResult
+
+
+class JobAcknowledger:
+    """Removes finished jobs."""
+
+    def __init__(self, access: QueueAccess, endings: DeliveryEnder, claims: JobDispatcher) -> None:
+        self._access = access
+        self._endings = endings
+        self._claims = claims
+
+    async def ack(
+        self,
+        receipts: Sequence[DeliveryReceipt],
+        writes: Txn,
+        adds_bytes: int,
+        request: QueueRequestContext,
+        worker: TakeJobOptions | None = None,
+    ) -> tuple[ClientWritesResult, TakeResult]:
+        """Remove finished jobs, and atomically apply ``writes``, which add ``adds_bytes`` to the store.
+
+        If ``worker`` is given, the same transaction claims up to as many jobs again, provided that one is
+        available after at most a brief wait. Raises ``JobLost`` if any delivery has ended, or
+        ``ConditionFailed`` if the conditions of ``writes`` don't hold.
+        """
+        if worker is None:
+            self._access.require_permissions(Action.WRITE)
+        else:
+            self._access.authorize_worker(worker)
+        if writes.then or writes.compares:
+            self._access.authorizer.authorize(writes)
+        ack_txn = _make_ack_txn(
+            merge([self._access.transitions.finish(receipt) for receipt in receipts]), writes
+        )
+        result = await self._commit_and_claim_next_jobs(ack_txn, worker, len(receipts), request, adds_bytes)
+        next_delivery = TakeResult()
+        if not result.succeeded:
+            _raise_if_ack_conditions_failed(result)
+            return await self._ack_with_successors(receipts, writes, adds_bytes, request), next_delivery
+        if worker is not None:
+            # The acknowledgement has succeeded, even if delivering the next job fails.
+            with suppress(RaftkvError):
+                next_delivery = await self._claims.deliver_or_dead_letter(
+                    result, worker, request, len(receipts)
+                )
+        return extract_client_write_results(result, writes), next_delivery
+
+    async def _ack_with_successors(
+        self, receipts: Sequence[DeliveryReceipt], writes: Txn, adds_bytes: int, request: QueueRequestContext
+    ) -> ClientWritesResult:
+        """Repeat an ``ack`` that has found a changed claim. Keep the keys of jobs that have a successor."""
+        request = request.with_derived_idempotency_key(SUCCESSOR_LABEL)
+        if not self._access.has_stored_result(request):
+            self._require_claims_held(receipts)
+        endings = merge([self._access.transitions.finish_or_supersede(receipt) for receipt in receipts])
+        result = await self._access.commit(_make_ack_txn(endings, writes), request, adds_bytes)
+        if not result.succeeded:
+            _raise_if_ack_conditions_failed(result)
+            self._require_claims_held(receipts[:-1])
+            raise make_job_lost_error(JobKey.parse(receipts[-1].key_suffix))
+        for receipt in receipts:
+            await self._endings.try_start_successor(JobKey.parse(receipt.key_suffix).id, request)
+        return extract_client_write_results(result, writes)
+
+    def _require_claims_held(self, receipts: Sequence[DeliveryReceipt]) -> None:
+        """Raise ``JobLost`` for the first delivery that has ended. This node must have applied the claims."""
+        self._access.node_state.sharding.require_local_range(self._access.keys.prefix, self._access.keys.end)
+        for receipt in receipts:
+            claim = self._access.node_state.store.get(
+                self._access.keys.jobs_prefix + receipt.key_suffix + CLAIM_SUFFIX
+            )
+            if claim is None or claim.create_revision != receipt.fencing_token:
+                raise make_job_lost_error(JobKey.parse(receipt.key_suffix))
+
+    async def _commit_and_claim_next_jobs(
+        self,
+        txn: Txn,
+        worker: TakeJobOptions | None,
+        max_jobs: int,
+        request: QueueRequestContext,
+        adds_bytes: int,
+    ) -> TxnResult:
+        """Commit ``txn``, and also claim the next jobs if there are any and the store's limits allow it."""
+        if worker is None:
+            return await self._access.commit(txn, request, adds_bytes)
+        claim = await self._claims.prepare_next_claim(worker, max_jobs, request)
+        try:
+            if claim is None:
+                return await self._access.commit(txn, request, adds_bytes)
+            txn_with_claim = Txn(txn.compares, [*txn.then, claim], txn.otherwise)
+            job_count = sum(isinstance(operation, Claim) for operation in claim.then)
+            return await asyncio.shield(
+                self._access.wait_queue.start_claim(
+                    self._access.commit(txn_with_claim, request, adds_bytes), job_count
+                )
+            )
+        except (NoSuchLease, QuotaExceeded, WorkBudgetExceeded, TooLarge):
+            # These errors may come from the claim alone.
+            if self._access.has_stored_result(request):
+                # The idempotency key would only replay the error. Even if ``claim`` is None now, an earlier
+                # attempt of this request may have included a claim.
+                request = request.with_derived_idempotency_key()
+            elif claim is None:
+                raise
+        # Try again without the claim.
+        return await self._access.commit(txn, request, adds_bytes)
+
+
+def _make_ack_txn(endings: Txn, writes: Txn) -> Txn:
+    return Txn(
+        compares=[*endings.compares, *writes.compares],
+        then=[*writes.then, *endings.then],
+        # On failure, check the claims alone, to distinguish them from the client's conditions.
+        otherwise=[check_only_txn(endings.compares)] if writes.compares else [],
+    )
+
+
+def _raise_if_ack_conditions_failed(result: TxnResult) -> None:
+    """Raise ``ConditionFailed`` if a transaction from ``_make_ack_txn`` has failed because of the client."""
+    claim_conditions_hold = result.results and is_successful_txn(result.results[0])
+    if claim_conditions_hold:
+        raise ConditionFailed(
+            "a condition doesn't hold, so the job is still running, and nothing was written"
+        )
