@@ -7,10 +7,10 @@ from collections.abc import Sequence
 from contextlib import suppress
 
 from raftkv.database.auth.permissions import Action
-from raftkv.database.queues.access import QueueAccess
-from raftkv.database.queues.claims import JobDispatcher
-from raftkv.database.queues.endings import SUCCESSOR_LABEL, DeliveryEnder, make_job_lost_error
+from raftkv.database.queues.claims import ClaimHandler
+from raftkv.database.queues.executor import QueueExecutor
 from raftkv.database.queues.keys import JobKey
+from raftkv.database.queues.nacks import SUCCESSOR_LABEL, NackHandler, make_job_lost_error
 from raftkv.database.queues.requests import (
     ClientWritesResult,
     QueueRequestContext,
@@ -33,12 +33,12 @@ from raftkv.state_machine.commands.operations import CLAIM_SUFFIX, Claim, Txn
 from raftkv.state_machine.commands.results import TxnResult
 
 
-class JobAcknowledger:
+class AckHandler:
     """Removes finished jobs."""
 
-    def __init__(self, access: QueueAccess, endings: DeliveryEnder, claims: JobDispatcher) -> None:
-        self._access = access
-        self._endings = endings
+    def __init__(self, executor: QueueExecutor, nacks: NackHandler, claims: ClaimHandler) -> None:
+        self._executor = executor
+        self._nacks = nacks
         self._claims = claims
 
     async def ack(
@@ -56,13 +56,13 @@ class JobAcknowledger:
         ``ConditionFailed`` if the conditions of ``writes`` don't hold.
         """
         if worker is None:
-            self._access.require_permissions(Action.WRITE)
+            self._executor.require_permissions(Action.WRITE)
         else:
-            self._access.authorize_worker(worker)
+            self._executor.authorize_worker(worker)
         if writes.then or writes.compares:
-            self._access.authorizer.authorize(writes)
+            self._executor.authorizer.authorize(writes)
         ack_txn = _make_ack_txn(
-            merge([self._access.transitions.finish(receipt) for receipt in receipts]), writes
+            merge([self._executor.transitions.ack(receipt) for receipt in receipts]), writes
         )
         result = await self._commit_and_claim_next_jobs(ack_txn, worker, len(receipts), request, adds_bytes)
         next_delivery = TakeResult()
@@ -82,24 +82,26 @@ class JobAcknowledger:
     ) -> ClientWritesResult:
         """Repeat an ``ack`` that has found a changed claim. Keep the keys of jobs that have a successor."""
         request = request.with_derived_idempotency_key(SUCCESSOR_LABEL)
-        if not self._access.has_stored_result(request):
+        if not self._executor.has_stored_result(request):
             self._require_claims_held(receipts)
-        endings = merge([self._access.transitions.finish_or_supersede(receipt) for receipt in receipts])
-        result = await self._access.commit(_make_ack_txn(endings, writes), request, adds_bytes)
+        endings = merge([self._executor.transitions.ack_or_supersede(receipt) for receipt in receipts])
+        result = await self._executor.commit(_make_ack_txn(endings, writes), request, adds_bytes)
         if not result.succeeded:
             _raise_if_ack_conditions_failed(result)
             self._require_claims_held(receipts[:-1])
             raise make_job_lost_error(JobKey.parse(receipts[-1].key_suffix))
         for receipt in receipts:
-            await self._endings.try_start_successor(JobKey.parse(receipt.key_suffix).id, request)
+            await self._nacks.try_start_successor(JobKey.parse(receipt.key_suffix).id, request)
         return extract_client_write_results(result, writes)
 
     def _require_claims_held(self, receipts: Sequence[DeliveryReceipt]) -> None:
         """Raise ``JobLost`` for the first delivery that has ended. This node must have applied the claims."""
-        self._access.node_state.sharding.require_local_range(self._access.keys.prefix, self._access.keys.end)
+        self._executor.node_state.sharding.require_local_range(
+            self._executor.keys.prefix, self._executor.keys.end
+        )
         for receipt in receipts:
-            claim = self._access.node_state.store.get(
-                self._access.keys.jobs_prefix + receipt.key_suffix + CLAIM_SUFFIX
+            claim = self._executor.node_state.store.get(
+                self._executor.keys.jobs_prefix + receipt.key_suffix + CLAIM_SUFFIX
             )
             if claim is None or claim.create_revision != receipt.fencing_token:
                 raise make_job_lost_error(JobKey.parse(receipt.key_suffix))
@@ -114,28 +116,28 @@ class JobAcknowledger:
     ) -> TxnResult:
         """Commit ``txn``, and also claim the next jobs if there are any and the store's limits allow it."""
         if worker is None:
-            return await self._access.commit(txn, request, adds_bytes)
+            return await self._executor.commit(txn, request, adds_bytes)
         claim = await self._claims.prepare_next_claim(worker, max_jobs, request)
         try:
             if claim is None:
-                return await self._access.commit(txn, request, adds_bytes)
+                return await self._executor.commit(txn, request, adds_bytes)
             txn_with_claim = Txn(txn.compares, [*txn.then, claim], txn.otherwise)
             job_count = sum(isinstance(operation, Claim) for operation in claim.then)
             return await asyncio.shield(
-                self._access.wait_queue.start_claim(
-                    self._access.commit(txn_with_claim, request, adds_bytes), job_count
+                self._executor.wait_queue.start_claim(
+                    self._executor.commit(txn_with_claim, request, adds_bytes), job_count
                 )
             )
         except (NoSuchLease, QuotaExceeded, WorkBudgetExceeded, TooLarge):
             # These errors may come from the claim alone.
-            if self._access.has_stored_result(request):
+            if self._executor.has_stored_result(request):
                 # The idempotency key would only replay the error. Even if ``claim`` is None now, an earlier
                 # attempt of this request may have included a claim.
                 request = request.with_derived_idempotency_key()
             elif claim is None:
                 raise
         # Try again without the claim.
-        return await self._access.commit(txn, request, adds_bytes)
+        return await self._executor.commit(txn, request, adds_bytes)
 
 
 def _make_ack_txn(endings: Txn, writes: Txn) -> Txn:

@@ -14,10 +14,15 @@ from math import inf
 
 from raftkv.database.auth.permissions import Action
 from raftkv.database.auth.usage import check_fair_share
-from raftkv.database.queues.access import BACKGROUND_TIMEOUT_S, WORKER_ACTIONS, QueueAccess, deadline_after
-from raftkv.database.queues.endings import DeliveryEnder
+from raftkv.database.queues.executor import (
+    BACKGROUND_TIMEOUT_S,
+    WORKER_ACTIONS,
+    QueueExecutor,
+    deadline_after,
+)
 from raftkv.database.queues.failures import FailureRecord
-from raftkv.database.queues.positions import JobPlacer
+from raftkv.database.queues.nacks import NackHandler
+from raftkv.database.queues.ordering import JobOrdering
 from raftkv.database.queues.requests import QueueRequestContext, TakeJobOptions, TakeResult
 from raftkv.database.queues.transitions import ClaimScope, absent_condition, total_put_bytes
 from raftkv.database.queues.view import QueueView, StoredJob
@@ -42,33 +47,35 @@ _MIN_WAIT_S = 0.001
 _AUTO_LEASE_ID = 0
 
 
-class JobDispatcher:
+class ClaimHandler:
     """Delivers jobs to workers."""
 
-    def __init__(self, access: QueueAccess, placer: JobPlacer, endings: DeliveryEnder) -> None:
-        self._access = access
-        self._placer = placer
-        self._endings = endings
+    def __init__(self, executor: QueueExecutor, ordering: JobOrdering, nacks: NackHandler) -> None:
+        self._executor = executor
+        self._ordering = ordering
+        self._nacks = nacks
 
     async def wait_for_pending_claims(self) -> None:
         """Wait for this node's in-flight claims, including those whose requests were cancelled."""
-        self._access.require_permissions(Action.READ)
-        await self._access.wait_queue.wait_for_pending_claims()
+        self._executor.require_permissions(Action.READ)
+        await self._executor.wait_queue.wait_for_pending_claims()
 
     async def wait_for_job(self, until: float) -> None:
         """Wait until a job is available, or until the loop time ``until``, without claiming the job."""
-        self._access.require_permissions(Action.READ)
+        self._executor.require_permissions(Action.READ)
         get_wait_s = partial(self._authorize_and_get_wait_s, QueueRequestContext(until), Action.READ)
         with self._admit_waiting_request():
-            await self._access.wait_queue.observe(lambda jobs_ahead: get_wait_s(jobs_ahead=jobs_ahead), until)
+            await self._executor.wait_queue.observe(
+                lambda jobs_ahead: get_wait_s(jobs_ahead=jobs_ahead), until
+            )
 
     async def register_worker(self, lease: int, name: str, request: QueueRequestContext) -> None:
         """List a worker until ``lease`` ends, unless the lease already has one. Raises ``NoSuchLease``."""
-        self._access.require_permissions(*WORKER_ACTIONS)
-        put = Put(self._access.keys.worker_name_key(lease), name.encode(), lease=lease)
-        self._access.authorizer.authorize(put)
+        self._executor.require_permissions(*WORKER_ACTIONS)
+        put = Put(self._executor.keys.worker_name_key(lease), name.encode(), lease=lease)
+        self._executor.authorizer.authorize(put)
         txn = Txn(compares=[absent_condition(put.key)], then=[put], otherwise=[])
-        await self._access.commit(txn, request, total_put_bytes([put]))
+        await self._executor.commit(txn, request, total_put_bytes([put]))
 
     async def take(
         self, worker: TakeJobOptions, wait_until: float, request: QueueRequestContext
@@ -78,7 +85,7 @@ class JobDispatcher:
         If the call is cancelled during its claim, it tries to release the job in the background, unless the
         request has an idempotency key and can therefore be repeated.
         """
-        self._access.authorize_worker(worker)
+        self._executor.authorize_worker(worker)
         loop_time = asyncio.get_running_loop().time
         # Limit each claim to the time between the end of the wait and the deadline, so that a node without a
         # quorum fails promptly, however long the request may wait.
@@ -91,7 +98,7 @@ class JobDispatcher:
                     worker.response_memory.release_reservation()
                 with self._admit_waiting_request():
                     get_wait_s = partial(self._authorize_and_get_wait_s, request, *WORKER_ACTIONS)
-                    incoming_job_bytes = await self._access.wait_queue.enqueue_and_wait(
+                    incoming_job_bytes = await self._executor.wait_queue.enqueue_and_wait(
                         get_wait_s, wait_until
                     )
 
@@ -108,7 +115,7 @@ class JobDispatcher:
 
     def _can_skip_wait_queue(self, request: QueueRequestContext) -> bool:
         """Return whether nobody else is waiting, and the request can be served right away."""
-        return self._access.wait_queue.has_no_waiters and self._can_respond_without_waiting(request)
+        return self._executor.wait_queue.has_no_waiters and self._can_respond_without_waiting(request)
 
     def _can_respond_without_waiting(self, request: QueueRequestContext, jobs_ahead: int = 0) -> bool:
         """Return whether the request was already applied, or a job remains after the in-flight claims.
@@ -116,9 +123,9 @@ class JobDispatcher:
         ``jobs_ahead`` is the number of further jobs to leave to other workers.
         """
         return (
-            self._access.has_stored_result(request)
-            or self._access.make_view().peek_next_job(
-                self._access.wait_queue.pending_claim_count + jobs_ahead
+            self._executor.has_stored_result(request)
+            or self._executor.make_view().peek_next_job(
+                self._executor.wait_queue.pending_claim_count + jobs_ahead
             )
             is not None
         )
@@ -130,11 +137,11 @@ class JobDispatcher:
 
         Also check that the user is still permitted ``actions``, because permissions may change during a wait.
         """
-        self._access.require_permissions(*actions)
+        self._executor.require_permissions(*actions)
 
         # Create the view first. Otherwise, a job that becomes due right after the check below would be seen
         # neither as available nor as delayed.
-        view = self._access.make_view()
+        view = self._executor.make_view()
         if self._can_respond_without_waiting(request, jobs_ahead):
             return 0.0
         due_at_us = None if view.is_paused else view.next_due_at_us()
@@ -147,37 +154,37 @@ class JobDispatcher:
         # Catch up with the leader before reporting an empty queue. Negative priorities require that too,
         # because ``claim_next`` then picks the next priority from this node's state.
         seems_empty = incoming_job_bytes is None and not self._can_respond_without_waiting(request)
-        if seems_empty or self._access.make_view().has_keys_in(self._access.keys.negative_priority_range):
-            await self._access.node_interface.read_barrier(request.deadline)
+        if seems_empty or self._executor.make_view().has_keys_in(self._executor.keys.negative_priority_range):
+            await self._executor.node_interface.read_barrier(request.deadline)
             if not self._can_respond_without_waiting(request):
-                await self._access.wait_queue.wait_for_pending_claims()
-        self._access.authorize_worker(worker)
-        if self._access.has_stored_result(request):
-            original_claim_result = await self._access.fetch_stored_result(request)
+                await self._executor.wait_queue.wait_for_pending_claims()
+        self._executor.authorize_worker(worker)
+        if self._executor.has_stored_result(request):
+            original_claim_result = await self._executor.fetch_stored_result(request)
             return await self.deliver_or_dead_letter(original_claim_result, worker, request)
 
         # Leave jobs that become due after this time to later requests, or this request might never finish.
-        now_us = self._access.node_state.next_timestamp_us()
-        if not self._access.make_view(now_us).is_paused:
-            has_time_left = await self._placer.promote_due_jobs(now_us, request.without_idempotency_key)
+        now_us = self._executor.node_state.next_timestamp_us()
+        if not self._executor.make_view(now_us).is_paused:
+            has_time_left = await self._ordering.promote_due_jobs(now_us, request.without_idempotency_key)
             if not has_time_left:
                 return TakeResult(should_retry=True)
-        view = self._access.make_view(now_us)
+        view = self._executor.make_view(now_us)
         if (size_bytes := self._estimate_next_job_bytes(view, incoming_job_bytes)) is None:
             return TakeResult()
         if view.has_unpromoted_jobs and not view.is_paused:
-            self._placer.promote_in_background(now_us)
+            self._ordering.promote_in_background(now_us)
             if (next_job := view.peek_past_unpromoted_jobs()) is None:
                 return TakeResult(should_retry=True)
             positions, size_bytes = next_job
-            scope = self._access.transitions.claim_within(positions)
+            scope = self._executor.transitions.claim_within(positions)
         else:
-            scope = self._access.transitions.claim_next(view)
+            scope = self._executor.transitions.claim_next(view)
         if worker.response_memory is not None and not worker.response_memory.try_reserve(size_bytes):
             await worker.response_memory.wait_and_reserve(size_bytes, request.deadline)
             # The permissions may have changed during the wait.
-            self._access.require_permissions(*WORKER_ACTIONS)
-        claim_task = self._access.wait_queue.start_claim(self._commit_claim(scope, worker, request))
+            self._executor.require_permissions(*WORKER_ACTIONS)
+        claim_task = self._executor.wait_queue.start_claim(self._commit_claim(scope, worker, request))
         try:
             result = await asyncio.shield(claim_task)
         except asyncio.CancelledError:
@@ -188,15 +195,15 @@ class JobDispatcher:
 
     def _estimate_next_job_bytes(self, view: QueueView, incoming_job_bytes: int | None = None) -> int | None:
         """Estimate the size of the job that one more claim would get. Return None if there is no such job."""
-        next_job = view.peek_next_job(self._access.wait_queue.pending_claim_count)
+        next_job = view.peek_next_job(self._executor.wait_queue.pending_claim_count)
         return incoming_job_bytes if next_job is None else max(next_job.size_bytes, incoming_job_bytes or 0)
 
     def _make_worker_name_puts(self, worker: TakeJobOptions, lease: int) -> list[Put]:
         """Return the put that stores the worker's name, unless a name is already stored for ``lease``."""
         if not worker.name:
             return []
-        key = self._access.keys.worker_name_key(lease)
-        if self._access.node_state.store.get_row(key) is not None:
+        key = self._executor.keys.worker_name_key(lease)
+        if self._executor.node_state.store.get_row(key) is not None:
             return []
         return [Put(key, worker.name.encode(), lease=lease)]
 
@@ -206,16 +213,16 @@ class JobDispatcher:
         """Commit a claim, first granting a lease if the worker has none."""
         lease = worker.lease
         if not lease:
-            granted: LeaseResult = await self._access.node_state.executor.execute(
+            granted: LeaseResult = await self._executor.node_state.executor.execute(
                 # ``key`` puts the lease in the queue's shard.
                 GrantLease(
-                    lease=_AUTO_LEASE_ID, ttl_ms=worker.new_lease_ttl_ms, key=self._access.keys.prefix
+                    lease=_AUTO_LEASE_ID, ttl_ms=worker.new_lease_ttl_ms, key=self._executor.keys.prefix
                 ),
                 deadline=request.deadline,
-                user=self._access.authorizer.user,
+                user=self._executor.authorizer.user,
             )
             lease = granted.lease
-        return await self._access.commit(
+        return await self._executor.commit(
             scope.for_lease(lease, self._make_worker_name_puts(worker, lease)), request
         )
 
@@ -230,8 +237,8 @@ class JobDispatcher:
         if not (jobs := self._find_claimed_jobs(result, max_jobs)):
             # Raise if the job is missing because its shard has moved. The stored result for the request's
             # idempotency key has moved too, so the new owner can respond to a retry.
-            self._access.node_state.sharding.require_local_range(
-                self._access.keys.prefix, self._access.keys.end
+            self._executor.node_state.sharding.require_local_range(
+                self._executor.keys.prefix, self._executor.keys.end
             )
         # A job that can't be moved must not withhold the others, which are already claimed.
         ignored_error = RaftkvError if len(jobs) > 1 else JobLost
@@ -239,11 +246,11 @@ class JobDispatcher:
         for job in jobs:
             if (successor := job.superseded_by) is not None:
                 with suppress(ignored_error):
-                    if not await self._endings.start_successor(job, successor, request):
-                        await self._endings.drop_claim(job, request.without_idempotency_key)
+                    if not await self._nacks.start_successor(job, successor, request):
+                        await self._nacks.drop_claim(job, request.without_idempotency_key)
             elif job.should_dead_letter(worker.max_attempts):
                 with suppress(ignored_error):
-                    await self._endings.move_to_dead_letters(
+                    await self._nacks.move_to_dead_letters(
                         job,
                         FailureRecord(_WORKER_CRASHED_ERROR),
                         job.attempts - 1,  # This delivery never reaches a worker.
@@ -257,7 +264,9 @@ class JobDispatcher:
         """Return the jobs claimed by a transaction's last operations, if their deliveries still run."""
         # Bypass ``make_view``, so that the job is delivered even if its shard has since started to move.
         view = QueueView(
-            self._access.node_state.store, self._access.keys, self._access.node_state.next_timestamp_us()
+            self._executor.node_state.store,
+            self._executor.keys,
+            self._executor.node_state.next_timestamp_us(),
         )
         # After an ack, the claim is in a nested transaction.
         results = result.results
@@ -281,32 +290,32 @@ class JobDispatcher:
             # If this fails, the job returns to the queue when its lease ends.
             with suppress(RaftkvError):
                 for job in self._find_claimed_jobs(await claim_task):
-                    await self._endings.end_delivery(
+                    await self._nacks.end_delivery(
                         job,
-                        self._access.transitions.release(job),
+                        self._executor.transitions.release(job),
                         QueueRequestContext(deadline_after(BACKGROUND_TIMEOUT_S)),
                     )
 
-        self._access.node_state.start_background_task(release())
+        self._executor.node_state.start_background_task(release())
 
     async def prepare_next_claim(
         self, worker: TakeJobOptions, max_jobs: int, request: QueueRequestContext
     ) -> Txn | None:
         """Return the transaction that claims the next jobs, or None to leave that to a later ``take``."""
-        view = self._access.make_view()
+        view = self._executor.make_view()
         if not view.can_claim_immediately:
             return None
         job_count, size_bytes = self._estimate_next_jobs(view, max_jobs)
         if not job_count:
             incoming_job_bytes = await self._wait_briefly_for_job(request)
-            view = self._access.make_view()
+            view = self._executor.make_view()
             if not view.can_claim_immediately:
                 return None
             job_count, size_bytes = self._estimate_next_jobs(view, max_jobs)
             if incoming_job_bytes is not None:
                 job_count = 1
                 size_bytes = max(size_bytes, incoming_job_bytes)
-        elif not self._access.wait_queue.has_no_waiters:
+        elif not self._executor.wait_queue.has_no_waiters:
             # Leave the job to the workers that are already waiting.
             return None
         if not job_count:
@@ -314,13 +323,13 @@ class JobDispatcher:
         if worker.response_memory is not None and not worker.response_memory.try_reserve(size_bytes):
             return None
         name_puts = self._make_worker_name_puts(worker, worker.lease)
-        return self._access.transitions.claim_next(view).for_lease(worker.lease, name_puts, job_count)
+        return self._executor.transitions.claim_next(view).for_lease(worker.lease, name_puts, job_count)
 
     def _estimate_next_jobs(self, view: QueueView, max_jobs: int) -> tuple[int, int]:
         """Estimate the number and the total size of the jobs that one more write can claim."""
         job_count = 0
         size_bytes = 0
-        for job in islice(view.peek_next_jobs(self._access.wait_queue.pending_claim_count), max_jobs):
+        for job in islice(view.peek_next_jobs(self._executor.wait_queue.pending_claim_count), max_jobs):
             if job_count and size_bytes + job.size_bytes > _MAX_CLAIM_BYTES:
                 break
             job_count += 1
@@ -335,16 +344,16 @@ class JobDispatcher:
         incoming_job_bytes = None
         get_wait_s = partial(self._authorize_and_get_wait_s, request, *WORKER_ACTIONS)
         with suppress(ShuttingDown):
-            incoming_job_bytes = await self._access.wait_queue.enqueue_and_wait(
+            incoming_job_bytes = await self._executor.wait_queue.enqueue_and_wait(
                 get_wait_s, until, in_front=True
             )
-        self._access.require_permissions(*WORKER_ACTIONS)
+        self._executor.require_permissions(*WORKER_ACTIONS)
         return incoming_job_bytes
 
     def _admit_waiting_request(self) -> AbstractContextManager[None]:
         """Check the limits on waiting requests, and return a context in which this request counts as one."""
-        waiter_quota = self._access.node_state.waiter_quota
-        user = self._access.authorizer.user
+        waiter_quota = self._executor.node_state.waiter_quota
+        user = self._executor.authorizer.user
         if waiter_quota.total_usage >= MAX_WAITING:
             raise TooManyRequests(
                 f"{MAX_WAITING} requests are already waiting for jobs on this node (a fixed limit); "

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from raftkv.database.auth.permissions import Action
-from raftkv.database.queues.access import QueueAccess
-from raftkv.database.queues.positions import JobPlacer
+from raftkv.database.queues.executor import QueueExecutor
+from raftkv.database.queues.ordering import JobOrdering
 from raftkv.database.queues.requests import (
     ClientWritesResult,
     NewJob,
@@ -26,9 +26,9 @@ from raftkv.state_machine.commands.results import TxnResult
 class JobProducer:
     """Serves a queue's producers."""
 
-    def __init__(self, access: QueueAccess, placer: JobPlacer) -> None:
-        self._access = access
-        self._placer = placer
+    def __init__(self, executor: QueueExecutor, ordering: JobOrdering) -> None:
+        self._executor = executor
+        self._ordering = ordering
 
     async def put(
         self, jobs: Sequence[NewJob], writes: Txn | None, adds_bytes: int, request: QueueRequestContext
@@ -42,12 +42,12 @@ class JobProducer:
         Return whether each job was added (None for a duplicate request whose results weren't stored), and the
         result of ``writes``.
         """
-        self._access.require_permissions(Action.WRITE)
+        self._executor.require_permissions(Action.WRITE)
         if writes is not None:
-            self._access.authorizer.authorize(writes)
+            self._executor.authorizer.authorize(writes)
         if any(job.priority and not job.delay_ms for job in jobs):
-            await self._placer.catch_up_and_promote_jobs(request)
-        additions = [self._access.transitions.add(self._place_new_job(job)) for job in jobs]
+            await self._ordering.catch_up_and_promote_jobs(request)
+        additions = [self._executor.transitions.add(self._place_new_job(job)) for job in jobs]
         change = merge(additions)
         adds_bytes += total_put_bytes(change.then)
         if writes is None and len(jobs) > 1:
@@ -96,25 +96,25 @@ class JobProducer:
 
         Waiting workers are woken for ``incoming_jobs`` first, so that their claims can share its log entry.
         """
-        admission = self._access.node_state.admission
+        admission = self._executor.node_state.admission
         if not admission.can_admit(adds_bytes):
             # Catch up with the leader, because this node may still have keys that were deleted.
-            await self._access.node_interface.read_barrier(request.deadline)
-            self._access.node_state.sharding.require_local_range(
-                self._access.keys.prefix, self._access.keys.end
+            await self._executor.node_interface.read_barrier(request.deadline)
+            self._executor.node_state.sharding.require_local_range(
+                self._executor.keys.prefix, self._executor.keys.end
             )
-            if not (admission.can_admit(adds_bytes) or self._access.has_stored_result(request)):
+            if not (admission.can_admit(adds_bytes) or self._executor.has_stored_result(request)):
                 raise admission.make_quota_error()
         with admission.reserve_bytes(adds_bytes):
-            if not self._access.wait_queue.has_no_waiters and not self._access.has_stored_result(request):
+            if not self._executor.wait_queue.has_no_waiters and not self._executor.has_stored_result(request):
                 sizes = self._claimable_job_sizes(incoming_jobs)
                 if sizes:
-                    await self._access.wait_queue.wake_for_incoming_jobs(sizes)
-            return await self._access.commit(txn, request, adds_bytes)
+                    await self._executor.wait_queue.wake_for_incoming_jobs(sizes)
+            return await self._executor.commit(txn, request, adds_bytes)
 
     def _claimable_job_sizes(self, jobs: Sequence[NewJob]) -> list[int]:
         """Return the sizes of the new jobs that could be claimed immediately after their put."""
-        view = self._access.make_view()
+        view = self._executor.make_view()
         if not view.can_claim_immediately:
             return []
         due_jobs = (job for job in jobs if not job.delay_ms and (job.due_at_ms or 0) * 1000 <= view.now_us)
@@ -123,12 +123,12 @@ class JobProducer:
         ]
 
     def _place_new_job(self, job: NewJob) -> PlacedJob:
-        return job.place_at(self._placer.allocate_position(job.priority, self._compute_delay_us(job)))
+        return job.place_at(self._ordering.allocate_position(job.priority, self._compute_delay_us(job)))
 
     def _compute_delay_us(self, job: NewJob) -> int:
         if job.due_at_ms is None:
             return job.delay_ms * 1000
-        return job.due_at_ms * 1000 - self._access.node_state.next_timestamp_us()
+        return job.due_at_ms * 1000 - self._executor.node_state.next_timestamp_us()
 
     async def replace(
         self, job: NewJob, writes: Txn, adds_bytes: int, request: QueueRequestContext
@@ -138,16 +138,16 @@ class JobProducer:
         ``writes`` and ``adds_bytes`` are as for ``put``. Raises ``ConditionFailed``, or ``UpgradeUnfinished``
         if a member would drop the successor.
         """
-        self._access.require_permissions(Action.WRITE)
+        self._executor.require_permissions(Action.WRITE)
         if writes.then or writes.compares:
-            self._access.authorizer.authorize(writes)
-        if not self._access.has_stored_result(request):
+            self._executor.authorizer.authorize(writes)
+        if not self._executor.has_stored_result(request):
             self._require_members_support_successors()
         if job.priority and not job.delay_ms:
-            await self._placer.catch_up_and_promote_jobs(request)
+            await self._ordering.catch_up_and_promote_jobs(request)
 
         # Only one of N concurrent compare-and-swaps succeeds, so without the lock they would take N² writes.
-        async with self._access.wait_queue.lock_replacement(job.id, request.deadline):
+        async with self._executor.wait_queue.lock_replacement(job.id, request.deadline):
             while True:
                 change = self._plan_replacement(job)
                 change_bytes = total_put_bytes(change.then)
@@ -162,7 +162,7 @@ class JobProducer:
     def _require_members_support_successors(self) -> None:
         outdated = [
             peer.node
-            for peer in self._access.node_interface.peers()
+            for peer in self._executor.node_interface.peers()
             if peer.connected and peer.status is not None and not peer.status.get("supports_job_successors")
         ]
         if outdated:
@@ -174,15 +174,15 @@ class JobProducer:
 
     def _plan_replacement(self, job: NewJob) -> Txn:
         """Return the transaction that implements ``replace``, if the job with this id hasn't changed."""
-        view = self._access.make_view()
+        view = self._executor.make_view()
         old_job = view.get_job_by_id(job.id)
         delay_us = self._compute_delay_us(job)
         position = None if old_job is None or delay_us > 0 else _find_place_to_keep(old_job, job, view.now_us)
         if old_job is not None and old_job.claim is not None:
-            position = position or self._placer.allocate_position(priority=0, delay_us=delay_us)
-            return self._access.transitions.set_successor(old_job, job.place_at(position))
-        position = position or self._placer.allocate_position(job.priority, delay_us)
-        return self._access.transitions.replace(old_job, view.get_id_entry(job.id), job.place_at(position))
+            position = position or self._ordering.allocate_position(priority=0, delay_us=delay_us)
+            return self._executor.transitions.set_successor(old_job, job.place_at(position))
+        position = position or self._ordering.allocate_position(job.priority, delay_us)
+        return self._executor.transitions.replace(old_job, view.get_id_entry(job.id), job.place_at(position))
 
 
 def _find_place_to_keep(old_job: StoredJob, new_job: NewJob, now_us: int) -> int | None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from raftkv.database.executor import CommandExecutor
-from raftkv.database.queues.access import NodeQueueState, QueueAuthorizer
+from raftkv.database.queues.executor import NodeQueueState, QueueAuthorizer
 from raftkv.database.queues.keys import QUEUES_PREFIX, QueueKeyLayout
 from raftkv.database.queues.outcomes import OutcomeCounter
 from raftkv.database.queues.queue import JobQueue

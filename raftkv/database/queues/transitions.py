@@ -6,14 +6,14 @@
 | none, queued, dead | queued | ``replace`` | the job hasn't moved, and has no claim |
 | queued | queued | ``move`` | the job is unchanged |
 | queued | running | ``claim_next``, ``claim_within`` | the queue isn't paused |
-| running | none | ``finish`` | the claim is unchanged |
+| running | none | ``ack`` | the claim is unchanged |
 | running | queued | ``retry``, ``release`` | the claim is unchanged |
 | running | dead | ``dead_letter`` | the claim is unchanged |
 | running | running, with a successor | ``set_successor`` | the claim is held |
-| running, with a successor | superseded | ``supersede``, ``finish_or_supersede`` | the claim is held |
+| running, with a successor | superseded | ``supersede``, ``ack_or_supersede`` | the claim is held |
 | superseded | queued | ``start_successor`` | the job and its successor are unchanged |
-| dead | queued | ``revive`` | the dead letter is unchanged, and the id is unused |
-| queued, superseded | none | ``purge`` | the job is unchanged |
+| dead | queued | ``requeue_dead_letters`` | the dead letter is unchanged, and the id is unused |
+| queued, superseded | none | ``clear`` | the job is unchanged |
 | dead | none | ``delete_dead_letters`` | the dead letter is unchanged |
 | any | none | ``cancel`` | the job hasn't moved |
 
@@ -133,7 +133,7 @@ class JobTransitions:
 
     # -- ending a delivery ---------------------------------------------------------------------------------
 
-    def finish(self, receipt: DeliveryReceipt) -> Txn:
+    def ack(self, receipt: DeliveryReceipt) -> Txn:
         key = self._keys.jobs_prefix + receipt.key_suffix
         metadata_deletes = self._make_metadata_deletes(JobKey.parse(receipt.key_suffix))
         return _when(
@@ -199,10 +199,10 @@ class JobTransitions:
         is_held = _claim_held_condition(job.key, job.fencing_token)
         return _when([is_held], [Delete(job.key + CLAIM_SUFFIX), _NOT_DEAD_MARKER])
 
-    def finish_or_supersede(self, receipt: DeliveryReceipt) -> Txn:
+    def ack_or_supersede(self, receipt: DeliveryReceipt) -> Txn:
         key = self._keys.jobs_prefix + receipt.key_suffix
-        finish = self.finish(receipt)
-        either = Txn(finish.compares, finish.then, otherwise=[Delete(key + CLAIM_SUFFIX)])
+        ack = self.ack(receipt)
+        either = Txn(ack.compares, ack.then, otherwise=[Delete(key + CLAIM_SUFFIX)])
         return _when([_claim_held_condition(key, receipt.fencing_token)], [either])
 
     def start_successor(self, job: StoredJob, successor: StoredSuccessor) -> Txn:
@@ -226,7 +226,7 @@ class JobTransitions:
         deletes += [Delete(index_key)] if job is None else self._make_job_deletes(job)
         return _when([_unchanged_condition(index_key, id_entry)], deletes)
 
-    def purge(self, job: StoredJob) -> Txn:
+    def clear(self, job: StoredJob) -> Txn:
         """Remove a job that isn't running. A claim would have changed its key's revision."""
         deletes = [Delete(job.key), *self._make_metadata_deletes(job.parsed_key)]
         if job.priority != job.parsed_key.priority:
@@ -241,7 +241,7 @@ class JobTransitions:
             [delete for job in jobs for delete in self._make_dead_letter_deletes(job.id)],
         )
 
-    def revive(self, jobs: Sequence[StoredDeadLetter], positions: Sequence[int]) -> Txn:
+    def requeue_dead_letters(self, jobs: Sequence[StoredDeadLetter], positions: Sequence[int]) -> Txn:
         """Requeue dead letters as new jobs."""
         additions = [
             self.add(PlacedJob(JobKey(position, job.id), job.item.value, job.priority))

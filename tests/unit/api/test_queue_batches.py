@@ -6,7 +6,7 @@ from datetime import datetime, timedelta
 
 import pytest
 
-from raftkv.database.queues.endings import DeliveryEnder
+from raftkv.database.queues.nacks import NackHandler
 from raftkv.errors import DiskFull
 from tests.support.api.node import RestNode
 from tests.support.api.queues import RestQueueClient
@@ -50,7 +50,7 @@ def test_job_that_cannot_become_dead_letter_does_not_withhold_other_jobs(
     batch["next"]["max_attempts"] = 1
     for _ in range(2):
         curl.request_ok("POST /release", receipt=curl.take()["receipt"], crashed=True)
-    monkeypatch.setattr(DeliveryEnder, "move_to_dead_letters", reject)
+    monkeypatch.setattr(NackHandler, "move_to_dead_letters", reject)
     response = curl.request_ok("POST /ack", **batch)
     assert [job["id"] for job in (response["job"], *response["also"])] == ["e", "f"]
 

@@ -22,8 +22,8 @@ from raftkv import (
     exists,
 )
 from raftkv.client.requests import Request
-from raftkv.database.queues.access import QueueAccess
-from raftkv.database.queues.endings import DeliveryEnder
+from raftkv.database.queues.executor import QueueExecutor
+from raftkv.database.queues.nacks import NackHandler
 from raftkv.database.queues.producer import JobProducer
 from raftkv.database.queues.queue import JobQueue
 from raftkv.database.queues.requests import NewJob, QueueRequestContext
@@ -151,15 +151,15 @@ async def test_concurrent_calls_take_one_write_each(
 async def test_duplicate_request_after_a_conflict_is_applied_once(
     client: AsyncClient, queue: AsyncQueue, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    commit = QueueAccess.commit
+    commit = QueueExecutor.commit
 
-    async def put_rival_first(self: QueueAccess, txn: Txn, request: QueueRequestContext, *more: Any) -> Any:
+    async def put_rival_first(self: QueueExecutor, txn: Txn, request: QueueRequestContext, *more: Any) -> Any:
         monkeypatch.undo()
         producer = JobQueue(self.node_state, self.name, self.authorizer).producer
         await producer.put([NewJob(b"a", b"rival")], None, 0, request.without_idempotency_key)
         return await commit(self, txn, request, *more)
 
-    monkeypatch.setattr(QueueAccess, "commit", put_rival_first)
+    monkeypatch.setattr(QueueExecutor, "commit", put_rival_first)
     await replace(queue, "older", writes=[Increment("count")], idempotency_key="once")
     assert [job.text async for job in queue.jobs()] == ["older"]
     await replace(queue, "newer")
@@ -210,14 +210,14 @@ async def test_successor_that_arrives_while_the_delivery_ends_is_not_lost(
     client: AsyncClient, queue: AsyncQueue, monkeypatch: pytest.MonkeyPatch, ending: str
 ) -> None:
     running = await start(queue)
-    commit = QueueAccess.commit
+    commit = QueueExecutor.commit
 
-    async def replace_first(self: QueueAccess, *arguments: Any) -> Any:
+    async def replace_first(self: QueueExecutor, *arguments: Any) -> Any:
         monkeypatch.undo()
         await replace(queue, "new")
         return await commit(self, *arguments)
 
-    monkeypatch.setattr(QueueAccess, "commit", replace_first)
+    monkeypatch.setattr(QueueExecutor, "commit", replace_first)
     await ENDINGS[ending](client, running)
     assert await drain(queue) == [("new", 1)]
 
@@ -228,14 +228,14 @@ async def test_successor_that_is_replaced_while_it_starts_never_runs(
 ) -> None:
     running = await start(queue)
     await replace(queue, "skipped")
-    start_successor = DeliveryEnder.start_successor
+    start_successor = NackHandler.start_successor
 
-    async def replace_first(self: DeliveryEnder, *arguments: Any) -> bool:
+    async def replace_first(self: NackHandler, *arguments: Any) -> bool:
         monkeypatch.undo()
         await replace(queue, "new")
         return await start_successor(self, *arguments)
 
-    monkeypatch.setattr(DeliveryEnder, "start_successor", replace_first)
+    monkeypatch.setattr(NackHandler, "start_successor", replace_first)
     await ENDINGS[ending](client, running)
     assert await drain(queue) == [("new", 1)]
 

@@ -69,7 +69,7 @@ class OneJobStore:
         if (dead := self.view.get_dead_letter(ID)) is not None:
             plans["delete_dead_letters"] = TRANSITIONS.delete_dead_letters([dead])
             if job is None:
-                plans["revive"] = TRANSITIONS.revive([dead], [NOW_US - step])
+                plans["requeue_dead_letters"] = TRANSITIONS.requeue_dead_letters([dead], [NOW_US - step])
         if job is None or job.claim is None:
             plans["replace"] = TRANSITIONS.replace(job, id_entry, new_job)
         else:
@@ -77,7 +77,7 @@ class OneJobStore:
         if job is None:
             return plans | {"add": TRANSITIONS.add(new_job)}
         if job.claim is None:
-            plans |= {"move": TRANSITIONS.move(job, due), "purge": TRANSITIONS.purge(job)}
+            plans |= {"move": TRANSITIONS.move(job, due), "clear": TRANSITIONS.clear(job)}
         if job.superseded_by is not None:
             plans["start_successor"] = TRANSITIONS.start_successor(job, job.superseded_by)
         return plans
@@ -90,11 +90,11 @@ def plan_for_running_job(job: StoredJob, new_job: PlacedJob, later: int) -> dict
         "set_successor": TRANSITIONS.set_successor(job, new_job),
     }
     if job.superseded_by is None:
-        plans["finish_or_supersede"] = TRANSITIONS.finish_or_supersede(receipt)
+        plans["ack_or_supersede"] = TRANSITIONS.ack_or_supersede(receipt)
     if job.successor is not None:
         return plans | {"supersede": TRANSITIONS.supersede(job)}
     return plans | {
-        "finish": TRANSITIONS.finish(receipt),
+        "ack": TRANSITIONS.ack(receipt),
         "retry": TRANSITIONS.retry(job, later, b"{}").txn,
         "release": TRANSITIONS.release(job).txn,
         "dead_letter": TRANSITIONS.dead_letter(job, b"{}").txn,

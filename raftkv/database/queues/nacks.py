@@ -1,4 +1,4 @@
-"""Ending a delivery without an acknowledgement: retries, releases, dead letters and successors."""
+"""Negative acknowledgements (nacks), which end a delivery with a retry, release, dead letter or successor."""
 
 from __future__ import annotations
 
@@ -8,10 +8,10 @@ from contextlib import suppress
 from datetime import UTC, datetime
 
 from raftkv.database.auth.permissions import Action
-from raftkv.database.queues.access import QueueAccess
+from raftkv.database.queues.executor import QueueExecutor
 from raftkv.database.queues.failures import FailureRecord
 from raftkv.database.queues.keys import JobKey
-from raftkv.database.queues.positions import JobPlacer
+from raftkv.database.queues.ordering import JobOrdering
 from raftkv.database.queues.requests import QueueRequestContext, is_successful_txn
 from raftkv.database.queues.successors import StoredSuccessor
 from raftkv.database.queues.transitions import DeliveryEnding, DeliveryReceipt, total_put_bytes
@@ -33,12 +33,12 @@ _FULL_STORE_ERROR_BYTES = 40
 SUCCESSOR_LABEL = "successor"
 
 
-class DeliveryEnder:
+class NackHandler:
     """Returns running jobs to their queue, or gives up on them."""
 
-    def __init__(self, access: QueueAccess, placer: JobPlacer) -> None:
-        self._access = access
-        self._placer = placer
+    def __init__(self, executor: QueueExecutor, ordering: JobOrdering) -> None:
+        self._executor = executor
+        self._ordering = ordering
 
     async def fail(
         self,
@@ -58,19 +58,20 @@ class DeliveryEnder:
             has_not_dead_marker = result.results and is_successful_txn(result.results[-1])
             return not has_not_dead_marker
         failure = failure._replace(
-            worker=self._access.make_view().get_worker_name(job), started=self._access.format_claim_time(job)
+            worker=self._executor.make_view().get_worker_name(job),
+            started=self._executor.format_claim_time(job),
         )
-        if not self._access.node_state.admission.can_store_traceback(
-            len(bytes(failure)), self._access.make_view().count_failure_records()
+        if not self._executor.node_state.admission.can_store_traceback(
+            len(bytes(failure)), self._executor.make_view().count_failure_records()
         ):
             failure = failure._replace(error=failure.truncated(_SHORT_ERROR_BYTES).error, traceback="")
         if job.attempts >= max_attempts:
             return await self.move_to_dead_letters(job, failure, job.attempts, request)
         delay_us = round(get_retry_delay_s(job.attempts) * 1e6)
         if job.priority and not delay_us:
-            await self._placer.catch_up_and_promote_jobs(request)
+            await self._ordering.catch_up_and_promote_jobs(request)
         await self._schedule_retry(
-            job, self._placer.allocate_position(job.priority, delay_us), failure, request
+            job, self._ordering.allocate_position(job.priority, delay_us), failure, request
         )
         return False
 
@@ -78,15 +79,15 @@ class DeliveryEnder:
         self, job: StoredJob, position: int, failure: FailureRecord, request: QueueRequestContext
     ) -> None:
         """Requeue a job for its next attempt, and store as much of ``failure`` as capacity allows."""
-        admission = self._access.node_state.admission
+        admission = self._executor.node_state.admission
         with suppress(QuotaExceeded, DiskFull):
             record = bytes(failure)
             if admission.can_admit(len(record)):
-                await self.end_delivery(job, self._access.transitions.retry(job, position, record), request)
+                await self.end_delivery(job, self._executor.transitions.retry(job, position, record), request)
                 return
         # The complete record doesn't fit. Store a short one, or else just delete any outdated record.
         short = bytes(failure.truncated(_SHORT_ERROR_BYTES)) if admission.can_store_short_error else None
-        ending = self._access.transitions.retry(job, position, short, is_record_exempt=True)
+        ending = self._executor.transitions.retry(job, position, short, is_record_exempt=True)
         await self.end_delivery(job, ending, request)
 
     async def release(
@@ -105,22 +106,22 @@ class DeliveryEnder:
         if (job := await self._find_job_by_receipt(receipt, request)) is None:
             await self._replay_result_or_raise_job_lost(receipt, request)
         else:
-            position = self._placer.allocate_position(job.priority, delay_ms * 1000) if delay_ms else None
+            position = self._ordering.allocate_position(job.priority, delay_ms * 1000) if delay_ms else None
             await self.end_delivery(
-                job, self._access.transitions.release(job, position, is_crash=is_crash), request
+                job, self._executor.transitions.release(job, position, is_crash=is_crash), request
             )
 
     async def _find_job_by_receipt(
         self, receipt: DeliveryReceipt, request: QueueRequestContext
     ) -> StoredJob | None:
         """Return the job that ``receipt`` refers to, or None if that delivery has ended."""
-        self._access.require_permissions(Action.WRITE)
-        key = self._access.keys.jobs_prefix + receipt.key_suffix
-        job = self._access.make_view().get_job_by_store_key(key)
+        self._executor.require_permissions(Action.WRITE)
+        key = self._executor.keys.jobs_prefix + receipt.key_suffix
+        job = self._executor.make_view().get_job_by_store_key(key)
         if job is None or job.fencing_token != receipt.fencing_token:
             # This node may not have applied the claim yet.
-            await self._access.node_interface.read_barrier(request.deadline)
-            job = self._access.make_view().get_job_by_store_key(key)
+            await self._executor.node_interface.read_barrier(request.deadline)
+            job = self._executor.make_view().get_job_by_store_key(key)
         return job if job is not None and job.fencing_token == receipt.fencing_token else None
 
     async def _replay_result_or_raise_job_lost(
@@ -131,8 +132,8 @@ class DeliveryEnder:
         Raises ``JobLost`` otherwise.
         """
         for write in request, request.with_derived_idempotency_key(SUCCESSOR_LABEL):
-            if self._access.has_stored_result(write):
-                result = await self._access.fetch_stored_result(write)
+            if self._executor.has_stored_result(write):
+                result = await self._executor.fetch_stored_result(write)
                 if result.succeeded:
                     return result
         raise make_job_lost_error(JobKey.parse(receipt.key_suffix))
@@ -144,31 +145,31 @@ class DeliveryEnder:
 
         Return False if its successor takes over instead.
         """
-        failed_at = datetime.fromtimestamp(self._access.node_state.next_timestamp_us() / 1e6, UTC).isoformat(
-            timespec="seconds"
-        )
+        failed_at = datetime.fromtimestamp(
+            self._executor.node_state.next_timestamp_us() / 1e6, UTC
+        ).isoformat(timespec="seconds")
         failure = failure._replace(time=failed_at, attempts=attempts, priority=job.priority)
-        if not self._access.node_state.admission.can_admit(len(bytes(failure))):
+        if not self._executor.node_state.admission.can_admit(len(bytes(failure))):
             failure = failure.truncated(_SHORT_ERROR_BYTES)
 
         with suppress(QuotaExceeded):
             return await self.end_delivery(
-                job, self._access.transitions.dead_letter(job, bytes(failure)), request
+                job, self._executor.transitions.dead_letter(job, bytes(failure)), request
             )
 
         # The store is full, so shorten the error further.
         shortest_record = failure.truncated(_FULL_STORE_ERROR_BYTES)
         type_only_record = failure.with_error_type_only().truncated(_SHORT_ERROR_BYTES)
         has_long_error_type = len(type_only_record.error) > len(shortest_record.error)
-        if has_long_error_type and self._access.node_state.admission.can_store_short_error:
+        if has_long_error_type and self._executor.node_state.admission.can_store_short_error:
             # Dead letters are grouped by error type, so exceed the quota rather than cut the type.
             with suppress(QuotaExceeded):
-                ending = self._access.transitions.dead_letter(
+                ending = self._executor.transitions.dead_letter(
                     job, bytes(type_only_record), is_record_exempt=True
                 )
                 return await self.end_delivery(job, ending, request)
         return await self.end_delivery(
-            job, self._access.transitions.dead_letter(job, bytes(shortest_record)), request
+            job, self._executor.transitions.dead_letter(job, bytes(shortest_record)), request
         )
 
     async def end_delivery(
@@ -180,7 +181,7 @@ class DeliveryEnder:
         """
         if (
             job.successor is None
-            and (await self._access.commit(ending.txn, request, ending.adds_bytes)).succeeded
+            and (await self._executor.commit(ending.txn, request, ending.adds_bytes)).succeeded
         ):
             return True
         await self.drop_claim(job, request.with_derived_idempotency_key(SUCCESSOR_LABEL))
@@ -190,20 +191,20 @@ class DeliveryEnder:
         self, job: StoredJob, successor: StoredSuccessor, request: QueueRequestContext
     ) -> bool:
         """Replace a superseded job with its successor. Return False if either has changed."""
-        txn = self._access.transitions.start_successor(job, successor)
-        result = await self._access.commit(txn, request.without_idempotency_key, total_put_bytes(txn.then))
+        txn = self._executor.transitions.start_successor(job, successor)
+        result = await self._executor.commit(txn, request.without_idempotency_key, total_put_bytes(txn.then))
         return result.succeeded
 
     async def try_start_successor(self, job_id: bytes, request: QueueRequestContext) -> None:
         """Start the successor of a delivery that has just ended. If this fails, the job's next claim does."""
         with suppress(RaftkvError):
-            job = self._access.make_view().get_job_by_id(job_id)
+            job = self._executor.make_view().get_job_by_id(job_id)
             if job is not None and job.claim is None and job.successor is not None:
                 await self.start_successor(job, job.successor, request)
 
     async def drop_claim(self, job: StoredJob, request: QueueRequestContext) -> None:
         """End the delivery of a job that has a successor. Raises ``JobLost``."""
-        if not (await self._access.commit(self._access.transitions.supersede(job), request)).succeeded:
+        if not (await self._executor.commit(self._executor.transitions.supersede(job), request)).succeeded:
             raise make_job_lost_error(job.parsed_key)
         await self.try_start_successor(job.parsed_key.id, request)
 

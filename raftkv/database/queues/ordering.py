@@ -6,11 +6,11 @@ import asyncio
 from contextlib import suppress
 
 from raftkv.database.auth.permissions import Action
-from raftkv.database.queues.access import (
+from raftkv.database.queues.executor import (
     BACKGROUND_TIMEOUT_S,
     MAX_TXN_BYTES,
     MAX_TXN_JOBS,
-    QueueAccess,
+    QueueExecutor,
     deadline_after,
 )
 from raftkv.database.queues.keys import (
@@ -27,15 +27,15 @@ from raftkv.state_machine.commands.operations import Delete, Operation
 _MAX_PROMOTION_WRITES = 3
 
 
-class JobPlacer:
+class JobOrdering:
     """Allocates positions, and promotes jobs."""
 
-    def __init__(self, access: QueueAccess) -> None:
-        self._access = access
+    def __init__(self, executor: QueueExecutor) -> None:
+        self._executor = executor
 
     def allocate_position(self, priority: int, delay_us: int) -> int:
         """Return a new job's position: the number in its key by which the queue is sorted."""
-        now_us = self._access.node_state.next_timestamp_us()
+        now_us = self._executor.node_state.next_timestamp_us()
         if delay_us > 0:
             return now_us + delay_us
         if priority:
@@ -46,8 +46,8 @@ class JobPlacer:
     def _allocate_position_for_priority(self, priority: int, due_at_us: int) -> int:
         """Allocate a position behind all jobs of ``priority``, for a job that is due at ``due_at_us``."""
         priority_range = priority_position_range(priority)
-        last_allocated = self._access.wait_queue.last_position_by_priority
-        last_stored = self._access.make_view(due_at_us).last_job_position_in(priority_range)
+        last_allocated = self._executor.wait_queue.last_position_by_priority
+        last_stored = self._executor.make_view(due_at_us).last_job_position_in(priority_range)
         first_free = max(last_stored, last_allocated.get(priority, 0)) + 1
         position_by_time = encode_priority_position(priority, (due_at_us - CLOCK_SKEW_ALLOWANCE_US) // 1000)
         position = min(max(position_by_time, first_free), priority_range[-1])
@@ -56,9 +56,9 @@ class JobPlacer:
 
     async def catch_up_and_promote_jobs(self, request: QueueRequestContext) -> None:
         """Catch up with the leader and promote due jobs, so that a new job is queued behind them."""
-        await self._access.node_interface.read_barrier(request.deadline)
+        await self._executor.node_interface.read_barrier(request.deadline)
         await self.promote_due_jobs(
-            self._access.node_state.next_timestamp_us(), request.without_idempotency_key
+            self._executor.node_state.next_timestamp_us(), request.without_idempotency_key
         )
 
     async def promote_due_jobs(self, now_us: int, request: QueueRequestContext) -> bool:
@@ -67,14 +67,14 @@ class JobPlacer:
         Stop after ``_MAX_PROMOTION_WRITES``, including those of concurrent requests, even if jobs remain.
         Return False if half of the request's remaining time has passed before that.
         """
-        wait_queue = self._access.wait_queue
+        wait_queue = self._executor.wait_queue
         loop_time = asyncio.get_running_loop().time
         halfway_deadline = (loop_time() + request.deadline) / 2
         max_write_count = wait_queue.promotion_write_count + _MAX_PROMOTION_WRITES
 
         def should_promote() -> bool:
             is_within_limit = wait_queue.promotion_write_count < max_write_count
-            return is_within_limit and self._access.make_view(now_us).has_unpromoted_jobs
+            return is_within_limit and self._executor.make_view(now_us).has_unpromoted_jobs
 
         while should_promote():
             async with wait_queue.lock_promotion(request.deadline):
@@ -84,8 +84,8 @@ class JobPlacer:
                     return False
 
                 # A promotion frees as much as it adds, so a full store accepts it.
-                promotions = self._plan_promotions(self._access.make_view(now_us))
-                await self._access.commit(unconditional_txn(promotions), request)
+                promotions = self._plan_promotions(self._executor.make_view(now_us))
+                await self._executor.commit(unconditional_txn(promotions), request)
                 wait_queue.promotion_write_count += 1
         return True
 
@@ -95,13 +95,18 @@ class JobPlacer:
         async def promote() -> None:
             # If this fails, the next request for a job starts it again.
             with suppress(RaftkvError):
-                while self._access.make_view(now_us).has_unpromoted_jobs:
-                    self._access.require_permissions(Action.WRITE)
+                while self._executor.make_view(now_us).has_unpromoted_jobs:
+                    self._executor.require_permissions(Action.WRITE)
                     request = QueueRequestContext(deadline_after(BACKGROUND_TIMEOUT_S))
                     await self.promote_due_jobs(now_us, request)
 
-        if self._access.wait_queue.promotion_task is None or self._access.wait_queue.promotion_task.done():
-            self._access.wait_queue.promotion_task = self._access.node_state.start_background_task(promote())
+        if (
+            self._executor.wait_queue.promotion_task is None
+            or self._executor.wait_queue.promotion_task.done()
+        ):
+            self._executor.wait_queue.promotion_task = self._executor.node_state.start_background_task(
+                promote()
+            )
 
     def _plan_promotions(self, view: QueueView) -> list[Operation]:
         """Return the operations that promote the next batch of jobs, and delete obsolete priority keys."""
@@ -115,5 +120,5 @@ class JobPlacer:
             if operations and size_bytes > MAX_TXN_BYTES:
                 break
             position = self._allocate_position_for_priority(job.priority, job.parsed_key.position)
-            operations.append(self._access.transitions.move(job, position))
+            operations.append(self._executor.transitions.move(job, position))
         return operations

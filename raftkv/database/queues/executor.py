@@ -106,8 +106,8 @@ class NodeQueueState:
         return self._last_timestamp_us
 
 
-class QueueAccess:
-    """One user's access to one queue on this node."""
+class QueueExecutor:
+    """Reads and commits for one user and one queue, on this node."""
 
     def __init__(self, node_state: NodeQueueState, name: bytes, authorizer: QueueAuthorizer) -> None:
         self.name = name
