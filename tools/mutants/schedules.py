@@ -7,8 +7,8 @@ from typing import Any
 from raftkv.client.operations import Delete, Operation
 from raftkv.client.recipes.schedule import ScheduleRunner
 from raftkv.client.recipes.schedule_controls import ScheduleControls
+from tools.job_simulations.schedule_run import simulate_schedule
 from tools.mutants.mutant import Mutant, Patch
-from tools.shared_client.schedule_run import simulate_schedule
 
 
 def _keep_trigger_at_claim() -> Patch:

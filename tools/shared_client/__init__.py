@@ -1,1 +1,1 @@
-"""Simulations with real clients, covering shared WebSockets and queues (docs/internals/simulator.md)."""
+"""Simulations in which tasks share real clients and their WebSockets (docs/internals/simulator.md)."""

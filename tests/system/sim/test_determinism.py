@@ -11,7 +11,7 @@ import pytest
 
 from raftkv.sim import simulate_seed
 from tools.harness.waiting import DEADLINE_S
-from tools.shared_client import queue_run
+from tools.job_simulations import queue_run
 from tools.shared_client import run as shared_clients
 
 # These are the arguments of ``simulate_seed``: the seed, its faults, the consensus, the groups, and the
@@ -27,7 +27,8 @@ RUNS = (
 SHARED_CLIENT_SEED = 3
 DIGESTS = f"""
 from raftkv.sim import simulate_seed
-from tools.shared_client import queue_run, run as shared_clients
+from tools.job_simulations import queue_run
+from tools.shared_client import run as shared_clients
 digests = [simulate_seed(*run).digest for run in {RUNS}]
 print(digests + [each.play({SHARED_CLIENT_SEED}).digest for each in (shared_clients, queue_run)])
 """

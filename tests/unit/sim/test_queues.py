@@ -8,11 +8,11 @@ from itertools import count
 import pytest
 
 from tests.support.scale import scaled
-from tools.shared_client import queue_replace
-from tools.shared_client.queue_backlog import BATCH_PROBE, simulate_backlog
-from tools.shared_client.queue_fairness import simulate_queue_fairness
-from tools.shared_client.queue_run import PROBES, play
-from tools.shared_client.queue_stream import simulate_job_stream
+from tools.job_simulations import queue_replace
+from tools.job_simulations.queue_backlog import BATCH_PROBE, simulate_backlog
+from tools.job_simulations.queue_fairness import simulate_queue_fairness
+from tools.job_simulations.queue_run import PROBES, play
+from tools.job_simulations.queue_stream import simulate_job_stream
 
 # The mutant tests run the earlier seeds. Four consecutive seeds cover each type of store.
 FIRST_SEED = 3

@@ -8,7 +8,7 @@ from itertools import count
 import pytest
 
 from tests.support.scale import scaled
-from tools.shared_client.schedule_run import PROBES, simulate_schedule
+from tools.job_simulations.schedule_run import PROBES, simulate_schedule
 
 # The mutant tests run the earlier seeds. Four consecutive seeds cover each type of store.
 FIRST_SEED = 3

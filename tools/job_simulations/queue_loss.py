@@ -11,8 +11,8 @@ from raftkv import AsyncQueue
 from raftkv.sim.history.plan import HistoryPlan
 from raftkv.sim.report import SimulationReport, run_and_report
 from raftkv.state_machine.store.history import Change
-from tools.shared_client.queue_clients import Producer
-from tools.shared_client.queue_model import MAX_JOB_DELAY_S, ModelJob, QueueModel
+from tools.job_simulations.queue_clients import Producer
+from tools.job_simulations.queue_model import MAX_JOB_DELAY_S, ModelJob, QueueModel
 from tools.shared_client.store import PREFIX, RealClientSimulation
 from tools.shared_client.workload import UNAVAILABLE
 

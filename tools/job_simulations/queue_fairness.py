@@ -15,8 +15,8 @@ from raftkv.client.recipes import lifecycle
 from raftkv.protocol.ring import shard_of_key
 from raftkv.sim.history.plan import HistoryPlan
 from raftkv.sim.report import SimulationReport, run_and_report
-from tools.shared_client.queue_clients import Producer
-from tools.shared_client.queue_model import QueueModel
+from tools.job_simulations.queue_clients import Producer
+from tools.job_simulations.queue_model import QueueModel
 from tools.shared_client.store import PREFIX, RealClientSimulation
 
 _BACKLOG = 30

@@ -16,7 +16,7 @@ from raftkv.errors import ConditionFailed, JobLost, NoSuchLease, Outcome, Raftkv
 from raftkv.sim.history.groups import HistoryGroupRegistry
 from raftkv.sim.world.network_loop import NetworkLoop
 from raftkv.state_machine.commands.results import MAX_STORED_RESULT_BYTES
-from tools.shared_client.queue_model import MAX_ATTEMPTS, ModelDelivery, ModelJob, QueueModel
+from tools.job_simulations.queue_model import MAX_ATTEMPTS, ModelDelivery, ModelJob, QueueModel
 from tools.shared_client.workload import UNAVAILABLE
 
 # Job priorities for each queue. Negative priorities make a node select the next job differently.

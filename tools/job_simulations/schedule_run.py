@@ -19,8 +19,8 @@ from raftkv.sim.history.plan import HistoryPlan
 from raftkv.sim.report import SimulationReport, run_and_report
 from raftkv.sim.world.internals import disable_coroutine_finalizers
 from raftkv.sim.world.sockets import SocketFaultRates
-from tools.shared_client.queue_clients import ProcessLoop
-from tools.shared_client.schedule_model import NAME, PREFIX, ScheduleModel, require
+from tools.job_simulations.queue_clients import ProcessLoop
+from tools.job_simulations.schedule_model import NAME, PREFIX, ScheduleModel, require
 from tools.shared_client.store import RealClientSimulation
 from tools.shared_client.workload import UNAVAILABLE
 

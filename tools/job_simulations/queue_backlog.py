@@ -17,9 +17,9 @@ from raftkv.errors import JobLost, Outcome
 from raftkv.sim.report import SimulationReport, run_and_report
 from raftkv.state_machine.commands.operations import CLAIM_SUFFIX
 from raftkv.state_machine.store.history import Change
-from tools.shared_client.queue_clients import Producer, WorkerProcess
-from tools.shared_client.queue_model import ModelDelivery, ModelJob
-from tools.shared_client.queue_run import QueueSimulation
+from tools.job_simulations.queue_clients import Producer, WorkerProcess
+from tools.job_simulations.queue_model import ModelDelivery, ModelJob
+from tools.job_simulations.queue_run import QueueSimulation
 from tools.shared_client.workload import UNAVAILABLE
 
 BATCH_PROBE = "jobs acknowledged in a batch"

@@ -20,8 +20,8 @@ from raftkv.errors import Outcome, RaftkvError
 from raftkv.sim.report import SimulationReport, run_and_report
 from raftkv.state_machine.store.history import Change
 from raftkv.state_machine.store.row import unpack_item
-from tools.shared_client.queue_clients import QUEUES, Producer, WorkerProcess
-from tools.shared_client.queue_run import QueueSimulation
+from tools.job_simulations.queue_clients import QUEUES, Producer, WorkerProcess
+from tools.job_simulations.queue_run import QueueSimulation
 from tools.shared_client.store import PREFIX
 from tools.shared_client.workload import UNAVAILABLE
 

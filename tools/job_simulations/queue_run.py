@@ -22,8 +22,8 @@ from raftkv.sim.history.plan import HistoryPlan
 from raftkv.sim.report import SimulationReport, run_and_report
 from raftkv.sim.world.internals import disable_coroutine_finalizers
 from raftkv.sim.world.sockets import ProxyConfig, SocketFaultRates
-from tools.shared_client.queue_clients import QUEUES, Producer, WorkerProcess
-from tools.shared_client.queue_model import MAX_JOB_DELAY_S, QueueModel
+from tools.job_simulations.queue_clients import QUEUES, Producer, WorkerProcess
+from tools.job_simulations.queue_model import MAX_JOB_DELAY_S, QueueModel
 from tools.shared_client.store import PREFIX, RealClientSimulation
 
 PROBES = (
