@@ -116,6 +116,8 @@ class StatusReportForPeers(
     level: int
     # Always true. Version 0.5.0 omits it, and would drop a job's successor (``queues/successors.py``).
     supports_job_successors: bool
+    # Always true. Version 0.6.0 omits it (``QueueExecutor.needs_plain_derived_keys``).
+    derives_numbered_keys: bool
     warnings: dict[str, str]
 
 

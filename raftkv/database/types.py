@@ -56,6 +56,9 @@ class StoreStatistics(NamedTuple):
     size_bytes: int
     leases: int
     watchers: int
+    # The user-supplied idempotency keys, and their size as the table's capacity counts it.
+    idempotency_keys: int
+    idempotency_key_bytes: int
 
 
 class GroupRpcChannel(Protocol):

@@ -5,8 +5,8 @@ Later, the queue is paused. A second queue always has a backlog, and an old and 
 The new worker must acknowledge in batches once the nodes support them.
 
 No job may be lost, become a dead letter, or start before it is due. Each job's acknowledgement increments a
-counter, whose final value must be 1. Workers must not claim jobs during the pause. Replacing a job must be
-refused until the last node is upgraded.
+counter, whose final value must be 1. Workers must not claim jobs during the pause. A request that races
+with a replacement must apply once if it is retried at a node of the other build (``queue_retries.py``).
 """
 
 from __future__ import annotations
@@ -29,7 +29,6 @@ from typing import Any
 
 from raftkv import AsyncClient, AsyncQueue, Permission, QueueStats
 from raftkv.client.http.credentials import TOKEN_VARIABLE
-from raftkv.errors import RaftkvError, UpgradeUnfinished
 from tools.bench.common.harness import Cluster, echo, make_parser, report_verdict, run_main
 from tools.e2e.builds import Build, running_build_cluster
 from tools.e2e.clients import queue_program
@@ -42,13 +41,13 @@ from tools.e2e.clients.queue_program import (
     PRIORITIES,
     QUEUE,
 )
+from tools.e2e.queue_retries import QueueRetries
 from tools.harness import access
 
 PREFIX = f"queues/{{{QUEUE}}}/"
 BACKLOG_PREFIX = f"queues/{{{BACKLOG_QUEUE}}}/"
 JOBS_PER_STEP = 4
 MIN_BATCHES = 10
-REPLACE_TIMEOUT_S = 1.0
 
 # Delays use cluster time, which may differ from the system clock by this much after elections.
 CLOCK_ERROR_S = 1.0
@@ -117,6 +116,7 @@ class QueueUpgrade:
         backlog_workers = [await self._start_worker(build, "work-backlog") for build in (old, new)]
         await self._until_working("add workers with a backlog", *backlog_workers)
 
+        retries = QueueRetries(self._cluster)
         for node in self._cluster.nodes:
             await node.terminate()
             new.install(node)
@@ -125,7 +125,9 @@ class QueueUpgrade:
             new.check_node(node)
             await self._cluster.until_caught_up(node)
             await self._until_working(f"upgrade {node.name}", old_worker, new_worker, *backlog_workers)
-            await self._until_replace(is_refused=node is not self._cluster.nodes[-1])
+            if node is self._cluster.nodes[0]:
+                await retries.check_mixed_cluster(self._cluster.nodes[-1], node)
+                self._report_step("retry requests at the other build")
 
         await self._until(
             "acknowledge in batches", lambda: _count_batches(backlog_workers[-1]) >= MIN_BATCHES
@@ -145,20 +147,8 @@ class QueueUpgrade:
         await self._until_stats(self._queue, "all jobs end", _is_drained)
         await new_worker.stop()
         await self._check_jobs()
-
-    async def _until_replace(self, *, is_refused: bool) -> None:
-        """Wait for the members' status reports, which decide whether a job may be replaced."""
-        queue = self._admin.queue("replaced")
-
-        async def is_satisfied() -> bool:
-            try:
-                await queue.put("", id="a", if_duplicate="replace", timeout=REPLACE_TIMEOUT_S)
-            except RaftkvError as error:
-                return is_refused and isinstance(error, UpgradeUnfinished)
-            return not is_refused
-
-        await self._cluster.until(is_satisfied, f"replacing a job {'is refused' if is_refused else 'works'}")
-        await queue.cancel("a")
+        await retries.check_upgraded_cluster_and_roll_back(old)
+        self._report_step("retry requests after a rollback")
 
     async def _check_pause(self, *workers: QueueProcess) -> None:
         await self._queue.pause()
@@ -224,6 +214,9 @@ class QueueUpgrade:
             return condition()
 
         await self._cluster.until(is_satisfied, f"the end of the step {step!r}")
+        self._report_step(step)
+
+    def _report_step(self, step: str) -> None:
         echo(f"{time.monotonic() - self._started_s:6.1f} s  {step:40} {len(self._jobs())} jobs")
 
     async def _until_stats(

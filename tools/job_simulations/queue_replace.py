@@ -108,6 +108,13 @@ class _ReplacementSimulation(QueueSimulation):
         self._heal_groups()
         await self._wait_for_last_payloads(client)
         await client.close()
+        self._check_no_lasting_idempotency_keys()
+
+    def _check_no_lasting_idempotency_keys(self) -> None:
+        """No call supplies an idempotency key, so none may be stored for an hour."""
+        for group in self.groups:
+            if key_count := len(group.reference_machine.idempotency_keys):
+                raise InvariantViolation(f"{group.name} stores {key_count} idempotency keys for an hour")
 
     async def _wait_for_last_payloads(self, client: AsyncClient) -> None:
         deadline_s = self._queues.now_s + _DRAIN_TIMEOUT_S

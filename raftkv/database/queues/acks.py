@@ -10,8 +10,10 @@ from raftkv.database.auth.permissions import Action
 from raftkv.database.queues.claims import ClaimHandler
 from raftkv.database.queues.executor import QueueExecutor
 from raftkv.database.queues.keys import JobKey
-from raftkv.database.queues.nacks import SUCCESSOR_LABEL, NackHandler, make_job_lost_error
+from raftkv.database.queues.nacks import NackHandler, make_job_lost_error
 from raftkv.database.queues.requests import (
+    REPEAT_LABEL,
+    SUCCESSOR_LABEL,
     ClientWritesResult,
     QueueRequestContext,
     TakeJobOptions,
@@ -31,6 +33,7 @@ from raftkv.errors import (
 )
 from raftkv.state_machine.commands.operations import CLAIM_SUFFIX, Claim, Txn
 from raftkv.state_machine.commands.results import TxnResult
+from raftkv.state_machine.store.row import Item
 
 
 class AckHandler:
@@ -61,15 +64,21 @@ class AckHandler:
             self._executor.authorize_worker(worker)
         if writes.then or writes.compares:
             self._executor.authorizer.authorize(writes)
-        ack_txn = _make_ack_txn(
-            merge([self._executor.transitions.ack(receipt) for receipt in receipts]), writes
-        )
-        result = await self._commit_and_claim_next_jobs(ack_txn, worker, len(receipts), request, adds_bytes)
+        transitions = self._executor.transitions
+        sees_successor = any(map(self._has_changed_claim, receipts))
+        end_delivery = transitions.ack_or_supersede if sees_successor else transitions.ack
+        ack_txn = _make_ack_txn(merge([end_delivery(receipt) for receipt in receipts]), writes)
+        # A successor can only be claimed after a further write has started it.
+        max_next_jobs = 0 if sees_successor else len(receipts)
+        result = await self._commit_and_claim_next_jobs(ack_txn, worker, max_next_jobs, request, adds_bytes)
         next_delivery = TakeResult()
-        if not result.succeeded:
-            _raise_if_ack_conditions_failed(result)
-            return await self._ack_with_successors(receipts, writes, adds_bytes, request), next_delivery
-        if worker is not None:
+        if sees_successor or not result.succeeded:
+            if not result.succeeded:
+                _raise_if_ack_conditions_failed(result)
+                result = await self._repeat_ack(receipts, writes, adds_bytes, request)
+            for receipt in receipts:
+                await self._nacks.try_start_successor(JobKey.parse(receipt.key_suffix).id, request)
+        elif worker is not None:
             # The acknowledgement has succeeded, even if delivering the next job fails.
             with suppress(RaftkvError):
                 next_delivery = await self._claims.deliver_or_dead_letter(
@@ -77,22 +86,30 @@ class AckHandler:
                 )
         return extract_client_write_results(result, writes), next_delivery
 
-    async def _ack_with_successors(
+    def _has_changed_claim(self, receipt: DeliveryReceipt) -> bool:
+        """Return whether this node knows that the delivery's job has got a successor."""
+        claim = self._get_claim(receipt)
+        return claim is not None and claim.create_revision == receipt.fencing_token != claim.mod_revision
+
+    def _get_claim(self, receipt: DeliveryReceipt) -> Item | None:
+        key = self._executor.keys.jobs_prefix + receipt.key_suffix + CLAIM_SUFFIX
+        return self._executor.node_state.store.get(key)
+
+    async def _repeat_ack(
         self, receipts: Sequence[DeliveryReceipt], writes: Txn, adds_bytes: int, request: QueueRequestContext
-    ) -> ClientWritesResult:
+    ) -> TxnResult:
         """Repeat an ``ack`` that has found a changed claim. Keep the keys of jobs that have a successor."""
-        request = request.with_derived_idempotency_key(SUCCESSOR_LABEL)
-        if not self._executor.has_stored_result(request):
+        if not self._executor.find_derived_writes(request, SUCCESSOR_LABEL):
             self._require_claims_held(receipts)
         endings = merge([self._executor.transitions.ack_or_supersede(receipt) for receipt in receipts])
-        result = await self._executor.commit(_make_ack_txn(endings, writes), request, adds_bytes)
+        result = await self._executor.commit_with_derived_key(
+            _make_ack_txn(endings, writes), request, SUCCESSOR_LABEL, adds_bytes
+        )
         if not result.succeeded:
             _raise_if_ack_conditions_failed(result)
             self._require_claims_held(receipts[:-1])
             raise make_job_lost_error(JobKey.parse(receipts[-1].key_suffix))
-        for receipt in receipts:
-            await self._nacks.try_start_successor(JobKey.parse(receipt.key_suffix).id, request)
-        return extract_client_write_results(result, writes)
+        return result
 
     def _require_claims_held(self, receipts: Sequence[DeliveryReceipt]) -> None:
         """Raise ``JobLost`` for the first delivery that has ended. This node must have applied the claims."""
@@ -100,9 +117,7 @@ class AckHandler:
             self._executor.keys.prefix, self._executor.keys.end
         )
         for receipt in receipts:
-            claim = self._executor.node_state.store.get(
-                self._executor.keys.jobs_prefix + receipt.key_suffix + CLAIM_SUFFIX
-            )
+            claim = self._get_claim(receipt)
             if claim is None or claim.create_revision != receipt.fencing_token:
                 raise make_job_lost_error(JobKey.parse(receipt.key_suffix))
 
@@ -117,7 +132,7 @@ class AckHandler:
         """Commit ``txn``, and also claim the next jobs if there are any and the store's limits allow it."""
         if worker is None:
             return await self._executor.commit(txn, request, adds_bytes)
-        claim = await self._claims.prepare_next_claim(worker, max_jobs, request)
+        claim = await self._claims.prepare_next_claim(worker, max_jobs, request) if max_jobs else None
         try:
             if claim is None:
                 return await self._executor.commit(txn, request, adds_bytes)
@@ -133,8 +148,8 @@ class AckHandler:
             if self._executor.has_stored_result(request):
                 # The idempotency key would only replay the error. Even if ``claim`` is None now, an earlier
                 # attempt of this request may have included a claim.
-                request = request.with_derived_idempotency_key()
-            elif claim is None:
+                return await self._executor.commit_with_derived_key(txn, request, REPEAT_LABEL, adds_bytes)
+            if claim is None:
                 raise
         # Try again without the claim.
         return await self._executor.commit(txn, request, adds_bytes)

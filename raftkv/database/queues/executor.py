@@ -13,7 +13,7 @@ from raftkv.database.executor import CommandExecutor
 from raftkv.database.queues.admission import JobAdmissionController
 from raftkv.database.queues.keys import CLOCK_SKEW_ALLOWANCE_US, QueueKeyLayout
 from raftkv.database.queues.outcomes import OutcomeCounter
-from raftkv.database.queues.requests import QueueRequestContext, TakeJobOptions, check_only_txn
+from raftkv.database.queues.requests import QueueRequestContext, TakeJobOptions, failing_txn
 from raftkv.database.queues.transitions import JobTransitions
 from raftkv.database.queues.view import QueueView, StoredJob
 from raftkv.database.queues.wait_queue import WorkerWaitQueue
@@ -21,7 +21,7 @@ from raftkv.database.sharding.locator import ShardLocator
 from raftkv.database.types import Quota
 from raftkv.errors import NoQuorum
 from raftkv.state_machine.commands.commands import RequestCommand
-from raftkv.state_machine.commands.operations import Compare, CompareOperator, CompareTarget, Put, Txn
+from raftkv.state_machine.commands.operations import Put, Txn
 from raftkv.state_machine.commands.results import TxnResult
 from raftkv.state_machine.engine.revision_times import RevisionTimeIndex
 from raftkv.state_machine.store.fair_share import FairShareQuota
@@ -143,8 +143,7 @@ class QueueExecutor:
 
         This commits a transaction that always fails, under the request's idempotency key.
         """
-        never_true = Compare(self.keys.paused_key, CompareTarget.VERSION, CompareOperator.LESS, 0)
-        return await self.commit(check_only_txn([never_true]), request)
+        return await self.commit(failing_txn(self.keys.paused_key), request)
 
     def has_stored_result(self, request: QueueRequestContext) -> bool:
         """Return whether this node has a stored result, successful or not, for the idempotency key."""
@@ -159,6 +158,37 @@ class QueueExecutor:
             adds_bytes=adds_bytes,
             fingerprint=request.fingerprint,
         )
+        return result
+
+    def needs_plain_derived_keys(self) -> bool:
+        """Return whether a member may run 0.6.0, which finds a request's further writes only by plain keys.
+
+        A member that is down counts with its last report, and not at all if there is none.
+        """
+        return any(
+            peer.connected if peer.status is None else not peer.status.get("derives_numbered_keys")
+            for peer in self.node_interface.peers()
+        )
+
+    def find_derived_writes(self, request: QueueRequestContext, label: str) -> list[QueueRequestContext]:
+        """Return the derived requests that have a stored result. Duplicates may have used both key kinds."""
+        writes = (request.with_derived_idempotency_key(label, is_plain=plain) for plain in (False, True))
+        return [write for write in dict.fromkeys(writes) if self.has_stored_result(write)]
+
+    async def commit_with_derived_key(
+        self, ending: Txn, request: QueueRequestContext, label: str, adds_bytes: int = 0
+    ) -> TxnResult:
+        """Commit a further write that ends deliveries, or return the result of a duplicate's.
+
+        ``ending`` must require their claims. It then applies only once, even if a concurrent duplicate
+        chooses the other kind of key.
+        """
+        new_write = request.with_derived_idempotency_key(label, is_plain=self.needs_plain_derived_keys())
+        write = next(iter(self.find_derived_writes(request, label)), new_write)
+        result = await self.commit(ending, write, adds_bytes)
+        for other_write in self.find_derived_writes(request, label):
+            if not result.succeeded and other_write != write:
+                result = await self.fetch_stored_result(other_write)
         return result
 
 

@@ -12,7 +12,7 @@ from raftkv.database.queues.executor import QueueExecutor
 from raftkv.database.queues.failures import FailureRecord
 from raftkv.database.queues.keys import JobKey
 from raftkv.database.queues.ordering import JobOrdering
-from raftkv.database.queues.requests import QueueRequestContext, is_successful_txn
+from raftkv.database.queues.requests import SUCCESSOR_LABEL, QueueRequestContext, is_successful_txn
 from raftkv.database.queues.successors import StoredSuccessor
 from raftkv.database.queues.transitions import DeliveryEnding, DeliveryReceipt, total_put_bytes
 from raftkv.database.queues.view import StoredJob
@@ -28,9 +28,6 @@ _SHORT_ERROR_BYTES = 200
 
 # In a full store, an error of this length fits in the space freed by deleting a dead job's old keys.
 _FULL_STORE_ERROR_BYTES = 40
-
-# Derives the idempotency key of the write that ends a delivery whose job has a successor.
-SUCCESSOR_LABEL = "successor"
 
 
 class NackHandler:
@@ -54,9 +51,7 @@ class NackHandler:
         ``get_retry_delay_s`` is called with the number of attempts so far. Raises ``JobLost``.
         """
         if (job := await self._find_job_by_receipt(receipt, request)) is None:
-            result = await self._replay_result_or_raise_job_lost(receipt, request)
-            has_not_dead_marker = result.results and is_successful_txn(result.results[-1])
-            return not has_not_dead_marker
+            return _is_dead_letter(await self._replay_result_or_raise_job_lost(receipt, request))
         failure = failure._replace(
             worker=self._executor.make_view().get_worker_name(job),
             started=self._executor.format_claim_time(job),
@@ -66,7 +61,7 @@ class NackHandler:
         ):
             failure = failure._replace(error=failure.truncated(_SHORT_ERROR_BYTES).error, traceback="")
         if job.attempts >= max_attempts:
-            return await self.move_to_dead_letters(job, failure, job.attempts, request)
+            return _is_dead_letter(await self.move_to_dead_letters(job, failure, job.attempts, request))
         delay_us = round(get_retry_delay_s(job.attempts) * 1e6)
         if job.priority and not delay_us:
             await self._ordering.catch_up_and_promote_jobs(request)
@@ -131,7 +126,7 @@ class NackHandler:
 
         Raises ``JobLost`` otherwise.
         """
-        for write in request, request.with_derived_idempotency_key(SUCCESSOR_LABEL):
+        for write in request, *self._executor.find_derived_writes(request, SUCCESSOR_LABEL):
             if self._executor.has_stored_result(write):
                 result = await self._executor.fetch_stored_result(write)
                 if result.succeeded:
@@ -140,10 +135,10 @@ class NackHandler:
 
     async def move_to_dead_letters(
         self, job: StoredJob, failure: FailureRecord, attempts: int, request: QueueRequestContext
-    ) -> bool:
-        """Turn a running job into a dead letter, shortening ``failure`` as far as the quota requires.
+    ) -> TxnResult:
+        """Turn a running job into a dead letter, unless its successor takes over.
 
-        Return False if its successor takes over instead.
+        ``failure`` is shortened as far as the quota requires.
         """
         failed_at = datetime.fromtimestamp(
             self._executor.node_state.next_timestamp_us() / 1e6, UTC
@@ -174,18 +169,24 @@ class NackHandler:
 
     async def end_delivery(
         self, job: StoredJob, ending: DeliveryEnding, request: QueueRequestContext
-    ) -> bool:
-        """Commit ``ending``. Return False if the job's successor takes over instead. Raises ``JobLost``.
+    ) -> TxnResult:
+        """Commit ``ending``, or let the job's successor take over. Raises ``JobLost``.
 
         The limits on client requests don't apply, so any accepted job can be retried or become a dead letter.
         """
-        if (
-            job.successor is None
-            and (await self._executor.commit(ending.txn, request, ending.adds_bytes)).succeeded
-        ):
-            return True
-        await self.drop_claim(job, request.with_derived_idempotency_key(SUCCESSOR_LABEL))
-        return False
+        executor = self._executor
+        result = None
+        if job.successor is None:
+            result = await executor.commit(ending.txn, request, ending.adds_bytes)
+            if result.succeeded:
+                return result
+        elif not executor.needs_plain_derived_keys():
+            # A node of 0.6.0 that sees the successor wouldn't look for a result under the request's own key.
+            result = await executor.commit(executor.transitions.supersede(job), request)
+        if result is None or not result.succeeded:
+            txn = executor.transitions.supersede(job)
+            result = await executor.commit_with_derived_key(txn, request, SUCCESSOR_LABEL)
+        return await self._finish_superseding(job, result, request)
 
     async def start_successor(
         self, job: StoredJob, successor: StoredSuccessor, request: QueueRequestContext
@@ -204,9 +205,23 @@ class NackHandler:
 
     async def drop_claim(self, job: StoredJob, request: QueueRequestContext) -> None:
         """End the delivery of a job that has a successor. Raises ``JobLost``."""
-        if not (await self._executor.commit(self._executor.transitions.supersede(job), request)).succeeded:
+        result = await self._executor.commit(self._executor.transitions.supersede(job), request)
+        await self._finish_superseding(job, result, request)
+
+    async def _finish_superseding(
+        self, job: StoredJob, result: TxnResult, request: QueueRequestContext
+    ) -> TxnResult:
+        """Start the job's successor and return ``result``. Raises ``JobLost`` if that is a failure."""
+        if not result.succeeded:
             raise make_job_lost_error(job.parsed_key)
         await self.try_start_successor(job.parsed_key.id, request)
+        return result
+
+
+def _is_dead_letter(result: TxnResult) -> bool:
+    """Return whether ``fail`` has made a dead letter. A duplicate's result may be from another transition."""
+    has_not_dead_marker = result.results and is_successful_txn(result.results[-1])
+    return not has_not_dead_marker
 
 
 def compute_backoff_s(initial_s: float, receipt: DeliveryReceipt, attempts: int) -> float:

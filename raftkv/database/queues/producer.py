@@ -8,17 +8,20 @@ from raftkv.database.auth.permissions import Action
 from raftkv.database.queues.executor import QueueExecutor
 from raftkv.database.queues.ordering import JobOrdering
 from raftkv.database.queues.requests import (
+    REPEAT_LABEL,
     ClientWritesResult,
     NewJob,
     QueueRequestContext,
     check_only_txn,
     extract_client_write_results,
+    failing_txn,
     is_successful_txn,
     unconditional_txn,
 )
 from raftkv.database.queues.transitions import PlacedJob, merge, total_put_bytes
 from raftkv.database.queues.view import StoredJob
 from raftkv.errors import ConditionFailed, UpgradeUnfinished
+from raftkv.protocol.numbered_keys import parse_sequenced_key
 from raftkv.state_machine.commands.operations import Txn
 from raftkv.state_machine.commands.results import TxnResult
 
@@ -59,20 +62,31 @@ class JobProducer:
         return [result.succeeded] * len(jobs), extract_client_write_results(result, writes)
 
     async def _commit_new_jobs_with_writes(
-        self, change: Txn, jobs: Sequence[NewJob], writes: Txn, request: QueueRequestContext, adds_bytes: int
+        self,
+        change: Txn,
+        jobs: Sequence[NewJob],
+        writes: Txn,
+        request: QueueRequestContext,
+        adds_bytes: int,
+        *,
+        marks_conflict: bool = False,
     ) -> TxnResult:
-        """Commit the ``change`` that adds ``jobs``, with the client's writes. Raises ``ConditionFailed``."""
-        txn = Txn(
-            compares=[*change.compares, *writes.compares],
-            then=[*writes.then, *change.then],
-            # On failure, evaluate the client's conditions alone, to distinguish them from the node's.
-            otherwise=[check_only_txn(writes.compares)] if writes.compares else [],
-        )
+        """Commit the ``change`` that adds ``jobs``, with the client's writes. Raises ``ConditionFailed``.
+
+        ``replace`` explains ``marks_conflict``.
+        """
+        # On failure, evaluate the client's conditions alone, to distinguish them from the node's.
+        client_check = check_only_txn(writes.compares)
+        if marks_conflict:
+            otherwise = [failing_txn(self._executor.keys.paused_key), client_check]
+        else:
+            otherwise = [client_check] if writes.compares else []
+        txn = Txn([*change.compares, *writes.compares], [*writes.then, *change.then], otherwise)
         # Don't wake workers early for jobs whose put depends on the client's conditions.
         incoming_jobs = () if writes.compares else jobs
         result = await self._commit_new_jobs(txn, incoming_jobs, request, adds_bytes)
         if not result.succeeded and result.results:
-            client_conditions_hold = is_successful_txn(result.results[0])
+            client_conditions_hold = is_successful_txn(result.results[-1])
             if not client_conditions_hold:
                 raise ConditionFailed(
                     "a condition doesn't hold, so no job was added, and nothing was written"
@@ -137,6 +151,11 @@ class JobProducer:
 
         ``writes`` and ``adds_bytes`` are as for ``put``. Raises ``ConditionFailed``, or ``UpgradeUnfinished``
         if a member would drop the successor.
+
+        After a conflict, the next write has a derived idempotency key. All duplicates of the request must
+        derive the same kind, or each would be applied. So the conflict's stored result decides: if it is
+        *marked*, by beginning with a failed transaction, the next key is numbered. A node of 0.6.0 can't
+        derive that key, but mistakes the mark for a failed condition, and stops.
         """
         self._executor.require_permissions(Action.WRITE)
         if writes.then or writes.compares:
@@ -151,13 +170,16 @@ class JobProducer:
             while True:
                 change = self._plan_replacement(job)
                 change_bytes = total_put_bytes(change.then)
+                is_key_numbered = parse_sequenced_key(request.idempotency_key or "") is not None
+                marks_conflict = is_key_numbered and not self._executor.needs_plain_derived_keys()
                 result = await self._commit_new_jobs_with_writes(
-                    change, [job], writes, request, adds_bytes + change_bytes
+                    change, [job], writes, request, adds_bytes + change_bytes, marks_conflict=marks_conflict
                 )
                 if result.succeeded:
                     return extract_client_write_results(result, writes)
                 # A duplicate request replays the same conflicts, until it finds the write that succeeded.
-                request = request.with_derived_idempotency_key()
+                is_marked = result.results and not is_successful_txn(result.results[0])
+                request = request.with_derived_idempotency_key(REPEAT_LABEL, is_plain=not is_marked)
 
     def _require_members_support_successors(self) -> None:
         outdated = [

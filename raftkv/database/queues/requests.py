@@ -3,14 +3,19 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from hashlib import sha256
 from typing import NamedTuple, Protocol
 
+from raftkv.database.derived_keys import derive_key, derive_plain_key
 from raftkv.database.queues.keys import JobKey
 from raftkv.database.queues.transitions import PlacedJob
 from raftkv.database.queues.view import StoredJob
-from raftkv.state_machine.commands.operations import Compare, Operation, Txn
+from raftkv.state_machine.commands.operations import Compare, CompareOperator, CompareTarget, Operation, Txn
 from raftkv.state_machine.commands.results import Result, TxnResult
+
+# The labels of derived idempotency keys: for ending a delivery whose job has a successor, and for any other
+# write that is repeated.
+SUCCESSOR_LABEL = "successor"
+REPEAT_LABEL = "second"
 
 
 class ResponseMemoryReservation(Protocol):
@@ -41,11 +46,15 @@ class QueueRequestContext(NamedTuple):
     def without_idempotency_key(self) -> QueueRequestContext:
         return QueueRequestContext(self.deadline)
 
-    def with_derived_idempotency_key(self, label: str = "second") -> QueueRequestContext:
-        """Return a copy for a further write, after one was rejected. A duplicate derives the same key."""
+    def with_derived_idempotency_key(self, label: str, *, is_plain: bool) -> QueueRequestContext:
+        """Return a copy for a further write, after one was rejected. A duplicate derives the same key.
+
+        With ``is_plain``, even a numbered key yields one that is stored for an hour, as in 0.6.0.
+        """
         if self.idempotency_key is None:
             return self
-        return self._replace(idempotency_key=sha256(f"{label} {self.idempotency_key}".encode()).hexdigest())
+        derive = derive_plain_key if is_plain else derive_key
+        return self._replace(idempotency_key=derive(self.idempotency_key, label))
 
 
 class NewJob(NamedTuple):
@@ -102,6 +111,11 @@ def unconditional_txn(operations: Sequence[Operation]) -> Txn:
 def check_only_txn(conditions: Sequence[Compare]) -> Txn:
     """Return a transaction that changes nothing, and succeeds if ``conditions`` hold."""
     return Txn(compares=conditions, then=[], otherwise=[])
+
+
+def failing_txn(key: bytes) -> Txn:
+    """Return a transaction that changes nothing, and always fails. ``key`` only determines its shard."""
+    return check_only_txn([Compare(key, CompareTarget.VERSION, CompareOperator.LESS, 0)])
 
 
 def extract_client_write_results(result: TxnResult, writes: Txn) -> ClientWritesResult:

@@ -68,6 +68,11 @@ class IdempotencyTable:
     def __len__(self) -> int:
         return len(self._results)
 
+    @property
+    def size_bytes(self) -> int:
+        """The size that counts towards ``MAX_BYTES``. It includes expired keys that aren't evicted yet."""
+        return self._bytes_by_user.total_usage
+
     def scope_key(self, user: str, key: str) -> str:
         """Return the scoped key that the other methods expect for ``user``'s key."""
         return resolve_scoped_key(self._results, self._bytes_by_user, user, key)

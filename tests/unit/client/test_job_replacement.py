@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import nullcontext
+from hashlib import sha256
 from typing import Any
 
 import pytest
@@ -27,6 +29,7 @@ from raftkv.database.queues.nacks import NackHandler
 from raftkv.database.queues.producer import JobProducer
 from raftkv.database.queues.queue import JobQueue
 from raftkv.database.queues.requests import NewJob, QueueRequestContext
+from raftkv.database.queues.wait_queue import WorkerWaitQueue
 from raftkv.errors import UpgradeUnfinished
 from raftkv.replica.interfaces import PeerView
 from raftkv.state_machine.commands.operations import Txn
@@ -347,6 +350,176 @@ async def test_clear_removes_successor_only_after_the_delivery(
     assert await queue.clear() == 0
     await ENDINGS["crash"](client, running)
     assert await queue.clear() == 1
+
+
+# -- idempotency keys --------------------------------------------------------------------------------------
+
+NUMBERED_KEY = f"client:{'a' * 32}:1:1"
+OLD_PEER = PeerView("n2", "n2:7000", True, None, status={"supports_job_successors": True}, status_age_ms=0)
+
+
+def replace_before_next_commit(queue: AsyncQueue, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let the next request lose a race with a replacement at another node."""
+    commit = QueueExecutor.commit
+
+    async def replace_first(self: QueueExecutor, txn: Txn, request: QueueRequestContext, *more: Any) -> Any:
+        monkeypatch.undo()
+        rival = JobQueue(self.node_state, self.name, self.authorizer).producer
+        await commit(self, rival._plan_replacement(NewJob(b"a", b"rival")), request.without_idempotency_key)
+        return await commit(self, txn, request, *more)
+
+    monkeypatch.setattr(QueueExecutor, "commit", replace_first)
+
+
+async def prepare_request(queue: AsyncQueue, route: str) -> Callable[[], Awaitable[dict[str, Any]]]:
+    """Return a function that sends the same request each time. If it can, it increments the counter."""
+    body: dict[str, object] = {"id": "a", "value": "new", "if_duplicate": "replace"}
+    if route != "jobs":
+        body = {"receipt": (await start(queue))._claimed.delivery.receipt}
+    if route == "fail":
+        body["max_attempts"] = 1
+    if route in ("jobs", "ack"):
+        body["then"] = [{"increment": {"key": "count"}}]
+    return lambda: queue._api.post_json(f"/{route}", body, NUMBERED_KEY)
+
+
+@pytest.mark.parametrize("ending", ["ack", "retry", "give up", "release", "snooze"])
+@pytest.mark.parametrize("is_race", [False, True])
+async def test_ending_with_a_successor_leaves_no_lasting_key(
+    node: RestNode,
+    client: AsyncClient,
+    queue: AsyncQueue,
+    monkeypatch: pytest.MonkeyPatch,
+    *,
+    ending: str,
+    is_race: bool,
+) -> None:
+    running = await start(queue)
+    if is_race:
+        replace_before_next_commit(queue, monkeypatch)
+    else:
+        await replace(queue, "rival")
+    await ENDINGS[ending](client, running)
+    assert await drain(queue) == [("rival", 1)]
+    assert len(node.service.machine.idempotency_keys) == 0
+    # Only a race needs a derived key.
+    assert len(node.service.machine.client_sessions) == (2 if is_race else 1)
+
+
+async def test_conflicting_replacements_free_the_results_of_earlier_ones(
+    node: RestNode, queue: AsyncQueue, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for value in "abcde":
+        replace_before_next_commit(queue, monkeypatch)
+        await replace(queue, value)
+    machine = node.service.machine
+    assert len(machine.idempotency_keys) == 0
+    assert [len(session.results) for session in machine.client_sessions.export_sessions()] == [1, 1]
+    assert await drain(queue) == [("e", 1)]
+
+
+async def test_ack_whose_next_claim_is_rejected_leaves_no_lasting_key(
+    node: RestNode, client: AsyncClient, queue: AsyncQueue
+) -> None:
+    receipt = (await start(queue))._claimed.delivery.receipt
+    await queue.put("next")
+    body = {"receipt": receipt, "next": {"lease": 12345}, "then": [{"increment": {"key": "count"}}]}
+    for _ in range(2):
+        assert (await queue._api.post_json("/ack", body, NUMBERED_KEY))["job"] is None
+    assert len(node.service.machine.idempotency_keys) == 0
+    assert (await drain(queue), await read_counter(client)) == ([("next", 1)], 1)
+
+
+@pytest.mark.parametrize("route", ["jobs", "ack", "fail", "release"])
+@pytest.mark.parametrize("is_mixed_at_first", [False, True])
+@pytest.mark.parametrize("is_mixed_at_retry", [False, True])
+async def test_request_that_lost_a_race_applies_once_while_members_change_their_release(
+    node: RestNode,
+    queue: AsyncQueue,
+    monkeypatch: pytest.MonkeyPatch,
+    *,
+    route: str,
+    is_mixed_at_first: bool,
+    is_mixed_at_retry: bool,
+) -> None:
+    send = await prepare_request(queue, route)
+    node.service.peer_views = [OLD_PEER] if is_mixed_at_first else []
+    replace_before_next_commit(queue, monkeypatch)
+    response = await send()
+    revision = node.store.revision
+    node.service.peer_views = [OLD_PEER] if is_mixed_at_retry else []
+    assert await send() == response
+    assert node.store.revision == revision
+
+    # Beside 0.6.0, the derived key is the one that it would derive.
+    label = "second" if route == "jobs" else "successor"
+    old_key = sha256(f"{label} {NUMBERED_KEY}".encode()).hexdigest()
+    keys = [key for key, _ in node.service.machine.idempotency_keys.export_results()]
+    assert keys == ([old_key] if is_mixed_at_first else [])
+    assert await queue.cancel("a")
+
+
+@pytest.mark.parametrize("route", ["jobs", "ack", "fail", "release"])
+async def test_concurrent_duplicates_that_disagree_about_the_members_get_the_same_response(
+    node: RestNode, queue: AsyncQueue, monkeypatch: pytest.MonkeyPatch, route: str
+) -> None:
+    send = await prepare_request(queue, route)
+    commit = QueueExecutor.commit
+    responses = list[dict[str, Any]]()
+
+    async def overtake(self: QueueExecutor, txn: Txn, request: QueueRequestContext, *more: Any) -> Any:
+        if request.idempotency_key not in (None, NUMBERED_KEY):
+            monkeypatch.undo()
+            node.service.peer_views = [OLD_PEER]
+            # The duplicate needs the lock that the first request holds, as if it were at another node.
+            monkeypatch.setattr(WorkerWaitQueue, "lock_replacement", lambda *_: nullcontext())
+            responses.append(await send())
+        return await commit(self, txn, request, *more)
+
+    monkeypatch.setattr(QueueExecutor, "commit", overtake)
+    with pytest.MonkeyPatch.context() as race_patch:
+        replace_before_next_commit(queue, race_patch)
+        assert [await send()] == responses
+    assert await queue.cancel("a")
+
+
+async def test_lagging_duplicate_of_a_failure_report_says_that_the_job_is_not_dead(
+    queue: AsyncQueue, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    send = await prepare_request(queue, "fail")
+    commit = QueueExecutor.commit
+
+    async def overtake(self: QueueExecutor, *arguments: Any) -> Any:
+        monkeypatch.undo()
+        await replace(queue, "new")
+        await send()
+        return await commit(self, *arguments)
+
+    monkeypatch.setattr(QueueExecutor, "commit", overtake)
+    assert await send() == {"dead": False}
+    assert await drain(queue) == [("new", 1)]
+
+
+@pytest.mark.parametrize(
+    ("is_connected", "status", "key_count"),
+    [
+        (True, {"derives_numbered_keys": True}, 0),
+        (False, {"derives_numbered_keys": True}, 0),
+        (False, None, 0),
+        (True, None, 1),
+        (True, {}, 1),
+        (False, {}, 1),
+    ],
+)
+async def test_ending_uses_a_plain_key_while_a_member_may_run_the_old_release(
+    node: RestNode, queue: AsyncQueue, is_connected: bool, status: dict[str, object] | None, key_count: int
+) -> None:
+    running = await start(queue)
+    await replace(queue, "new")
+    node.service.peer_views = [PeerView("n2", "n2:7000", is_connected, None, status, status_age_ms=0)]
+    await running.release()
+    assert len(node.service.machine.idempotency_keys) == key_count
+    assert await drain(queue) == [("new", 1)]
 
 
 # -- beside 0.5.0 ------------------------------------------------------------------------------------------
