@@ -161,12 +161,12 @@ class QueueExecutor:
         return result
 
     def needs_plain_derived_keys(self) -> bool:
-        """Return whether a member may run 0.6.0, which finds a request's further writes only by plain keys.
+        """Return whether a member runs 0.6.0, which finds a request's further writes only by plain keys.
 
-        A member that is down counts with its last report, and not at all if there is none.
+        This goes by each member's last status report, which also arrives with each new connection.
         """
         return any(
-            peer.connected if peer.status is None else not peer.status.get("derives_numbered_keys")
+            peer.status is not None and not peer.status.get("derives_numbered_keys")
             for peer in self.node_interface.peers()
         )
 

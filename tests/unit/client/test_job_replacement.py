@@ -506,12 +506,12 @@ async def test_lagging_duplicate_of_a_failure_report_says_that_the_job_is_not_de
         (True, {"derives_numbered_keys": True}, 0),
         (False, {"derives_numbered_keys": True}, 0),
         (False, None, 0),
-        (True, None, 1),
+        (True, None, 0),
         (True, {}, 1),
         (False, {}, 1),
     ],
 )
-async def test_ending_uses_a_plain_key_while_a_member_may_run_the_old_release(
+async def test_ending_uses_a_plain_key_while_a_member_reports_the_old_release(
     node: RestNode, queue: AsyncQueue, is_connected: bool, status: dict[str, object] | None, key_count: int
 ) -> None:
     running = await start(queue)
