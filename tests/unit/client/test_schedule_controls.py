@@ -392,3 +392,18 @@ async def test_controls_need_read_and_write_permission_for_schedule(account: Acc
             await control(NAME)
         await sleep_until(9)
     assert [run.manual for run in report.runs] == [True]
+
+
+@pytest.mark.usefixtures("declared")
+async def test_scheduler_keeps_stored_fields_of_other_releases(client: AsyncClient, report: Report) -> None:
+    state = (await client.get(f"{PREFIX}state")).json()
+    time = state["next"]["due"]
+    record = {"due": time, "status": "running", "process": "p", "started": time}
+    await client.put(f"{PREFIX}state", state | {"runs": 1, "newer": 1})
+    await client.put(f"{PREFIX}runs/000000000001", record | {"newer": 2})
+    async with report.scheduler(client):
+        await sleep_until(11)
+        assert (await listed(client)).last_run.status == "succeeded"
+    assert (await client.get(f"{PREFIX}state")).json()["newer"] == 1
+    stored = (await client.get(f"{PREFIX}runs/000000000001")).json()
+    assert stored == record | {"status": "interrupted", "newer": 2}
