@@ -1,6 +1,7 @@
 """A scheduler's view of the pause, resume and trigger that operators request (``protocol/schedules.py``).
 
-The view may be stale, so each claim of a run is conditional on it. The watch only wakes an idle scheduler.
+The view may be stale, so each claim of a run is conditional on it. A watch and a slow poll only wake an
+idle scheduler.
 """
 
 from __future__ import annotations
@@ -19,6 +20,8 @@ from raftkv.protocol.schedules import CONTROLS_PREFIX, PAUSED_KEY, RESUMED_KEY, 
 
 # The delay before a failed watch is opened again. The controls are read at this interval meanwhile.
 _WATCH_RETRY_S = 2.0
+# An established watch reconnects silently and indefinitely, for example while the nodes have too many.
+_POLL_INTERVAL_S = 15.0
 
 
 class ControlsChanged(Exception):
@@ -40,7 +43,7 @@ class ScheduleControls:
         self._client = client
         self._prefix = prefix
         self._by_key: dict[str, Control | None] = {}
-        # Set by ``watch``, which then notifies ``changed``. Cleared by ``check_unchanged``.
+        # Set by ``watch`` and ``poll``, which then notify ``changed``. Cleared by ``check_unchanged``.
         self.may_have_changed = False
         self.changed = Notifier(runtime)
 
@@ -72,8 +75,7 @@ class ScheduleControls:
     async def check_unchanged(self) -> None:
         """Read the controls, and raise ``ControlsChanged`` if they differ from the loaded ones."""
         self.may_have_changed = False
-        page = await self._client.page(prefix=self._prefix + CONTROLS_PREFIX)
-        if self._parse(page.items) != self._by_key:
+        if await self._have_changed():
             raise ControlsChanged
 
     async def watch(self) -> NoReturn:
@@ -88,6 +90,19 @@ class ScheduleControls:
                         self._report_change()
             self._report_change()
             await self._runtime.sleep(_WATCH_RETRY_S)
+
+    async def poll(self) -> NoReturn:
+        """Report the changes that ``watch`` doesn't, until cancelled."""
+        while True:
+            await self._runtime.sleep(_POLL_INTERVAL_S)
+            # The campaign already reports outages and rejections.
+            with suppress(RaftkvError):
+                if await self._have_changed():
+                    self._report_change()
+
+    async def _have_changed(self) -> bool:
+        page = await self._client.page(prefix=self._prefix + CONTROLS_PREFIX)
+        return self._parse(page.items) != self._by_key
 
     def _report_change(self) -> None:
         self.may_have_changed = True

@@ -300,6 +300,27 @@ async def test_scheduler_without_watch_polls_for_trigger(
     assert [run.manual for run in report.runs] == [True]
 
 
+async def test_scheduler_notices_controls_while_its_watch_cannot_be_restored(
+    node: RestNode, client: AsyncClient, report: Report, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    rejections = []
+
+    def reject(*_: object) -> None:
+        rejections.append(1)
+        raise TooManyRequests("too many watches")
+
+    async with report.scheduler(client, "0 0 1 1 *"):
+        monkeypatch.setattr("raftkv.database.database.NodeDatabase.check_watch_limit", reject)
+        for connection in node.connections:
+            connection.transport.abort()
+        for count in (1, 2):
+            await asyncio.sleep(20)
+            assert rejections
+            await client.trigger_schedule(NAME)
+            await asyncio.sleep(30)
+            assert len(report.runs) == count
+
+
 @pytest.mark.parametrize("method", ["pause_schedule", "resume_schedule", "trigger_schedule"])
 async def test_unknown_schedule_is_error_and_gets_no_keys(client: AsyncClient, method: str) -> None:
     with pytest.raises(NotFound, match="no schedule 'report'"):
