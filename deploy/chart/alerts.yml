@@ -206,7 +206,7 @@ groups:
         for: 30s
         labels: {severity: warning}
         annotations:
-          summary: The last run of the schedule {{ $labels.schedule }} failed or was interrupted.
+          summary: The last run, or the last scheduled run, of the schedule {{ $labels.schedule }} failed or was interrupted.
       - alert: RaftkvQueueStuck
         expr: >-
           max by (job, queue) (

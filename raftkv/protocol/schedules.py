@@ -4,8 +4,7 @@ Only the schedule's leading scheduler writes the state and the run records. Node
 as dicts, so that a scheduler writes back the fields of other releases, which it doesn't know.
 
 Operators pause, resume and trigger a schedule through its *controls*. Nodes write those, and the leading
-scheduler obeys. Each holds ``{"time": ISO_8601}``. NB: It must be JSON, because a 0.5.0 scheduler parses
-every key of its schedule.
+scheduler obeys. NB: They must be JSON too, because a 0.5.0 scheduler parses every key of its schedule.
 """
 
 from __future__ import annotations
@@ -31,6 +30,15 @@ OBEYS_CONTROLS_SUFFIX = b" (obeys controls)"
 # "enqueued" is only reported. Such a run is stored as "succeeded" with a ``task``, because a scheduler
 # running 0.2.0 would retry any other status.
 RunStatus = Literal["running", "succeeded", "enqueued", "failed", "interrupted"]
+
+
+class StoredControl(TypedDict):
+    """The value of a control's key. Its times are in ISO 8601."""
+
+    # When it was requested. For a trigger, this is also the due time of the manual run.
+    time: str
+    # Set only by a trigger that repeats a due time. That is in ``time``, where a 0.6.0 scheduler finds it.
+    requested: NotRequired[str]
 
 
 class NextDue(TypedDict):
@@ -98,3 +106,8 @@ def report_run(record: ScheduledRun) -> ScheduledRun:
         "task_id": record.get("task_id"),
         "manual": record.get("manual", False),
     }
+
+
+def describe_unknown_schedule(name: str) -> str:
+    """Return the message of the ``NotFound`` error for a schedule without a state."""
+    return f"there is no schedule {name!r}. To see all names, run: raftkv cron --list"

@@ -11,7 +11,7 @@ from itertools import groupby
 from typing import Any
 
 from raftkv.consensus.types import InvariantViolation
-from raftkv.protocol.schedules import PAUSED_KEY, RESUMED_KEY, TRIGGERED_KEY
+from raftkv.protocol.schedules import PAUSED_KEY, RESUMED_KEY, RUNS_PREFIX, STATE_KEY, TRIGGERED_KEY
 from raftkv.sim.world.world import SimWorld
 from raftkv.state_machine.store.history import Change
 from raftkv.state_machine.store.row import unpack_item
@@ -26,15 +26,23 @@ class ScheduleModel:
     def __init__(self, world: SimWorld) -> None:
         self._probes = world.probes
         self.is_paused = False
-        self.trigger_count = 0
+        # For each stored trigger, the due time that it repeats, or None.
+        self.triggers: list[float | None] = []
+        self.ended_attempt_count = 0
         self.manual_run_count = 0
         self.scheduled_run_count = 0
         # These are Unix times.
         self.waiting_trigger_s: float | None = None
+        self.failed_due_s: float | None = None
+        self.handled_until_s = 0.0
         self._resumed_at_s = 0.0
         self._last_due_s = 0.0
         self._was_paused_since_last_due = False
         self._latest_record: dict[str, Any] = {}
+
+    @property
+    def is_running(self) -> bool:
+        return self._latest_record.get("status") == "running"
 
     def record_changes(self, changes: list[Change]) -> None:
         for _, revision_changes in groupby(changes, lambda change: change[0]):
@@ -56,26 +64,53 @@ class ScheduleModel:
             require(PAUSED_KEY in documents, "a resume without a pause skips due times")
             self._resumed_at_s = _parse_time(documents[RESUMED_KEY]["time"])
             self._probes["schedule resumed"] += 1
+        if STATE_KEY in documents:
+            self.handled_until_s = documents[STATE_KEY]["last"]
         if documents.get(TRIGGERED_KEY):
-            require(self.waiting_trigger_s is None, "a trigger doesn't join the waiting one")
-            self.waiting_trigger_s = _parse_time(documents[TRIGGERED_KEY]["time"])
-            self.trigger_count += 1
+            self._record_trigger(documents[TRIGGERED_KEY])
 
         is_trigger_consumed = TRIGGERED_KEY in documents and documents[TRIGGERED_KEY] is None
         for key, record in documents.items():
-            if key.startswith("runs/") and record is not None:
+            if key.startswith(RUNS_PREFIX) and record is not None:
                 if record["status"] == "running":
                     self._record_claim(record, is_trigger_consumed=is_trigger_consumed)
+                else:
+                    self._record_result(record)
                 self._latest_record = record
         require(not is_trigger_consumed or self.waiting_trigger_s is None, "a trigger is dropped")
+
+    def _record_trigger(self, control: dict[str, str]) -> None:
+        require(self.waiting_trigger_s is None, "a trigger replaces the waiting one")
+        due_s = _parse_time(control["time"])
+        self.waiting_trigger_s = due_s
+        if "requested" in control:
+            require(due_s <= self.handled_until_s, f"{control} repeats a time that a scheduled run may get")
+            self.triggers.append(due_s)
+        else:
+            self.triggers.append(None)
+
+    def _record_result(self, record: dict[str, Any]) -> None:
+        self.ended_attempt_count += 1
+        due_s = _parse_time(record["due"])
+        has_succeeded = record["status"] == "succeeded"
+        if not record.get("manual"):
+            self.failed_due_s = None if has_succeeded else due_s
+        elif has_succeeded and self.failed_due_s is not None:
+            if due_s in self.triggers and due_s >= self.failed_due_s:
+                self.failed_due_s = None
+                self._probes["repeated run clears a failure"] += 1
+            else:
+                self._probes["manual run leaves a failure"] += 1
 
     def _record_claim(self, record: dict[str, Any], *, is_trigger_consumed: bool) -> None:
         previous = self._latest_record
         due_s = _parse_time(record["due"])
-        require(previous.get("status") != "running", f"{record} overlaps {previous}")
+        require(not self.is_running, f"{record} overlaps {previous}")
         if record.get("manual"):
             require(is_trigger_consumed and due_s == self.waiting_trigger_s, f"{record} consumes no trigger")
-            require(due_s % 1 != 0, f"{record} has the time of a scheduled run")
+            is_repeat = self.triggers[-1] is not None
+            require(is_repeat or due_s % 1 != 0, f"{record} has the time of a scheduled run")
+            self._probes["due time repeated"] += is_repeat
             self.waiting_trigger_s = None
             self.manual_run_count += 1
             self._probes["manual run during a pause"] += self.is_paused

@@ -1,4 +1,4 @@
-"""A simulation in which an operator pauses, resumes and triggers a schedule.
+"""A simulation in which an operator pauses, resumes and triggers a schedule, and repeats its due times.
 
 Meanwhile, nodes and schedulers fail, and the schedule's shard moves. After the faults, the schedule must obey
 one more pause, trigger and resume.
@@ -9,11 +9,12 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from contextlib import nullcontext, suppress
+from datetime import UTC, datetime
 from functools import partial
 from random import Random
 from unittest.mock import patch
 
-from raftkv import AsyncClient, Run
+from raftkv import AsyncClient, BadRequest, LockHeld, Run
 from raftkv.client.recipes import lifecycle, schedule
 from raftkv.sim.history.plan import HistoryPlan
 from raftkv.sim.report import SimulationReport, run_and_report
@@ -29,6 +30,12 @@ PROBES = (
     "manual run during a pause",
     "retry after a pause",
     "trigger joined a waiting one",
+    "trigger conflicts with a waiting one",
+    "due time repeated",
+    "future due time rejected",
+    "repeated run clears a failure",
+    "manual run leaves a failure",
+    "failure listed",
     "scheduler killed",
     "shard moved under shared clients",
 )
@@ -45,6 +52,8 @@ _SCHEDULERS = ("s1", "s2")
 _TTL_S = 2.0
 _WORK_S = (0.0, 0.1, 0.5, 1.5)
 _FAILURE_PROBABILITY = 0.4
+# The due times that the operator repeats, in seconds from the latest one that the schedule has reached.
+_REPEAT_OFFSETS_S = (-2, 0, 0, 0, 3)
 
 # Time limit for the schedulers to react after the faults. It covers their backoff after errors.
 _REACTION_TIMEOUT_S = 90.0
@@ -156,12 +165,13 @@ class _ScheduleSimulation(RealClientSimulation):
             self.clusters.start_client_task(self._move_shards([PREFIX.encode()], _MOVE_PERIOD_S)),
             self.clusters.start_client_task(self._inject_scheduler_faults()),
         ]
+        requests = (self._pause, self._resume, self._resume, self._trigger, self._repeat, self._repeat)
         ends_at_s = self._loop.time() + _FAULTS_S
         while self._loop.time() < ends_at_s:
             await asyncio.sleep(random.uniform(0, _MAX_REQUEST_GAP_S))
-            request = random.choice((self._pause, self._resume, self._resume, self._trigger, self._trigger))
             with suppress(*UNAVAILABLE):
-                await request(client)
+                await self._check_listing(client)
+                await random.choice(requests)(client)
         for task in tasks:
             task.cancel()
 
@@ -173,15 +183,48 @@ class _ScheduleSimulation(RealClientSimulation):
         await client.resume_schedule(NAME)
         require(not self._schedule.is_paused, "a resume returns without an effect")
 
-    async def _trigger(self, client: AsyncClient) -> None:
-        earlier_run_count = self._schedule.manual_run_count
+    async def _repeat(self, client: AsyncClient) -> None:
+        reached_s = self._schedule.handled_until_s
+        due_s = int(reached_s) + self.world.random.choice(_REPEAT_OFFSETS_S)
+        try:
+            await self._trigger(client, due_s)
+        except BadRequest:
+            require(due_s > reached_s, "a past due time is rejected")
+            self.world.probes["future due time rejected"] += 1
+
+    async def _trigger(self, client: AsyncClient, due_s: float | None = None) -> None:
+        model = self._schedule
+        earlier_run_count = model.manual_run_count
         self._max_manual_runs += 1
-        result = await client.trigger_schedule(NAME)
+        due = None if due_s is None else datetime.fromtimestamp(due_s, UTC)
+        try:
+            result = await client.trigger_schedule(NAME, due=due)
+        except LockHeld:
+            result = None
+        # The triggers that have waited at some time during the request.
+        concurrent = set(model.triggers[earlier_run_count:])
+        if result is None:
+            require(bool(concurrent - {due_s}), "a trigger is rejected without a conflict")
+            self.world.probes["trigger conflicts with a waiting one"] += 1
+        else:
+            require(due_s in concurrent, "a trigger is confirmed, but no run has its due time")
+            self.world.probes["trigger joined a waiting one"] += result.joined
         self._min_manual_runs = earlier_run_count + 1
-        if result.joined:
+        if result is None or result.joined:
             self._max_manual_runs -= 1
-            self.world.probes["trigger joined a waiting one"] += 1
-        require(self._schedule.trigger_count <= self._max_manual_runs, "one trigger adds two runs")
+        require(len(model.triggers) <= self._max_manual_runs, "one trigger adds two runs")
+
+    async def _check_listing(self, client: AsyncClient) -> None:
+        model = self._schedule
+        ended_attempt_count = model.ended_attempt_count
+        listed = (await client.schedules()).get(NAME)
+        # A moving shard may be omitted. Without a scheduler, a running attempt is listed as interrupted.
+        if listed is None or (model.is_running and not listed.has_scheduler):
+            return
+        if model.ended_attempt_count == ended_attempt_count:
+            failed_due_s = None if listed.failed_due is None else listed.failed_due.timestamp()
+            require(failed_due_s == model.failed_due_s, f"{listed} has the wrong failed due time")
+            self.world.probes["failure listed"] += failed_due_s is not None
 
     async def _check_controls_without_faults(self, client: AsyncClient) -> None:
         model = self._schedule

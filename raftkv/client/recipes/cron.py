@@ -86,6 +86,10 @@ class ScheduleExpression(ABC):
     def to_local_time(self, instant: float) -> datetime:
         return datetime.fromtimestamp(instant, self._zone)
 
+    def to_instant(self, time: datetime) -> float:
+        """Return the instant of ``time``, which is a local time if it has no time zone."""
+        return time.replace(tzinfo=time.tzinfo or self._zone).timestamp()
+
     def has_same_due_times(self, expression: str | None, timezone: str | None) -> bool:
         """Return whether a stored expression and time zone are known to be due when this one is."""
         return (expression, timezone) == (self.expression, self.timezone)

@@ -16,7 +16,7 @@ from raftkv.client.recipes.base import RecipeClientProtocol
 from raftkv.client.results import Item
 from raftkv.client.runtime.interface import Notifier, Runtime
 from raftkv.errors import RaftkvError
-from raftkv.protocol.schedules import CONTROLS_PREFIX, PAUSED_KEY, RESUMED_KEY, TRIGGERED_KEY
+from raftkv.protocol.schedules import CONTROLS_PREFIX, PAUSED_KEY, RESUMED_KEY, TRIGGERED_KEY, StoredControl
 
 # The delay before a failed watch is opened again. The controls are read at this interval meanwhile.
 _WATCH_RETRY_S = 2.0
@@ -29,9 +29,10 @@ class ControlsChanged(Exception):
 
 
 class Control(NamedTuple):
-    """One request of an operator: its Unix time, and the ``mod_revision`` of its key."""
+    """One request of an operator: the Unix times of ``StoredControl``, and its key's ``mod_revision``."""
 
     time_s: float
+    requested_at_s: float
     revision: int
 
 
@@ -112,6 +113,8 @@ class ScheduleControls:
         by_key: dict[str, Control | None] = dict.fromkeys((PAUSED_KEY, RESUMED_KEY, TRIGGERED_KEY))
         for item in items:
             if (key := item.key.removeprefix(self._prefix)) in by_key:
-                time_s = datetime.fromisoformat(item.json()["time"]).timestamp()
-                by_key[key] = Control(time_s, item.mod_revision)
+                control: StoredControl = item.json()
+                time = datetime.fromisoformat(control["time"])
+                requested_at = datetime.fromisoformat(control.get("requested", control["time"]))
+                by_key[key] = Control(time.timestamp(), requested_at.timestamp(), item.mod_revision)
         return by_key

@@ -15,7 +15,18 @@ from raftkv.contrib.django.conf import add_namespace, client, options_to_kwargs
 from raftkv.contrib.django.context import copy_task_context
 from raftkv.contrib.django.databases import recycle_connections
 
-_OPTIONS = ("call", "cron", "timezone", "missed", "retry", "max_attempts", "ttl", "grace", "time_limit")
+_OPTIONS = (
+    "call",
+    "cron",
+    "timezone",
+    "missed",
+    "retry",
+    "max_attempts",
+    "backoff",
+    "ttl",
+    "grace",
+    "time_limit",
+)
 
 
 def load_schedules() -> dict[str, Callable[[], None]]:
@@ -87,6 +98,7 @@ def _run_or_enqueue(schedule_name: str, target_path: str, target: Any, run: raft
         elif not run.manual and hasattr(backend := target.get_backend(), "enqueue_once"):
             # raftkv's task backend can deduplicate the task if this run is retried. Other backends can't.
             # A manual run is never retried, and its time would make the backend reject earlier due times.
+            # One that repeats a due time must enqueue again, although the backend has seen that time.
             run.enqueued(target_path, backend.enqueue_once(target, schedule_name, run.due))
         else:
             run.enqueued(target_path, str(getattr(target.enqueue(), "id", "")))

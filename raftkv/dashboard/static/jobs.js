@@ -29,7 +29,7 @@ import {
 import { liveCard, pageLinks, resultTable } from "./live.js";
 import { hasPermission } from "./model.js";
 import { Queue, groupTitle } from "./queue.js";
-import { schedulesCard } from "./schedules.js";
+import { schedulePage, schedulesCard } from "./schedules.js";
 import { formatDuration, relativeTime } from "./times.js";
 import { formatValue, valueBlock } from "./values.js";
 
@@ -80,7 +80,7 @@ export async function failedJobsBadge() {
   return failed ? badge("bad", `${formatNumber(failed)}${cursor ? "+" : ""} failed`) : null;
 }
 
-export function jobsView(container, signal, { queue: name, state, job, cursor, schedules }) {
+export function jobsView(container, signal, { queue: name, state, job, cursor, schedules, schedule }) {
   const queue = name ? new Queue(name) : null;
   const outcome = h("div", { role: "status", class: "outcome" });
   /** Return a button that runs `action` and shows the result. `subject` is appended to its ARIA label. */
@@ -95,6 +95,7 @@ export function jobsView(container, signal, { queue: name, state, job, cursor, s
     });
   }
 
+  if (schedule) return setChildren(container, schedulePage(schedule, signal, outcome, actionButton));
   if (!name) {
     const note =
       !hasPermission("read", "queues/", prefixEnd("queues/")) &&

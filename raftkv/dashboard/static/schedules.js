@@ -1,15 +1,24 @@
-// The Schedules card in the Jobs view.
+// The Schedules card in the Jobs view, and a schedule's page with its recent runs.
 
 import { read, write } from "./api.js";
-import { buildQuery, displayBytes, getBytesField, percentEncode, prefixEnd } from "./bytes.js";
-import { badge, confirmDialog, h } from "./dom.js";
+import { buildQuery, displayBytes, getBytesField, percentEncode, prefixEnd, toHex } from "./bytes.js";
+import { badge, confirmDialog, formatNumber, h, mutedText, noWrap } from "./dom.js";
 import { liveCard, pageLinks, resultTable } from "./live.js";
 import { hasPermission } from "./model.js";
-import { relativeTime } from "./times.js";
+import { formatDuration, relativeTime } from "./times.js";
 
 const SCHEDULES_PER_PAGE = 50;
+const RETAINED_RUNS = 100;
 const HEADINGS = ["Schedule", "When", "Last run", "Result", "Next run", "Actions"];
 const TONES = { succeeded: "good", running: "good", enqueued: "", failed: "bad" };
+
+const schedulePrefix = (name) => `schedules/{${name}}/`;
+const schedulePath = (name) => `/v1/schedules/${percentEncode(name)}`;
+const mayControl = (name) => hasPermission("write", schedulePrefix(name), prefixEnd(schedulePrefix(name)));
+const statusBadge = ({ status }) => badge(TONES[status] ?? "warn", status);
+const hasFailed = ({ status }) => ["failed", "interrupted"].includes(status);
+/** Show a stored time in the schedule's time zone, as `raftkv cron --due` takes it. */
+const scheduleTime = (isoTime) => noWrap(isoTime.replace(/\.\d+/, "").replace("T", " "));
 
 /** Return a card with the page of schedules at `cursor`. `actionButton` is defined in jobs.js. */
 export const schedulesCard = (signal, cursor, actionButton) =>
@@ -22,22 +31,85 @@ export const schedulesCard = (signal, cursor, actionButton) =>
     ];
   });
 
+/** Return the content of a schedule's page. `outcome` shows the results of `actionButton`. */
+export const schedulePage = (name, signal, outcome, actionButton) => [
+  h("div", {}, h("a", { href: "#jobs" }, "All schedules")),
+  outcome,
+  liveCard(`Schedule ${displayBytes(name)}`, signal, async () => {
+    // A cursor is the key at which the page starts, in hexadecimal.
+    const cursor = [...schedulePrefix(name)].map(toHex).join("");
+    const [page, records] = await Promise.all([
+      read("/v1/schedules", { limit: 1, cursor }),
+      read("/v1/kv", { prefix: `${schedulePrefix(name)}runs/`, reverse: true, limit: RETAINED_RUNS }),
+    ]);
+    const schedule = page.schedules.find((schedule) => getBytesField(schedule, "name") === name);
+    if (!schedule) return mutedText("There is no such schedule.");
+    const runs = records.items.flatMap((item) => parseRun(item, schedule));
+    return [
+      resultTable(page, "Schedules", HEADINGS, [scheduleCells(schedule, actionButton)]),
+      h("h3", {}, "Recent runs"),
+      runsTable(name, runs, actionButton),
+    ];
+  }),
+];
+
+/** Return an array with the run that a record stores, as a node reports it. It is empty for an invalid one. */
+function parseRun(item, schedule) {
+  try {
+    const run = { attempt: 1, ...JSON.parse(item.value) };
+    if (run.status === "running" && !schedule.has_scheduler) run.status = "interrupted";
+    if (run.status === "succeeded" && run.task) run.status = "enqueued";
+    return [run.due, run.started].every((time) => typeof time === "string") ? [run] : [];
+  } catch {
+    return [];
+  }
+}
+
+/** Render runs, without the columns that are empty in all of them. */
+function runsTable(name, runs, actionButton) {
+  const columns = Object.entries({
+    Due: (run) => [scheduleTime(run.due), run.manual && [" ", badge("", "manual")]],
+    Status: statusBadge,
+    Attempt: (run) => formatNumber(run.attempt),
+    Started: (run) => relativeTime(run.started),
+    Duration: (run) => run.ended && noWrap(formatRunDuration(run)),
+    Process: (run) => run.process,
+    Error: (run) => run.error,
+    Task: (run) => taskLink(name, run),
+    // A plain trigger's time has a fraction of a second, and is no due time.
+    Actions: (run) =>
+      mayControl(name) &&
+      run.status !== "running" &&
+      !run.due.includes(".") &&
+      repeatButton(name, run.due, actionButton),
+  }).filter(([, render]) => runs.some(render));
+  const headings = columns.map(([heading]) => heading);
+  const rows = runs.map((run) => columns.map(([, render]) => render(run)));
+  return resultTable({}, "Runs", headings, rows);
+}
+
+function formatRunDuration({ started, ended }) {
+  const seconds = (new Date(ended) - new Date(started)) / 1000;
+  return seconds < 10 ? `${formatNumber(seconds, 1)} s` : formatDuration(seconds);
+}
+
 function scheduleCells(schedule, actionButton) {
   const [name, run] = [getBytesField(schedule, "name"), schedule.last_run];
-  const prefix = `schedules/{${name}}/`;
+  const isFailureShown = run && hasFailed(run) && run.due === schedule.failed_due;
   return [
     [
-      h("a", { href: `#keys?${buildQuery({ prefix })}` }, displayBytes(name)),
+      h("a", { href: `#jobs?${buildQuery({ schedule: name })}` }, displayBytes(name)),
       !schedule.has_scheduler && [" ", badge("bad", "no scheduler")],
       schedule.has_old_scheduler && [" ", badge("warn", "old scheduler")],
     ],
     [h("code", {}, schedule.cron), ` (${schedule.timezone})`],
     [relativeTime(run?.due) ?? "never", run?.manual && [" ", badge("", "manual")]],
     run && [
-      badge(TONES[run.status] ?? "warn", run.status),
+      statusBadge(run),
       " ",
       run.error?.slice(0, 200),
       taskLink(name, run),
+      schedule.failed_due && !isFailureShown && [" ", badge("bad", "scheduled run failed")],
     ],
     [
       schedule.paused_since
@@ -46,23 +118,26 @@ function scheduleCells(schedule, actionButton) {
       schedule.late && [" ", badge("bad", "late")],
       schedule.triggered_at && [" ", badge("", "manual run waiting")],
     ],
-    hasPermission("write", prefix, prefixEnd(prefix)) &&
-      scheduleButtons(schedule, name, prefix, actionButton),
+    mayControl(name) && scheduleButtons(schedule, name, actionButton),
   ];
 }
 
-function scheduleButtons(schedule, name, prefix, actionButton) {
+function scheduleButtons(schedule, name, actionButton) {
   const title = displayBytes(name);
-  const path = `/v1/schedules/${percentEncode(name)}`;
+  const path = schedulePath(name);
   return [
     schedule.paused_since
       ? actionButton("Resume", `schedule ${title}`, () => resumeSchedule(title, path))
       : actionButton("Pause", `schedule ${title}`, () => pauseSchedule(title, path)),
-    actionButton("Trigger", `schedule ${title}`, () => triggerSchedule(title, path)),
+    actionButton("Trigger", `schedule ${title}`, () => confirmTrigger(name, schedule.failed_due)),
     // A running scheduler would recreate its deleted schedule.
-    !schedule.has_scheduler && actionButton("Delete", title, () => deleteSchedule(title, prefix)),
+    !schedule.has_scheduler &&
+      actionButton("Delete", title, () => deleteSchedule(title, schedulePrefix(name))),
   ];
 }
+
+const repeatButton = (name, due, actionButton) =>
+  actionButton("Repeat", `the run due at ${due}`, () => confirmRepeat(name, due));
 
 /** Return the name of the task that a run enqueued, as a link if its queue can be derived unambiguously. */
 function taskLink(name, { task, task_id: job }) {
@@ -83,10 +158,26 @@ async function resumeSchedule(title, path) {
   return `Resumed the schedule ${title}. Runs that were due until now are skipped.`;
 }
 
-async function triggerSchedule(title, path) {
-  const consequences = "This adds a manual run, even during a pause. It starts when no other is in progress.";
-  if (!(await confirmDialog(`Run the schedule ${title} now?`, consequences))) return;
-  const { joined, has_scheduler } = await write("POST", `${path}/trigger`);
+async function confirmTrigger(name, failedDue) {
+  let consequences = "This adds a manual run, even during a pause. It starts when no other is in progress.";
+  if (failedDue)
+    consequences +=
+      ` It ends any retries of the failed run due at ${failedDue}, and doesn't repeat that run.` +
+      " For that, choose Repeat on the schedule's page.";
+  if (await confirmDialog(`Run the schedule ${displayBytes(name)} now?`, consequences))
+    return triggerSchedule(name, {});
+}
+
+async function confirmRepeat(name, due) {
+  const consequences =
+    "This adds a manual run with that due time, even during a pause. It ends any retries of a failed run.";
+  if (await confirmDialog(`Repeat the run of ${displayBytes(name)} due at ${due}?`, consequences))
+    return triggerSchedule(name, { due });
+}
+
+async function triggerSchedule(name, query) {
+  const title = displayBytes(name);
+  const { joined, has_scheduler } = await write("POST", `${schedulePath(name)}/trigger`, query);
   const result = joined ? `A manual run of ${title} is already waiting.` : `Triggered the schedule ${title}.`;
   return has_scheduler ? result : `${result} It has no scheduler, so the run waits until one starts.`;
 }

@@ -350,6 +350,14 @@ def test_system_check_accepts_timedelta_as_schedule() -> None:
         assert run_system_checks() == {}
 
 
+@pytest.mark.parametrize(("backoff", "is_valid"), [("5m", True), ("soon", False)])
+def test_system_check_validates_backoff_of_schedule(backoff: str, is_valid: bool) -> None:
+    with override_settings(
+        RAFTKV_SCHEDULES={"report": {"CALL": COUNT, "CRON": "@daily", "BACKOFF": backoff}}
+    ):
+        assert (run_system_checks() == {}) == is_valid
+
+
 def test_scheduler_calls_function_once_per_run_in_project_time_zone(
     tmp_path: Path, raftkv_endpoints: str
 ) -> None:

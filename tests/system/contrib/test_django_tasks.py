@@ -509,8 +509,9 @@ def test_repeated_schedule_run_enqueues_no_duplicate_task(monkeypatch: pytest.Mo
 
 def test_manual_run_neither_suppresses_nor_fails_scheduled_runs(monkeypatch: pytest.MonkeyPatch) -> None:
     def schedule(name: str, function: Any, **_: object) -> None:
-        # A trigger may be later than the next run's due time, or earlier than the last one's.
-        for day, manual in ((3, True), (2, False), (1, True)):
+        # A trigger may be later than the next run's due time, or earlier than the last one's. It may also
+        # repeat a due time.
+        for day, manual in ((3, True), (2, False), (1, True), (2, True)):
             due = datetime(2030, 1, day, tzinfo=UTC)
             function(SimpleNamespace(due=due, manual=manual, enqueued=lambda *_: None))
 
@@ -518,7 +519,7 @@ def test_manual_run_neither_suppresses_nor_fails_scheduled_runs(monkeypatch: pyt
     with override_settings(RAFTKV_SCHEDULES={"daily": {"CALL": COUNT, "CRON": "0 0 * * *"}}):
         load_schedules()["daily"]()
     run_worker()
-    assert scan_values("ticks/") == ["1", "1", "1"]
+    assert scan_values("ticks/") == ["1"] * 4
 
 
 @pytest.mark.parametrize("concurrency", [1, 2])

@@ -311,6 +311,35 @@ def test_schedule_list_shows_failed_and_late_runs_and_links_to_task(
     expect_text(page, "No result is stored")
 
 
+def test_schedule_page_shows_runs_and_repeats_failed_one(
+    page: Page, client: Client, check_access: Check
+) -> None:
+    due = "2020-01-01T03:00:00+01:00"
+    state = {"cron": "0 3 1 1 *", "timezone": "Europe/Berlin", "last": time.time(), "runs": 2}
+    run = {"due": due, "started": due, "ended": "2020-01-01T03:00:02.5+01:00", "process": "host:1"}
+    manual_run = run | {"due": "2020-01-01T09:00:00.001000+01:00", "status": "succeeded", "manual": True}
+    client.put("schedules/{a/b}/state", state)
+    client.put("schedules/{a/b}/runs/000000000000", "not a record")
+    client.put("schedules/{a/b}/runs/000000000001", run | {"status": "failed", "error": MARKUP, "attempt": 5})
+    client.put("schedules/{a/b}/runs/000000000002", manual_run)
+    visit(page, client)
+    expect(rows(page, "Schedules")).to_contain_text(re.compile("succeeded +scheduled run failed"))
+    page.get_by_role("link", name="a/b").click()
+    expected = (
+        "09:00:00.01:00 manualsucceeded1.*host:1$",
+        f"03:00:00.01:00failed5.*2.5 shost:1{MARKUP}Repeat",
+    )
+    expect(rows(page, "Runs")).to_have_text(list(map(re.compile, expected)))
+    expect(page.get_by_role("columnheader", name="Task")).to_have_count(0)
+    check_access()
+    confirm(page, f"Repeat the run due at {due}", "the run waits until one starts")
+
+    with Client(client.endpoints, token=ROOT_TOKEN, timeout=DEADLINE_S) as scheduler:
+        scheduler.schedule("a/b", "0 3 1 1 *", lambda _: scheduler.stop(), timezone="Europe/Berlin")
+    expect(rows(page, "Runs").first).to_contain_text("2020-01-01 03:00:00+01:00 manualsucceeded")
+    expect(rows(page, "Schedules")).not_to_contain_text("failed")
+
+
 def test_buttons_pause_trigger_and_resume_schedule(page: Page, client: Client, check_access: Check) -> None:
     name = "reports/nightly"
     state = {"cron": "0 0 1 1 *", "timezone": "UTC", "last": time.time(), "runs": 0}

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import json
+from dataclasses import fields
 from datetime import datetime
 
 import pytest
 
+from raftkv import RunRecord
 from tests.support.api.node import RestNode
 from tests.support.api.schedules import LONG_AGO, schedule_keys
 from tests.support.cli.run_commands import run
@@ -101,3 +103,51 @@ def test_queue_command_says_that_schedule_of_that_name_is_not_affected(node: Res
     assert "the schedule nightly isn't affected" in warning
     assert f"raftkv cron nightly --{action}" in warning
     assert "schedule" not in run(node, "queue", action, "mail").stderr
+
+
+def store_failure_and_manual_run(node: RestNode) -> None:
+    state, failure, manual_run = schedule_keys("nightly", "failed", "succeeded").items()
+    for (key, value), changes in (
+        (state, {"last": datetime.fromisoformat(LONG_AGO).timestamp()}),
+        (failure, {"error": "no paper", "attempt": 3, "ended": "2001-01-01T00:00:02.5+00:00"}),
+        (manual_run, {"manual": True, "due": "2001-01-01T09:00:00.001+00:00"}),
+    ):
+        run(node, "put", key, json.dumps(json.loads(value) | changes))
+
+
+def test_runs_are_shown_with_all_fields_but_without_empty_columns(node: RestNode) -> None:
+    store_failure_and_manual_run(node)
+    headings, _, failure = run(node, "cron", "nightly", "--show").stdout.splitlines()
+    assert headings.split() == ["DUE", "STATUS", "ATTEMPT", "STARTED", "DURATION", "PROCESS", "ERROR"]
+    assert failure.split() == [LONG_AGO, "failed", "3", LONG_AGO, "2.5s", "p", "no", "paper"]
+    _, document = json.loads(run(node, "cron", "nightly", "--show", "--output", "json").stdout)["runs"]
+    assert list(document) == [field.name for field in fields(RunRecord)]
+    assert (document["due"], document["started"], document["attempt"]) == (LONG_AGO, LONG_AGO, 3)
+
+
+def test_plain_trigger_leaves_failure_listed_and_suggests_command_that_repeats_it(node: RestNode) -> None:
+    store_failure_and_manual_run(node)
+    assert f"succeeded; the run due at {LONG_AGO} failed" in run(node, "cron", "--list").stdout
+    note = run(node, "cron", "nightly", "--trigger").stderr
+    assert "ends any retries" in note
+    run(node, "delete", "schedules/{nightly}/controls/triggered")
+    repeat = run(node, *note.partition("use: raftkv ")[2].split())
+    assert repeat.stdout.startswith("triggered the schedule 'nightly'")
+    assert "--due" not in repeat.stderr
+    assert "already waiting" in run(node, "cron", "nightly", "--trigger", "--due", "2001-01-01").stdout
+
+
+@pytest.mark.parametrize(
+    ("line", "message"),
+    [
+        ("--due 2001-01-01", "needs --trigger"),
+        ("--trigger --due yesterday", "not a date and time"),
+        ("--trigger --due 2000-06-01", f"after that is {LONG_AGO}"),
+        ("@daily --backoff 2h -- work", "at most an hour"),
+    ],
+)
+def test_invalid_due_time_or_backoff_is_usage_error(node: RestNode, line: str, message: str) -> None:
+    store_failure_and_manual_run(node)
+    result = run(node, "cron", "nightly", *line.split())
+    assert result.exit_code == 2
+    assert message in result.stderr

@@ -337,6 +337,13 @@ def test_failed_cron_run_is_retried_with_backoff_up_to_max_attempts(
     assert node.service.machine.client_sessions.export_sessions()  # so its writes can be retried
 
 
+def test_backoff_option_sets_delay_of_cron_retries(node: RestNode, children: FakeChildren) -> None:
+    stop_in_run(children, 4, AsyncMock(return_value=7))
+    supervise(node, "cron", "--retry", "--backoff", "10ms")
+    assert len({child.variables["RAFTKV_DUE"] for child in children}) == 1
+    assert children[3].started_s - children[0].started_s < 3
+
+
 # -- an outage, or a token that has expired ------------------------------------------------------------------
 
 

@@ -3,9 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
-from typing import Any
 
 import pytest
 
@@ -16,8 +13,6 @@ from raftkv import (
     Permission,
     PermissionDenied,
     QuotaExceeded,
-    Run,
-    ScheduleInfo,
     TooManyRequests,
     TriggerResult,
     Txn,
@@ -26,43 +21,8 @@ from raftkv import (
 from raftkv.client.requests import Request
 from tests.support.api.node import RestNode
 from tests.support.client.account import Account
-from tests.support.client.schedule_clock import EPOCH_S, LOOP_START_S, mark_restored
-
-NAME = "report"
-PREFIX = "schedules/{report}/"
-
-
-class Report:
-    """A scheduled function that takes ``run_s``, and fails if ``fails`` is set."""
-
-    def __init__(self) -> None:
-        self.run_s = 0.0
-        self.fails = False
-        self.runs: list[Run] = []
-        # The start time of each run, and its due time or "manual".
-        self.log: list[tuple[int, float | str]] = []
-
-    async def __call__(self, run: Run) -> None:
-        self.runs.append(run)
-        started_s = round(asyncio.get_running_loop().time() - LOOP_START_S)
-        self.log.append((started_s, "manual" if run.manual else run.due.timestamp() - EPOCH_S))
-        await asyncio.sleep(self.run_s)
-        if self.fails:
-            raise OSError("no paper")
-
-    @asynccontextmanager
-    async def scheduler(
-        self, client: AsyncClient, cron: str = "*/10 * * * * *", **options: Any
-    ) -> AsyncIterator[None]:
-        """Run a scheduler during the block, which begins a second after its start."""
-        task = asyncio.create_task(client.schedule(NAME, cron, self, **options))
-        try:
-            await asyncio.sleep(1)
-            yield
-        finally:
-            task.cancel()
-            with pytest.raises(asyncio.CancelledError):
-                await task
+from tests.support.client.schedule_clock import EPOCH_S, mark_restored
+from tests.support.client.scheduled_report import NAME, PREFIX, Report, listed, sleep_until
 
 
 @pytest.fixture
@@ -75,14 +35,6 @@ async def declared(client: AsyncClient, report: Report) -> None:
     """Create the schedule, and leave it without a scheduler."""
     async with report.scheduler(client):
         pass
-
-
-async def sleep_until(time_s: float) -> None:
-    await asyncio.sleep(LOOP_START_S + time_s - asyncio.get_running_loop().time())
-
-
-async def listed(client: AsyncClient) -> ScheduleInfo:
-    return (await client.schedules())[NAME]
 
 
 @pytest.mark.parametrize("missed", ["once", "all", "skip"])
@@ -158,7 +110,7 @@ async def test_pending_retry_waits_for_resume(client: AsyncClient, report: Repor
         await sleep_until(33)
         await client.resume_schedule(NAME)
         await sleep_until(41)
-    assert report.log == [(10, 10), (34, 10), (40, 40)]
+    assert report.log == [(10, 10), (33, 10), (40, 40)]
 
 
 @pytest.mark.parametrize("is_paused", [False, True])

@@ -23,6 +23,7 @@ ADDED_FIELDS = (
     | {
         f"GET /v1/schedules['body']['schedules'][0]{field}"
         for field in (
+            "['failed_due']: str",
             "['has_old_scheduler']: bool",
             "['last_run']['manual']: bool",
             "['paused_since']: NoneType",
