@@ -53,7 +53,7 @@ export const schedulePage = (name, signal, outcome, actionButton) => [
   }),
 ];
 
-/** Return an array with the run that a record stores, as a node reports it. It is empty for an invalid one. */
+/** Return an array with a record's run, as a node reports it, or an empty one if the record is invalid. */
 function parseRun(item, schedule) {
   try {
     const run = { attempt: 1, ...JSON.parse(item.value) };

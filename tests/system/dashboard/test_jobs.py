@@ -319,7 +319,7 @@ def test_schedule_page_shows_runs_and_repeats_failed_one(
     run = {"due": due, "started": due, "ended": "2020-01-01T03:00:02.5+01:00", "process": "host:1"}
     manual_run = run | {"due": "2020-01-01T09:00:00.001000+01:00", "status": "succeeded", "manual": True}
     client.put("schedules/{a/b}/state", state)
-    client.put("schedules/{a/b}/runs/000000000000", "not a record")
+    client.put("schedules/{a/b}/runs/000000000000", ["not a record"])
     client.put("schedules/{a/b}/runs/000000000001", run | {"status": "failed", "error": MARKUP, "attempt": 5})
     client.put("schedules/{a/b}/runs/000000000002", manual_run)
     visit(page, client)
