@@ -30,6 +30,7 @@ from apscheduler.jobstores.base import BaseJobStore, ConflictingIdError, JobLook
 from apscheduler.schedulers.base import BaseScheduler
 from apscheduler.triggers.base import BaseTrigger
 from apscheduler.triggers.date import DateTrigger
+from apscheduler.triggers.interval import IntervalTrigger
 
 import raftkv
 
@@ -466,7 +467,12 @@ def _was_moved_by_hand(job: Job, stored_run_time: datetime) -> bool:
     # An interval's jitter accumulates, so any pending run may be the trigger's own. Don't drop it.
     if jitter and run_time < job.next_run_time:
         return False
-    fire_time = trigger.get_next_fire_time(None, run_time - jitter)
+    max_drift = jitter
+    # Each run so far may have added its jitter. But no drift puts the next run more than an interval away.
+    if isinstance(trigger, IntervalTrigger) and run_time - job.next_run_time <= trigger.interval + jitter:
+        earlier_run_count = max(0, (run_time - trigger.start_date) // trigger.interval)
+        max_drift = min(jitter * (earlier_run_count + 1), trigger.interval + jitter)
+    fire_time = trigger.get_next_fire_time(None, run_time - max_drift)
     return fire_time is None or fire_time > run_time
 
 

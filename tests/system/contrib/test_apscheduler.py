@@ -424,6 +424,32 @@ def test_re_adding_interval_job_preserves_run_delayed_by_accumulated_jitter(
     assert one.get_job("daily").next_run_time == START + DAY + 2 * HOUR
 
 
+@pytest.mark.parametrize("run_count", [2, 12, 23, 24, 30])
+def test_re_adding_interval_job_after_drifted_run_does_not_run_it_early(
+    pair: tuple[SteppedScheduler, SteppedScheduler], monkeypatch: pytest.MonkeyPatch, run_count: int
+) -> None:
+    monkeypatch.setattr("apscheduler.triggers.interval.random.uniform", lambda _, longest: longest - 60)
+    one, other = pair
+    add_daily(one, jitter=3600)
+    for _ in range(run_count):
+        one.step(one.get_job("daily").next_run_time)
+    drifted_run_time = one.get_job("daily").next_run_time
+    FakeDatetime.time += timedelta(minutes=1)
+    add_daily(other, jitter=3600, replace_existing=True)
+    assert one.get_job("daily").next_run_time == drifted_run_time
+
+
+def test_re_adding_old_job_with_jitter_undoes_long_postponement(
+    pair: tuple[SteppedScheduler, SteppedScheduler],
+) -> None:
+    one, other = pair
+    FakeDatetime.time = START + 100 * DAY - HOUR
+    add_daily(one, jitter=3600)
+    one.modify_job("daily", next_run_time=START + 110 * DAY + 6 * HOUR)
+    add_daily(other, jitter=3600, replace_existing=True)
+    assert one.get_job("daily").next_run_time <= START + 100 * DAY + HOUR
+
+
 def test_job_with_unknown_function_is_left_to_other_schedulers(
     pair: tuple[SteppedScheduler, SteppedScheduler],
 ) -> None:
