@@ -8,6 +8,8 @@ from contextlib import contextmanager, suppress
 
 import click
 
+from raftkv.client.logs import job_logger
+
 
 def print_to_stderr(message: str) -> None:
     """Print a line. Write errors are ignored, because a closed stderr must not terminate the command."""
@@ -30,3 +32,17 @@ def show_client_warnings() -> Iterator[None]:
         yield
     finally:
         logger.removeHandler(handler)
+
+
+@contextmanager
+def show_done_jobs() -> Iterator[None]:
+    """Print a line for each job that is done."""
+    handler = _StderrLogHandler()
+    original_level = job_logger.level
+    job_logger.setLevel(logging.INFO)
+    job_logger.addHandler(handler)
+    try:
+        yield
+    finally:
+        job_logger.removeHandler(handler)
+        job_logger.setLevel(original_level)

@@ -91,6 +91,7 @@ class AsyncKeptLease(BackgroundService):
         *,
         survives_outages: bool = False,
         get_abandon_reason: Callable[[], str] = lambda: "",
+        renewals_per_ttl: int | None = None,
     ) -> None:
         super().__init__(runtime)
         self._client = client
@@ -99,6 +100,7 @@ class AsyncKeptLease(BackgroundService):
         self._survives_outages = survives_outages
         # Called before each renewal. Returns a reason to abandon the lease, or "" to renew it.
         self._get_abandon_reason = get_abandon_reason
+        self._renewals_per_ttl = renewals_per_ttl or _RENEWALS_PER_TTL
         self.ttl_s = to_seconds(ttl)
         self._lease_id: int | None = None
         self._granting_cluster_id: str | None = None
@@ -328,7 +330,7 @@ class AsyncKeptLease(BackgroundService):
             # The interval starts when the last renewal was sent, not when its response arrived. Otherwise the
             # latencies of two renewals would add up.
             last_sent_at_s = self.renewed_until - self.ttl_s
-            delay_s = last_sent_at_s + self.ttl_s / _RENEWALS_PER_TTL - now_s
+            delay_s = last_sent_at_s + self.ttl_s / self._renewals_per_ttl - now_s
         remaining_s = self.valid_until - now_s
 
         # In the blocking client, renewals with the same ``pool_key`` share a thread pool. A renewal with a

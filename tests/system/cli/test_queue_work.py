@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import subprocess
 import sys
 import tempfile
@@ -44,6 +45,12 @@ def test_worker_alternates_queues_and_exits_at_max_jobs_or_when_queues_are_empty
     assert sorted(capfd.readouterr().out.split()) == ["mail-a", "sms-d"]
     assert run(node, *WORK, "--until-empty", *command).exit_code == 0
     assert (capfd.readouterr().out.split(), client.queues()) == (["mail-b", "mail-c"], {})
+
+
+def test_worker_prints_one_line_for_each_job_that_is_done(node: RestNode, client: Client) -> None:
+    client.queue("mail").put("secret", id="a")
+    result = run(node, *WORK, "--until-empty", "--", "true")
+    assert re.fullmatch(r"<job a of the queue 'mail', attempt 1> is done after \d+\.\d+ s\n", result.stderr)
 
 
 def test_idle_worker_is_listed_with_each_queue_until_sigterm(raftkv_client: Client) -> None:

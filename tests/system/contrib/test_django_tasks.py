@@ -275,6 +275,36 @@ def test_task_traceback_is_printed_once_unless_null_handler_is_configured(
         assert worker.log.count("in misbehave") == times
 
 
+def logging_to_console_at(level: str) -> dict[str, object]:
+    handlers = {"console": {"class": "logging.StreamHandler"}}
+    root = {"handlers": ["console"], "level": level}
+    return {"LOGGING": {"version": 1, "disable_existing_loggers": False, "handlers": handlers, "root": root}}
+
+
+@pytest.mark.parametrize(
+    ("option", "more", "times"),
+    [
+        ("", {}, 1),
+        (" --verbosity 0", {}, 0),
+        ("", logging_to_console_at("INFO"), 1),
+        ("", logging_to_console_at("WARNING"), 0),
+    ],
+)
+def test_done_task_is_printed_once_unless_project_or_verbosity_disables_it(
+    option: str, more: dict[str, object], times: int, tmp_path: Path, raftkv_endpoints: str
+) -> None:
+    result = tasks.double.enqueue(1)
+    common = {
+        "RAFTKV": LONG_TIMEOUTS | {"ENDPOINTS": raftkv_endpoints},
+        "LOGGING_CONFIG": "logging.config.dictConfig",
+    }
+    with run_management_commands(
+        tmp_path, f"raftkv_worker --until-empty{option}", SECRET_KEY="test", **common, **more
+    ) as (worker,):
+        assert worker.process.wait(DEADLINE_S) == 0
+        assert worker.log.count(f"<job {result.id} of the queue {QUEUE!r}, attempt 1> is done after") == times
+
+
 def test_signals_are_sent_by_backend_class_and_receiver_error_does_not_fail_task() -> None:
     seen = []
 

@@ -1,8 +1,13 @@
 """Keeps a worker listed with each of its queues, whether it is idle or busy with another queue's job.
 
 A worker is listed while a lease that it has registered with the queue exists. An unused lease is revoked, so
-the worker holds a reference to one lease per queue. All of this happens in the background, and no failure
-reaches the worker.
+the worker holds a reference to one lease per queue:
+
+- While it is active on the queue, that is the lease for its jobs, which it needs anyway.
+- Otherwise, it is a *registration lease*, which never gets a job. So it needs no reconciliation, and its long
+  TTL delays no redelivery.
+
+All of this happens in the background, and no failure reaches the worker.
 """
 
 from __future__ import annotations
@@ -23,31 +28,39 @@ _FIRST_STEP_DELAY = _STEP_DELAY._replace(delay_s=0.25)
 class WorkerPresence:
     """Holds a registered lease of one queue until ``stop``, and replaces it if it is lost or retired."""
 
-    def __init__(self, pool: WorkerLeasePool) -> None:
-        self._pool = pool
-        self._lease: WorkerLease | None = None
+    def __init__(self, job_pool: WorkerLeasePool, registration_pool: WorkerLeasePool) -> None:
+        self._job_pool = job_pool
+        self._registration_pool = registration_pool
+        # More than one only until the newest is registered, so that the listing has no gap.
+        self._leases: set[WorkerLease] = set()
         self._is_stopped = False
-        self._task = pool.runtime.spawn_periodic(self._hold_registered_lease, _FIRST_STEP_DELAY)
+        self._task = job_pool.runtime.spawn_periodic(self._hold_registered_lease, _FIRST_STEP_DELAY)
+        job_pool.presences.add(self)
 
     def stop(self) -> None:
-        """Allow the lease to be revoked. Idempotent and thread-safe."""
+        """Allow the leases to be revoked. Idempotent and thread-safe."""
         self._is_stopped = True
-        self._pool.runtime.cancel(self._task)
-        if self._lease is not None:
-            self._lease.remove_reference(self)
+        self._job_pool.presences.discard(self)
+        self._job_pool.runtime.cancel(self._task)
+        for lease in self._leases.copy():
+            lease.remove_reference(self)
 
     async def _hold_registered_lease(self) -> NextStepTiming | None:
         # ``RuntimeError`` means that the client is closed.
         with suppress(RaftkvError, RuntimeError):
-            previous = self._lease
-            lease = await self._pool.acquire(self)
+            pool = self._job_pool if self._job_pool.is_active else self._registration_pool
+            lease = await pool.acquire(self)
             # NB: Store the lease before checking. In a race, either this check sees the stop, or ``stop``
             # sees the lease.
-            self._lease = lease
-            if previous is not None and previous is not lease:
-                previous.remove_reference(self)
+            self._leases.add(lease)
             if self._is_stopped:
                 lease.remove_reference(self)
                 return None
-            await lease.register_worker()
+            with suppress(RaftkvError):
+                await lease.register_worker()
+            for previous in self._leases - {lease}:
+                if lease.is_registered or not previous.is_registered:
+                    previous.remove_reference(self)
+                    self._leases.remove(previous)
+                    await previous.revoke_if_unused()
         return _STEP_DELAY
