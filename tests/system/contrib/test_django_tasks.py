@@ -293,7 +293,7 @@ def logging_to_console_at(level: str) -> dict[str, object]:
 def test_done_task_is_printed_once_unless_project_or_verbosity_disables_it(
     option: str, more: dict[str, object], times: int, tmp_path: Path, raftkv_endpoints: str
 ) -> None:
-    result = tasks.double.enqueue(1)
+    job_id = tasks.double.enqueue(1).id.rpartition(".")[2]
     common = {
         "RAFTKV": LONG_TIMEOUTS | {"ENDPOINTS": raftkv_endpoints},
         "LOGGING_CONFIG": "logging.config.dictConfig",
@@ -302,7 +302,7 @@ def test_done_task_is_printed_once_unless_project_or_verbosity_disables_it(
         tmp_path, f"raftkv_worker --until-empty{option}", SECRET_KEY="test", **common, **more
     ) as (worker,):
         assert worker.process.wait(DEADLINE_S) == 0
-        assert worker.log.count(f"<job {result.id} of the queue {QUEUE!r}, attempt 1> is done after") == times
+        assert worker.log.count(f"<job {job_id} of the queue {QUEUE!r}, attempt 1> is done after") == times
 
 
 def test_signals_are_sent_by_backend_class_and_receiver_error_does_not_fail_task() -> None:

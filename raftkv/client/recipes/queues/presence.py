@@ -3,7 +3,7 @@
 A worker is listed while a lease that it has registered with the queue exists. An unused lease is revoked, so
 the worker holds a reference to one lease per queue:
 
-- While it is active on the queue, that is the lease for its jobs, which it needs anyway.
+- While it has the queue's jobs, and shortly afterwards, that is their lease. A worker of one queue keeps it.
 - Otherwise, it is a *registration lease*, which never gets a job. So it needs no reconciliation, and its long
   TTL delays no redelivery.
 
@@ -28,9 +28,9 @@ _FIRST_STEP_DELAY = _STEP_DELAY._replace(delay_s=0.25)
 class WorkerPresence:
     """Holds a registered lease of one queue until ``stop``, and replaces it if it is lost or retired."""
 
-    def __init__(self, job_pool: WorkerLeasePool, registration_pool: WorkerLeasePool) -> None:
+    def __init__(self, job_pool: WorkerLeasePool, idle_pool: WorkerLeasePool) -> None:
         self._job_pool = job_pool
-        self._registration_pool = registration_pool
+        self._idle_pool = idle_pool
         # More than one only until the newest is registered, so that the listing has no gap.
         self._leases: set[WorkerLease] = set()
         self._is_stopped = False
@@ -48,7 +48,7 @@ class WorkerPresence:
     async def _hold_registered_lease(self) -> NextStepTiming | None:
         # ``RuntimeError`` means that the client is closed.
         with suppress(RaftkvError, RuntimeError):
-            pool = self._job_pool if self._job_pool.is_active else self._registration_pool
+            pool = self._job_pool if self._job_pool.is_active else self._idle_pool
             lease = await pool.acquire(self)
             # NB: Store the lease before checking. In a race, either this check sees the stop, or ``stop``
             # sees the lease.
