@@ -276,8 +276,9 @@ class JobTransitions:
         keys = self._keys
         job_id = job.parsed_key.id
         return [
-            Delete(job.key),
+            # NB: ``ack`` deletes the job before its claim. Only this order tells them apart in the history.
             Delete(job.key + CLAIM_SUFFIX),
+            Delete(job.key),
             Delete(keys.id_index_prefix + job_id),
             Delete(keys.delayed_priority_key(job.parsed_key)),
             Delete(keys.retry_failure_prefix + job_id),

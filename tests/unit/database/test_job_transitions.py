@@ -128,3 +128,16 @@ def test_moved_job_keeps_its_attempts_and_crashes(ending: str, counts: tuple[int
     job = OneJobStore([*RUNNING, ending, "move"]).view.get_job_by_id(ID)
     assert job is not None
     assert (job.attempts, job.consecutive_crashes) == counts
+
+
+@pytest.mark.parametrize(
+    ("name", "order"), [("ack", ["job", "claim", "id"]), ("cancel", ["claim", "job", "id"])]
+)
+def test_ack_and_cancel_delete_a_running_job_in_different_orders(name: str, order: list[str]) -> None:
+    """``story.py`` has nothing else to go by, also in the history that earlier releases have written."""
+    store = OneJobStore(RUNNING)
+    job = store.view.get_job_by_id(ID)
+    assert job is not None
+    names = {job.key: "job", job.key + CLAIM_SUFFIX: "claim", KEYS.id_index_prefix + ID: "id"}
+    deleted_keys = [operation.key for operation in store.plan(2)[name].then if isinstance(operation, Delete)]
+    assert [names[key] for key in deleted_keys if key in names] == order
