@@ -26,6 +26,7 @@ from raftkv.api.http.response import Response
 from raftkv.api.http.routes import RouteTable, json_response_spec
 from raftkv.api.rest import (
     history,
+    job_stories,
     kv,
     leases,
     locks,
@@ -67,6 +68,7 @@ _ROUTE_MODULES = (
     leases,
     locks,
     queues,
+    job_stories,
     schedules,
     services,
     prometheus,

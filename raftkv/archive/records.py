@@ -42,6 +42,11 @@ class ChangeRecord(NamedTuple):
     is_leased: bool = False
 
 
+class ChangeId(NamedTuple):
+    revision: int
+    position: int  # The change's order within its revision.
+
+
 class KeyGap(NamedTuple):
     """A marker that the changes of ``key`` up to ``until_revision`` were evicted or purged."""
 

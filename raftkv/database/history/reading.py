@@ -116,6 +116,8 @@ class KeyChanges(Struct):
     gap: KeyGap | None
     # Changes before this time may be missing. 0 if none are missing.
     complete_since_ms: int = field(name="since_ms")
+    # This group's revision when the key's shard last arrived, or 0. None from a 0.6.0 node.
+    arrival_revision: int | None = None
 
 
 class HistoryReader:
@@ -142,9 +144,7 @@ class HistoryReader:
 
     @property
     def _archive(self) -> Archive:
-        if self._optional_archive is None:
-            raise RevisionCompacted("this node keeps no history on disk: it runs with --archive-bytes 0")
-        return self._optional_archive
+        return require_archive(self._optional_archive)
 
     @property
     def _group_removed_at_ms(self) -> int:
@@ -471,6 +471,7 @@ class HistoryReader:
             has_more=True,
             gap=None,
             complete_since_ms=0,
+            arrival_revision=self._shard_locator.get_arrival_revision(key),
         )
         before_revision = (
             self._kv_store.revision if query.until_revision is None else query.until_revision
@@ -499,6 +500,13 @@ class HistoryReader:
             # The clocks were never set back, so both times are the same.
             return records
         return [record._replace(wall_ms=timeline.to_wall_ms(record.wall_ms)) for record in records]
+
+
+def require_archive(archive: Archive | None) -> Archive:
+    """Return a node's archive. Raises ``RevisionCompacted`` if it has none."""
+    if archive is None:
+        raise RevisionCompacted("this node keeps no history on disk: it runs with --archive-bytes 0")
+    return archive
 
 
 def _shard_of_range_or_zero(start: bytes, end: bytes | None) -> int:

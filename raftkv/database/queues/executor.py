@@ -8,6 +8,7 @@ from datetime import UTC, datetime
 from typing import Protocol
 from weakref import WeakValueDictionary
 
+from raftkv.archive.archive import Archive
 from raftkv.database.auth.permissions import Action
 from raftkv.database.executor import CommandExecutor
 from raftkv.database.queues.admission import JobAdmissionController
@@ -63,12 +64,14 @@ class NodeQueueState:
         quota: Quota,
         *,
         revision_times: RevisionTimeIndex,
+        archive: Archive | None,
     ) -> None:
         self.executor = executor
         self.sharding = sharding
         self.store = store
         self.admission = JobAdmissionController(store, quota)
         self.revision_times = revision_times
+        self.archive = archive
         # Counts each user's requests that are waiting for jobs.
         self.waiter_quota = FairShareQuota()
         self.outcome_counter = OutcomeCounter()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from raftkv.archive.archive import Archive
 from raftkv.database.executor import CommandExecutor
 from raftkv.database.queues.executor import NodeQueueState, QueueAuthorizer
 from raftkv.database.queues.keys import QUEUES_PREFIX, QueueKeyLayout
@@ -33,10 +34,17 @@ class QueueService:
         watch_hub: WatchHub,
         quota: Quota,
         *,
+        archive: Archive | None,
         authorizer: QueueAuthorizer,
     ) -> None:
         self.node_state = NodeQueueState(
-            executor, sharding, machine.store, watch_hub, quota, revision_times=machine.revision_times
+            executor,
+            sharding,
+            machine.store,
+            watch_hub,
+            quota,
+            revision_times=machine.revision_times,
+            archive=archive,
         )
         self._node_interface = executor.node_interface
         self._machine = machine

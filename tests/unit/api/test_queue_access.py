@@ -47,7 +47,7 @@ def test_queue_routes_require_permissions_and_denial_names_required_permission(
     requests: list[tuple[str, str, dict[str, Any]]] = [
         *(("read", f"GET {path}", {}) for path in ("", "?wait=1s", "/jobs", "/jobs/a", "/jobs?lease=1")),
         ("write", "POST /jobs", {"id": "new", "value": "", "priority": 1, "delay": "1s"}),
-        ("read", "GET /dead/groups", {}),
+        *(("read", f"GET {path}", {}) for path in ("/dead/groups", "/finished", "/jobs/a/stories")),
         *(("read,write", f"POST /dead/{action}", {"task": "t"}) for action in ("retry", "delete")),
         ("read,write", "POST /workers", {"lease": lease, "worker": "w"}),
         ("read,write", "POST /take", {"ttl": "1h"}),

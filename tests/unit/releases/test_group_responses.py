@@ -21,6 +21,10 @@ ADDED_FIELDS = (
         for query in ("at a revision", "at an age", "deleted keys")
     }
     | {
+        f"POST /v1/history/part {query}['body']['arrival_revision']: int"
+        for query in ("changes", "purged changes")
+    }
+    | {
         f"GET /v1/schedules['body']['schedules'][0]{field}"
         for field in (
             "['failed_due']: str",
