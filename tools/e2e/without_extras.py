@@ -139,6 +139,7 @@ def check_queues(shell: Shell) -> None:
     shell.run("queue retry mail first")
     shell.run("queue list")
     shell.run("queue jobs mail")
+    shell.run("queue jobs mail --state finished")
     shell.run("queue cancel mail first")
     shell.run("queue clear mail --yes")
 

@@ -8,17 +8,21 @@ from __future__ import annotations
 
 import json
 import re
+from collections.abc import Sequence
 from dataclasses import asdict
 from datetime import datetime
 from urllib.parse import unquote
 
-from raftkv import DeadLetter, DeadLetterGroup, JobInfo
+from raftkv import DeadLetter, DeadLetterGroup, JobAttempt, JobInfo, JobStory
+from raftkv.base.text import format_duration
 from raftkv.cli.output import escape_bytes, format_columns
 from raftkv.client.encoding import encode_bytes_field
 
 JOB_COLUMNS = ("job", "state", "priority", "attempts", "time", "worker", "error", "value")
 DEAD_LETTER_COLUMNS = ("dead letter", "time", "attempts", "error", "value")
 DEAD_LETTER_GROUP_COLUMNS = ("jobs", "task", "error type", "example")
+FINISHED_JOB_COLUMNS = ("job", "outcome", "enqueued", "ended", "attempts", "worker", "error", "value")
+_ATTEMPT_COLUMNS = ("ATTEMPT", "DUE", "WAITED", "STARTED", "DURATION", "WORKER", "RESULT", "ERROR")
 _PREVIEW_CHARACTERS = 60
 _TASK_ID_PATTERN = re.compile(r"(?P<queue>.+)\.(?P<job_id>[0-9a-f]{24})", re.DOTALL)
 
@@ -37,11 +41,7 @@ def list_possible_job_ids(queue_name: str, job_or_task_id: str) -> list[str]:
 
 def job_to_json(job: JobInfo | DeadLetter) -> dict[str, object]:
     """Return all fields of a job as a JSON-serializable dict."""
-    return {
-        name: value.isoformat() if isinstance(value, datetime) else value
-        for name, value in asdict(job).items()
-        if name != "value"
-    } | encode_bytes_field("value", job.value)
+    return asdict(job, dict_factory=_build_json_fields) | encode_bytes_field("value", job.value)
 
 
 def format_job_row(job: JobInfo) -> list[str]:
@@ -55,7 +55,7 @@ def format_job_row(job: JobInfo) -> list[str]:
         time,
         _escape_text(job.worker),
         _escape_text(job.error),
-        _format_value_preview(job),
+        _format_value_preview(job.value),
     ]
 
 
@@ -66,7 +66,7 @@ def format_dead_letter_row(letter: DeadLetter) -> list[str]:
         _format_time(letter.time),
         str(letter.attempts),
         _escape_text(letter.error),
-        _format_value_preview(letter),
+        _format_value_preview(letter.value),
     ]
 
 
@@ -80,24 +80,138 @@ def format_dead_letter_group_row(group: DeadLetterGroup) -> list[str]:
     ]
 
 
-def format_job_details(job: JobInfo) -> str:
-    """Format a job with one line per field, including the full value, followed by the traceback."""
+def format_finished_job_row(story: JobStory) -> list[str]:
+    """Return the cells for ``FINISHED_JOB_COLUMNS``, with the last worker and the last error."""
+    errors = [attempt.error for attempt in story.attempts if attempt.error]
+    return [
+        _escape_text(story.id),
+        story.outcome or "",
+        _format_time(story.enqueued),
+        _format_time(story.ended),
+        str(story.attempts[-1].number) if story.attempts else "",
+        _escape_text(story.attempts[-1].worker) if story.attempts else "",
+        _escape_text(errors[-1]) if errors else "",
+        _format_value_preview(story.value or b""),
+    ]
+
+
+def story_to_json(story: JobStory) -> dict[str, object]:
+    """Return all fields of a story as a JSON-serializable dict."""
+    document = asdict(story, dict_factory=_build_json_fields)
+    return document | ({"value": None} if story.value is None else encode_bytes_field("value", story.value))
+
+
+def format_job_details(job: JobInfo, stories: Sequence[JobStory]) -> str:
+    """Format a job with one line per field, including the full value, its attempts and its traceback.
+
+    ``stories`` are those of its id, newest first.
+    """
     fields = dict(zip(JOB_COLUMNS, format_job_row(job), strict=True))
     fields |= {"time": _format_time(job.time), "value": escape_bytes(job.value)}
-    optional = {"started": _format_time(job.started), "task": _format_task_call(job)}
+    optional = {"started": _format_time(job.started), "task": _format_task_call(job.value)}
+
+    # The job may have ended since it was read, and a dead letter's id may have been used again.
+    own_outcome = "dead" if job.state == "dead" else None
+    attempts = ""
+    if stories and stories[0].outcome == own_outcome:
+        optional["enqueued"] = _format_time(stories[0].enqueued)
+        attempts = _format_attempts(stories[0])
+        stories = stories[1:]
     fields |= {name: text for name, text in optional.items() if text}
-    traceback = "\n".join(map(_escape_text, job.traceback.splitlines()))
-    return f"{format_columns(list(fields.items()))}\n\n{traceback}".rstrip()
+    details = format_columns(list(fields.items()))
+    return _join_sections(details, attempts, _format_traceback(job.traceback), _format_other_jobs(stories))
 
 
-def _format_value_preview(job: JobInfo | DeadLetter) -> str:
-    return _format_task_call(job) or escape_bytes(job.value[:_PREVIEW_CHARACTERS])
+def format_stories(stories: Sequence[JobStory]) -> str:
+    """Format the newest story with its full value and last traceback, followed by the others."""
+    story, *others = stories
+    fields = {"job": _escape_text(story.id), **_format_story_fields(story)}
+    if story.value is not None:
+        fields["value"] = escape_bytes(story.value)
+        if task := _format_task_call(story.value):
+            fields["task"] = task
+    tracebacks = [attempt.traceback for attempt in story.attempts if attempt.traceback]
+    return _join_sections(
+        format_columns(list(fields.items())),
+        _format_attempts(story),
+        _format_traceback(tracebacks[-1]) if tracebacks else "",
+        _format_other_jobs(others),
+    )
 
 
-def _format_task_call(job: JobInfo | DeadLetter) -> str:
+def _format_story_fields(story: JobStory) -> dict[str, str]:
+    return {
+        "outcome": story.outcome or "",
+        "enqueued": _format_time(story.enqueued),
+        "ended": _format_time(story.ended),
+    }
+
+
+def _format_other_jobs(stories: Sequence[JobStory]) -> str:
+    sections = []
+    for story in stories:
+        fields = _format_story_fields(story) | {"value": _format_value_preview(story.value or b"")}
+        sections += [
+            f"Another job with this id:\n{format_columns(list(fields.items()))}",
+            _format_attempts(story),
+        ]
+    return _join_sections(*sections)
+
+
+def _format_attempts(story: JobStory) -> str:
+    lines = []
+    if story.attempts:
+        lines.append(format_columns([_ATTEMPT_COLUMNS, *map(_format_attempt_row, story.attempts)]))
+    if not story.has_all_attempts and story.outcome != "unknown":
+        lines.append("Earlier attempts may be missing.")
+    return "\n".join(lines)
+
+
+def _format_attempt_row(attempt: JobAttempt) -> list[str]:
+    return [
+        str(attempt.number),
+        _format_time(attempt.due),
+        _format_interval(attempt.due, attempt.started),
+        _format_time(attempt.started),
+        _format_interval(attempt.started, attempt.ended),
+        _escape_text(attempt.worker),
+        attempt.result,
+        _escape_text(attempt.error),
+    ]
+
+
+def _format_interval(start: datetime | None, end: datetime | None) -> str:
+    if start is None or end is None:
+        return ""
+    # The nodes' clocks differ slightly.
+    return format_duration(max(0, (end - start).total_seconds() * 1000))
+
+
+def _format_traceback(traceback: str) -> str:
+    return "\n".join(map(_escape_text, traceback.splitlines()))
+
+
+def _join_sections(*sections: str) -> str:
+    return "\n\n".join(filter(None, sections)).rstrip()
+
+
+def _build_json_fields(fields: list[tuple[str, object]]) -> dict[str, object]:
+    """Convert the times to text, and omit the value, which may not be UTF-8."""
+    return {
+        name: value.isoformat() if isinstance(value, datetime) else value
+        for name, value in fields
+        if name != "value"
+    }
+
+
+def _format_value_preview(payload: bytes) -> str:
+    return _format_task_call(payload) or escape_bytes(payload[:_PREVIEW_CHARACTERS])
+
+
+def _format_task_call(payload: bytes) -> str:
     """Format a task as ``name(arguments)``, truncating long arguments. Return "" if the job isn't a task."""
     try:
-        value = json.loads(job.value)
+        value = json.loads(payload)
     except (ValueError, RecursionError):
         return ""
     match value:

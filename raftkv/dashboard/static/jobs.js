@@ -30,6 +30,7 @@ import { liveCard, pageLinks, resultTable } from "./live.js";
 import { hasPermission } from "./model.js";
 import { Queue, groupTitle } from "./queue.js";
 import { schedulePage, schedulesCard } from "./schedules.js";
+import { resultBadge, storySections } from "./job_stories.js";
 import { formatDuration, relativeTime } from "./times.js";
 import { formatValue, valueBlock } from "./values.js";
 
@@ -39,13 +40,14 @@ const MAX_BADGE_PAGES = 10;
 const MAX_GROUP_ROWS = 20;
 const PREVIEW_CHARACTERS = 100;
 
-// A queue's tabs, keyed by the API's job `state`. `headings` are keys of COLUMNS.
+// A queue's tabs, keyed by the API's job `state`, or `finished`. `headings` are keys of COLUMNS.
 const STATES = {
   waiting: { title: "Waiting", tone: "", headings: ["Due", "Priority"] },
   delayed: { title: "Delayed", tone: "", headings: ["Due", "Priority"] },
   running: { title: "Running", tone: "good", headings: ["Worker", "Started", "Attempts"] },
   retrying: { title: "Retrying", tone: "warn", headings: ["Error", "Worker", "Due", "Attempts"] },
   dead: { title: "Failed", tone: "bad", headings: ["Error", "Worker", "Failed", "Attempts"] },
+  finished: { title: "Finished", tone: "" },
 };
 // Any list gets these columns if one of its jobs has failed before.
 const RETRY_HEADINGS = ["Error", "Attempts"];
@@ -64,6 +66,8 @@ const jobsHref = (query) => `#jobs?${buildQuery(query)}`;
 const link = (label, query, attributes) => h("a", { href: jobsHref(query), ...attributes }, label);
 const truncate = (text) =>
   text.length > PREVIEW_CHARACTERS ? `${text.slice(0, PREVIEW_CHARACTERS)}…` : text;
+const hasValue = (job) => "value" in job || "value_base64" in job;
+const block = (heading, text) => text && [h("h3", {}, heading), h("pre", {}, text)];
 const displayState = ({ state, attempts }) =>
   attempts && ["waiting", "delayed"].includes(state) ? "retrying" : state;
 
@@ -185,9 +189,7 @@ async function queueList(cursor, actionButton) {
   ];
 }
 
-async function jobList(queue, state, cursor, actionButton) {
-  const stats = await queue.stats();
-  const page = await queue.page(state, cursor, stats[state] ?? Infinity);
+function stateTabs(queue, stats, state) {
   const tabs = Object.entries(STATES).map(([tabState, { title, tone }]) =>
     link(
       [
@@ -198,23 +200,65 @@ async function jobList(queue, state, cursor, actionButton) {
       { "aria-current": tabState === state && "page" },
     ),
   );
+  return h("nav", { "aria-label": "Job states" }, tabs);
+}
+
+/** Return the cells with a job's link and its arguments. */
+function jobNameCells(queue, state, job) {
+  const [id, task] = [getBytesField(job, "id"), parseDjangoTask(job)];
+  return [
+    [
+      link(task ? truncate(task.name) : displayBytes(id), { queue: queue.name, state, job: id }),
+      task && h("div", { class: "quiet" }, displayBytes(id)),
+    ],
+    hasValue(job) && h("code", {}, truncate(task?.parameters ?? displayBytes(getBytesField(job, "value")))),
+  ];
+}
+
+async function finishedJobList(queue, cursor) {
+  const tabs = stateTabs(queue, await queue.stats(), "finished");
+  let page;
+  try {
+    page = await queue.finished(cursor);
+  } catch (error) {
+    return [tabs, missingHistoryNotice(error)];
+  }
+  const rows = page.stories.map((story) => [
+    ...jobNameCells(queue, "finished", story),
+    resultBadge(story.outcome),
+    relativeTime(story.enqueued),
+    relativeTime(story.ended),
+    story.attempts.length > 0 && formatNumber(story.attempts.at(-1).number),
+    truncate(story.attempts.findLast((attempt) => attempt.error)?.error ?? ""),
+  ]);
+  const headings = ["Job", "Arguments", "Outcome", "Enqueued", "Ended", "Attempts", "Last error"];
+  const reach = page.since ? new Date(page.since).toLocaleString() : "the cluster's start";
+  return [
+    tabs,
+    !rows.length && page.cursor
+      ? mutedText("No job finished in this part of the history. The next page searches further.")
+      : h("div", { class: "jobs" }, resultTable(page, "Finished jobs", headings, rows)),
+    mutedText(`The history reaches back to ${reach}.`),
+    pageLinks(cursor, page.cursor, (cursor) => jobsHref({ queue: queue.name, state: "finished", cursor })),
+  ];
+}
+
+const missingHistoryNotice = (error) => notice("warn", `Outcomes and attempts are unknown. ${error.message}`);
+
+async function jobList(queue, state, cursor, actionButton) {
+  if (state === "finished") return finishedJobList(queue, cursor);
+  const stats = await queue.stats();
+  const page = await queue.page(state, cursor, stats[state] ?? Infinity);
   const { title, headings: stateHeadings } = STATES[state];
   const hasRetries = page.jobs.some((job) => job.error || displayState(job) === "retrying");
   const headings = [...new Set([...stateHeadings, ...(hasRetries ? RETRY_HEADINGS : [])])];
-  const rows = page.jobs.map((job) => {
-    const [id, task] = [getBytesField(job, "id"), parseDjangoTask(job)];
-    return [
-      [
-        link(task ? truncate(task.name) : displayBytes(id), { queue: queue.name, state, job: id }),
-        task && h("div", { class: "quiet" }, displayBytes(id)),
-      ],
-      h("code", {}, truncate(task?.parameters ?? displayBytes(getBytesField(job, "value")))),
-      ...headings.map((heading) => COLUMNS[heading](job)),
-      jobButtons(queue, job, actionButton),
-    ];
-  });
+  const rows = page.jobs.map((job) => [
+    ...jobNameCells(queue, state, job),
+    ...headings.map((heading) => COLUMNS[heading](job)),
+    jobButtons(queue, job, actionButton),
+  ]);
   return [
-    h("nav", { "aria-label": "Job states" }, tabs),
+    stateTabs(queue, stats, state),
     row(
       pauseButton(queue, stats, actionButton),
       state === "dead" &&
@@ -285,12 +329,25 @@ function jobButtons(queue, job, actionButton) {
 
 async function jobDetails(queue, id, actionButton) {
   const job = await queue.job(id);
-  if (!job) return finishedJobDetails(queue, id);
+  const [stories, history] = await queue.stories(id).then(
+    (stories) => [stories, storySections(stories)],
+    (error) => [[], missingHistoryNotice(error)],
+  );
+  if (!job) {
+    const [story] = stories;
+    return [
+      mutedText("This job isn't in the queue."),
+      history.length === 0 ? mutedText("The history has no job with this id.") : history,
+      block("Last traceback", story?.attempts.findLast((attempt) => attempt.traceback)?.traceback),
+      story &&
+        hasValue(story) && [h("h3", {}, "Value"), valueBlock(formatValue(getBytesField(story, "value")))],
+      await taskResult(queue, id),
+    ];
+  }
   const [task, { title, tone, headings }] = [parseDjangoTask(job), STATES[displayState(job)]];
   const columnNames = [...new Set([...headings, "Attempts", "Priority"])].filter(
     (heading) => heading !== "Error",
   );
-  const block = (heading, text) => text && [h("h3", {}, heading), h("pre", {}, text)];
   return [
     h("div", {}, staleNotice(job)),
     table(
@@ -309,23 +366,23 @@ async function jobDetails(queue, id, actionButton) {
       ),
     h("h3", {}, "Value"),
     valueBlock(formatValue(getBytesField(job, "value"))),
+    history,
   ];
 }
 
-/** Render a job that is no longer in its queue. Only Django tasks have a stored result. */
-async function finishedJobDetails(queue, id) {
-  const missing = (reason) => mutedText(`This job isn't in the queue. ${reason}`);
+/** Render the stored result of a finished job. Only Django tasks have one. */
+async function taskResult(queue, id) {
   const key = queue.resultKey(id);
-  if (!key) return missing("It may be done or cancelled.");
+  if (!key) return null;
   if (!hasPermission("read", key))
-    return missing(`To see a Django task's result, you need permission to read ${displayBytes(key)}.`);
+    return mutedText(`To see a Django task's result, you need permission to read ${displayBytes(key)}.`);
   const item = await read(`/v1/kv/${percentEncode(key)}`, { format: "json" }).catch((error) => {
     if (error.code !== "key_not_found") throw error;
   });
   const task = item && parseDjangoTask(item);
   const result = task && JSON.parse(item.value);
   if (!result?.finished_at)
-    return missing("No result is stored: it was cancelled, or its result has expired or wasn't kept.");
+    return mutedText("No result is stored: it was cancelled, or its result has expired or wasn't kept.");
   // 0.2.0 workers also store the results of failed tasks.
   const state = result.status === "SUCCESSFUL" ? badge("good", "Succeeded") : badge("bad", "Failed");
   const cells = [state, relativeTime(result.finished_at), result.worker_ids?.at(-1)];

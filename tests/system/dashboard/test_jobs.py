@@ -358,3 +358,26 @@ def test_buttons_pause_trigger_and_resume_schedule(page: Page, client: Client, c
     click(page, f"Resume schedule {name}")
     expect(rows(page, "Schedules")).not_to_contain_text("paused")
     assert client.schedules()[name].paused_since is None
+
+
+def test_finished_job_is_listed_and_shows_its_attempts(
+    page: Page, client: Client, check_access: Check
+) -> None:
+    queue = client.queue("mail", ttl=3600)
+    queue.put_many({"sent": "welcome ada", "dropped": "welcome bob"})
+    queue.cancel("dropped")
+    queue.get().retry(delay=0, error=MARKUP)
+    queue.get().ack()
+    queue.pause()
+    visit(page, client)
+    click(page, "mail")
+    click(page, "Finished")
+    expect(rows(page, "Finished jobs")).to_contain_text(
+        ["sentwelcome adadone", "droppedwelcome bobcancelled"]
+    )
+    expect_text(page, "The history reaches back to")
+    check_access()
+    click(page, "sent")
+    expect(rows(page, "Attempts")).to_contain_text([f":{os.getpid()}failed{MARKUP}", f":{os.getpid()}done"])
+    assert not page.locator("b").count()
+    check_access()

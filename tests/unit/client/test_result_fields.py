@@ -35,6 +35,7 @@ SCHEMA_NAMES = {
     "Diff": ["DiffResponse"],
     "Difference": ["KeyDiff"],
     "Event": ["PutEvent", "DeleteEvent"],
+    "FinishedJobs": ["FinishedJobsResponse"],
     "Group": ["GroupState"],
     "Holder": ["LockHolder"],
     "IncrementResult": ["IncrementOpResult"],

@@ -1,0 +1,51 @@
+// The stories of jobs: their attempts and outcomes, which the nodes derive from the key history.
+
+import { badge, formatNumber, h, mutedText, noWrap, table } from "./dom.js";
+import { formatDuration, relativeTime } from "./times.js";
+
+// The tones of a job's outcomes, and of its attempts' results.
+const TONES = {
+  done: "good",
+  running: "good",
+  dead: "bad",
+  failed: "bad",
+  crashed: "bad",
+  lease_ended: "warn",
+};
+
+export const resultBadge = (result) => badge(TONES[result] ?? "", result.replace("_", " "));
+
+function interval(start, end) {
+  if (!start || !end) return null;
+  const ms = Math.max(0, new Date(end) - new Date(start));
+  return noWrap(ms < 2000 ? `${formatNumber(ms)} ms` : formatDuration(ms / 1000));
+}
+
+/** Render the stories of one id, newest first. */
+export const storySections = (stories) =>
+  stories.map((story, index) =>
+    h("div", {}, h("h3", {}, index ? "An earlier job with this id" : "History"), storyTables(story, index)),
+  );
+
+function storyTables({ outcome, enqueued, ended, attempts, has_all_attempts: hasAll }, index) {
+  const suffix = index ? ` of earlier job ${index}` : "";
+  const rows = attempts.map((attempt) => [
+    formatNumber(attempt.number),
+    relativeTime(attempt.due),
+    interval(attempt.due, attempt.started),
+    relativeTime(attempt.started),
+    interval(attempt.started, attempt.ended),
+    attempt.worker,
+    resultBadge(attempt.result),
+    attempt.error,
+  ]);
+  const headings = ["Attempt", "Due", "Waited", "Started", "Duration", "Worker", "Result", "Error"];
+  const summary = [outcome ? resultBadge(outcome) : "none yet", relativeTime(enqueued), relativeTime(ended)];
+  return [
+    table(`Outcome${suffix}`, ["Outcome", "Enqueued", "Ended"], [summary]),
+    rows.length > 0 && table(`Attempts${suffix}`, headings, rows),
+    outcome === "unknown"
+      ? mutedText("This part of the history is no longer kept.")
+      : !hasAll && mutedText("Earlier attempts may be missing."),
+  ];
+}
