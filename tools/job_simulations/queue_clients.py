@@ -37,7 +37,7 @@ _RESTART_MS = 1_000.0
 
 
 class Producer:
-    """Puts and cancels jobs, and pauses queues."""
+    """Puts and cancels jobs, and pauses and clears queues."""
 
     def __init__(self, client: AsyncClient, model: QueueModel, clusters: HistoryGroupRegistry) -> None:
         self._client = client
@@ -92,9 +92,16 @@ class Producer:
         with suppress(*UNAVAILABLE):
             is_removed = await self._client.queue(job.queue).cancel(job.id)
             job.require(job.final_state, "is still there after it was cancelled")
+            may_be_cleared = job.queue in self._model.cleared
             job.require(
-                is_removed or job.final_state != "cancelled", "is cancelled, but the producer isn't told"
+                is_removed or may_be_cleared or job.final_state != "cancelled",
+                "is cancelled, but the producer isn't told",
             )
+
+    async def clear(self, name: str) -> None:
+        self._model.cleared.add(name)
+        with suppress(*UNAVAILABLE):
+            self._probes["job cleared"] += await self._client.queue(name).clear()
 
     async def put_now(self, name: str, timeout_s: float) -> ModelJob:
         """Put a small job with no delay. Raises ``RaftkvError``."""

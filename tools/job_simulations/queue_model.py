@@ -44,6 +44,14 @@ class ModelDelivery:
     skipped_jobs: dict[str, float]
     has_arrived: bool = False
 
+    # The attempt number that the worker saw, or 0.
+    attempt: int = 0
+
+    # When the claim was deleted, and how: "requeued", "expired", or "removed" with its job.
+    ended_at_s: float = inf
+    ending: str = ""
+    stored_error: str = ""
+
     # Whether the worker has requested an acknowledgement, and whether that includes a write.
     is_ack_requested: bool = False
     writes: bool = False
@@ -69,12 +77,16 @@ class ModelJob:
     may_be_cancelled: bool = False
 
     is_added: bool = False
+    added_at_s: float = inf
+    left_at_s: float = inf
     waiting_since_s: float = inf
     deliveries: list[ModelDelivery] = field(default_factory=list)
     running: ModelDelivery | None = None
 
     # "acknowledged", "dead" or "cancelled" once the job has left its queue; empty until then.
     final_state: str = ""
+    # Whether it became a dead letter, which may have been cancelled since.
+    has_died: bool = False
 
     def key(self, kind: str) -> str:
         """Return the key that is written along with the job's "put" or "done" step."""
@@ -91,6 +103,8 @@ class QueueModel:
     def __init__(self, world: SimWorld) -> None:
         self.jobs: dict[str, ModelJob] = {}
         self.paused: set[str] = set()
+        # The queues for which ``clear`` was called. A call that has failed may still be applied.
+        self.cleared: set[str] = set()
         self._world = world
 
     @property
@@ -136,8 +150,12 @@ class QueueModel:
             job.require(changed.get("ids") and changed.get("due"), f"is added as {sorted(changed)}")
             job.require(job.may_be_added, "is added, although its producer was told otherwise")
             job.is_added = True
+            job.added_at_s = self.now_s
         if record := changed.get("failures") or changed.get("errors"):
             self._check_failure(job, json.loads(record))
+        if job.running is not None and changed.get("claim", b"") is None:
+            job.running.ended_at_s = self.now_s
+            job.running.ending = "requeued" if "due" in changed else "expired"
         if has_left:
             self._record_final_state(job, changed)
         elif changed.get("claim") is not None:
@@ -149,6 +167,8 @@ class QueueModel:
 
     def _check_failure(self, job: ModelJob, record: dict[str, str]) -> None:
         job.require(job.running, "gets an error while it doesn't run")
+        if job.running is not None:
+            job.running.stored_error = record["error"]
         if job.running is not None and job.running.error:
             job.require(job.running.error in record["error"], f"has the error of another attempt: {record}")
             job.require(record.get("worker"), "has failed without the name of its worker")
@@ -175,8 +195,13 @@ class QueueModel:
     def _record_final_state(self, job: ModelJob, changed: dict[str, bytes | None]) -> None:
         delivery = job.running
         written = changed.get("done")
+        job.left_at_s = self.now_s
+        if delivery is not None:
+            job.require("claim" in changed, "is removed while it runs, and leaves its claim behind")
+            delivery.ending = "removed"
         if "dead" in changed:
             job.final_state = "dead"
+            job.has_died = True
             job.require(changed["dead"] == job.value, "has another value as a dead letter")
             is_last = len(job.deliveries) >= MAX_ATTEMPTS or (delivery is not None and delivery.gives_up)
             job.require(is_last, "is given up before its last attempt")
@@ -185,7 +210,9 @@ class QueueModel:
             job.require(written in (None, b"%d" % delivery.token), "has the write of another delivery")
         else:
             job.final_state = "cancelled"
-            job.require(job.may_be_cancelled and written is None, "is removed, but not by its worker")
+            may_be_cleared = job.queue in self.cleared and delivery is None
+            is_allowed = job.may_be_cancelled or may_be_cleared
+            job.require(is_allowed and written is None, "is removed, but not by its worker")
         job.running = None
         job.waiting_since_s = inf
         self._world.probes[f"job {job.final_state}"] += 1
@@ -207,6 +234,7 @@ class QueueModel:
         skipped = [other for other, since_s in delivery.skipped_jobs.items() if since_s < requested_s]
         job.require(not skipped, f"is delivered before {skipped}, which have a higher priority")
         delivery.has_arrived = True
+        delivery.attempt = received.attempt
         return job, delivery
 
     def record_retry_delay(self, job: ModelJob, failed: ModelDelivery, until_s: float) -> None:

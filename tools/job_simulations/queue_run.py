@@ -81,13 +81,17 @@ def play(seed: int) -> SimulationReport:
 
 class QueueSimulation(RealClientSimulation):
     prefixes = (PREFIX, "queues/")
+    producer_class = Producer
+
+    # 0 means no archives, which makes a run faster.
+    archive_bytes = 0
 
     def __init__(self, seed: int) -> None:
         random = Random(f"queues of {seed}")
         kinds = random.sample(_FAULTS, random.randint(0, 2)) + ["rolling_restart"] * (seed % 3 != 2)
         plan = HistoryPlan(
             duration_ms=(_BURSTS * _BURST_S + 4) * 1000,
-            archive_limits_bytes=(0,),
+            archive_limits_bytes=(self.archive_bytes,),
             snapshot_bytes_choices=(0, 100_000),
             fault_rates=tuple((kind, 0.1) for kind in kinds),
             adds_second_group=seed % 4 >= 2,
@@ -121,15 +125,18 @@ class QueueSimulation(RealClientSimulation):
             worker.start()
             self._workers.append(worker)
         client = connect()
-        producer = Producer(client, self._queues, self.clusters)
+        producer = self.producer_class(client, self._queues, self.clusters)
         await self._work_with_faults(producer)
         self._heal_groups()
         await self._drain(client)
+        await self._run_after_faults(producer, client)
+        await client.close()
+
+    async def _run_after_faults(self, producer: Producer, client: AsyncClient) -> None:
         await self._race_with_pauses(producer)
         await self._check_delivery_with_hung_node(producer, client)
         await self._drain(client)
         await self._retry_while_unavailable(partial(self._check_remaining_keys, client))
-        await client.close()
 
     async def _prepare_store(self) -> str:
         """Add the second group if the plan has one. Return the clients' token, or "" if they need none."""

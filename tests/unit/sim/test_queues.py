@@ -8,7 +8,7 @@ from itertools import count
 import pytest
 
 from tests.support.scale import scaled
-from tools.job_simulations import queue_replace
+from tools.job_simulations import queue_replace, queue_stories
 from tools.job_simulations.queue_backlog import BATCH_PROBE, simulate_backlog
 from tools.job_simulations.queue_fairness import simulate_queue_fairness
 from tools.job_simulations.queue_run import PROBES, play
@@ -62,3 +62,16 @@ def test_workers_with_16_slots_acknowledge_backlog_in_batches_and_match_model(se
     report = simulate_backlog(seed)
     assert report.failure is None, f"{report.failure}\n{report.trace}"
     assert report.probes[BATCH_PROBE]
+
+
+@pytest.mark.deep
+def test_stories_of_jobs_match_model_under_faults_and_clears() -> None:
+    probes = Counter[str]()
+    for run_count in count():
+        missing = [name for name in queue_stories.PROBES if not probes[name]]
+        if run_count >= scaled(4) and not missing:
+            break
+        assert run_count < scaled(4) + 50, f"never seen: {missing}"
+        report = queue_stories.simulate_stories(FIRST_SEED + run_count)
+        assert report.failure is None, f"seed {report.seed}: {report.failure}\n{report.trace}"
+        probes.update(report.probes)
