@@ -43,6 +43,7 @@ def run_examples(page: str, client: Client) -> None:
 
 def test_queues_guide_examples_run_without_error(raftkv_client: Client) -> None:
     run_examples("docs/guide/queues.md", raftkv_client)
+    run_examples("docs/reference/queues.md", raftkv_client)
     assert raftkv_client.get("sent").text == "1"
     assert [item.json() for item in raftkv_client.scan("status/")] == [{"file": "orders.csv"}]
 
