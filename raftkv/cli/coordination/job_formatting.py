@@ -21,7 +21,7 @@ from raftkv.client.encoding import encode_bytes_field
 JOB_COLUMNS = ("job", "state", "priority", "attempts", "time", "worker", "error", "value")
 DEAD_LETTER_COLUMNS = ("dead letter", "time", "attempts", "error", "value")
 DEAD_LETTER_GROUP_COLUMNS = ("jobs", "task", "error type", "example")
-FINISHED_JOB_COLUMNS = ("job", "outcome", "enqueued", "ended", "attempts", "worker", "error", "value")
+FINISHED_JOB_COLUMNS = ("job", "outcome", "enqueued", "ended", "attempts", "worker", "last error", "value")
 _ATTEMPT_COLUMNS = ("ATTEMPT", "DUE", "WAITED", "STARTED", "DURATION", "WORKER", "RESULT", "ERROR")
 _PREVIEW_CHARACTERS = 60
 _TASK_ID_PATTERN = re.compile(r"(?P<queue>.+)\.(?P<job_id>[0-9a-f]{24})", re.DOTALL)
@@ -130,11 +130,15 @@ def format_stories(stories: Sequence[JobStory]) -> str:
         fields["value"] = escape_bytes(story.value)
         if task := _format_task_call(story.value):
             fields["task"] = task
-    tracebacks = [attempt.traceback for attempt in story.attempts if attempt.traceback]
+    tracebacks = [
+        f"The error of attempt {attempt.number}:\n{_format_traceback(attempt.traceback)}"
+        for attempt in story.attempts
+        if attempt.traceback
+    ]
     return _join_sections(
         format_columns(list(fields.items())),
         _format_attempts(story),
-        _format_traceback(tracebacks[-1]) if tracebacks else "",
+        tracebacks[-1] if tracebacks else "",
         _format_other_jobs(others),
     )
 

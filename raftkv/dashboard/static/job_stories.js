@@ -1,7 +1,7 @@
 // The stories of jobs: their attempts and outcomes, which the nodes derive from the key history.
 
 import { badge, formatNumber, h, mutedText, noWrap, table } from "./dom.js";
-import { formatDuration, relativeTime } from "./times.js";
+import { formatDuration } from "./times.js";
 
 // The tones of a job's outcomes, and of its attempts' results.
 const TONES = {
@@ -14,6 +14,9 @@ const TONES = {
 };
 
 export const resultBadge = (result) => badge(TONES[result] ?? "", result.replace("_", " "));
+
+// A day later, relative times would all read the same.
+const localTime = (isoTime) => isoTime && noWrap(new Date(isoTime).toLocaleString());
 
 function interval(start, end) {
   if (!start || !end) return null;
@@ -31,16 +34,16 @@ function storyTables({ outcome, enqueued, ended, attempts, has_all_attempts: has
   const suffix = index ? ` of earlier job ${index}` : "";
   const rows = attempts.map((attempt) => [
     formatNumber(attempt.number),
-    relativeTime(attempt.due),
+    localTime(attempt.due),
     interval(attempt.due, attempt.started),
-    relativeTime(attempt.started),
+    localTime(attempt.started),
     interval(attempt.started, attempt.ended),
     attempt.worker,
     resultBadge(attempt.result),
     attempt.error,
   ]);
   const headings = ["Attempt", "Due", "Waited", "Started", "Duration", "Worker", "Result", "Error"];
-  const summary = [outcome ? resultBadge(outcome) : "none yet", relativeTime(enqueued), relativeTime(ended)];
+  const summary = [outcome ? resultBadge(outcome) : "none yet", localTime(enqueued), localTime(ended)];
   return [
     table(`Outcome${suffix}`, ["Outcome", "Enqueued", "Ended"], [summary]),
     rows.length > 0 && table(`Attempts${suffix}`, headings, rows),

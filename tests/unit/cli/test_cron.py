@@ -132,8 +132,8 @@ def test_plain_trigger_leaves_failure_listed_and_suggests_command_that_repeats_i
     assert "ends any retries" in note
     run(node, "delete", "schedules/{nightly}/controls/triggered")
     repeat = run(node, *note.partition("use: raftkv ")[2].split())
-    assert repeat.stdout.startswith("triggered the schedule 'nightly'")
-    assert "--due" not in repeat.stderr
+    assert repeat.stdout.startswith(f"triggered the schedule 'nightly' for {LONG_AGO}")
+    assert "has failed" not in repeat.stderr
     assert "already waiting" in run(node, "cron", "nightly", "--trigger", "--due", "2001-01-01").stdout
 
 

@@ -44,7 +44,7 @@ def test_show_tells_the_story_of_a_finished_job_and_exits_1(shell: CliShell) -> 
         ["1", "0s", "w", "failed", "no\\x1b"],
         ["2", "3m", "-", "done", "-"],
     ]
-    assert result.stderr.endswith("anymore. Its outcome is: done\n")
+    assert result.stderr == "The job has left the queue (done), so the exit code is 1.\n"
     (story,) = json.loads(shell.run("queue show mail late --output json", code=1).stdout)["stories"]
     assert (story["outcome"], story["value"], len(story["attempts"])) == ("done", "v", 2)
     with shell.client() as client:
