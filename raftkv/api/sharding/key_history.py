@@ -41,6 +41,8 @@ class StoreKeyHistory:
         self._request = request
         # A job's keys are looked up repeatedly.
         self._latest_page_by_key: dict[bytes, _KeyPage] = {}
+        # Where the history began when those pages were read.
+        self._since_ms = 0
         # Whether the keys so far have their entire history.
         self.is_complete = True
 
@@ -68,6 +70,10 @@ class StoreKeyHistory:
         gap_revision, since_ms = _find_missing_changes(key, groups, records)
         if gap_revision or since_ms:
             self.is_complete = False
+        if since_ms != self._since_ms:
+            # The other pages may have changes that have expired since.
+            self._latest_page_by_key.clear()
+            self._since_ms = since_ms
         current_row = next((group.current_row for group in groups if group.current_row is not None), None)
         page = _KeyPage(records, current_row, gap_revision, has_more)
         self._latest_page_by_key[key] = page

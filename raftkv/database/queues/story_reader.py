@@ -139,6 +139,9 @@ class StoryReader:
         job = await self._find_change(job_key, end.revision)
         claim = await self._find_change(job_key + CLAIM_SUFFIX, end.revision)
         failure = await self._find_change(self._keys.dead_failure_prefix + job_id, end.revision)
+        # A revision expires as a whole, and leaves no gap. That may have happened since ``end`` was found.
+        if await self._find_change(end.key, end.revision) is None:
+            raise _MissingChanges
         return Removal(end, job, claim, has_dead_letter=failure is not None and not failure.is_deletion)
 
     async def _read_stays(

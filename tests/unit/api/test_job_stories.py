@@ -285,6 +285,39 @@ def test_done_job_never_looks_cancelled_during_eviction(store: HistoryStore, cur
     assert outcomes == {"done", "unknown"}
 
 
+def test_job_whose_history_expires_during_the_read_has_an_unknown_outcome(
+    store: HistoryStore, curl: RestQueueClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    play(curl, "put take ack")
+    store.move("g2")
+    reader_class = type("PausedReader", (StoryReader,), {})
+    monkeypatch.setattr(job_stories, "StoryReader", reader_class)
+    with PausedCall(curl.node, reader_class, "_read_removal") as paused:
+        request = curl.send("GET /jobs/a/stories")
+        paused.wait()
+        store.expire()
+    assert summarize(request.read_response().json["stories"]) == ["unknown: "]
+
+
+@single
+@pytest.mark.parametrize(
+    ("before", "after", "expected"),
+    [
+        ("put", "take ack", ["None: ", "done: 1 done"]),
+        ("put take fail take fail", "retry", ["deleted: ", "dead: 1 failed, 2 failed"]),
+        ("put cancel", "put take", ["deleted: 1 unknown", "cancelled: "]),
+    ],
+)
+def test_rollback_adds_and_deletes_jobs(
+    store: HistoryStore, curl: RestQueueClient, before: str, after: str, expected: list[str]
+) -> None:
+    play(curl, before)
+    revision = curl.node.store.revision
+    play(curl, after)
+    assert store.request("POST /v1/rollback", prefix=PREFIX, to=revision).status == 200
+    assert summarize(get_stories(curl)) == expected
+
+
 @single
 @pytest.mark.parametrize("purged", ["index", "job", "claim"])
 def test_purged_key_makes_outcome_unknown(store: HistoryStore, curl: RestQueueClient, purged: str) -> None:
