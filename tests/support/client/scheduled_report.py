@@ -11,6 +11,7 @@ import pytest
 
 from raftkv import AsyncClient, Run, ScheduleInfo
 from tests.support.client.schedule_clock import EPOCH_S, LOOP_START_S
+from tests.support.virtual_time import advance
 
 NAME = "report"
 PREFIX = "schedules/{report}/"
@@ -30,7 +31,7 @@ class Report:
         self.runs.append(run)
         started_s = round(asyncio.get_running_loop().time() - LOOP_START_S)
         self.log.append((started_s, "manual" if run.manual else run.due.timestamp() - EPOCH_S))
-        await asyncio.sleep(self.run_s)
+        await advance(1000 * self.run_s)
         if self.fails:
             raise OSError("no paper")
 
@@ -41,7 +42,7 @@ class Report:
         """Run a scheduler during the block, which begins a second after its start."""
         task = asyncio.create_task(client.schedule(NAME, cron, self, **options))
         try:
-            await asyncio.sleep(1)
+            await advance(1000)
             yield
         finally:
             task.cancel()
@@ -50,7 +51,7 @@ class Report:
 
 
 async def sleep_until(time_s: float) -> None:
-    await asyncio.sleep(LOOP_START_S + time_s - asyncio.get_running_loop().time())
+    await advance(1000 * (LOOP_START_S + time_s - asyncio.get_running_loop().time()))
 
 
 async def listed(client: AsyncClient) -> ScheduleInfo:
