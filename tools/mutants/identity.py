@@ -2,42 +2,23 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from typing import Any
 
 from raftkv.consensus import membership as membership_module
 from raftkv.consensus.changes import MembershipChanger
-from raftkv.consensus.log import Log
 from raftkv.consensus.roles import Leader
 from raftkv.consensus.types import Index, Membership
 from raftkv.server import runtime as runtime_module
 from raftkv.server.bootstrap import initial_members
 from raftkv.server.bootstrap.initial_members import ClusterBootstrap
-from raftkv.server.bootstrap.rules import InitialMemberMessage
 from raftkv.server.monitors import members as members_module
 from raftkv.server.monitors import rejection as rejection_module
 from raftkv.server.monitors.rejection import NodeRejectionMonitor
-from raftkv.storage.bootstrap import InitialClusterState
 from raftkv.transport import hello as hello_module
 from raftkv.transport import peers as peers_module
+from tools.mutants.mutant import edit
 
 Patch = tuple[Any, str, Any]
-
-
-def _admit_every_initial_member(
-    initial_member: InitialMemberMessage,
-    memberships: Sequence[Membership],
-    cluster_id: str,
-    *,
-    log: Log,
-    **_: object,
-) -> InitialClusterState:
-    """Admit an initial member without checking its data directory, or whether it has run before."""
-    first_entries = () if log.boundary.index else log.slice(Index(1), 1 << 15)
-    entries = tuple(
-        (entry.kind, entry.data) for entry in first_entries if entry.term == first_entries[0].term
-    )
-    return InitialClusterState(cluster_id, dict(memberships[-1].addresses), entries)
 
 
 def _ignore_incarnation_conflicts() -> tuple[Patch, ...]:
@@ -86,7 +67,7 @@ ALL: dict[str, tuple[Patch, ...]] = {
     ),
     "initial members hide an announced cluster": (_hide_announced_cluster(),),
     "late initial members admitted unchecked": (
-        (runtime_module, "decide_admission", _admit_every_initial_member),
+        edit(runtime_module, "decide_admission", "find_cause(latest_membership)", "None"),
     ),
     "member incarnations not compared": _ignore_incarnation_conflicts(),
     "members' acknowledged indexes not tracked": (
