@@ -201,6 +201,7 @@ async def test_worker_beyond_long_poll_limit_finds_jobs_within_a_second(client: 
         assert sum(stats.running for stats in (await client.queues()).values()) == 5
 
 
+@pytest.mark.slow
 async def test_worker_is_listed_without_gap_and_with_lease_of_its_job(
     node: RestNode, client: AsyncClient
 ) -> None:
@@ -235,6 +236,7 @@ async def test_only_first_job_after_idling_needs_new_lease(
         assert (calls.count("ack"), calls.count("leases"), calls.count("workers")) == (4, 1, 0)
 
 
+@pytest.mark.slow
 async def test_job_of_dead_worker_returns_long_before_worker_is_unlisted(account: Account) -> None:
     queue = account.admin.queue("q")
     async with account.client() as client, running(client.work(dict.fromkeys("qr", sleep_for_job))):

@@ -252,6 +252,7 @@ async def test_scheduler_without_watch_polls_for_trigger(
     assert [run.manual for run in report.runs] == [True]
 
 
+@pytest.mark.slow
 async def test_scheduler_notices_controls_while_its_watch_cannot_be_restored(
     node: RestNode, client: AsyncClient, report: Report, monkeypatch: pytest.MonkeyPatch
 ) -> None:

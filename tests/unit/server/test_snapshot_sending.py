@@ -218,6 +218,7 @@ async def test_log_is_not_compacted_past_snapshot_being_sent(tmp_path: Path) -> 
         await until(lambda: ended)
 
 
+@pytest.mark.slow
 async def test_chunk_that_waits_for_rate_limit_is_preceded_by_keepalives(tmp_path: Path) -> None:
     async with leader(tmp_path, bytes_per_s=2_000) as (_, sender, wire, ended):
         sender.start_requested_transfers(ready_with_transfers(N2))
@@ -244,6 +245,7 @@ async def interrupt_transfer(
         await node.snapshots.take_snapshot()
 
 
+@pytest.mark.slow
 async def test_interrupted_transfer_resumes_although_newer_snapshots_replaced_its_file(
     tmp_path: Path,
 ) -> None:
@@ -259,6 +261,7 @@ async def test_interrupted_transfer_resumes_although_newer_snapshots_replaced_it
         assert (offer.meta, rest, node.replica.node.log.boundary) == (meta, chunks[2:], meta)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("cause", ["timeout", "new term", "removal", "restart", "full disk", "log limit"])
 async def test_interrupted_transfer_ends_if_it_cannot_resume(tmp_path: Path, cause: str) -> None:
     async with leader(tmp_path, max_kept_log_bytes=10_000) as (node, sender, wire, ended):
