@@ -24,7 +24,7 @@ from raftkv.storage.repair import RepairPlan, plan_repair
 from raftkv.storage.scan import SegmentScanner
 from raftkv.storage.segment import OwningNode
 from tools.mutants.cluster import ScriptedCluster, checked_scenario
-from tools.mutants.mutant import Mutant, Patch
+from tools.mutants.mutant import Mutant, Patch, edit
 
 ELECTIONS_MS = 4_000  # long enough for several elections
 
@@ -414,7 +414,7 @@ async def _skip_file_replacement(self: CorruptionMonitor) -> None:
 ALL = (
     Mutant(
         "missing WAL file not detected",
-        ((DataDirMonitor, "_check_wal_and_renew_lock", lambda self: None),),
+        (edit(DataDirMonitor, "_check_wal_and_renew_lock", "self._wal.check_files_not_replaced()", "pass"),),
         scenario=log_deleted_while_running,
     ),
     Mutant(
@@ -451,7 +451,7 @@ ALL = (
     Mutant("segments not preallocated", ((wal.Wal, "_resize_to_full_capacity", _skip_preallocation),)),
     Mutant(
         "corrupt node's vote ignores its lost entries",
-        ((RaftElection, "_candidate_lacks_lost_entries", lambda self, request: False),),
+        (edit(RaftElection, "_is_candidate_log_acceptable", "self._state.log_end_before_repair", "(0, 0)"),),
         scenario=lost_membership_change,
     ),
     Mutant(

@@ -22,7 +22,7 @@ from raftkv.server.monitors.idle import IdleMonitor
 from raftkv.sim.node.server import SimServer
 from raftkv.state_machine.commands.operations import Put
 from tools.mutants.cluster import PLAN, Request, ScriptedCluster, checked_scenario, scenario
-from tools.mutants.mutant import Mutant
+from tools.mutants.mutant import Mutant, edit
 
 _TIMING = RaftTiming(pace_ms=5.0, idle_after_ms=300.0)
 
@@ -205,10 +205,6 @@ def _mark_all_followers_idle(self: IdleMonitor) -> None:
     self._node.set_idle_followers(dict.fromkeys(self._node.membership.members, self._context.clock() * 1000))
 
 
-def _postpone_until_heartbeat(self: SendPacer, now_ms: float, timing: RaftTiming) -> None:
-    self.next_send_at_ms = self.last_send_at_ms + timing.heartbeat_ms
-
-
 ALL = (
     Mutant(
         "idle follower doesn't report a new watch",
@@ -242,7 +238,14 @@ ALL = (
     ),
     Mutant(
         "idle follower delays the quorum",
-        ((SendPacer, "postpone_next_send", _postpone_until_heartbeat),),
+        (
+            edit(
+                SendPacer,
+                "postpone_next_send",
+                "min(now_ms + timing.pace_ms, self.last_send_at_ms + max_delay_ms)",
+                "self.last_send_at_ms + timing.heartbeat_ms",
+            ),
+        ),
         scenario=active_follower_hangs,
     ),
     Mutant(

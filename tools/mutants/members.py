@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
 from typing import Any
 
 from raftkv.consensus import changes as changes_module
@@ -12,11 +11,10 @@ from raftkv.consensus.election import RaftElection
 from raftkv.consensus.membership import MembershipHistory
 from raftkv.consensus.messages import Envelope, PreVote, RequestVote
 from raftkv.consensus.node import ConsensusNode
-from raftkv.consensus.progress import Progress
-from raftkv.consensus.quorum import VoteResult, majority_value, tally_votes
 from raftkv.consensus.replication import LogReplicator
 from raftkv.consensus.roles import Leader
-from raftkv.consensus.types import Index, Membership, NodeId, SnapshotMeta
+from raftkv.consensus.types import Index, Membership, SnapshotMeta
+from tools.mutants.mutant import edit
 
 Patch = tuple[Any, str, Any]
 
@@ -54,41 +52,42 @@ def ignore_snapshot_membership() -> Patch:
 # -- majorities --------------------------------------------------------------------------------------------
 
 
-def _replace_quorum_voters(voters: Callable[[RaftState], Sequence[NodeId]]) -> Patch:
-    def highest_reached_by_quorum(
-        self: LogReplicator, leader: Leader, local_value: Any, get_value: Callable[[Progress], Any]
-    ) -> Any:
-        values = {peer: get_value(progress) for peer, progress in leader.progress.items()}
-        values[self._state.node_id] = local_value
-        return majority_value([values[voter] for voter in voters(self._state)])
+def _replace_voter_sets(expression: str) -> Patch:
+    return edit(LogReplicator, "highest_reached_by_quorum", "self._state.membership.voter_sets", expression)
 
-    return LogReplicator, "highest_reached_by_quorum", highest_reached_by_quorum
+
+def _add_to_voter_sets(expression: str) -> Patch:
+    return _replace_voter_sets(
+        f"[set(voters).union({expression}) for voters in self._state.membership.voter_sets]"
+    )
 
 
 def commit_by_union_majority() -> Patch:
     """Commit entries and confirm reads with one majority of the union of both voter sets."""
-    return _replace_quorum_voters(lambda state: state.membership.all_voters)
+    return _replace_voter_sets("[self._state.membership.all_voters]")
 
 
 def commit_by_incoming_majority() -> Patch:
     """Require only a majority of the incoming voters during joint consensus."""
-    return _replace_quorum_voters(lambda state: state.membership.voters)
+    return _replace_voter_sets("[self._state.membership.voters]")
 
 
 def elect_by_union_majority() -> Patch:
-    def tally(self: RaftElection, votes: dict[NodeId, bool]) -> VoteResult:
-        return tally_votes(self._state.membership.all_voters, votes)
-
-    return RaftElection, "_tally_votes", tally
+    return edit(
+        RaftElection,
+        "_tally_votes",
+        "self._state.membership.voter_sets",
+        "[self._state.membership.all_voters]",
+    )
 
 
 def count_learners() -> Patch:
-    return _replace_quorum_voters(lambda state: state.membership.members)
+    return _add_to_voter_sets("learner.node for learner in self._state.membership.learners")
 
 
 def count_removed_leader() -> Patch:
-    """Count the leader towards the majority even if it is no longer a voter."""
-    return _replace_quorum_voters(lambda state: sorted({*state.membership.voters, state.node_id}))
+    """Count the leader towards the majority of each voter set, even of one that lacks it."""
+    return _add_to_voter_sets("[self._state.node_id]")
 
 
 # -- preconditions and steps of a change -------------------------------------------------------------------
@@ -116,18 +115,7 @@ def allow_change_before_first_commit() -> Patch:
 
 def allow_concurrent_changes() -> Patch:
     """Start a membership change before the previous change is committed."""
-
-    def get_busy_reason(self: MembershipChanger, leader: Leader) -> str | None:
-        state = self._state
-        if (
-            state.commit_index < leader.term_start_index
-            or state.membership.is_joint
-            or leader.transfer is not None
-        ):
-            return "not now"
-        return None
-
-    return MembershipChanger, "_get_busy_reason", get_busy_reason
+    return edit(MembershipChanger, "_get_busy_reason", "not self._is_membership_committed()", "False")
 
 
 def skip_quorum_loss_check() -> Patch:

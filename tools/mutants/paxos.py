@@ -10,9 +10,8 @@ from raftkv.consensus.election import RaftElection
 from raftkv.consensus.messages import Promise
 from raftkv.consensus.node import ConsensusNode
 from raftkv.consensus.paxos import PaxosElection
-from raftkv.consensus.quorum import VoteResult, joint_vote_result, tally_votes
-from raftkv.consensus.roles import Candidate
-from raftkv.consensus.types import Entry, NodeId, StorageWriteId
+from raftkv.consensus.types import Entry, StorageWriteId
+from tools.mutants.mutant import edit
 
 Patch = tuple[Any, str, Any]
 
@@ -43,21 +42,18 @@ def adopt_only_first_log() -> tuple[Patch, ...]:
 def tally_votes_by_old_membership() -> tuple[Patch, ...]:
     """Tally votes by the membership at the start of the campaign, ignoring any that was adopted since."""
     original_become_candidate = RaftElection._become_candidate
-    original_tally = RaftElection._tally_votes
 
     def become_candidate(self: RaftElection, *, transfer: bool = False) -> None:
         self.stood_in = self._state.membership  # type: ignore[attr-defined]
         original_become_candidate(self, transfer=transfer)
 
-    def tally(self: RaftElection, received_votes: dict[NodeId, bool]) -> VoteResult:
-        if isinstance(self._state.role, Candidate):
-            return joint_vote_result(
-                tally_votes(voters, received_votes)
-                for voters in self.stood_in.voter_sets  # type: ignore[attr-defined]
-            )
-        return original_tally(self, received_votes)
-
-    return ((RaftElection, "_become_candidate", become_candidate), (RaftElection, "_tally_votes", tally))
+    tally = edit(
+        RaftElection,
+        "_tally_votes",
+        "self._state.membership",
+        "(self.stood_in if isinstance(self._state.role, Candidate) else self._state.membership)",
+    )
+    return ((RaftElection, "_become_candidate", become_candidate), tally)
 
 
 def count_writes_of_replaced_log() -> tuple[Patch, ...]:

@@ -352,6 +352,20 @@ def leader_is_removed(cluster: ScriptedCluster) -> None:
 
 
 @checked_scenario()
+def leader_is_removed_during_a_partition(cluster: ScriptedCluster) -> None:
+    """Remove the leader while a follower is partitioned. The other follower alone is no majority of two."""
+    leader, *others = _list_nodes_leader_first(cluster)
+    cluster.wait(SETTLE_MS)
+    membership = cluster.safety_checker.committed_membership
+    cluster.network.cut_links(cluster.network.node_links(others[0].name))
+    leader.change_members(RemoveMember(leader.name), force=True, timeout_ms=100)
+    cluster.wait(SETTLE_MS)
+    assert cluster.safety_checker.committed_membership == membership, "the change was committed"
+    cluster.network.heal_all()
+    cluster.wait_until(lambda: cluster.has_converged(others), f"no member replaces {leader.name}")
+
+
+@checked_scenario()
 def leader_can_only_send(cluster: ScriptedCluster) -> None:
     """Cut the leader's incoming links. It must step down, or its heartbeats would prevent an election."""
     leader, *others = _list_nodes_leader_first(cluster)

@@ -2,48 +2,39 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from itertools import count
 from typing import Any
 
 from raftkv.consensus.core import RaftState
 from raftkv.consensus.follower import FollowerHandler
-from raftkv.consensus.messages import AppendEntriesReply, InstallSnapshot
 from raftkv.consensus.node import ConsensusNode
 from raftkv.consensus.ready import Ready
-from raftkv.consensus.types import Index, NodeId, SnapshotMeta
+from raftkv.consensus.types import Index, SnapshotMeta
 from raftkv.replica.replica import Replica
 from raftkv.server.snapshots.policy import SnapshotPolicy
 from raftkv.server.snapshots.receiving import _IncomingSnapshot
 from raftkv.state_machine.commands.commands import BatchDeduplicator
-from raftkv.state_machine.commands.interface import SnapshotChunkStream
 from raftkv.state_machine.store.store_snapshot import StoreSnapshot
 from raftkv.storage.snapshot import SnapshotWriter
 from raftkv.storage.snapshot_files import SnapshotStore
+from tools.mutants.mutant import edit
 
 Patch = tuple[Any, str, Any]
 
 
 def install_before_durable() -> Patch:
     """Install a snapshot as soon as all chunks have arrived, before its file is durable."""
-
-    async def finish(self: _IncomingSnapshot) -> None:
-        self._reject_if_aborted_or_stale()
-        await self.receiver.install(self, self.received_bytes)
-        await self.writer.finish()
-
-    return _IncomingSnapshot, "finish", finish
+    return edit(
+        _IncomingSnapshot,
+        "finish",
+        "size_bytes = await self.writer.finish()",
+        "await self.receiver.install(self, self.received_bytes); await self.writer.finish(); return",
+    )
 
 
 def prune_wal_to_newest_snapshot() -> Patch:
     """Prune the WAL up to the newest snapshot, which makes the older snapshot unusable."""
-
-    def compute_wal_prune_index(
-        self: SnapshotPolicy, retained: Sequence[SnapshotMeta], compactable: Index
-    ) -> Index:
-        return min(retained[0].index, compactable)
-
-    return SnapshotPolicy, "compute_wal_prune_index", compute_wal_prune_index
+    return edit(SnapshotPolicy, "compute_wal_prune_index", "retained_snapshots[-1]", "retained_snapshots[0]")
 
 
 def keep_only_newest_snapshot() -> Patch:
@@ -73,15 +64,7 @@ def disable_copy_on_write() -> Patch:
 
 def truncate_matching_log() -> Patch:
     """Truncate the entries after a received snapshot even if the log matches the snapshot (L12)."""
-
-    def on_install(self: FollowerHandler, sender: NodeId, message: InstallSnapshot) -> None:
-        state = self._state
-        meta = message.meta
-        if meta.index > state.commit_index:
-            state.install_snapshot(meta, message.membership)
-        state.send_when_durable(sender, AppendEntriesReply(meta.index))
-
-    return FollowerHandler, "on_install_snapshot", on_install
+    return edit(FollowerHandler, "on_install_snapshot", "state.log.matches(meta.index, meta.term)", "False")
 
 
 def skip_machine_restore() -> Patch:
@@ -126,11 +109,7 @@ def compact_beyond_snapshot() -> Patch:
 
 def label_with_commit_index() -> Patch:
     """Label a snapshot with the commit index, although it only covers the applied entries."""
-
-    def capture(self: Replica) -> tuple[SnapshotMeta, SnapshotChunkStream]:
-        return self.node.log.snapshot_meta_at(self.node.commit_index), self._machine.export()
-
-    return Replica, "capture_snapshot", capture
+    return edit(Replica, "capture_snapshot", "self.last_applied", "self.node.commit_index")
 
 
 def install_stale_snapshot() -> Patch:
@@ -151,12 +130,7 @@ def install_stale_snapshot() -> Patch:
 
 def skip_snapshot_verification() -> Patch:
     """Assume at startup that the newest snapshot is intact, without verifying it."""
-
-    def verify_path(self: SnapshotStore, path: Any) -> SnapshotMeta:
-        with self.open_path(path) as reader:
-            return reader.meta
-
-    return SnapshotStore, "verify_path", verify_path
+    return edit(SnapshotStore, "verify_path", "for _ in reader:", "for _ in ():")
 
 
 def skip_boundary_write() -> Patch:

@@ -11,6 +11,7 @@ from raftkv.consensus.replication import LogReplicator
 from raftkv.consensus.roles import Leader
 from raftkv.consensus.transfer import LeaderTransferHandler
 from raftkv.consensus.types import NodeId
+from tools.mutants.mutant import edit
 
 Patch = tuple[Any, str, Any]
 
@@ -28,10 +29,7 @@ def obey_stale_timeout_now() -> Patch:
 
 
 def accept_proposals_during_transfer() -> Patch:
-    def can_append(self: LogReplicator, leader: Leader) -> bool:
-        return leader.pending_bytes <= self._state.limits.max_pending_bytes
-
-    return LogReplicator, "can_append", can_append
+    return edit(LogReplicator, "can_append", "leader.transfer is None", "True")
 
 
 def request_votes_before_persisting() -> Patch:

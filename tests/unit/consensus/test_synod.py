@@ -14,6 +14,7 @@ import pytest
 
 from raftkv.consensus import synod
 from raftkv.consensus.synod import AcceptedProposal, Acceptor, PaxosLearner, Proposer
+from tools.mutants.mutant import edit
 
 ACCEPTORS = ("a", "b", "c")
 VALUES = ("x", "y")  # by proposer; the first uses the odd ballots, and the second the even ones
@@ -162,22 +163,12 @@ def test_at_most_one_value_is_chosen_in_any_message_order(
     assert outcomes == {frozenset(), frozenset("x"), frozenset("y")}
 
 
-def _always_promises(acceptor: Acceptor[str], ballot: int) -> bool:
-    acceptor.promised_ballot = ballot
-    return True
-
-
-def _always_accepts(acceptor: Acceptor[str], ballot: int, value: str) -> bool:
-    acceptor.accepted = AcceptedProposal(ballot, value)
-    return True
-
-
 @pytest.mark.parametrize(
     ("owner", "name", "broken"),
     [
         (synod, "select_value_to_propose", lambda promises, value: value),
-        (Acceptor, "prepare", _always_promises),
-        (Acceptor, "accept", _always_accepts),
+        edit(Acceptor, "prepare", "ballot < self.promised_ballot", "False"),
+        edit(Acceptor, "accept", "ballot < self.promised_ballot", "False"),
     ],
     ids=["a proposer insists on its value", "a promise is taken back", "an acceptor breaks its promise"],
 )
