@@ -45,6 +45,14 @@ DIVERGED = UNREPLICATED.then(
     "term 2, and has committed its no-op together with n3. Now the network works again.",
     ("n2", Event("timeout"), "n2 n3"),
 )
+N2_NEEDS_OLD_SNAPSHOT = ELECTED.then(
+    "n1 has taken a snapshot, and has then committed a client's write together with n2. n2 has lost its "
+    "whole log to corruption. n1 has restarted.",
+    ("n1", Event("snapshot"), "n1"),
+    ("n1", Event("write"), "n1 n2"),
+    ("n2", Event("corruption", (0, True)), "n2"),
+    ("n1", Event("restart"), "n1"),
+)
 ONLY_N2_IS_BOUND = ELECTED.then(
     "n1 leads term 1. Its first leases have expired, and only n2 has granted a new one.",
     *((name, Event("clock", LEASE_MS), "all") for name in ("n1", "n2", "n3")),
@@ -243,6 +251,15 @@ SCOPES = {
         max_term=2,
     ),
     "repair": _REPAIR,
+    "repair-snapshot": Scope(
+        goal=Goal(
+            "a corrupt node installs a snapshot that lacks some of its lost entries",
+            lambda step, _: step.output.installed_snapshot and step.after.node.is_repairing_log,
+        ),
+        setup=N2_NEEDS_OLD_SNAPSHOT,
+        budget={"timeout": 3},
+        max_term=3,
+    ),
     "repair-zab": replace(_REPAIR, algorithms=("zab",)),
     # Reads
     "reads": Scope(

@@ -14,7 +14,8 @@ from raftkv.base.certificate_names import NODE_URI, get_common_name
 from raftkv.database.auth import passwords
 from raftkv.database.auth.accounts import AccountStore as Stored
 from raftkv.database.auth.permissions import Action, Permission
-from raftkv.errors import NoQuorum, TooManyLogins
+from raftkv.database.auth.sessions import Authenticator
+from raftkv.errors import NoQuorum, TooManyLogins, Unauthenticated
 from raftkv.state_machine.store.locks import LOCK, LockId, LockQueue
 from tests.support.api.accounts import (
     PASSWORD,
@@ -434,3 +435,15 @@ def test_only_expiring_tokens_require_agreed_wall_clock_time(
         with pytest.raises(NoQuorum):
             create_token(60)
     assert get_status(client, bearer(expiring)) == 200
+
+
+@pytest.mark.usefixtures("accounts")
+def test_open_session_rejects_key_once_token_expires(
+    secured: RestNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    store = account_store(secured)
+    token, text = secured.run(store.create_token("admin", ttl_s=60, description="", deadline=inf))
+    session = secured.loop.call(Authenticator(store).authenticate_token, text)
+    monkeypatch.setattr(secured.service, "wall_ms", lambda: token.expires_s * 1000)
+    with pytest.raises(Unauthenticated):
+        session.require_key(Action.READ, b"k")

@@ -129,3 +129,12 @@ def test_snapshot_from_earlier_term_keeps_current_term_and_vote() -> None:
     ]
     assert (node.current_term, node.voted_for) == (5, N2)
     assert node.log.last_term == 2
+
+
+def test_snapshot_replaces_longer_log_that_conflicts_with_it() -> None:
+    """Keeping the log would commit and apply a deposed leader's entries."""
+    node = follower(Log(entries(1, 1, 1, 1, 1)))
+    meta = SnapshotMeta(Index(4), Term(2), 0)
+    node.step(Envelope(N2, ME, Term(2), InstallSnapshot(meta, voting("n1", "n2", "n3"))))
+    ready = node.take_ready()
+    assert (ready.installed_snapshot, ready.committed, node.log.last_index) == (meta, (), 4)

@@ -147,3 +147,32 @@ def test_no_follower_starves_when_leader_accepts_one_batch_at_a_time() -> None:
     cluster.advance(4100)
     answers = [follower.get_result(follower.name.encode()) for follower in writers]
     assert all(isinstance(answer, PutResult) for answer in answers), answers
+
+
+@pytest.mark.parametrize("by_lease", [False, True])
+def test_late_grant_for_earlier_read_does_not_release_later_read(
+    monkeypatch: pytest.MonkeyPatch, by_lease: bool
+) -> None:
+    """Its read index may lack a write that was acknowledged between the two reads."""
+    cluster = ReplicaCluster()
+    cluster.elect()
+    follower = cluster.followers[0]
+    send = cluster.send
+    grants: list[Envelope] = []
+
+    def hold_grants(envelope: Envelope) -> None:
+        (grants.append if isinstance(envelope.message, ReadIndexReply) else send)(envelope)
+
+    monkeypatch.setattr(cluster, "send", hold_grants)
+    follower.replica.add_read_barrier("earlier", cluster.now_ms + 5000, by_lease=by_lease)
+    cluster.advance(400)
+    # The request was sent again, so it has several grants.
+    first_grant, *_, last_grant = grants
+    send(first_grant)
+    cluster.settle()
+    assert follower.get_result("earlier") is None
+
+    follower.add_read_barrier("later")
+    send(last_grant)
+    cluster.settle()
+    assert "later" not in follower.results
