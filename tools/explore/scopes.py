@@ -5,9 +5,10 @@ from __future__ import annotations
 from dataclasses import replace
 from math import inf
 
-from raftkv.consensus.messages import AppendEntries, Promise, RequestVote, TimeoutNow
+from raftkv.consensus.messages import AppendEntries, LeaseGrant, Promise, RequestVote, TimeoutNow
 from raftkv.consensus.roles import Candidate, Leader, PreCandidate
 from raftkv.consensus.types import (
+    MAX_NUMBER,
     AddLearner,
     Learner,
     Membership,
@@ -52,6 +53,18 @@ N2_NEEDS_OLD_SNAPSHOT = ELECTED.then(
     ("n1", Event("write"), "n1 n2"),
     ("n2", Event("corruption", (0, True)), "n2"),
     ("n1", Event("restart"), "n1"),
+)
+N3_NEEDS_SNAPSHOT = N3_LAGS.then(
+    "n1 leads term 1. It has committed a client's write together with n2, and has taken a snapshot. n3 "
+    "hasn't received the write.",
+    ("n1", Event("snapshot"), "n1"),
+)
+N1_HAS_LONGEST_LOG = UNREPLICATED.then(
+    "n1 led term 1, but was cut off before it could replicate three writes. Meanwhile, n2 has won term 2, "
+    "and has committed its no-op together with n3. Now the network works again.",
+    ("n1", Event("write"), "n1"),
+    ("n1", Event("write"), "n1"),
+    ("n2", Event("timeout"), "n2 n3"),
 )
 ONLY_N2_IS_BOUND = ELECTED.then(
     "n1 leads term 1. Its first leases have expired, and only n2 has granted a new one.",
@@ -106,6 +119,35 @@ def _old_entries_arrive_again(step: Step, history: History) -> bool:
 
 def _repair_finishes(step: Step, history: History) -> bool:
     return step.before.node.is_repairing_log and not step.after.node.is_repairing_log
+
+
+def _repair_finishes_with_shorter_log(step: Step, history: History) -> bool:
+    lost_index = step.before.disk.lost_log_end.last_index
+    return _repair_finishes(step, history) and step.after.node.log.last_index < lost_index < MAX_NUMBER
+
+
+def _crash_loses_vote_in_known_term(step: Step, history: History) -> bool:
+    voter = step.before.node
+    restarted = step.after.node
+    is_same_term = voter.current_term == restarted.current_term
+    return step.event.kind == "restart" and is_same_term and voter.voted_for != restarted.voted_for
+
+
+def _write_finishes_in_later_term(step: Step, history: History) -> bool:
+    server = step.before
+    return step.event.kind == "fsync" and server.unfinished_writes[0].write_id.term < server.node.current_term
+
+
+def _crash_loses_installed_snapshot(step: Step, history: History) -> bool:
+    return step.after.node.log.boundary.index < step.before.node.log.boundary.index
+
+
+def _expired_grant_arrives(step: Step, history: History) -> bool:
+    grant = _get_message(step)
+    role = step.before.node.role
+    if not isinstance(grant, LeaseGrant) or not isinstance(role, Leader):
+        return False
+    return (grant.round, step.before.now_ms - LEASE_MS) in role.unconfirmed_rounds
 
 
 def _read_reaches_deposed_leader(step: Step, history: History) -> bool:
@@ -244,6 +286,29 @@ SCOPES = {
         budget={"timeout": inf, "write": 1, "slow disk": 1, "restart": 1},
         max_term=2,
     ),
+    "slow-votes": Scope(
+        goal=Goal("a crash loses a vote, but not its term", _crash_loses_vote_in_known_term),
+        setup=ELECTED,
+        budget={"timeout": 2, "heartbeat": 1, "slow disk": 1, "restart": 1},
+        only_at={"timeout": "n2 n3", "heartbeat": "n1", "slow disk": "n1 n2", "restart": "n1"},
+        max_term=2,
+        loses_heartbeats=False,
+    ),
+    "slow-terms": Scope(
+        goal=Goal("a disk write finishes after its term has ended", _write_finishes_in_later_term),
+        setup=ELECTED,
+        budget={"timeout": 2, "write": 1, "heartbeat": 1, "slow disk": 1, "restart": 1},
+        only_at={"timeout": "n2 n3", "write": "n1", "heartbeat": "n1", "slow disk": "n2", "restart": "n2"},
+        max_term=3,
+    ),
+    "slow-snapshots": Scope(
+        goal=Goal("a crash loses a snapshot that isn't on disk yet", _crash_loses_installed_snapshot),
+        setup=N3_NEEDS_SNAPSHOT,
+        budget={"timeout": 1, "heartbeat": 3, "slow disk": 1, "restart": 1},
+        only_at={"heartbeat": "n1", "slow disk": "n3", "restart": "n3"},
+        max_term=2,
+        loses_heartbeats=False,
+    ),
     "snapshots": Scope(
         goal=Goal("a follower installs a snapshot", lambda step, _: step.output.installed_snapshot),
         setup=N3_LAGS,
@@ -259,6 +324,13 @@ SCOPES = {
         setup=N2_NEEDS_OLD_SNAPSHOT,
         budget={"timeout": 3},
         max_term=3,
+    ),
+    "repair-conflicts": Scope(
+        goal=Goal("a repair ends with a log that is shorter, but newer", _repair_finishes_with_shorter_log),
+        setup=N1_HAS_LONGEST_LOG,
+        budget={"timeout": 2, "corruption": 1},
+        max_term=3,
+        limits=ONE_ENTRY_PER_MESSAGE,
     ),
     "repair-zab": replace(_REPAIR, algorithms=("zab",)),
     # Reads
@@ -306,6 +378,15 @@ SCOPES = {
         setup=ONLY_N2_IS_BOUND,
         budget={"timeout": 1, "lease read": 1, "restart": 1, "disconnect": 1, "clock": 1},
         only_at={"timeout": "n2 n3", "lease read": "n1", "restart": "n2", "disconnect": "n2"},
+        max_term=2,
+        loses_heartbeats=False,
+        lease_ms=LEASE_MS,
+    ),
+    "late-grants": Scope(
+        goal=Goal("a lease grant arrives after it has expired", _expired_grant_arrives),
+        setup=ONLY_N2_IS_BOUND,
+        budget={"timeout": 1, "heartbeat": 1, "lease read": 2, "clock": 1},
+        only_at={"timeout": "n3", "heartbeat": "n1", "lease read": "n1"},
         max_term=2,
         loses_heartbeats=False,
         lease_ms=LEASE_MS,
