@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from types import SimpleNamespace
-
 import pytest
 
 from raftkv.consensus import node as node_module
@@ -15,7 +13,7 @@ from raftkv.consensus.reads import ReadIndexHandler
 from tools.explore.check import check
 from tools.explore.rules import MUTANTS_BY_NAME
 from tools.explore.scopes import SCOPES
-from tools.mutants.mutant import BROKEN_MUTANT_ERRORS, Mutant, Patch, edit
+from tools.mutants.mutant import BROKEN_MUTANT_ERRORS, Mutant, edit
 
 ELECTION = "election safety"
 COMPLETENESS = "leader completeness"
@@ -24,17 +22,12 @@ READS = "linearizable reads"
 CRASH = "crash freedom"
 
 
-def _edit_property(owner: type, name: str, old: str, new: str) -> Patch:
-    _, _, edited = edit(SimpleNamespace(getter=vars(owner)[name].fget), "getter", old, new)
-    return owner, name, edited
-
-
 # The simulator isn't required to detect these mutants, so ``tools/mutants`` doesn't list them.
 EDITS = {
     "stepping down clears the vote": edit(
         ConsensusNode, "step_down", "current_term, None)", "current_term, None); self._state.voted_for = None"
     ),
-    "vote in a known term not persisted": _edit_property(
+    "vote in a known term not persisted": edit(
         RaftState, "has_unwritten_changes", "self.voted_for != self._written_hard_state.voted_for", "False"
     ),
     "snapshot acknowledged before its fsync": edit(
