@@ -23,6 +23,10 @@ def can_promise(state: RaftState, candidate: NodeId, request: PaxosPreVote | Pre
     if entries and not state.is_eligible_candidate(candidate):
         # The candidate was removed from the cluster, so our entries must not help it become leader.
         return False
+    if entries and not state.can_campaign:
+        # A non-voter may not verify its peers, so the candidate may run on a stale copy of a data directory.
+        # With our entries, it could get the vote of a learner whose log shows that.
+        return False
     if isinstance(request, PaxosPreVote) and _is_large(entries, state.limits):
         # A large promise may take longer to send than the election lasts. Withholding it gives more
         # up-to-date nodes time to campaign first, and the previous promise time to arrive.

@@ -137,11 +137,18 @@ class MembershipMonitor:
         # A node without a membership only knows the addresses that it received when it joined.
         addresses = dict(membership.addresses if membership.members else self._context.identity.contacts)
         local_address = addresses.pop(self._node.node_id, "")
-        # Only voters reject a peer whose data directory doesn't match the membership. A new member's log
-        # starts with old memberships, and the current leader may have been replaced since then.
-        verifies_peers = self._node.can_campaign
-        incarnations = (dict(membership.incarnations) | self._replaced_members) if verifies_peers else {}
-        self._network.set_peers(addresses, local_address, incarnations)
+        incarnations = dict(membership.incarnations) | self._replaced_members
+        self._network.set_peers(addresses, local_address, incarnations if self._verifies_peers() else {})
+
+    def _verifies_peers(self) -> bool:
+        """Return whether to reject peers whose data directory doesn't match the membership.
+
+        A new member's log starts with old memberships, and the current leader may have been replaced since
+        then. So a learner waits for the entry that registers its own data directory.
+        """
+        registered = self._node.membership.get_incarnation(self._node.node_id)
+        directory_id = self._context.identity.incarnation.directory_id
+        return self._node.can_campaign or (registered is not None and registered.directory_id == directory_id)
 
     def _handle_own_removal(self) -> None:
         """Reject requests while this node appears to be removed, and stop it after the grace period.

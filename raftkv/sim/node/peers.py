@@ -230,15 +230,25 @@ class SimPeerTransport:
             return True
         if remote.peer_transport is None or not remote.peer_transport.try_handshake(self):
             return False
-        node = self.server.consensus
-        is_member = node is not None and sender in node.membership.members
 
-        # Check that a member which has lost its data is never accepted as if nothing had happened. The
-        # exception is if this server's own disk was replaced too: its log may be too old to detect the loss.
-        if remote.has_detectably_replaced_disk and is_member and not self.server.has_replaced_disk:
+        # Check that a member which has lost its data is never accepted as if nothing had happened.
+        if remote.has_detectably_replaced_disk and self._must_detect_data_loss(sender):
             raise InvariantViolation(f"identity: {self.server.name} accepts {sender} with another disk")
         self._accepted_connections[sender] = connection_id
         return True
+
+    def _must_detect_data_loss(self, peer: NodeId) -> bool:
+        """Return whether this node must reject ``peer`` if all members can detect that it has lost data."""
+        node = self.server.consensus
+        # If this server's own disk was replaced too, its log may be too old to detect the loss.
+        if node is None or self.server.has_replaced_disk or peer not in node.membership.members:
+            return False
+        # A non-voter needn't, unless its log registers its own data directory (docs/decisions/members.md).
+        registered = node.membership.get_incarnation(node.node_id)
+        is_registered = (
+            registered is not None and registered.directory_id == self.registry.local_hello.directory_id
+        )
+        return is_registered or node.node_id in node.membership.all_voters
 
     def try_handshake(self, listener: SimPeerTransport) -> bool:
         """Dial ``listener`` from this node, and return whether both sides accept each other's ``Hello``."""

@@ -155,7 +155,7 @@ async def test_lagging_node_learns_replaced_data_directory_from_peer_status() ->
     assert process.runs == {}
 
 
-async def test_peer_incarnations_are_enforced_only_once_node_is_voter() -> None:
+async def test_peer_incarnations_are_enforced_once_node_is_voter() -> None:
     """A new member's log starts with old memberships, whose members may all have been replaced since."""
     incarnations = ((N2, Incarnation("disk2", 4, START)), (N3, Incarnation("disk3", 4, START)))
     process = MonitorHarness(replace(WITHOUT_ME, incarnations=incarnations))
@@ -163,6 +163,19 @@ async def test_peer_incarnations_are_enforced_only_once_node_is_voter() -> None:
     assert process.runs == {}
     process.turn(replace(THREE, incarnations=incarnations), 7)
     assert process.runs == dict(incarnations)
+
+
+async def test_learner_enforces_peer_incarnations_once_its_own_data_directory_is_registered() -> None:
+    """Earlier memberships may describe a former member with its id, and a leader that was replaced since."""
+    peers = ((N2, Incarnation("disk2", 4, START)), (N3, Incarnation("disk3", 4, START)))
+    as_learner = replace(THREE, voters=(N2, N3), learners=(Learner(N1, True),), incarnations=peers)
+    process = MonitorHarness(as_learner)
+    process.members.start()
+    assert process.runs == {}
+    process.turn(replace(as_learner, incarnations=((N1, Incarnation("former", 1, START)), *peers)), 7)
+    assert process.runs == {}
+    process.turn(replace(as_learner, incarnations=((N1, INCARNATION), *peers)), 9)
+    assert process.runs == {N1: INCARNATION, **dict(peers)}
 
 
 def test_membership_report_omits_data_directories_of_learners() -> None:
