@@ -260,7 +260,7 @@ async def propagate_accounts_and_respond(
     """Respond to an account change once all other reachable groups have applied it."""
     database = request.database
     if database.sharding.is_home_cluster:
-        unconfirmed_groups = await database.shard_admin.copy_accounts_to_groups(request.deadline)
+        unconfirmed_groups = await database.copy_accounts_to_groups(request.deadline)
         if unconfirmed_groups:
             document.unconfirmed_groups = unconfirmed_groups
     return request.respond(document, status=status)

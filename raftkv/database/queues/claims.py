@@ -12,6 +12,7 @@ from functools import partial
 from itertools import islice
 from math import inf
 
+from raftkv.database.auth.guard import unguarded
 from raftkv.database.auth.permissions import Action
 from raftkv.database.auth.usage import check_fair_share
 from raftkv.database.queues.executor import (
@@ -245,11 +246,11 @@ class ClaimHandler:
         delivered_jobs = []
         for job in jobs:
             if (successor := job.superseded_by) is not None:
-                with suppress(ignored_error):
+                with suppress(ignored_error), unguarded():
                     if not await self._nacks.start_successor(job, successor, request):
                         await self._nacks.drop_claim(job, request.without_idempotency_key)
             elif job.should_dead_letter(worker.max_attempts):
-                with suppress(ignored_error):
+                with suppress(ignored_error), unguarded():
                     await self._nacks.move_to_dead_letters(
                         job,
                         FailureRecord(_WORKER_CRASHED_ERROR),
@@ -288,7 +289,7 @@ class ClaimHandler:
 
         async def release() -> None:
             # If this fails, the job returns to the queue when its lease ends.
-            with suppress(RaftkvError):
+            with suppress(RaftkvError), unguarded():
                 for job in self._find_claimed_jobs(await claim_task):
                     await self._nacks.end_delivery(
                         job,

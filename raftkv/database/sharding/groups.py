@@ -18,6 +18,7 @@ import msgpack
 
 from raftkv.base.logs import get_logger
 from raftkv.database.auth.accounts import AUTH_REQUIRED_KEY, CHANGE_MARKER_KEY, AccountStore
+from raftkv.database.auth.guard import recheck_before_write
 from raftkv.database.large_requests import TimeSlicer
 from raftkv.database.node_interface import NodeInterface
 from raftkv.database.sharding.locator import GroupTransport, MoverStatus, ShardLocator
@@ -198,6 +199,7 @@ class GroupRpcHandler:
         steps = [decode_sharding_step(data) for data in encoded_steps]
         if import_bytes := sum(step.added_bytes for step in steps if isinstance(step, ImportShardChunk)):
             await self._host.admission.admit_shard_import(import_bytes, deadline)
+        recheck_before_write()
         proposals = [
             self._host.node_interface.propose(encode(ShardingCommand(home_cluster_id, step)), deadline)
             for step in steps
@@ -359,6 +361,8 @@ class GroupRpcHandler:
             [*batch, Put(CHANGE_MARKER_KEY, b"")] for batch in _split_into_batches(account_changes)
         ]
         commands.append([Put(OWNER_TABLE_KEY, table.encode())])
+        # Check only once, because the first command may enable authentication.
+        recheck_before_write()
         for operations in commands:
             conditions = [
                 Compare(key, CompareTarget.MOD_REVISION, CompareOperator.EQUAL, revision)
@@ -446,6 +450,13 @@ _METHODS_WITHOUT_READ_BARRIER = (
     GroupRpcHandler.get_received_bytes,
     GroupRpcHandler.get_mover_status,
 )
+_WRITING_METHODS = (
+    GroupRpcHandler.apply_steps,
+    GroupRpcHandler.freeze_shards,
+    GroupRpcHandler.store_table_and_accounts,
+    GroupRpcHandler.announce_group,
+    GroupRpcHandler.fence_cluster,
+)
 
 
 def _make_rpc_stub(
@@ -460,6 +471,9 @@ def _make_rpc_stub(
 
     async def call(client: GroupClient, /, *arguments: P.args, **options: P.kwargs) -> T:
         deadline = cast(float, options["deadline"])
+        if method in _WRITING_METHODS:
+            # The call has this node's credentials, so the other group can't check the user.
+            recheck_before_write()
         result = await client._channel.call(wire_name, *arguments, deadline=deadline)
         return cast(T, result) if decode_result is None else decode_result(result)
 

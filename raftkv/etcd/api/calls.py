@@ -30,6 +30,7 @@ from raftkv.api.http.audit import AuditRecord
 from raftkv.api.http.events import StreamEventCache
 from raftkv.api.http.memory_reservation import ITEM_OVERHEAD_BYTES, MAX_UNRESERVED_BYTES, RequestMemoryTracker
 from raftkv.database import Database
+from raftkv.database.auth.guard import AccessGuard
 from raftkv.database.auth.sessions import looks_like_token
 from raftkv.database.auth.usage import UsageLimiter
 from raftkv.database.authorized import AuthorizedDatabase
@@ -231,6 +232,8 @@ class EtcdCall:
     shared_read_barrier: asyncio.Future[None] | None = None
     # The database with the permissions of the call's user. Unset until the user is known.
     database: Database
+    # Repeats the handler's permission checks. None until the handler starts.
+    access_guard: AccessGuard | None = None
 
     # -- The state of the response --
 
@@ -458,6 +461,8 @@ class EtcdCall:
         is_stream = self.method.client_streaming
         if is_stream:
             self.memory.adjust_received_bytes(-len(data) - _MESSAGE_OVERHEAD_BYTES)
+            if self.access_guard is not None:
+                self.access_guard.forget_checks()
         if self.uses_compression:
             data = self.decompress(data)
         self.request_bytes = len(data)
@@ -619,6 +624,9 @@ class EtcdCall:
 
     async def send_encoded(self, chunks: Sequence[Chunk]) -> None:
         """Write an encoded message, and then return its memory to the budget."""
+        # A stream with many requests checks each of them separately.
+        if self.access_guard is not None and not self.method.client_streaming:
+            self.access_guard.recheck()
         await self.write_message(chunks)
         self.memory.adjust_response_bytes(-self.memory.response_bytes)
 

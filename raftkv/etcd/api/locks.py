@@ -20,6 +20,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from raftkv.database import prefix_end
+from raftkv.database.auth.guard import unguarded
 from raftkv.database.large_requests import TimeSlicer
 from raftkv.database.watching import CompactedError, Watch
 from raftkv.errors import (
@@ -200,7 +201,7 @@ async def _enqueue_and_wait(call: EtcdCall, name: bytes, lease_id: int, value: b
     except (asyncio.CancelledError, RaftkvError) as error:
         # Try to leave the queue before the client gets the error, because many clients don't retry. If
         # leaving fails, report the original error.
-        with suppress(RaftkvError):
+        with suppress(RaftkvError), unguarded():
             enqueue_result = await enqueue_task
             was_already_enqueued = enqueue_result.succeeded
             unrestricted_database = call.context.database

@@ -6,6 +6,7 @@ etcd's member name is raftkv's node id. etcd's numeric member ID is a hash of th
 from __future__ import annotations
 
 from secrets import token_hex
+from typing import Any
 
 from raftkv.api.admin.members import parse_peer_address
 from raftkv.consensus.types import (
@@ -26,7 +27,7 @@ from raftkv.etcd.formats.messages import Fields, Message
 async def list_members(call: EtcdCall, request: Message) -> Fields:
     if request.linearizable:
         await call.database.node_interface.read_barrier(call.deadline_from_now)
-    return _build_member_list_response(call)
+    return _build_member_list_response(call, call.database.privileged_node.members())
 
 
 @rpc_method("etcdserverpb.Cluster.MemberAdd", "cluster/member/add")
@@ -77,7 +78,7 @@ async def move_leader(call: EtcdCall, request: Message) -> Fields:
     return {}
 
 
-def _build_member_list_response(call: EtcdCall) -> Fields:
+def _build_member_list_response(call: EtcdCall, member_list: dict[str, Any]) -> Fields:
     local_node = call.database.node_interface
     # Peer addresses have no scheme, so use the scheme of this node's client URL.
     scheme = (local_node.client_url(local_node.node_id) or "http").partition(":")[0]
@@ -89,7 +90,7 @@ def _build_member_list_response(call: EtcdCall) -> Fields:
             "clientURLs": list(filter(None, [local_node.client_url(member["id"])])),
             "isLearner": member["role"] == "learner",
         }
-        for member in call.database.privileged_node.members()["members"]
+        for member in member_list["members"]
     ]
     return {
         # etcd reports no revision in membership responses.
@@ -102,7 +103,7 @@ async def _authorize_and_resolve_node_id(call: EtcdCall, member_id: int) -> Node
     """Return the node id for etcd's numeric member ID. Requires admin permissions."""
     call.database.etcd.require_admin()
     await call.database.node_interface.read_barrier(call.deadline_from_now)
-    for member in _build_member_list_response(call)["members"]:
+    for member in _build_member_list_response(call, call.database.privileged_node.members())["members"]:
         if member["ID"] == member_id:
             return NodeId(member["name"])
     raise GrpcError(StatusCode.NOT_FOUND, "etcdserver: member not found")
@@ -117,5 +118,7 @@ def _parse_peer_address(request: Message) -> str:
 
 
 async def _change_membership(call: EtcdCall, change: MembershipChange) -> Fields:
-    await call.database.privileged_node.change_members(change, force=False, deadline=call.deadline_from_now)
-    return _build_member_list_response(call)
+    members = await call.database.change_and_list_members(
+        change, force=False, deadline=call.deadline_from_now
+    )
+    return _build_member_list_response(call, members)

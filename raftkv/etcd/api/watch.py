@@ -10,6 +10,8 @@ Invariants:
 - Many clients never resume at all. A stream therefore survives outages, unless its client opted out with
   etcd's ``hasleader`` header. If memory allows, it is paused rather than closed while its client isn't
   reading.
+- A lost permission cancels only the watches that need it. Revoked credentials end the whole stream with
+  UNAUTHENTICATED, because some clients ignore a cancelled watch.
 - A progress notification (a message without events) guarantees that all events up to its revision were sent.
 - An event is identical on all nodes. If this node lacks the history, the watch waits for it or fails.
 """
@@ -31,7 +33,6 @@ from raftkv.errors import (
     RaftkvError,
     TimedOut,
     TooManyRequests,
-    Unauthenticated,
     UserLimitExceeded,
 )
 from raftkv.etcd.api.calls import EtcdCall, rpc_method
@@ -244,7 +245,7 @@ class _WatchStream:
         try:
             database.check_watch_limit(call.context.limits.max_watches)
             database_watch, initial_changes = self._open_database_watch(*key_range, request.start_revision)
-        except (PermissionDenied, Unauthenticated, TooManyRequests, UserLimitExceeded) as error:
+        except (PermissionDenied, TooManyRequests, UserLimitExceeded) as error:
             call.record_audit_and_stats(to_grpc_error(error))
             await call.send(_make_rejection_response(call, to_grpc_error(error).go_error_string))
             return
@@ -358,7 +359,7 @@ class _WatchStream:
         except CompactedError as error:
             await self._cancel_compacted_watch(subscription, error.oldest_revision)
             return
-        except (PermissionDenied, Unauthenticated) as error:
+        except PermissionDenied as error:
             reason = to_grpc_error(error).go_error_string
             await self._cancel_watch(subscription, call.make_header(), cancel_reason=reason)
             return
