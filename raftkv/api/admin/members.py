@@ -153,9 +153,9 @@ async def promote_member(request: Request) -> Response:
 
 
 async def _change_membership(request: Request, change: MembershipChange, *, force: bool) -> Response:
-    node = request.database.privileged_node
-    index = await node.change_members(change, force=force, deadline=request.deadline)
-    return json_response({"index": index, **node.members()})
+    return json_response(
+        await request.database.change_and_list_members(change, force=force, deadline=request.deadline)
+    )
 
 
 def parse_peer_address(value: str) -> str:
