@@ -6,17 +6,21 @@ passed. If the local accounts have changed, the guard repeats them before each w
 the response. Handlers need no code for this (docs/decisions/security.md).
 
 The guard is in a context variable, because sessions and services are shared between requests. It therefore
-also covers the tasks that a request starts, until the request ends.
+also covers the tasks that a request starts, until the request ends. A write that may outlive its request
+runs in ``create_guarded_task``.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Hashable, Iterator
+import asyncio
+from collections.abc import Callable, Coroutine, Hashable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
-from typing import Protocol
+from typing import Any, Protocol, TypeVar
 
 from raftkv.errors import Outcome, PermissionDenied, RaftkvError, Unauthenticated
+
+T = TypeVar("T")
 
 
 class GuardedAccounts(Protocol):
@@ -50,8 +54,8 @@ class AccessGuard:
         "_checks",
         "_has_proposed",
         "_has_responded",
-        "_is_open",
         "_is_public",
+        "_reference_count",
         "_session",
     )
 
@@ -67,13 +71,15 @@ class AccessGuard:
         self._checks: dict[tuple[Callable[..., None], tuple[Hashable, ...]], None] = {}
         self._has_proposed = False
         self._has_responded = False
-        self._is_open = False
+        # Counts the request and its guarded tasks. At 0 the guard does nothing, because unrelated callbacks
+        # and tasks may have inherited the context.
+        self._reference_count = 0
 
     def __enter__(self) -> AccessGuard:
         # The request may have waited since its admission.
         if self._session is not None:
             self._session.require_any_role()
-        self._is_open = True
+        self._reference_count += 1
         _current_guard.set(self)
         return self
 
@@ -87,9 +93,7 @@ class AccessGuard:
             elif isinstance(error, RaftkvError):
                 self.recheck_before_response()
         finally:
-            # Callbacks and tasks inherit the context, and may outlive the request.
-            self._is_open = False
-            self._checks.clear()
+            self._release()
 
     def recheck(self) -> None:
         """Raise ``Unauthenticated`` or ``PermissionDenied`` if the request has lost access that it used."""
@@ -115,6 +119,11 @@ class AccessGuard:
         """Begin the next request of a stream, whose permissions are independent of the earlier ones."""
         self._checks.clear()
 
+    def _release(self) -> None:
+        self._reference_count -= 1
+        if not self._reference_count:
+            self._checks.clear()
+
     def _is_permitted(self) -> bool:
         try:
             self.recheck()
@@ -130,16 +139,26 @@ def record_check(session: GuardedSession, check: Callable[..., None], *arguments
     """Record that ``check(*arguments)`` has passed for ``session``, so that the request can repeat it."""
     guard = _current_guard.get()
     # One request may run the checks of another, for example to find the waiting worker that gets a job.
-    if guard is not None and guard._session is session and guard._is_open:
+    if guard is not None and guard._session is session and guard._reference_count:
         guard._checks[check, arguments] = None
 
 
 def recheck_before_write() -> None:
     """Repeat the current request's checks, if any. Call this with no wait between it and the write."""
     guard = _current_guard.get()
-    if guard is not None and guard._is_open:
+    if guard is not None and guard._reference_count:
         guard.recheck()
         guard._has_proposed = True
+
+
+def create_guarded_task(write: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+    """Start a task whose writes are checked even after the current request has been cancelled."""
+    task = asyncio.create_task(write)
+    guard = _current_guard.get()
+    if guard is not None and guard._reference_count:
+        guard._reference_count += 1
+        task.add_done_callback(lambda _: guard._release())
+    return task
 
 
 @contextmanager

@@ -17,6 +17,7 @@ from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppres
 from typing import Any, TypeVar
 from weakref import WeakValueDictionary
 
+from raftkv.database.auth.guard import create_guarded_task
 from raftkv.database.queues.keys import QueueKeyLayout
 from raftkv.errors import NoQuorum, ShuttingDown
 from raftkv.state_machine.store.watch import WatchHub
@@ -92,7 +93,7 @@ class WorkerWaitQueue:
 
     def start_claim(self, write: Coroutine[Any, Any, T], job_count: int = 1) -> asyncio.Task[T]:
         """Start a write that may claim jobs, in a task that continues if the request is cancelled."""
-        task = asyncio.create_task(write)
+        task = create_guarded_task(write)
         self._claim_tasks[task] = job_count
         task.add_done_callback(self._on_claim_done)
         if self._head_start_deadlines:

@@ -624,14 +624,15 @@ class EtcdCall:
 
     async def send_encoded(self, chunks: Sequence[Chunk]) -> None:
         """Write an encoded message, and then return its memory to the budget."""
-        # A stream with many requests checks each of them separately.
-        if self.access_guard is not None and not self.method.client_streaming:
-            self.access_guard.recheck()
         await self.write_message(chunks)
         self.memory.adjust_response_bytes(-self.memory.response_bytes)
 
     async def write_message(self, chunks: Sequence[Chunk]) -> None:
         """Write a message, about ``PART_BYTES`` at a time. Raises ConnectionError if the client is gone."""
+        # A single response has been checked already, and a stream with many requests checks each separately.
+        method = self.method
+        if self.access_guard is not None and method.server_streaming and not method.client_streaming:
+            self.access_guard.recheck()
         remaining_bytes = sum(map(len, chunks))
         slicer = TimeSlicer()
         part: list[bytes] = []

@@ -7,12 +7,15 @@ from collections.abc import Iterator
 from contextlib import closing
 from http.client import IncompleteRead
 from math import inf
+from pathlib import Path
 from typing import Any
 
 import msgpack
 import pytest
 
 from raftkv.database.auth.etcd_logins import MAX_TOKEN_IDLE_MS
+from raftkv.database.watching import Watch
+from raftkv.errors import TimedOut
 from raftkv.server.snapshots.backup import BackupStream
 from tests.support.api.accounts import PASSWORD, PASSWORD_HASH, ROLES, ROOT_TOKEN, bearer
 from tests.support.api.client import Connection, Reply, encode_http_request, open_streaming_response
@@ -23,6 +26,8 @@ from tests.support.etcd.stream import GrpcClientStream
 from tests.support.virtual_time import MemoryLoop, advance
 
 WATCH = {"create_request": {"key": b"k"}}
+PERMISSION_DENIED = b"7"
+UNAVAILABLE = b"14"
 UNAUTHENTICATED = b"16"
 
 
@@ -146,6 +151,24 @@ def test_token_that_expires_before_the_proposal_cannot_write(secured: RestNode) 
     assert secured.store.get(b"k") is None
 
 
+@pytest.mark.parametrize("what", ["token", "role"])
+@pytest.mark.parametrize("line", ["POST /v1/queues/q/take?wait=30s", "POST /v1/elections/k?wait=30s"])
+def test_write_that_outlives_its_disconnected_client_is_still_refused(
+    secured: RestNode, line: str, what: str
+) -> None:
+    ada = User(secured)
+    lease = call(secured, "POST /v1/leases", {"ttl": "1h"}).json["lease"]
+    call(secured, "POST /v1/queues/q/jobs", {"value": "v"})
+    with PausedCall(secured, secured.service.database.admission, "admit") as paused:
+        with start(secured, line, {"lease": lease}, ada.token):
+            paused.wait()
+        secured.run(advance(100))
+        ada.withdraw(what)
+        revision = secured.store.revision
+    secured.run(advance(100))
+    assert secured.store.revision == revision
+
+
 def test_anonymous_read_is_refused_if_authentication_is_enabled_meanwhile(loop: MemoryLoop) -> None:
     with closing(RestNode(loop)) as node, start(node, "GET /v1/kv/k?wait=30s", None, "") as client:
         node.run(node.service.database.accounts.set_auth_required(inf))
@@ -160,6 +183,58 @@ def test_backup_ends_when_its_user_is_demoted(secured: RestNode, monkeypatch: py
         ada.withdraw("role")
         with pytest.raises((IncompleteRead, ConnectionError)):
             response.read()
+
+
+# -- the archive -------------------------------------------------------------------------------------------
+
+
+@pytest.fixture
+def archived(loop: MemoryLoop, tmp_path: Path) -> Iterator[RestNode]:
+    """A node on which only the archive has the value of ``k`` at revision 2."""
+    with closing(RestNode(loop, root_token=ROOT_TOKEN, archive=tmp_path / "archive")) as node:
+        for value in (b"first", b"secret", b"third", b"last"):
+            call(node, "PUT /v1/kv/k", value)
+        assert node.service.archive is not None
+        node.run(node.service.archive.flush())
+        node.store.history.compact(node.store.revision)
+        yield node
+
+
+@pytest.mark.parametrize(("what", "status"), [("token", 401), ("role", 403)])
+@pytest.mark.parametrize(
+    ("path", "wait"),
+    [
+        ("/v1/kv/k?revision=2", "read_range_at"),
+        ("/v1/kv?prefix=k&revision=2", "read_range_at"),
+        ("/v1/history?key=k", "read_key_history"),
+    ],
+)
+def test_read_is_refused_if_access_is_withdrawn_while_it_waits_for_the_archive(
+    archived: RestNode, path: str, wait: str, what: str, status: int
+) -> None:
+    ada = User(archived)
+    assert b"secret" in call(archived, f"GET {path}", token=ada.token).body
+    with PausedCall(archived, archived.service.archive, wait) as paused:
+        client = start(archived, f"GET {path}", None, ada.token)
+        paused.wait()
+        ada.withdraw(what)
+    with client:
+        assert client.read_response().status == status
+
+
+@pytest.mark.parametrize(("what", "status"), [("token", UNAUTHENTICATED), ("role", PERMISSION_DENIED)])
+@pytest.mark.parametrize("method", ["Range", "RangeStream"])
+def test_etcd_read_is_refused_if_access_is_withdrawn_while_it_waits_for_the_archive(
+    archived: RestNode, method: str, what: str, status: bytes
+) -> None:
+    ada = User(archived)
+    with archived.loop.connect(archived.port) as socket:
+        with PausedCall(archived, archived.service.archive, "read_range_at") as paused:
+            stream = GrpcClientStream(socket, method, {"key": b"k", "revision": 2}, token=ada.token)
+            paused.wait()
+            ada.withdraw(what)
+        assert stream.next() is None
+        assert stream.metadata[b"grpc-status"] == status
 
 
 # -- sharded stores ----------------------------------------------------------------------------------------
@@ -244,3 +319,24 @@ def test_watch_stream_survives_an_expired_login_and_the_loss_of_one_permission(s
         call(secured, "PUT /v1/kv/k", b"v")
         change = stream.next()
         assert (change.watch_id, len(change.events)) == (kept, 1)
+
+
+def test_watch_stream_that_has_lost_a_permission_still_ends_with_a_retryable_error(
+    secured: RestNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def time_out(*_: object, **__: object) -> None:
+        raise TimedOut("the archive isn't ready")
+
+    ada = User(secured)
+    with secured.loop.connect(secured.port) as socket:
+        stream = GrpcClientStream(socket, "Watch", WATCH, token=ada.token, hasleader="true")
+        assert stream.next().created
+        stream.send({"create_request": {"key": b"x"}})
+        assert stream.next().created
+        ada.set_role("watcher")
+        assert stream.next().canceled
+        monkeypatch.setattr(Watch, "prefetch_from_archive", time_out)
+        call(secured, "PUT /v1/kv/k", b"v")
+        secured.run(advance(60_000))
+        assert stream.next() is None
+        assert stream.metadata[b"grpc-status"] == UNAVAILABLE
