@@ -32,7 +32,7 @@ _TOKEN_ID = account_name_param(
     component="TokenId",
     description="The token's id",
     pattern=TOKEN_ID_PATTERN,
-    pattern_description="is like shop~5f0c1a2b3c4d",
+    pattern_description="is the middle part of the token, like shop~5f0c1a2b3c4d",
 )
 
 

@@ -13,6 +13,7 @@ from __future__ import annotations
 import asyncio
 import errno
 import os
+import re
 import select
 import time
 from contextlib import suppress
@@ -45,6 +46,9 @@ _MAX_OPERATIONS = 1_000
 # Clients without credentials must not be able to fill the disk.
 _MAX_ANONYMOUS_RECORDS_PER_S = 100
 _MAX_ANONYMOUS_PATH_CHARS = 200
+
+# Matches the end of an API token. Someone who wants to delete a token may send all of it instead of its id.
+_TOKEN_SECRET_RE = re.compile(r"((?:~|%7[Ee])[0-9a-f]{12}(?:~|%7[Ee]))[A-Za-z0-9_-]{43}")
 
 
 @dataclass(slots=True)
@@ -119,7 +123,7 @@ class AuditLog:
             "user": None if session is None else session.user,
             "credential": None if session is None else session.credential_description,
             "method": record.method,
-            "path": record.path,
+            "path": _TOKEN_SECRET_RE.sub(r"\1REDACTED", record.path),
             "query": record.query,
             "status": status,
             "code": None if error is None else error.code,

@@ -51,6 +51,18 @@ def test_audit_record_includes_request_duration(
     assert [record["duration_ms"] // 3_600_000 for record in records()] == [1] * 2
 
 
+@pytest.mark.parametrize("tilde", ["~", "%7E"])
+def test_token_that_is_sent_instead_of_its_id_is_redacted(
+    node: RestNode, records: Callable[[], list[dict[str, Any]]], tilde: str
+) -> None:
+    path = f"/v1/tokens/raftkv~shop~5f0c1a2b3c4d~{'s' * 43}".replace("~", tilde)
+    with Connection(node) as client:
+        assert client.request("DELETE", path, bearer(ROOT_TOKEN)).status == 400
+    (record,) = records()
+    assert record["path"].endswith("REDACTED")
+    assert "sss" not in json.dumps(record)
+
+
 @pytest.mark.slow
 def test_audit_log_records_user_method_path_and_status_without_secrets(
     node: RestNode, records: Callable[[], list[dict[str, Any]]]
