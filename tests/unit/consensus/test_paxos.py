@@ -2,18 +2,22 @@
 
 from __future__ import annotations
 
+import pytest
+
 from raftkv.consensus import Envelope
 from raftkv.consensus.messages import Heartbeat, Promise, RequestVote
 from raftkv.consensus.types import HardState, Index, NodeId, RaftLimits, Term
 from tests.support.consensus.harness import ConsensusCluster, entries
 
 
-def test_late_paxos_promise_does_not_overwrite_acknowledged_or_committed_entry() -> None:
+@pytest.mark.parametrize("last", [2, 3], ids=["within the promise", "just after the promise"])
+def test_late_paxos_promise_does_not_overwrite_acknowledged_or_committed_entry(last: int) -> None:
     """n3 campaigned in term 4, and n2's promise has an obsolete log with a higher last term.
 
-    The promise arrives when n1 leads term 5, and n3 has acknowledged entry 2@2 to it.
+    The promise arrives when n1 leads term 5, and n3 has acknowledged the entry ``last``, of term 2, to it.
     """
-    logs = {name: entries(1, 2) for name in ("n1", "n4", "n5")} | {"n2": entries(1, 3), "n3": entries(1)}
+    log = entries(1, 2, 2)[:last]
+    logs = dict.fromkeys(("n1", "n4", "n5"), log) | {"n2": entries(1, 3), "n3": entries(1)}
     names = sorted(logs)
     states = {name: HardState(Term(4), NodeId("n3") if name in ("n2", "n3") else None) for name in names}
     limits = RaftLimits(max_append_entries=1)
@@ -23,7 +27,7 @@ def test_late_paxos_promise_does_not_overwrite_acknowledged_or_committed_entry()
     node = cluster.node("n3")
     cluster.isolate("n2")
     cluster.campaign("n1")
-    while node.log.last_index < 2:
+    while node.log.last_index < last:
         for link, queue in sorted(cluster.links.items()):
             if queue and link not in cluster.cuts:
                 cluster.deliver(link)
@@ -31,15 +35,16 @@ def test_late_paxos_promise_does_not_overwrite_acknowledged_or_committed_entry()
     cluster.receive(late)
     assert node.log.last_term == 2
 
-    # n3 learns that 2@2 is committed, but gets no entry of n1's term. Then an election for term 6 starts.
+    # n3 learns that this entry is committed, but gets no entry of n1's term. Then an election for term 6 starts.
     cluster.cut("n1", "n3")
     cluster.settle()
     cluster.links.clear()
     leader = cluster.node("n1")
-    assert leader.commit_index == 3
-    for message, term in ((Heartbeat(Index(3), Index(2), 2), 5), (RequestVote(Index(0), Term(0), True), 6)):
+    assert leader.commit_index == last + 1
+    heartbeat = Heartbeat(leader.commit_index, Index(last), 2)
+    for message, term in ((heartbeat, 5), (RequestVote(Index(0), Term(0), True), 6)):
         cluster.heal()
         cluster.receive(Envelope(NodeId("n1"), NodeId("n3"), Term(term), message))
-    assert (node.commit_index, node.current_term) == (2, 6)
+    assert (node.commit_index, node.current_term) == (last, 6)
     cluster.receive(late)
     assert node.log.last_term == 2
