@@ -22,9 +22,16 @@ from raftkv.storage.bootstrap import (
 from raftkv.storage.datadir import DiskSpaceReserve, lock_data_dir
 from raftkv.storage.disk import OsFileSystem
 from raftkv.storage.identity import NodeIdentity, read_identity, write_identity
-from raftkv.storage.segment import FILE_HEADER_BYTES, NO_SPACE_ADVICE, OwningNode, make_disk_failure_error
+from raftkv.storage.segment import (
+    FILE_HEADER_BYTES,
+    NO_SPACE_ADVICE,
+    OwningNode,
+    filter_temporary_segment_names,
+    make_disk_failure_error,
+)
 from raftkv.storage.snapshot_files import SnapshotStore
 from raftkv.storage.startup import open_storage
+from raftkv.storage.wal import MANIFEST_TERM_HEADROOM
 from tests.support.storage.faulty_files import FaultyFileSystem, FullUntilUnlinkFileSystem, TornWriteMode
 from tests.support.storage.samples import (
     CLUSTER,
@@ -91,6 +98,36 @@ def test_power_loss_during_wal_recovery_on_full_disk_keeps_synced_entries(tear: 
         assert get_entry_indexes(recovered)[:2] == [1, 2]
         calls += 1
     assert calls > 4
+
+
+def test_wal_that_was_rewritten_in_place_keeps_later_appends_on_full_disk() -> None:
+    files = FaultyFileSystem()
+    wal, _ = open_wal(files)
+    wal.append_and_sync([make_write(make_entry(1))])
+    files.on_process_death()
+    files.write_errno = errno.ENOSPC
+    files.fail_write_at = 1
+    wal, _ = open_wal(files)
+    assert not filter_temporary_segment_names(files.list_directory(DIRECTORY)), "the copy wastes space"
+    wal.check_files_not_replaced()
+    wal.wait_for_space = lambda: True
+    files.fail_write_at = files.writes + 1
+    wal.append_and_sync([make_write(make_entry(2))])
+    files.lose_power(TornWriteMode.LOST)
+    _, recovered = open_wal(files)
+    assert get_entry_indexes(recovered) == [1, 2]
+
+
+def test_term_that_needs_new_manifest_waits_for_space() -> None:
+    files = FaultyFileSystem()
+    wal, _ = open_wal(files)
+    wal.wait_for_space = lambda: True
+    files.sync_errno = errno.ENOSPC
+    files.fail_sync_at = files.syncs + 1
+    wal.append_and_sync([make_write(term=MANIFEST_TERM_HEADROOM + 1)])
+    files.lose_power(TornWriteMode.LOST)
+    _, recovered = open_wal(files)
+    assert recovered.log.hard_state.current_term == MANIFEST_TERM_HEADROOM + 1
 
 
 def test_os_file_can_be_rewound_overwritten_and_resized_in_place(tmp_path: Path) -> None:

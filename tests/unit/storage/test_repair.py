@@ -201,6 +201,8 @@ def test_repairing_state_survives_restarts_until_log_reaches_original_end() -> N
         )
         opened.wal.append_and_sync([make_write(log_entry)])
     assert not start(disk(files.copy_durable_files())).recovery.log.is_repairing
+    opened.wal.append_and_sync([make_write(tagged_entry(11, 3))])
+    assert start(disk(files.copy_durable_files())).recovery.log.entries[-1] == tagged_entry(11, 3)
     remove_quarantined_segments(files, DIRECTORY)
     assert all(name.endswith(".log") or name == MANIFEST_NAME for name in files.list_directory(DIRECTORY))
 

@@ -1,4 +1,4 @@
-"""Property test for the term tracker of ``RecoveredLog``, which decides which writes may follow."""
+"""Tests for the term tracker of ``RecoveredLog``, which decides which writes may follow."""
 
 from __future__ import annotations
 
@@ -68,3 +68,11 @@ def test_term_tracker_matches_log_entries_after_random_operations(
                 or log.term_tracker.term_at(meta.index) == meta.term
             )
         assert log.term_tracker.term_at(Index(positions[-1].index + 1)) is None
+
+
+def test_compaction_keeps_later_terms_and_accepts_snapshot_of_last_final_entry() -> None:
+    log = RecoveredLog()
+    assert all(log.try_append_or_replace(make_entry(index, term=index)) for index in range(1, 5))
+    log.term_tracker.finalize_through(Index(2))
+    assert [log.term_tracker.term_at(Index(index)) for index in range(2, 5)] == [2, 3, 4]
+    assert log.try_set_boundary(make_snapshot_meta(2, term=2))

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from raftkv.consensus.types import HardState, NodeId, Term
+from raftkv.consensus.types import HardState, NodeId, StorageWrite, Term
 from raftkv.errors import FatalNodeError
 from raftkv.storage.disk import OsFileSystem
 from raftkv.storage.inspect import dump_wal
@@ -59,6 +59,52 @@ def test_synced_batches_are_recovered_after_power_loss() -> None:
     assert get_entry_indexes(recovered) == [1, 2]
     assert recovered.log.hard_state == HardState(Term(2), None)
     assert (recovered.batch_count, len(recovered.segments), recovered.torn_tail_bytes) == (5, 1, 0)
+
+
+def test_vote_does_not_displace_earlier_writes_of_its_batch() -> None:
+    files = FaultyFileSystem()
+    wal, _ = open_wal(files)
+    wal.append_and_sync([make_write(make_entry(1)), make_write(term=2, vote="n2")])
+    files.lose_power(TornWriteMode.LOST)
+    _, recovered = open_wal(files)
+    assert get_entry_indexes(recovered) == [1]
+    assert recovered.log.hard_state == HardState(Term(2), NodeId("n2"))
+
+
+@pytest.mark.parametrize(
+    "batch",
+    [
+        [make_write(make_entry(1, b"x" * 30_000))],
+        [make_write(*(make_entry(index, b"") for index in range(1, 600)))],
+        [make_write(term=term, vote="n2") for term in range(1, 900)],
+    ],
+    ids=["large entry", "many entries", "many votes"],
+)
+def test_batch_larger_than_segment_does_not_make_log_look_truncated(batch: list[StorageWrite]) -> None:
+    files = FaultyFileSystem()
+    wal, _ = open_wal(files, segment_bytes=16 << 10)
+    wal.append_and_sync(batch)
+    for _ in range(2):  # each startup rewrites the segment
+        files.lose_power(TornWriteMode.LOST)
+        _, recovered = open_wal(files)
+        assert recovered.log == apply_writes(RecoveredLog(), batch)
+
+
+@pytest.mark.parametrize("lost", ["directory", "segment"])
+def test_lost_file_is_fatal_and_prevents_clean_close(lost: str) -> None:
+    files = FaultyFileSystem()
+    wal, _ = open_wal(files)
+    wal.check_files_not_replaced()
+    if lost == "directory":
+        files.replace_directory_with_copy()
+    else:
+        files.unlink(wal.active_segment_path)
+    with pytest.raises(FatalNodeError, match="deleted, moved or replaced") as raised:
+        wal.check_files_not_replaced()
+    assert raised.value.exit_code == 65
+    manifest = files.read(DIRECTORY / MANIFEST_NAME)
+    assert not wal.close_cleanly()
+    assert files.read(DIRECTORY / MANIFEST_NAME) == manifest
 
 
 def test_incarnation_increments_on_each_open_after_kill_or_power_loss() -> None:
@@ -175,9 +221,12 @@ def test_temporary_segment_is_removed_only_by_successful_open() -> None:
     assert files.list_directory(DIRECTORY) == [MANIFEST_NAME, "notes.tmp", *segments(files)]
 
 
-def test_open_rejects_wal_of_another_node_or_cluster() -> None:
+@pytest.mark.parametrize("has_manifest", [True, False])
+def test_open_rejects_wal_of_another_node_or_cluster(has_manifest: bool) -> None:
     files = FaultyFileSystem()
     open_wal(files)
+    if not has_manifest:
+        files.unlink(DIRECTORY / MANIFEST_NAME)
     with pytest.raises(FatalNodeError, match="belongs to node 'n1', but this is node 'n2'") as raised:
         open_wal(files, node_id=NodeId("n2"))
     assert raised.value.exit_code == 78

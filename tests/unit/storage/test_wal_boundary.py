@@ -202,6 +202,8 @@ def test_replayed_snapshot_boundary_at_matching_entry_keeps_later_entries() -> N
     assert all(log.try_append_or_replace(make_entry(index)) for index in range(1, 5))
     assert log.try_set_boundary(make_snapshot_meta(2))
     assert (log.boundary, log.entries) == (make_snapshot_meta(2), [make_entry(3), make_entry(4)])
+    assert log.try_set_boundary(make_snapshot_meta(3))
+    assert (log.boundary, log.entries) == (make_snapshot_meta(3), [make_entry(4)])
 
 
 @pytest.mark.parametrize("gone", range(7))

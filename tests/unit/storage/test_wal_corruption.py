@@ -33,7 +33,7 @@ from raftkv.storage.record import (
     encode_record,
     find_commit_records,
 )
-from raftkv.storage.recovery import WalRecoveryState, recover_wal
+from raftkv.storage.recovery import MAX_INCARNATION, WalRecoveryState, recover_wal
 from raftkv.storage.scan import SegmentScanner
 from raftkv.storage.segment import FILE_HEADER_BYTES, OwningNode, decode_segment_header, encode_segment_header
 from tests.support.storage.faulty_files import FaultyFileSystem, split_into_sectors
@@ -320,6 +320,8 @@ def test_inconsistent_records_with_valid_checksums_are_rejected() -> None:
         ),
         (append_batch(data, entry_record(salt, make_entry(9)), 5 + 1, salt), "entry 9 comes after entry 3"),
         (append_batch(data, entry_record(salt, make_entry(0)), 5 + 1, salt), "entry 0 comes after entry 3"),
+        (append_batch(data, entry_record(salt, make_entry(2, term=0)), 5 + 1, salt), "entry 2 has term 0"),
+        (append_batch(data, encode_boot_record(salt, MAX_INCARNATION), 5 + 1, salt), "exceeds the limit"),
         (append_batch(data, encode_boot_record(salt, 0), 5 + 1, salt), "incarnation 0 follows 1"),
         (append_batch(data, encode_boot_record(salt, 2), 5 + 2, salt), "batch 6 expected, found 7"),
         (append_batch(data, encode_boot_record(salt, 2), 5 + 1, salt, records=2), "commit record says 2"),
