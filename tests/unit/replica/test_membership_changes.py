@@ -115,10 +115,21 @@ def test_node_reported_as_removed_stays_stale_after_applying_earlier_membership(
     behind = cluster.followers[0].replica
     assert behind.up_to_date_at_ms > -inf
     behind.on_removal_reported(Index(behind.last_applied + 10))
+    cluster.settle()
+    assert (behind.up_to_date_at_ms, behind.proven_up_to_date_at_ms) == (-inf, -inf)
     request(cluster, cluster.leader, RemoveMember(cluster.followers[1].name))
     cluster.advance(100)
     assert behind.last_applied == cluster.leader.replica.node.membership_index
     assert (behind.up_to_date_at_ms, behind.proven_up_to_date_at_ms) == (-inf, -inf)
+
+
+def test_node_is_stale_once_it_applies_its_removal() -> None:
+    cluster = cluster_with_leader()
+    gone = cluster.leader
+    request(cluster, gone, RemoveMember(gone.name))
+    cluster.advance(100)
+    assert gone.get_result("request") == gone.replica.node.membership_index  # type: ignore[comparison-overlap]
+    assert (gone.replica.up_to_date_at_ms, gone.replica.proven_up_to_date_at_ms) == (-inf, -inf)
 
 
 def test_reported_removal_is_ignored_if_its_index_is_already_applied() -> None:
@@ -396,3 +407,59 @@ def test_rejected_resend_of_applied_change_has_unknown_outcome() -> None:
     cluster.dropped_types = set()
     cluster.advance(400)
     assert "is not a member" in assert_failed(requester, ChangeRefused, Outcome.UNKNOWN)
+
+
+def test_change_completes_if_reply_arrives_after_its_entry_was_applied() -> None:
+    cluster = cluster_with_leader()
+    follower = cluster.followers[0]
+    request(cluster, follower, UpdateAddress(follower.name, "elsewhere:1"))
+    follower.run_until_idle()
+    cluster.leader.replica.step(cluster.queue.pop())
+    cluster.leader.run_until_idle()
+    (reply,) = [envelope for envelope in cluster.queue if isinstance(envelope.message, ChangeMembersReply)]
+    cluster.queue.remove(reply)
+    cluster.advance(100)
+    assert not follower.results
+    cluster.send(reply)
+    cluster.settle()
+    assert follower.results == {"request": [follower.replica.node.membership_index]}
+
+
+def test_concurrent_changes_each_get_their_own_reply() -> None:
+    cluster = cluster_with_leader()
+    follower = cluster.followers[0]
+    for ticket, change in enumerate([RemoveMember(N4), RemoveMember(N4), PromoteLearner(N4)]):
+        follower.replica.change_members(change, False, ticket, cluster.now_ms + 5000)
+    cluster.advance(100)
+    assert [isinstance(follower.get_result(ticket), ChangeRefused) for ticket in range(3)] == [
+        False,
+        False,
+        True,
+    ]
+
+
+def test_lost_change_is_not_completed_by_other_change_of_new_leader() -> None:
+    cluster = cluster_with_leader()
+    follower, successor = cluster.followers
+    cluster.dropped_types = {ChangeMembers}
+    request(cluster, follower, UpdateAddress(follower.name, "elsewhere:1"))
+    cluster.settle()
+    cluster.leader.replica.transfer_leadership(successor.name, "transfer", cluster.now_ms + 5000)
+    cluster.advance(100)
+    request(cluster, successor, UpdateAddress(successor.name, "elsewhere:2"))
+    cluster.advance(100)
+    assert successor.results == {"request": [follower.replica.node.membership_index]}
+    assert not follower.results
+
+
+def test_unanswered_resend_after_busy_reply_has_unknown_outcome() -> None:
+    cluster = cluster_with_leader()
+    follower = cluster.followers[0]
+    cluster.dropped_types = {AppendEntries}
+    request(cluster, cluster.leader, UpdateAddress(cluster.leader.name, "elsewhere:1"))
+    cluster.settle()
+    request(cluster, follower, UpdateAddress(follower.name, "elsewhere:2"), timeout_ms=400)
+    cluster.settle()
+    cluster.dropped_types = {ChangeMembersReply}
+    cluster.advance(450)
+    assert_failed(follower, TimedOut, Outcome.UNKNOWN)

@@ -142,9 +142,11 @@ def test_write_on_isolated_leader_fails_with_unknown_outcome() -> None:
     assert cluster.leader.machine.store.revision <= 1, "it may be there now, but once"
 
 
-def test_uncommitted_write_times_out_with_unknown_outcome() -> None:
+@pytest.mark.parametrize("disk_full_reason", ["", "The disk is full"])
+def test_uncommitted_write_times_out_with_unknown_outcome(disk_full_reason: str) -> None:
     cluster = ReplicaCluster()
     leader = cluster.elect()
+    leader.replica.disk_full_reason = disk_full_reason
     cluster.dropped_types = {AppendEntries}
     leader.put(b"k", timeout_ms=200)
     cluster.advance(250)
@@ -166,6 +168,32 @@ def test_timed_out_command_does_not_shift_other_results_in_its_batch() -> None:
     cluster.advance(200)
     assert leader.get_result("a") == PutResult(1, 1)
     assert leader.get_result("c") == PutResult(3, 1)
+    assert set(leader.results) == {"a", "b", "c"}
+
+
+def test_queued_write_times_out_after_earlier_write_did() -> None:
+    cluster = ReplicaCluster(limits=ReplicaLimits(max_inflight_batches=1))
+    leader = cluster.elect()
+    cluster.dropped_types = {AppendEntries}
+    leader.put(b"in flight")
+    cluster.settle()
+    leader.put(b"first", timeout_ms=50)
+    leader.put(b"second", timeout_ms=100)
+    cluster.advance(150)
+    assert list(leader.results) == [b"first", b"second"]
+
+
+def test_other_batch_with_same_id_does_not_acknowledge_write() -> None:
+    cluster = ReplicaCluster()
+    leader = cluster.elect()
+    follower = cluster.followers[0]
+    follower.put(b"mine")
+    follower.run_until_idle()
+    (batch,) = cluster.queue.pop().message.batches
+    assert leader.replica.node.propose((batch.replace(b"mine", b"else"),))
+    cluster.advance(100)
+    assert follower.machine.store.revision == 1
+    assert not follower.results
 
 
 def test_read_after_barrier_sees_earlier_write_on_every_node() -> None:
