@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from tests.support.consensus.harness import ConsensusCluster
+from tests.support.consensus.harness import ConsensusCluster, entry
+from tests.support.consensus.single_node import NodeHarness, make_append_entries
 
 
 def test_leader_is_up_to_date_as_of_start_of_last_confirmed_heartbeat_round() -> None:
@@ -69,3 +70,18 @@ def test_follower_is_not_up_to_date_until_first_commit_of_new_term() -> None:
     cluster.advance(cluster.timing.commit_notice_ms)
     cluster.settle()
     assert node.up_to_date_at_ms == cluster.now_ms
+
+
+def test_restarted_follower_must_commit_its_log_from_startup_but_only_once() -> None:
+    """It may have confirmed any of those entries, and the leader's message may be old."""
+    harness = NodeHarness(term=2, log=[1, 2, 2, 2, 2])
+    harness.receive("n2", make_append_entries(2, 2, commit=2))
+    assert harness.node.up_to_date_at_ms == float("-inf")
+    harness.receive("n3", make_append_entries(2, 2, [entry(3, 3)], commit=3), term=3)
+    assert harness.node.up_to_date_at_ms == 0
+    harness.wait(10)
+    harness.receive("n3", make_append_entries(3, 3, [entry(4, 3)], commit=3))
+    assert harness.node.up_to_date_at_ms == 10
+    harness.wait(10)
+    harness.receive("n3", make_append_entries(4, 3, commit=5))
+    assert harness.node.up_to_date_at_ms == 10

@@ -7,8 +7,10 @@ from __future__ import annotations
 
 import pytest
 
+from raftkv.consensus.messages import RequestVote
 from raftkv.consensus.roles import Candidate
 from tests.support.consensus.harness import ConsensusCluster
+from tests.support.consensus.single_node import NodeHarness, filter_messages
 
 HANG_MS = 60_000
 
@@ -49,3 +51,14 @@ def test_leader_is_elected_soon_after_vote_requests_of_hung_candidate_are_lost()
     cluster.settle()
     cluster.heal()
     assert cluster.run(HANG_MS / 10, until=lambda: bool(cluster.leaders))
+
+
+def test_resent_vote_requests_do_not_claim_leadership_transfer() -> None:
+    """Otherwise voters would answer them in spite of their vote leases."""
+    harness = NodeHarness(instant_disk=False)
+    harness.become_candidate()
+    harness.now_ms += HANG_MS
+    harness.node.set_time(harness.now_ms)
+    first = filter_messages(harness.complete_write(), RequestVote)
+    assert filter_messages(harness.time_out(), RequestVote) == first
+    assert [request.transfer for request in first] == [False, False]

@@ -210,3 +210,29 @@ def test_reset_log_continues_after_snapshot_index() -> None:
     log.append(entry(8, 3))
     assert log.find_last_possible_match(Index(20), Term(9)) == 8
     assert log.find_last_possible_match(Index(3), Term(1)) == 7
+
+
+@pytest.mark.parametrize(("max_bytes", "index"), [(0, 4), (3, 3), (4, 2), (5, 2), (99, 1)])
+def test_compaction_index_leaves_longest_tail_within_max_bytes(max_bytes: int, index: int) -> None:
+    log = Log(entry(i, 1, b"xx") for i in range(1, 5))
+    log.compact(Index(1))
+    assert log.find_compaction_index(max_bytes) == index
+
+
+def test_compacted_log_is_compacted_again_and_truncated_at_right_entries() -> None:
+    log = Log(entry(i, 1) for i in range(1, 7))
+    log.compact(Index(1))
+    log.compact(Index(2))
+    log.splice([entry(5, 2)], Index(2))
+    assert log.slice(Index(3)) == (entry(3, 1), entry(4, 1), entry(5, 2))
+
+
+def test_truncation_count_never_repeats() -> None:
+    """Otherwise a disk write of replaced entries would count as if it had written the new ones."""
+    log = Log([entry(1, 1)])
+    counts = [log.truncation_count]
+    for term in (2, 3):
+        log.splice([entry(1, term)], Index(0))
+        counts.append(log.truncation_count)
+    log.reset(SnapshotMeta(Index(5), Term(3), 0))
+    assert len({*counts, log.truncation_count}) == 4

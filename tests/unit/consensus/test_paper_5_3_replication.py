@@ -382,3 +382,11 @@ def test_divergent_follower_logs_of_figure_7_converge_to_leaders_log(scenario: s
     assert cluster.servers["n1"].disk.entries == cluster.servers["n2"].disk.entries
     assert cluster.servers["n2"].disk.entries == cluster.servers["n3"].disk.entries
     assert [each.term for each in cluster.servers["n2"].disk.entries][:10] == leader_log
+
+
+def test_follower_appends_new_entries_of_request_that_begins_in_its_snapshot() -> None:
+    harness = NodeHarness(log=[1, 1])
+    harness.receive("n2", make_append_entries(2, 1, commit=2))
+    harness.node.compact(Index(2))
+    harness.receive("n2", make_append_entries(1, 1, entries(1, 1, 1, 1)[1:]))
+    assert harness.node.log.slice(Index(3)) == tuple(entries(1, 1, 1, 1)[2:])

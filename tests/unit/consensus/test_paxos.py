@@ -35,7 +35,7 @@ def test_late_paxos_promise_does_not_overwrite_acknowledged_or_committed_entry(l
     cluster.receive(late)
     assert node.log.last_term == 2
 
-    # n3 learns that this entry is committed, but gets no entry of n1's term. Then an election for term 6 starts.
+    # n3 learns that it is committed, but gets no entry of n1's term. Then an election for term 6 starts.
     cluster.cut("n1", "n3")
     cluster.settle()
     cluster.links.clear()
@@ -48,3 +48,12 @@ def test_late_paxos_promise_does_not_overwrite_acknowledged_or_committed_entry(l
     assert (node.commit_index, node.current_term) == (last, 6)
     cluster.receive(late)
     assert node.log.last_term == 2
+
+
+def test_late_paxos_promise_does_not_overwrite_entry_that_may_have_been_acknowledged_before_restart() -> None:
+    names = ("n1", "n2", "n3")
+    states = {"n3": HardState(Term(5), None)}
+    cluster = ConsensusCluster(names, logs={"n3": entries(1, 2)}, hard_states=states, paxos=names)
+    promise = Promise(True, prev_log_index=Index(1), prev_log_term=Term(1), entries=tuple(entries(1, 3)[1:]))
+    cluster.receive(Envelope(NodeId("n2"), NodeId("n3"), Term(4), promise))
+    assert cluster.node("n3").log.last_term == 2

@@ -7,9 +7,10 @@ import pytest
 from raftkv.consensus import ConsensusNode, Envelope, Log
 from raftkv.consensus.messages import MAX_ARRAY_ITEMS, Prepare, RequestVote
 from raftkv.consensus.paxos_voter import find_missing_entries
-from raftkv.consensus.types import HardState, Index, Membership, NodeId, RaftLimits, Term
+from raftkv.consensus.types import HardState, Index, LogEnd, Membership, NodeId, RaftLimits, Term
 from raftkv.transport.wire.frames import MAX_FRAME_BYTES
 from tests.support.consensus.harness import entries
+from tests.support.consensus.single_node import NodeHarness, extract_votes
 
 VOTER = (1, 2, 2, 4, 4)
 
@@ -57,6 +58,42 @@ def test_raft_voter_rejects_candidate_only_if_candidate_log_is_less_up_to_date(
     )
     voter.step(Envelope(NodeId("n2"), voter.node_id, Term(5), RequestVote(Index(last[0]), Term(last[1]))))
     assert (voter.voted_for == "n2") is votes
+
+
+@pytest.mark.parametrize(("last_index", "votes"), [(4, False), (5, True)])
+def test_voter_that_lost_entries_votes_as_if_it_still_had_them(last_index: int, votes: bool) -> None:
+    voter = ConsensusNode(
+        NodeId("n1"),
+        Membership.from_voters("n1", "n2"),
+        uniform=min,
+        now_ms=0,
+        hard_state=HardState(Term(5), None),
+        log=Log(entries(1)),
+        lost_log_end=LogEnd(Term(4), Index(5)),
+    )
+    voter.step(Envelope(NodeId("n2"), voter.node_id, Term(6), RequestVote(Index(last_index), Term(4))))
+    assert (voter.voted_for == "n2") is votes
+
+
+@pytest.mark.parametrize(("last_index", "is_repairing"), [(4, True), (5, False)])
+def test_repair_ends_once_log_is_as_long_as_before(last_index: int, is_repairing: bool) -> None:
+    """Until then, the node doesn't campaign, and it may be the only one that can win."""
+    node = ConsensusNode(
+        NodeId("n1"),
+        Membership.from_voters("n1", "n2"),
+        uniform=min,
+        now_ms=0,
+        hard_state=HardState(Term(5), None),
+        log=Log(entries(*VOTER[:last_index])),
+        lost_log_end=LogEnd(Term(4), Index(5)),
+    )
+    assert node.is_repairing_log is is_repairing
+
+
+def test_candidate_of_earlier_term_is_denied_and_told_current_term() -> None:
+    sent = NodeHarness(term=5).receive("n2", RequestVote(Index(0), Term(0)), term=4)
+    assert extract_votes(sent, to="n2") == [False]
+    assert sent[0].term == 5
 
 
 def test_candidate_missing_more_than_max_promise_entries_is_rejected() -> None:
