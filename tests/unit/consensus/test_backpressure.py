@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from raftkv.consensus.types import RaftLimits
 from tests.support.consensus.harness import ConsensusCluster
+from tests.support.consensus.single_node import NodeHarness
 
 
 def test_leader_with_stalled_disk_rejects_proposals_beyond_max_pending_bytes() -> None:
@@ -17,3 +18,16 @@ def test_leader_with_stalled_disk_rejects_proposals_beyond_max_pending_bytes() -
     assert not cluster.propose("n1", b"x")
     cluster.complete_write("n1")
     assert cluster.propose("n1", b"x"), "what its disk has got leaves room"
+
+
+def test_leader_with_stalled_disk_steps_down_if_no_follower_takes_over() -> None:
+    """Otherwise it would reach the limit, and then reject all writes."""
+    harness = NodeHarness()
+    harness.become_leader()
+    harness.instant_disk = False
+    assert harness.node.propose([b"x"])
+    timing = harness.node.timing
+    while harness.node.leader is not None:
+        assert harness.now_ms < timing.disk_timeout_ms + 5 * timing.election_timeout_max_ms
+        harness.receive_heartbeat_replies()
+        harness.wait(timing.heartbeat_ms)

@@ -9,7 +9,7 @@ import pytest
 
 from raftkv.consensus import Ready
 from raftkv.consensus.clock import LeaderClusterClock
-from raftkv.consensus.messages import Heartbeat, RequestVote, RequestVoteReply
+from raftkv.consensus.messages import Heartbeat, HeartbeatReply, RequestVote, RequestVoteReply
 from raftkv.consensus.roles import Leader
 from raftkv.consensus.types import Index, Term
 from tests.support.consensus.harness import ConsensusCluster, ConsensusServer
@@ -225,3 +225,28 @@ def test_cluster_time_is_monotonic_and_never_outruns_real_time_under_faults(seed
         assert time_ms - real_ms < least_ms + 1.001  # the times in the log are whole milliseconds
         least_ms = min(least_ms, time_ms - real_ms)
         last_ms = time_ms
+
+
+def test_stopped_clock_neither_runs_backwards_nor_jumps_ahead() -> None:
+    clock = LeaderClusterClock(0, max_unconfirmed_advance_ms=1000, last_available_at_ms=0)
+    clock.set_stop_time(10, 30)
+    assert [clock.cluster_time_at(now_ms) for now_ms in (20, 100)] == [20, 30]
+    clock.set_stop_time(100, None)
+    clock.set_stop_time(100, 500)
+    assert clock.cluster_time_at(110) == 40
+    clock.set_stop_time(110, 5)
+    assert clock.cluster_time_at(200) == 40
+    clock.set_stop_time(200, None)
+    assert clock.cluster_time_at(210) == 50
+
+
+def test_heartbeat_replies_do_not_keep_clock_running_while_entry_cannot_commit() -> None:
+    """Otherwise leases would expire while no client can renew them."""
+    harness = NodeHarness()
+    harness.become_leader()
+    harness.acknowledge("n2", 1)
+    assert harness.node.propose([b"never acknowledged"])
+    for _ in range(3 * TIMEOUT_MS // HEARTBEAT_MS):
+        harness.wait(HEARTBEAT_MS)
+        harness.receive("n2", HeartbeatReply(harness.leader_role.round))
+    assert harness.node.cluster_time_ms == TIMEOUT_MS

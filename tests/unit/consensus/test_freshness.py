@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from raftkv.consensus.messages import HeartbeatReply
 from tests.support.consensus.harness import ConsensusCluster, entry
 from tests.support.consensus.single_node import NodeHarness, make_append_entries
 
@@ -85,3 +86,15 @@ def test_restarted_follower_must_commit_its_log_from_startup_but_only_once() -> 
     harness.wait(10)
     harness.receive("n3", make_append_entries(4, 3, commit=5))
     assert harness.node.up_to_date_at_ms == 10
+
+
+def test_leader_stays_up_to_date_if_round_trip_exceeds_heartbeat_interval() -> None:
+    harness = NodeHarness()
+    harness.become_leader()
+    harness.acknowledge("n2", 1)
+    harness.wait(harness.node.timing.heartbeat_ms)
+    number = harness.leader_role.round
+    started_ms = harness.now_ms
+    harness.wait(harness.node.timing.heartbeat_ms)
+    harness.receive("n2", HeartbeatReply(number))
+    assert harness.node.up_to_date_at_ms == started_ms

@@ -130,3 +130,8 @@ def test_adding_and_promoting_learner_preserves_incarnations_and_cluster_ids() -
     added = apply_change(MEMBERS, AddLearner(N4, "d:1"))
     for after in (added, enter_joint(added, apply_change(added, PromoteLearner(N4)))):
         assert (after.incarnations, after.cluster_ids) == (MEMBERS.incarnations, MEMBERS.cluster_ids)
+
+
+def test_copy_is_detected_by_oldest_incarnation_that_it_retains() -> None:
+    earlier = prune_incarnations({6: "f", 7: "not g", 8: "h"}, last_registered=7)
+    assert find_incarnation_conflict(SEVENTH, Incarnation("disk", 9, "i"), earlier)

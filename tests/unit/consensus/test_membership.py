@@ -8,6 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from raftkv.consensus import ConsensusNode
 from raftkv.consensus.membership import (
     MAX_MEMBERS,
     ChangeRejectedError,
@@ -18,6 +19,7 @@ from raftkv.consensus.membership import (
     enter_joint,
     leave_joint,
 )
+from raftkv.consensus.messages import RequestVoteReply
 from raftkv.consensus.quorum import (
     VoteResult,
     joint_majority_value,
@@ -30,18 +32,24 @@ from raftkv.consensus.types import (
     AddLearner,
     Entry,
     EntryKind,
+    Incarnation,
     Index,
     InvariantViolation,
     Learner,
     Membership,
     MembershipChange,
+    MembershipChangeStatus,
     NodeId,
     PromoteLearner,
+    RegisterIncarnation,
+    RemovalBlocker,
     RemoveMember,
     Term,
     UpdateAddress,
 )
+from tests.support.consensus.harness import ConsensusCluster
 from tests.support.consensus.members import check_membership_transition, format_membership
+from tests.support.consensus.single_node import NodeHarness, make_append_entries
 from tests.support.transport.wire.strategies import memberships
 
 N1, N2, N3, N4, N5 = (NodeId(f"n{i}") for i in range(1, 6))
@@ -288,3 +296,75 @@ def test_joint_majority_value_is_highest_value_reached_by_both_majorities(
         return all(sum(values[each] >= value for each in half) >= majority_size(len(half)) for half in halves)
 
     assert joint_majority_value(halves, values) == max(value for value in range(5) if reached(value))
+
+
+def test_joint_membership_keeps_address_of_outgoing_voter() -> None:
+    """Its vote may still be needed."""
+    assert enter_joint(THREE, apply_change(THREE, RemoveMember(N3))).get_address(N3) == "c:1"
+
+
+def test_learners_may_be_added_in_any_order() -> None:
+    membership = apply_change(apply_change(THREE, AddLearner(N5, "e:1")), AddLearner(N4, "d:1"))
+    assert [learner.node for learner in membership.learners] == [N4, N5]
+
+
+def test_join_index_is_that_of_latest_join_with_same_data_directory() -> None:
+    joined = apply_change(THREE, AddLearner(N4, "d:1"))
+    registered = apply_change(joined, RegisterIncarnation(N4, "d:1", Incarnation("disk", 1, "a")))
+    later = [
+        Entry(Index(index), Term(1), EntryKind.CONFIG, 0, encode_membership(membership))
+        for index, membership in enumerate([THREE, joined, registered, THREE], 1)
+    ]
+    history = MembershipHistory(joined, Index(0), later)
+    assert history.find_join_index(N4, "disk") == 2
+    assert history.find_join_index(N4, "other disk") is None
+    assert history.find_join_index(N5, "disk") is None
+
+
+@pytest.mark.parametrize("force", [False, True])
+@pytest.mark.parametrize("change", [RemoveMember(N3), AddLearner(N4, "d:1", replaces=N3)])
+def test_blocked_member_is_removed_or_replaced_only_by_force(change: MembershipChange, force: bool) -> None:
+    cluster = ConsensusCluster([N1, N2, N3])
+    cluster.elect(N1)
+    cluster.join(N4)
+    leader = cluster.node(N1)
+    blocker = RemovalBlocker("only n3 has the history")
+    leader.set_member_removal_check(lambda target: None if N3 in target.voters else blocker)
+    cluster.change_members(N1, change, force=force)
+    cluster.run(500)
+    assert (N3 in leader.membership.members) is not force
+
+
+def test_ready_reports_each_new_membership() -> None:
+    """The caller connects to new members only then."""
+    cluster = ConsensusCluster([N1])
+    cluster.elect(N1)
+    leader = cluster.node(N1)
+    leader.change_members(1, UpdateAddress(N1, "elsewhere:1"), force=False)
+    assert leader.take_ready().membership == leader.membership
+    assert leader.take_ready().membership is None
+
+
+def test_new_leader_leaves_joint_membership_only_after_committing_entry_of_its_term() -> None:
+    harness = NodeHarness(term=1)
+    joint = enter_joint(THREE, apply_change(THREE, RemoveMember(N3)))
+    entry = Entry(Index(1), Term(1), EntryKind.CONFIG, 0, encode_membership(joint))
+    harness.receive(N2, make_append_entries(0, 0, [entry], commit=1))
+    harness.time_out()
+    harness.grant_pre_vote(N2)
+    harness.receive(N2, RequestVoteReply(granted=True))
+    assert (harness.node.leader, harness.node.membership) == (N1, joint)
+    harness.acknowledge(N2, 2)
+    assert harness.node.membership == leave_joint(joint)
+
+
+def test_learner_without_registered_data_directory_is_not_promoted_on_request() -> None:
+    alone = Membership((N1,), learners=(Learner(N2),), addresses=((N1, "a:1"), (N2, "b:1")))
+    node = ConsensusNode(N1, alone, uniform=min, now_ms=0, directory_id="disk")
+    node.tick(0)
+    while (ready := node.take_ready()).write is not None:
+        node.on_persisted(ready.write_id)
+    node.change_members(1, PromoteLearner(N2), force=False)
+    reply = node.take_ready().change_replies[0].reply
+    assert reply.status is MembershipChangeStatus.BUSY
+    assert "not registered" in reply.reason

@@ -213,3 +213,11 @@ def test_chosen_value_needs_majority_of_each_acceptor_set_in_same_ballot() -> No
     assert learner.find_chosen_value([("a", "b", "c"), ("b", "c", "d")]) is None
     learner.record_acceptance("c", accepted)
     assert learner.find_chosen_value([("a", "b", "c"), ("b", "c", "d")]) == "x"
+
+
+def test_acceptor_refuses_lower_ballots_and_remembers_its_proposal() -> None:
+    acceptor: Acceptor[str] = Acceptor()
+    assert acceptor.accept(2, "a")
+    assert not acceptor.prepare(1)
+    assert not acceptor.accept(1, "b")
+    assert acceptor.accepted == AcceptedProposal(2, "a")

@@ -376,3 +376,23 @@ def test_leader_keeps_sending_heartbeats_during_transfer() -> None:
     transfer(harness, N2)
     sent = harness.wait(50)
     assert {each.receiver for each in sent if isinstance(each.message, Heartbeat)} == {"n2", "n3"}
+
+
+def test_new_leader_with_compacted_log_may_transfer_before_it_knows_log_of_target() -> None:
+    harness = NodeHarness(log=[1, 1])
+    harness.receive("n2", make_append_entries(2, 1, commit=2))
+    harness.node.compact(Index(2))
+    harness.become_leader()
+    harness.receive_heartbeat_replies()
+    assert harness.node.transfer_leadership(NodeId("n2")) == ""
+
+
+def test_node_may_lead_again_once_every_source_has_cleared_its_reason() -> None:
+    node = NodeHarness().node
+    node.set_unhealthy_reason("disk", "its disk is full")
+    node.set_unhealthy_reason("memory", "its memory is full")
+    for _ in range(2):
+        node.set_unhealthy_reason("disk", None)
+    assert node.unhealthy_reason == "its memory is full"
+    node.set_unhealthy_reason("memory", None)
+    assert not node.unhealthy_reason
