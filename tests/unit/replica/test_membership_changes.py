@@ -463,3 +463,13 @@ def test_unanswered_resend_after_busy_reply_has_unknown_outcome() -> None:
     cluster.dropped_types = {ChangeMembersReply}
     cluster.advance(450)
     assert_failed(follower, TimedOut, Outcome.UNKNOWN)
+
+
+def test_force_reaches_leader_and_skips_its_precautions() -> None:
+    cluster = cluster_with_leader()
+    leader = cluster.leader
+    live, down = cluster.followers
+    cluster.kill(down)
+    request(cluster, live, RemoveMember(live.name), force=True)
+    cluster.advance(100)
+    assert live.name not in leader.replica.node.membership.voters
