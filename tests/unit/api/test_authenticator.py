@@ -219,6 +219,17 @@ def test_failed_logins_are_throttled_without_affecting_other_users_or_cached_log
     assert get_status(client, accounts.headers["reader"]) == 200
 
 
+@pytest.mark.usefixtures("accounts")
+def test_locked_out_address_cannot_confirm_a_cached_password_on_a_new_connection(
+    secured: RestNode, client: Connection
+) -> None:
+    assert get_status(client, basic("reader", PASSWORD)) == 200
+    with Connection(secured) as attacker:
+        statuses = [get_status(attacker, basic("reader", f"guess {number}")) for number in range(11)]
+        assert statuses[-1] == 429
+        assert get_status(attacker, basic("reader", PASSWORD)) == 429
+
+
 def test_credentials_are_ignored_until_authentication_is_required(
     client: Connection, secured: RestNode, loop: MemoryLoop
 ) -> None:

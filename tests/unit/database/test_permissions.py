@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from itertools import product
 
 import pytest
 from hypothesis import given
@@ -15,10 +16,14 @@ from raftkv.database.auth.permissions import (
     Permission,
     PermissionSet,
     RequiredPermission,
+    add_permission,
     format_permission,
     iter_required_permissions,
+    range_to_selector,
+    remove_permission,
     to_ordinary_key_range,
 )
+from raftkv.errors import BadRequest
 from raftkv.state_machine.commands.commands import decode
 from raftkv.state_machine.commands.operations import Compare, CompareOperator, CompareTarget
 from raftkv.state_machine.store.row import FIRST_CLIENT_KEY
@@ -50,6 +55,72 @@ def test_key_range_set_covers_nonempty_range_exactly_when_all_keys_are_members(
     selected = [key for key in KEYS if within(key, asked)]
     if selected:
         assert keys.covers(*asked) == all(key in keys for key in selected)
+
+
+def test_any_three_grants_permit_exactly_their_keys_and_the_ranges_that_they_fill() -> None:
+    """The grants may be empty, nested, overlapping, adjacent or apart, and come in any order."""
+    keys = KEYS[:4]
+    ranges = [(start, end) for start in keys for end in (*keys, None) if end is None or start <= end]
+    keys_by_range = {
+        (start, end): {key for key in keys if start <= key and (end is None or key < end)}
+        for start, end in ranges
+    }
+    for grants in product(ranges, repeat=3):
+        granted = {key for grant in grants for key in keys_by_range[grant]}
+        key_set = KeyRangeSet(grants)
+        assert bool(key_set) == bool(granted)
+        assert {key for key in keys if key in key_set} == granted
+        for asked, asked_keys in keys_by_range.items():
+            assert not asked_keys or key_set.covers(*asked) == (asked_keys <= granted)
+
+
+def test_grant_that_overlaps_the_last_of_several_ranges_extends_only_that_one() -> None:
+    ranges = [(b"a", b"b"), (b"c", b"d"), (b"e", b"g"), (b"f", b"h")]
+    assert list(KeyRangeSet(ranges)) == [(b"a", b"b"), (b"c", b"d"), (b"e", b"h")]
+
+
+def test_denied_ranges_are_all_other_keys_including_the_reserved_ones() -> None:
+    """The keys of a lease are only checked within these ranges."""
+    access = PermissionSet([Permission(frozenset({READ}), b"b", b"c")])
+    assert list(access.denied_ranges(READ)) == [(b"", b"b"), (b"c", None)]
+
+
+def test_grant_on_one_key_that_starts_with_nul_permits_only_that_key() -> None:
+    key = FIRST_CLIENT_KEY + b"k"
+    access = PermissionSet([Permission(frozenset({READ}), key, key + b"\0")])
+    assert access.permits_key(READ, key)
+    assert not access.permits_key(READ, key + b"\0")
+
+
+ADMIN = Permission(frozenset({Action.ADMIN}))
+READ_ALL = Permission(frozenset({READ}))
+READ_APP = Permission(frozenset({READ}), b"app/", b"app0")
+WRITE_APP = Permission(frozenset({WRITE}), b"app/", b"app0")
+READ_WRITE_APP = Permission(frozenset({READ, WRITE}), b"app/", b"app0")
+
+
+def test_grant_is_merged_only_into_a_permission_with_the_same_scope() -> None:
+    assert add_permission([READ_ALL, READ_APP], WRITE_APP) == [READ_ALL, READ_WRITE_APP]
+    assert add_permission([READ_ALL], WRITE_APP) == [READ_ALL, WRITE_APP]
+    assert add_permission([READ_ALL], ADMIN) == [READ_ALL, ADMIN]
+
+
+def test_revocation_removes_only_its_actions_on_its_range() -> None:
+    assert remove_permission([READ_ALL, READ_WRITE_APP], WRITE_APP) == [READ_ALL, READ_APP]
+    assert remove_permission([WRITE_APP], WRITE_APP) == []
+    assert remove_permission([READ_ALL, ADMIN], ADMIN) == [READ_ALL]
+
+
+@pytest.mark.parametrize("wider", [ADMIN, READ_ALL, Permission(frozenset({READ}), b"a", b"b")])
+def test_revocation_fails_if_a_wider_permission_would_still_allow_the_action(wider: Permission) -> None:
+    with pytest.raises(BadRequest):
+        remove_permission([READ_APP, wider], READ_APP)
+
+
+def test_selector_of_a_partial_or_empty_range_does_not_select_all_keys() -> None:
+    """A client that reads a role and writes it back must not widen it."""
+    assert range_to_selector(b"m", None) == {"start": b"m"}
+    assert range_to_selector(b"m", b"\0") == {"start": b"m", "end": b"m"}
 
 
 @pytest.mark.parametrize(
@@ -122,6 +193,14 @@ REQUIRED_PERMISSIONS = [
     (
         encoded.encode_put(b"p", b"v", lease=7),
         [RequiredPermission(WRITE, b"p", b"p\0"), RequiredPermission(WRITE, lease=7)],
+    ),
+    (
+        encoded.encode_txn([], [encoded.encode_put(b"l", b"v", lease=7), PUT], []),
+        [
+            RequiredPermission(WRITE, b"l", b"l\0"),
+            RequiredPermission(WRITE, lease=7),
+            RequiredPermission(WRITE, b"p", b"p\0"),
+        ],
     ),
     (encoded.encode_delete(b"d"), [RequiredPermission(WRITE, b"d", b"d\0")]),
     (encoded.encode_delete_range(b"a", None), [RequiredPermission(WRITE, b"a", None)]),
