@@ -175,6 +175,7 @@ def test_admin_may_write_all_keys_and_read_reserved_keys() -> None:
     access = PermissionSet([Permission(frozenset({Action.ADMIN}))])
     assert access.permits_range(WRITE, b"", None)
     assert access.permits_key(READ, b"\0auth/user/a")
+    assert list(access.permitted_ranges(READ)) == [(FIRST_CLIENT_KEY, None)], "listings show these ranges"
 
 
 def test_format_permission_shows_actions_with_single_key_or_prefix_or_range() -> None:
