@@ -247,7 +247,13 @@ class HistoryModel:
             raise InvariantViolation(
                 f"history: {member} has {observed} for {key!r} at {point.text}, not {expected}"
             )
-        _check_not_purged(member, key, possible, requested_at_ms)
+        # A purge doesn't reach backups, so a restore can bring a version back, with its old revision.
+        restored = [
+            version
+            for version in self.get_or_create_versions(key)
+            if version.is_restored and version.revision_and_value == observed
+        ]
+        _check_not_purged(member, key, [*possible, *restored], requested_at_ms)
 
     def check_key_omitted_from_diff(
         self, member: str, points: Sequence[QueriedPointInTime], key: bytes
