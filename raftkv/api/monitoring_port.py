@@ -26,6 +26,7 @@ class MonitoringDispatcher(RequestDispatcher):
     """The dispatcher for ``--metrics-listen``. Serves only metrics and health checks, without credentials."""
 
     routes = tuple(route for route in ROUTES if route.path.startswith(("/metrics", "/livez", "/readyz")))
+    is_public_port = True
 
     async def _dispatch(
         self, exchange: HttpExchange, match: RouteMatch, extension: ApiExtension | None
