@@ -3,5 +3,5 @@
 # The shortest TTL of a lease or a key.
 MIN_TTL_MS = 100
 
-# The maximum number of a semaphore's holders. It is small, because each waiter watches that many entries.
+# The maximum number of a semaphore's holders. It is small, because each handover scans the holders.
 MAX_SEMAPHORE_SIZE = 100

@@ -1,0 +1,92 @@
+"""Notifying a node's lock waiters when their entries become holders.
+
+New entries are only appended to a lock's queue, so a waiting entry can only become a holder when an entry at
+the *front* of the queue is deleted: a holder, or the first entry that waits. The node's waiters for a lock
+share one watcher for each of these keys. A handover therefore takes time in proportion to the holders, and
+wakes no waiter that remains blocked.
+
+The watchers are for single keys, which add no work to writes of other keys, unlike prefixes and ranges. They
+never read the change history, so compactions and snapshots need no special handling.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import partial
+from itertools import islice
+
+from raftkv.state_machine.store.locks import LockId, LockQueue
+from raftkv.state_machine.store.watch import Watcher, WatchHub
+
+
+class GrantNotifier:
+    """Watches the locks for which requests wait on this node."""
+
+    def __init__(self, hub: WatchHub) -> None:
+        self._hub = hub
+        self._fronts: dict[LockId, _QueueFront] = {}
+
+    @contextmanager
+    def subscribe(self, lock: LockId, key: bytes, on_grant: Callable[[], None]) -> Iterator[None]:
+        """Within the block, call ``on_grant`` at least once when the entry at ``key`` holds the lock locally.
+
+        The entry must exist. If it is deleted and created again, the caller must subscribe again.
+        """
+        if lock not in self._fronts:
+            self._fronts[lock] = _QueueFront(self._hub, lock)
+        front = self._fronts[lock]
+        callbacks = front.callbacks_by_key.setdefault(key, [])
+        callbacks.append(on_grant)
+        try:
+            # If no entry was waiting at the last refresh, the first one that waits now isn't watched yet.
+            front.refresh()
+            yield
+        finally:
+            callbacks.remove(on_grant)
+            if not callbacks:
+                del front.callbacks_by_key[key]
+            if not front.callbacks_by_key:
+                self._fronts.pop(lock).close()
+
+
+class _QueueFront:
+    """Watches a lock's holders and its first waiting entry, and calls the holders' callbacks."""
+
+    def __init__(self, hub: WatchHub, lock: LockId) -> None:
+        # The subscribers of each entry. Several requests may share an entry.
+        self.callbacks_by_key: dict[bytes, list[Callable[[], None]]] = {}
+        self._hub = hub
+        self._queue = LockQueue(hub.store, lock)
+        self._watchers: dict[bytes, Watcher] = {}
+        # The hub's revision and heartbeat count at the last refresh.
+        self._refreshed_at: tuple[int, int] | None = None
+
+    def refresh(self) -> None:
+        """Watch the current front of the queue, and notify the subscribers that hold the lock."""
+        self._refreshed_at = self._hub.revision, self._hub.heartbeat_count
+        holder_keys = self._queue.list_holder_keys()
+        self._set_watched_keys(list(islice(self._queue.iter_keys(), len(holder_keys) + 1)))
+        for key in holder_keys:
+            for on_grant in self.callbacks_by_key.get(key, ()):
+                on_grant()
+
+    def close(self) -> None:
+        self._set_watched_keys([])
+
+    def _set_watched_keys(self, keys: list[bytes]) -> None:
+        hub = self._hub
+        previous = self._watchers
+        hub.limit_exempt_watcher_count += len(keys) - len(previous)
+        self._watchers = {
+            key: previous.pop(key, None) or hub.watch_key(key, after=None, wake=partial(self._on_wake, key))
+            for key in keys
+        }
+        for watcher in previous.values():
+            hub.remove(watcher)
+
+    def _on_wake(self, key: bytes) -> None:
+        self._watchers[key].skip_to_latest()
+        # A heartbeat or a large batch of changes wakes all of the watchers, and one refresh is enough.
+        if self._refreshed_at != (self._hub.revision, self._hub.heartbeat_count):
+            self.refresh()
