@@ -20,7 +20,7 @@ from typing import Protocol, TypeVar
 
 from raftkv.base.cluster_id import ClusterIdPin
 from raftkv.base.durations import Duration, to_seconds, to_timeout_s
-from raftkv.client.encoding import Key
+from raftkv.client.encoding import Key, decode_key, encode_key
 from raftkv.client.errors import Unreachable
 from raftkv.client.logs import logger
 from raftkv.client.results import DeleteResult, LeaseInfo
@@ -294,7 +294,9 @@ class AsyncKeptLease(BackgroundService):
         if self._has_ended:
             return
         self._loss_reason = f"{reason} (noticed at {datetime.fromtimestamp(time.time(), UTC):%F %T} UTC)"
-        key_suffix = "" if self._routing_key is None else f" for {self._routing_key!r}"
+        key_suffix = (
+            "" if self._routing_key is None else f" for {decode_key(encode_key(self._routing_key))!r}"
+        )
         logger.warning("Lease %d%s is lost, along with its keys and locks: %s", self.id, key_suffix, reason)
         self._mark_ended()
 

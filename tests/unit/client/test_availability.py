@@ -98,10 +98,13 @@ def test_failed_call_is_not_outage_if_concurrent_call_got_response() -> None:
     assert availability.state == CONNECTED
 
 
-async def test_lost_lease_is_logged_with_id_and_key(caplog: pytest.LogCaptureFixture) -> None:
+@pytest.mark.parametrize("key", ["report", b"report"])
+async def test_lost_lease_is_logged_with_id_and_key(
+    key: str | bytes, caplog: pytest.LogCaptureFixture
+) -> None:
     script = [StubResponse({"lease": 7, "ttl_ms": 100}), make_problem(404, "no_such_lease")]
     async with StubNode(script) as node, AsyncClient(node.url) as client:
         with pytest.raises(LeaseLost):
-            async with client.kept_lease(0.1, key="report") as lease:
+            async with client.kept_lease(0.1, key=key) as lease:
                 await lease.wait_lost()
     assert "Lease 7 for 'report' is lost, along with its keys and locks: the lease" in caplog.text
