@@ -76,14 +76,13 @@ class _QueueFront:
 
     def _set_watched_keys(self, keys: list[bytes]) -> None:
         hub = self._hub
-        previous = self._watchers
-        hub.limit_exempt_watcher_count += len(keys) - len(previous)
-        self._watchers = {
-            key: previous.pop(key, None) or hub.watch_key(key, after=None, wake=partial(self._on_wake, key))
-            for key in keys
-        }
-        for watcher in previous.values():
-            hub.remove(watcher)
+        hub.limit_exempt_watcher_count += len(keys) - len(self._watchers)
+        wanted_keys = set(keys)
+        for key in [key for key in self._watchers if key not in wanted_keys]:
+            hub.remove(self._watchers.pop(key))
+        for key in keys:
+            if key not in self._watchers:
+                self._watchers[key] = hub.watch_key(key, after=None, wake=partial(self._on_wake, key))
 
     def _on_wake(self, key: bytes) -> None:
         self._watchers[key].skip_to_latest()

@@ -7,7 +7,8 @@ from math import inf
 import pytest
 
 from raftkv.errors import LockHeld, NoQuorum, NoSuchLease, NotHolder
-from raftkv.state_machine.commands.commands import BatchId
+from raftkv.state_machine.commands.commands import BatchId, encode
+from raftkv.state_machine.commands.operations import Put
 from raftkv.state_machine.engine.machine import KvMachine
 from raftkv.state_machine.store.locks import ELECTION, LOCK, LockId, LockQueue
 from tests.support.database.lock_node import JOB, FakeLockNode, assert_waiting
@@ -136,6 +137,22 @@ async def test_lagging_node_does_not_grant_lock_to_waiter_with_revoked_implicit_
     table.apply(encode_delete(held.key))
     with pytest.raises(NoSuchLease):
         await waiter
+
+
+async def test_lagging_node_does_not_grant_lock_to_waiter_whose_entry_was_queued_again() -> None:
+    """Through another node, the waiter's lease has released the lock, and now waits behind a new holder."""
+    table = FakeLockNode()
+    held = await table.acquire(ttl_ms=10**6)
+    waiter = table.acquire(lease=table.grant(10**6))
+    await assert_waiting(waiter)
+    other = table.acquire(lease=table.grant(10**6))
+    await assert_waiting(other)
+    _, entry, _ = table.locks.get_entries(JOB)
+    table.unapplied_commands = [encode_delete(entry.key), encode(Put(entry.key, b"", lease=entry.lease))]
+    table.apply(encode_delete(held.key))
+    await assert_waiting(waiter)
+    await table.release(await other)
+    assert waiter.result().fencing_token > other.result().fencing_token
 
 
 async def test_released_lock_is_not_granted_without_quorum() -> None:
