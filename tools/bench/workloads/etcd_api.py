@@ -10,12 +10,14 @@ import asyncio
 import os
 import re
 import time
+from collections.abc import Iterator
 from functools import partial
 from typing import Any
 
 import grpc
 
 from raftkv.etcd.formats.messages import DESCRIPTOR_POOL, get_message_class
+from raftkv.state_machine.store.store import prefix_end
 from tools.bench.common.process_stats import resident_bytes, written_bytes
 from tools.bench.common.wrk import capture_output, require_tools
 from tools.bench.workloads.store import DEADLINE_S, StoreUnderTest
@@ -24,10 +26,13 @@ from tools.harness.cluster import HarnessNode
 
 RANGE = "etcdserverpb.KV/Range"
 TXN = "etcdserverpb.KV/Txn"
+WATCH = "etcdserverpb.Watch/Watch"
 OBJECT_BYTES = 2048
 GROWTH_BYTES = 4096
 BATCH_SIZE = 100
 LIST_SIZE = 10_000
+RESUMED_WATCHES = 50
+MISSED_CHANGES = 40_000
 
 
 def connect(node: HarnessNode) -> Any:
@@ -114,6 +119,56 @@ async def measure_list_ms(store: StoreUnderTest, count: int, *, keys_only: bool 
     return took_s * 1000
 
 
+async def measure_resume_ms(store: StoreUnderTest) -> float:
+    """Resume watches of quiet prefixes together, and return the time per watch until all have caught up.
+
+    Each prefix changes once before and once after ``MISSED_CHANGES`` changes of other keys.
+    """
+    prefixes = [b"/quiet/%03d/" % number for number in range(RESUMED_WATCHES)]
+    with connect(store.leader) as channel:
+        first_revision = put_keys(channel, [prefix + b"setting" for prefix in prefixes], b"before")
+        for _ in range(MISSED_CHANGES // BATCH_SIZE):
+            put_keys(channel, [b"/busy/%03d" % number for number in range(BATCH_SIZE)], b"other")
+        last_revision = put_keys(channel, [prefix + b"setting" for prefix in prefixes], b"after")
+        await store.settle()
+
+        started_s = time.perf_counter()
+        streams = [open_watch(channel, prefix, first_revision) for prefix in prefixes]
+        events_by_watch = [read_events(stream, last_revision) for stream in streams]
+        took_s = time.perf_counter() - started_s
+    for prefix, events in zip(prefixes, events_by_watch, strict=True):
+        key = prefix + b"setting"
+        expected = [(key, b"before", first_revision), (key, b"after", last_revision)]
+        assert events == expected, f"wrong events: {events}"
+    return took_s * 1000 / RESUMED_WATCHES
+
+
+def put_keys(channel: Any, keys: list[bytes], value: bytes) -> int:
+    """Write the keys in one transaction, and return its revision."""
+    puts = [{"request_put": {"key": key, "value": value}} for key in keys]
+    return int(call(channel, TXN, success=puts).header.revision)
+
+
+def open_watch(channel: Any, prefix: bytes, revision: int) -> Iterator[bytes]:
+    """Watch ``prefix`` from ``revision`` on, until the channel is closed. Return the encoded responses."""
+    watch = {"key": prefix, "range_end": prefix_end(prefix), "start_revision": revision}
+    requests = iter([encode(WATCH, create_request=watch)])
+    responses: Iterator[bytes] = channel.stream_stream(f"/{WATCH}")(requests, timeout=DEADLINE_S)
+    return responses
+
+
+def read_events(responses: Iterator[bytes], last_revision: int) -> list[tuple[bytes, bytes, int]]:
+    """Return the key, value and revision of each event, up to the first at ``last_revision`` or later."""
+    events: list[tuple[bytes, bytes, int]] = []
+    for encoded in responses:
+        response = decode(WATCH, encoded)
+        assert not response.canceled, f"a watch was cancelled: {response}"
+        events += [(event.kv.key, event.kv.value, event.kv.mod_revision) for event in response.events]
+        if any(revision >= last_revision for _, _, revision in events):
+            break
+    return events
+
+
 async def measure_call_rate(
     store: StoreUnderTest, method: str, request: bytes, count: int, width: int, *, at_follower: bool = False
 ) -> float:
@@ -192,4 +247,5 @@ def make_rows(options: argparse.Namespace) -> list[WorkloadRow]:
         WorkloadRow(f"list {listed:,} values, ms", partial(measure_list_ms, count=listed)),
         WorkloadRow("list all keys, ms", partial(measure_list_ms, count=options.keys, keys_only=True)),
         WorkloadRow("follower restart, s", partial(measure_restart_s, **size)),
+        WorkloadRow(f"resume a watch that is {MISSED_CHANGES:,} changes behind, ms", measure_resume_ms),
     ]
