@@ -80,8 +80,10 @@ class UnprivilegedNode(Protocol):
         """
         ...
 
-    def wait_for_members_to_apply(self, deadline: float) -> Awaitable[list[NodeId]]:
-        """Wait until every member has caught up with this node's current applied index. Never raises.
+    def wait_for_members_to_apply(
+        self, deadline: float, members: frozenset[NodeId] | None = None
+    ) -> Awaitable[list[NodeId]]:
+        """Wait until ``members`` (default: all) have reached this node's current applied index. Never raises.
 
         Returns the members that haven't confirmed by the deadline or by this node's shutdown, so an empty
         list means success.

@@ -6,13 +6,14 @@ from raftkv.consensus.follower import FollowerHandler
 from raftkv.consensus.messages import Envelope, Heartbeat
 from raftkv.consensus.node import ConsensusNode
 from raftkv.consensus.types import AddLearner, Index, MembershipChange, NodeId, RemoveMember
+from raftkv.database.auth.accounts import AccountStore
 from raftkv.database.consistency import Consistency, wait_until_fresh
 from raftkv.errors import RaftkvError
 from raftkv.replica.confirmations import PendingReplicationConfirmations
 from raftkv.replica.replica import Replica
 from raftkv.sim.node.server import SimServer
-from tools.mutants.cluster import ScriptedCluster, checked_scenario
-from tools.mutants.mutant import Mutant
+from tools.mutants.cluster import ScriptedCluster, checked_scenario, scenario
+from tools.mutants.mutant import Mutant, edit
 from tools.mutants.races import SETTLE_MS
 
 _ORIGINAL_BEFORE_READY = PendingReplicationConfirmations.before_ready
@@ -134,6 +135,25 @@ def member_is_removed_and_added_again(cluster: ScriptedCluster) -> None:
     assert _serves_stale_reads(cluster, follower, None), f"{name} has caught up, but serves no stale reads"
 
 
+# The simulator's model doesn't cover accounts.
+@scenario()
+def node_stops_during_an_account_change(cluster: ScriptedCluster) -> None:
+    """Stop a node's driver, which ends its queries, while an account change waits for a paused member."""
+    cluster.wait(SETTLE_MS)
+    leader = cluster.leader
+    paused = cluster.follower
+    paused.pause()
+    change = cluster.send(leader, lambda db, deadline: db.accounts.put_role("app", [], deadline=deadline))
+    cluster.wait(100)
+    assert leader.node is not None
+    assert leader.node.database.accounts.get_role("app") is not None, "the change isn't applied"
+    leader.loop.post_external_callback(leader.node._driver.stop, "stopping")
+    cluster.wait(1_800)
+    assert not change.done(), f"an account change is acknowledged although {paused.name} lacks it"
+    cluster.wait(200)
+    assert change.done(), "an account change waits for more than two seconds"
+
+
 def _always_a_member(self: Replica) -> None:
     self._is_member = True
 
@@ -162,5 +182,10 @@ ALL = (
         "a removed node serves stale reads",
         ((Replica, "_update_is_member", _always_a_member),),
         scenario=member_is_removed_and_added_again,
+    ),
+    Mutant(
+        "account change ignores unconfirmed members",
+        (edit(AccountStore, "wait_for_propagation", ".difference(query.result())", ""),),
+        scenario=node_stops_during_an_account_change,
     ),
 )

@@ -15,6 +15,7 @@ from raftkv.consensus.flow_control import SendPacer
 from raftkv.consensus.node import ConsensusNode
 from raftkv.consensus.types import RaftTiming
 from raftkv.database import NodeDatabase
+from raftkv.database.auth.accounts import AccountStore
 from raftkv.database.consistency import Consistency
 from raftkv.server.driver import Driver
 from raftkv.server.monitors import idle
@@ -158,8 +159,10 @@ def idle_follower_must_check_credentials(cluster: ScriptedCluster) -> None:
     """Enable authentication while the idle follower lags."""
     writer = _ContinuousWriter(cluster)
     idle_follower = writer.wait_for_idle_follower()
-    cluster.send(cluster.leader, lambda db, until: db.accounts.set_auth_required(until))
-    cluster.wait(_TIMING.pace_ms)
+    # The query for confirmations would wake the follower, too. But a node of 0.6.0 sends none.
+    with patch.object(AccountStore, "wait_for_propagation"):
+        cluster.send(cluster.leader, lambda db, until: db.accounts.set_auth_required(until))
+        cluster.wait(_TIMING.pace_ms)
     assert idle_follower.node is not None
     assert idle_follower.node.database.accounts.auth_required, (
         f"{idle_follower.name} still serves clients without credentials"

@@ -199,3 +199,41 @@ async def test_node_without_quorum_returns_503_for_invalid_token_only_if_its_log
             assert (await cluster.request("POST", node, "/v3/auth/enable", json={})).status == 200
         await restart_alone(cluster, node)
         assert await statuses(cluster, node, "no token at all") == {expected}
+
+
+@pytest.mark.slow
+async def test_account_change_waits_for_members_of_other_group_but_not_for_their_reports(
+    tmp_path: Path, secured: list[str]
+) -> None:
+    for name in ("home", "other"):
+        (tmp_path / name).mkdir()
+    async with (
+        launch_cluster(tmp_path / "home", options=secured) as home,
+        launch_cluster(tmp_path / "other", options=secured) as other,
+    ):
+        leader = await home.leader()
+        group = {"name": "g2", "urls": [node.url for node in other.nodes]}
+        assert (await home.request("POST", leader, "/v1/groups", json=group)).status == 200
+        await advance(3_000)
+
+        async def statuses_everywhere(token: str) -> set[int]:
+            headers = {"Authorization": f"Bearer {token}"}
+            nodes = [*home.nodes, *other.nodes]
+            return {(await home.request("GET", node, "/v1/status", headers=headers)).status for node in nodes}
+
+        for node in (*home.nodes, *other.nodes):
+            token = await new_token(home, node, "ada")
+            assert await statuses_everywhere(token) == {200}
+            async with asyncio.timeout(0.1):
+                assert (await home.request("DELETE", node, "/v1/users/ada")).status == 200
+            assert await statuses_everywhere(token) == {401}
+
+        token = await new_token(home, leader, "ada")
+        paused = other.others(await other.leader())[-1]
+        paused.pause()
+        deletion = asyncio.create_task(home.request("DELETE", leader, "/v1/users/ada"))
+        await advance(1_000)
+        assert not deletion.done()
+        paused.resume()
+        assert "unconfirmed_groups" not in (await deletion).body
+        assert await statuses_everywhere(token) == {401}

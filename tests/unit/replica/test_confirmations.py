@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from raftkv.consensus.messages import AppendEntries, AppliedIndexReply, AppliedIndexRequest, Message
+from raftkv.consensus.types import NodeId
 from raftkv.errors import ShuttingDown
 from tests.support.replica.harness import ReplicaCluster, ReplicaServer
 
@@ -80,3 +81,21 @@ def test_shutdown_reports_members_that_have_not_confirmed() -> None:
     results = dict(leader.replica.fail_pending_requests(ShuttingDown, "stopping"))
     assert results["a"] == [lagging.name]
     assert isinstance(results[b"k"], ShuttingDown)
+
+
+def test_request_waits_only_for_its_members_and_never_counts_a_non_member_as_confirmed() -> None:
+    cluster = ReplicaCluster()
+    leader = cluster.elect()
+    lagging, healthy = cluster.followers
+    cluster.partitioned = {lagging.name}
+    write_and_request_confirmation(leader, "all")
+    stranger = NodeId("stranger")
+    for ticket, members in {"some": [healthy.name], "unknown": [healthy.name, stranger]}.items():
+        leader.replica.request_replication_confirmation(ticket, cluster.now_ms + 100, frozenset(members))
+    cluster.settle()
+    assert leader.results["some"] == [[]]
+    cluster.advance(200)
+    assert leader.results["unknown"] == [[stranger]]
+    assert "all" not in leader.results
+    cluster.advance(1000)
+    assert leader.results["all"] == [[lagging.name]]
