@@ -114,17 +114,21 @@ def _always_execute(
 
 
 def _exempt_range_reads() -> Patch:
-    """Exempt historical range reads from a mutated ``changes_since``, which is meant to break watches."""
+    """Exempt historical range reads from the mutants that are meant to break watches."""
     original = RangeReader.catch_up
-    original_changes_since = ChangeHistory.changes_since
+    original_methods = {"changes_since": ChangeHistory.changes_since, "search": ChangeHistory.search}
+
+    def set_methods(methods: dict[str, Any]) -> None:
+        for name, method in methods.items():
+            setattr(ChangeHistory, name, method)
 
     def catch_up(self: RangeReader) -> bool:
-        mutated_changes_since = ChangeHistory.changes_since
-        ChangeHistory.changes_since = original_changes_since  # type: ignore[method-assign]
+        mutated_methods = {name: getattr(ChangeHistory, name) for name in original_methods}
+        set_methods(original_methods)
         try:
             return original(self)
         finally:
-            ChangeHistory.changes_since = mutated_changes_since  # type: ignore[method-assign]
+            set_methods(mutated_methods)
 
     return RangeReader, "catch_up", catch_up
 
@@ -177,10 +181,12 @@ ALL: dict[str, tuple[Patch, ...]] = {
     ),
     "resumed watch repeats a revision": (
         edit(ChangeHistory, "changes_since", "revision + 1", "revision"),
+        edit(ChangeHistory, "search", "revision + 1", "revision"),
         _exempt_range_reads(),
     ),
     "resumed watch skips a revision": (
         edit(ChangeHistory, "changes_since", "revision + 1", "revision + 2"),
+        edit(ChangeHistory, "search", "revision + 1", "revision + 2"),
         _exempt_range_reads(),
     ),
     "historical reads return current values": (

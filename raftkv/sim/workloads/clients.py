@@ -428,6 +428,13 @@ class WatchWorkload:
             self._last_revision = error.oldest_revision
             return
         # Each change is (revision, key, old encoded item, new encoded item).
+        for _, key, _, _ in new_changes[-1:]:
+            # A watch of one key may skip the changes of other keys, but none of its own.
+            found = [
+                change for change in history.search(since_revision, key, key + b"\0") if change[1] == key
+            ]
+            if found != [change for change in new_changes if change[1] == key]:
+                raise InvariantViolation(f"watch: {server.name} skips changes of {key!r}")
         changes_by_revision = groupby(new_changes, key=lambda change: change[0])
         for checked_count, (revision, changes) in enumerate(changes_by_revision):
             if checked_count == max_revisions:

@@ -11,6 +11,10 @@ Changes are stored in *blocks*, which go through four stages:
 3. When the closed blocks exceed ``MAX_CHANGES`` or ``MAX_BYTES``, the oldest is *compacted*: it can no longer
    be read.
 4. Its memory is *freed* later, in small batches.
+
+To skip the changes of other keys, ``search`` builds a *key index* of each block: the sorted keys of each
+*chunk* of consecutive changes. Writes don't maintain it. It depends on what a node has read, so it must never
+affect the state machine.
 """
 
 from __future__ import annotations
@@ -37,6 +41,7 @@ MAX_CHANGES = 100_000
 MAX_BYTES = 64 << 20
 
 _get_revision = itemgetter(0)
+_get_key = itemgetter(1)
 _get_old_row = itemgetter(2)
 # The amount of memory freed in one batch, which takes about a millisecond.
 _FREE_BATCH_BYTES = 8 << 20
@@ -53,6 +58,10 @@ _MIN_BULK_CHANGES = 8
 # A read walks back through at most this many changes of a key. It then falls back to scanning forward from
 # the requested revision.
 _MAX_LOOKBACK_STEPS = 16
+# The number of changes that ``search`` either skips or yields together.
+_CHUNK_CHANGES = 256
+# The memory of a key index for each change: a pointer to the key, and a share of the chunk's overhead.
+_KEY_INDEX_BYTES_PER_CHANGE = 9
 
 
 class CompactedError(Exception):
@@ -105,6 +114,8 @@ class ChangeHistory:
         self._block_first_revisions: list[int] = [0]
         self._block_start_times_ms: list[int] = [0]
         self._block_sizes_bytes: list[int] = [0]  # 0 until the block is closed.
+        # A key index maps the offset of a chunk to its sorted keys. It only has chunks that can't grow.
+        self._block_key_indexes: list[dict[int, tuple[bytes, ...]]] = [{}]
 
         self._closed_change_count = 0
         self._closed_blocks_bytes = 0
@@ -244,6 +255,7 @@ class ChangeHistory:
         self._block_first_revisions.append(revision)
         self._block_start_times_ms.append(self.time_ms)
         self._block_sizes_bytes.append(0)
+        self._block_key_indexes.append({})
 
         # Always retain two blocks: the new block, and the block that was just closed, however large, because
         # watchers may not have read it yet.
@@ -286,6 +298,7 @@ class ChangeHistory:
         self._closed_change_count -= len(block)
         del self._block_first_revisions[0]
         del self._block_start_times_ms[0]
+        del self._block_key_indexes[0]
 
     def free_compacted(self, budget_bytes: int = _FREE_BATCH_BYTES) -> None:
         """Free about ``budget_bytes`` of compacted changes.
@@ -328,6 +341,7 @@ class ChangeHistory:
             removed_bytes = sum(map(_change_size_bytes, block[:removed_count]))
         remainder = block[removed_count:]
         self._blocks[0] = remainder
+        self._block_key_indexes[0] = {}
         if block is self._last_block:
             self._last_block = remainder
             self._last_block_free_bytes += removed_bytes
@@ -364,6 +378,35 @@ class ChangeHistory:
         """
         self.check_not_compacted(revision)
         return self._iter_changes_from(revision + 1, offset)
+
+    def search(self, revision: int, start: bytes, end: bytes | None) -> Iterator[Change]:
+        """Iterate like ``changes_since``, but omit most changes to keys outside [start, end).
+
+        The caller must still filter the changes, and can limit its work by counting them: a skipped chunk is
+        represented by its last change, and a chunk that had to be indexed first is yielded in full.
+        """
+        self.check_not_compacted(revision)
+        return chain.from_iterable(self._search_chunks_from(revision + 1, start, end))
+
+    def _search_chunks_from(self, revision: int, start: bytes, end: bytes | None) -> Iterator[list[Change]]:
+        first_block_index = max(0, bisect_right(self._block_first_revisions, revision) - 1)
+        offset = bisect_left(self._blocks[first_block_index], revision, key=_get_revision)
+        for block_index in range(first_block_index, len(self._blocks)):
+            block = self._blocks[block_index]
+            key_index = self._block_key_indexes[block_index]
+            while offset < len(block):
+                chunk_start = offset - offset % _CHUNK_CHANGES
+                chunk_end = chunk_start + _CHUNK_CHANGES
+                if (keys := key_index.get(chunk_start)) is None:
+                    # Index only what is read in full, which spares watchers that keep up with the writes.
+                    can_grow = block is self._last_block and chunk_end > len(block)
+                    if offset == chunk_start and not can_grow:
+                        key_index[chunk_start] = tuple(sorted(map(_get_key, block[offset:chunk_end])))
+                elif not has_key_in_range(keys, start, end):
+                    offset = chunk_start + len(keys) - 1
+                yield block[offset:chunk_end]
+                offset = chunk_end
+            offset = 0
 
     def _iter_changes_from(self, revision: int, offset: int = 0) -> Iterator[Change]:
         block_index = max(0, bisect_right(self._block_first_revisions, revision) - 1)
@@ -437,10 +480,11 @@ class ChangeHistory:
 
         - At least ``keep_changes`` changes would remain.
         - The block was closed before the cluster time ``before_ms``.
-        - The history is still larger than ``max_bytes``.
+        - The history is still larger than ``max_bytes``. This includes complete key indexes, because any
+          member may build them. ``size_bytes`` can't include them, because it is replicated state.
         """
         remaining_changes = len(self)
-        remaining_bytes = self.size_bytes
+        remaining_bytes = self.size_bytes + len(self) * _KEY_INDEX_BYTES_PER_CHANGE
         revision = 0
         # A block is closed when the next one starts. The last block has no such time, so the loop omits it.
         close_times_ms = self._block_start_times_ms[1:]
@@ -453,7 +497,7 @@ class ChangeHistory:
             )
             if not can_discard:
                 break
-            remaining_bytes -= size_bytes
+            remaining_bytes -= size_bytes + len(block) * _KEY_INDEX_BYTES_PER_CHANGE
             revision = _last_revision_in(block)
         return revision
 
@@ -464,6 +508,12 @@ class ChangeHistory:
         blocks = [*self._blocks[:-1], self._last_block.copy()]
         start_times_ms = [0, *self._block_start_times_ms[1:]]
         return [(start_ms, block) for start_ms, block in zip(start_times_ms, blocks, strict=True) if block]
+
+
+def has_key_in_range(sorted_keys: Sequence[bytes], start: bytes, end: bytes | None) -> bool:
+    """Return whether any of ``sorted_keys`` is in [start, end). An ``end`` of None is unbounded."""
+    index = bisect_left(sorted_keys, start)
+    return index < len(sorted_keys) and (end is None or sorted_keys[index] < end)
 
 
 def _last_revision_in(block: list[Change]) -> int:

@@ -93,9 +93,25 @@ class RangeReader:
         """
         if self._changes.processed_revision == self._store.revision:
             return True
+        if self._uses_cache:
+            self._skip_changes_to_other_keys()
         has_caught_up = self._process_changes()
         self._enforce_cache_limit()
         return has_caught_up
+
+    def _skip_changes_to_other_keys(self) -> None:
+        """Advance towards the next revision that changes the range, by a bounded amount of work.
+
+        How far this gets depends on the node's key indexes, so the state machine must not call it.
+        """
+        changes = self._changes
+        candidates = self._store.history.search(changes.processed_revision, changes.start, changes.end)
+        for revision, key, _, _ in islice(candidates, MAX_CHANGES_PER_CATCH_UP // 4):
+            if revision > changes.processed_revision + 1:
+                changes.processed_revision = revision - 1
+                changes.next_revision_offset = 0
+            if changes.start <= key and (changes.end is None or key < changes.end):
+                return
 
     def _process_changes(self) -> bool:
         """Record up to ``MAX_CHANGES_PER_CATCH_UP`` changes, and return whether none remain."""

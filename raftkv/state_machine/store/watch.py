@@ -10,20 +10,21 @@ For example, a watcher of key ``a`` is up to date when revision 12 writes ``a``:
 2. The hub calls the watcher's ``wake`` callback.
 3. ``Watcher.pull`` returns the changes after 11, and the watcher shares the hub's position again.
 
+A watcher that is far behind skips most changes to other keys (``ChangeHistory.search``).
+
 Each step works in small batches, so that other tasks can run in between. The module is sans-I/O: the caller
 decides when to poll, and schedules the callbacks.
 """
 
 from __future__ import annotations
 
-from bisect import bisect_left
 from collections import deque
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from itertools import islice
 from typing import Final, NamedTuple
 
-from raftkv.state_machine.store.history import Change, CompactedError
+from raftkv.state_machine.store.history import Change, CompactedError, has_key_in_range
 from raftkv.state_machine.store.row import MAX_REVISION
 from raftkv.state_machine.store.store import Store
 
@@ -181,7 +182,7 @@ class Watcher:
         changes: list[Change] = []
         size_bytes = 0
         current_revision = self._own_position
-        for scanned_count, change in enumerate(self._hub.changes_since(current_revision)):
+        for scanned_count, change in enumerate(self._hub.search(current_revision, self.start, self.end)):
             change_revision, key, _, new_row = change
             if change_revision != current_revision:
                 # ``current_revision`` is complete, so the pull may end here.
@@ -367,6 +368,11 @@ class WatchHub:
         history = self.store.history
         return iter(()) if revision >= self.store.revision else history.changes_since(revision)
 
+    def search(self, revision: int, start: bytes, end: bytes | None) -> Iterator[Change]:
+        """Call ``ChangeHistory.search``, but also accept a future revision."""
+        history = self.store.history
+        return iter(()) if revision >= self.store.revision else history.search(revision, start, end)
+
     def get_large_revision_searcher(self, revision: int) -> _LargeRevisionSearcher:
         if self.cached_searcher is None or self.cached_searcher.revision != revision:
             self.cached_searcher = _LargeRevisionSearcher(revision, self.store.history.changes_at(revision))
@@ -444,8 +450,7 @@ class WatchHub:
         """Wake the groups whose range contains a changed key."""
         changed_keys = sorted([key for _, key, _, _ in changes])
         for (start, end), group in self._range_groups.items():
-            index = bisect_left(changed_keys, start)
-            if index < len(changed_keys) and (end is None or changed_keys[index] < end):
+            if has_key_in_range(changed_keys, start, end):
                 first_revision = changes[0][_REVISION]
                 self._wake_group(group, first_revision, last_revision)
 

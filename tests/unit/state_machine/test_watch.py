@@ -13,7 +13,7 @@ import pytest
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, precondition, rule
 
-from raftkv.state_machine.store import watch
+from raftkv.state_machine.store import history, watch
 from raftkv.state_machine.store.history import ChangeHistory, CompactedError
 from raftkv.state_machine.store.row import pack_row, unpack_mod_revision
 from raftkv.state_machine.store.store import Store, prefix_end
@@ -197,6 +197,7 @@ def _small_batches(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(watch, "_MAX_CHANGES_PER_POLL", 5)
     monkeypatch.setattr(watch, "_CHANGES_SCANNED_PER_PULL", 2)
     monkeypatch.setattr(watch, "_MAX_PULL_BYTES", 60)
+    monkeypatch.setattr(history, "_CHUNK_CHANGES", 2)
     monkeypatch.setattr(watch, "_MAX_WATCHERS_WOKEN_PER_CALL", 2)
 
 
