@@ -145,6 +145,7 @@ async def test_zeroed_page_is_detected(tmp_path: Path, step: int) -> None:
         assert await sample.is_noticed(b"".join([*pages[:at], bytes(PAGE_BYTES), *pages[at + 1 :]])), at
 
 
+@pytest.mark.parametrize("search", ["lookup", "skip scan", "scan"])
 @pytest.mark.parametrize(
     ("key_bytes", "value_bytes"),
     [
@@ -156,9 +157,13 @@ async def test_zeroed_page_is_detected(tmp_path: Path, step: int) -> None:
     ],
 )
 async def test_zeroed_overflow_page_never_yields_wrong_result(
-    tmp_path: Path, key_bytes: int, value_bytes: int
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, key_bytes: int, value_bytes: int, search: str
 ) -> None:
     """SQLite doesn't detect the zeroed page unless it needs a later page of the same row."""
+    if search != "lookup":
+        monkeypatch.setattr("raftkv.archive.file._STEP_ROWS", 3)
+    if search == "scan":
+        monkeypatch.setattr("raftkv.archive.file._MAX_SKIP_SCAN_KEYS", 0)
     node = ArchivedMachine(tmp_path / "archive")
     changed, deleted, purged = keys = [name.rjust(key_bytes, b"k") for name in (b"1", b"2", b"3")]
     node.run(*(Put(key, b"v" * value_bytes) for key in keys))
@@ -177,8 +182,9 @@ async def test_zeroed_overflow_page_never_yields_wrong_result(
         partial(file.find_key_gap, purged),
         partial(file.read_deletions, b"a", None, 9),
         *(
-            partial(file.read_changes, changed, key + b"\0", 0, with_previous=True)
+            partial(file.read_changes, changed, key + b"\0", after, with_previous=True)
             for key in (deleted, purged)
+            for after in (0, 1)
         ),
         partial(file.read_backfill_page, 0, 7, 0),
         partial(file.is_time_lookup_exact, 5),
