@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import sys
 import tracemalloc
+from random import Random
 
 import pytest
 
-from raftkv.state_machine.store import history, watch
+from raftkv.state_machine.store import history, range_reader, watch
 from raftkv.state_machine.store.history import BLOCK_BYTES
 from raftkv.state_machine.store.range_reader import RangeReader
 from raftkv.state_machine.store.row import pack_row
@@ -98,6 +99,43 @@ def test_listing_skips_other_keys_but_state_machine_does_not(store: Store) -> No
     count_pulls(store, [1001])
     assert count_steps(use_cache=False) == state_machine_steps == 10
     assert count_steps(use_cache=True) == 2
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_interleaved_listings_that_skip_other_keys_see_their_revision(
+    monkeypatch: pytest.MonkeyPatch, seed: int
+) -> None:
+    """The listings share their progress, and are interrupted within revisions, by writes and compactions."""
+    rng = Random(seed)
+    monkeypatch.setattr(history, "BLOCK_BYTES", 3_000)
+    monkeypatch.setattr(history, "_CHUNK_CHANGES", 3)
+    monkeypatch.setattr(range_reader, "MAX_CHANGES_PER_CATCH_UP", rng.choice((4, 8, 40)))
+    keys = [b"%c%d" % (folder, number) for folder in b"abc" for number in range(10)]
+    store = Store()
+    rows_by_revision: list[list[tuple[bytes, bytes]]] = [[]]
+    listings: list[tuple[RangeReader, int, list[tuple[bytes, bytes]]]] = []
+    for _ in range(300):
+        revision = store.revision + 1
+        row = pack_row(b"v", revision, revision, 1, None)
+        changed_keys = rng.sample(keys, rng.choice((1, 1, 1, 2, 25)))
+        store.commit({key: None if store.get(key) and rng.random() < 0.3 else row for key in changed_keys})
+        rows_by_revision.append(list(store.iter_rows(b"", None)))
+        if rng.random() < 0.03:
+            store.history.compact(revision - rng.randrange(100))
+        oldest = store.history.compacted_revision
+        listings = [listing for listing in listings if listing[1] >= oldest]
+
+        start = rng.choice(keys)
+        end = rng.choice((start + b"\0", start[:1] + b"z"))
+        revision = rng.choice((oldest, rng.randint(oldest, revision)))
+        rows = [pair for pair in rows_by_revision[revision] if start <= pair[0] < end]
+        listings.append((RangeReader(store, revision, start, end, use_cache=True), revision, rows))
+        for reader, _, rows in rng.choices(listings, k=3):
+            if any(reader.catch_up() for _ in range(rng.choice((1, 100)))):
+                assert (reader.read_rows(100, None, reverse=False), reader.count()) == (
+                    (rows, None),
+                    len(rows),
+                )
 
 
 @pytest.mark.parametrize("retained_revisions", [0, 500, 1999])
