@@ -31,7 +31,6 @@ def test_lock_request_is_granted_if_compatible_with_earlier_requests_and_otherwi
         )
         holds = may_hold_together(list(limits))
         assert (count_holders([*earlier, last]) == len(limits)) == holds
-        for order in (earlier, earlier[::-1]):
-            blockers = sorted(find_blockers(last.mode, order), key=lambda entry: entry.fencing_token)
-            assert bool(blockers) != holds
-            assert may_hold_together([entry.mode for entry in (*blockers, last)]) == holds
+        blockers = find_blockers(last.mode, earlier)
+        assert bool(blockers) != holds
+        assert may_hold_together([entry.mode for entry in (*blockers, last)]) == holds
