@@ -6,6 +6,7 @@ import random
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import apsw
 import pytest
@@ -196,6 +197,21 @@ def test_step_is_bounded_for_range_with_many_changes(
     changes, until, cost = read_step(archive, 0)
     assert (changes, until) == ([], 21)
     assert cost < 1000
+
+
+def test_range_with_too_many_keys_is_not_probed_in_each_step(archive: ArchiveFile) -> None:
+    after = write(archive, [b"q%d" % number for number in range(30)])
+    last = write(archive, [b"z"], 100)
+    _, until, first_cost = read_step(archive, after)
+    _, _, second_cost = read_step(archive, until)
+    with mock.patch.object(archive, "_look_up_changes", return_value=None):
+        _, _, scan_cost = read_step(archive, until)
+    assert second_cost == scan_cost < first_cost
+
+    # A watch that resumes at a later revision probes again, because the range may have shrunk.
+    write(archive, [b"z"], 100)
+    _, _, probing_cost = read_step(archive, last)
+    assert read_step(archive, last)[2] < probing_cost
 
 
 def test_lookup_step_ends_with_whole_revision(archive: ArchiveFile) -> None:
