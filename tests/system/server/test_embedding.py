@@ -81,7 +81,7 @@ async def test_accounts_example_prints_documented_output_and_passes_its_tests(
     replay = example(text, "RELEASE_1")
     printed = text.split("prints\n\n```\n")[1].split("```")[0]
     namespace: dict[str, Any] = {"__name__": "example"}
-    exec(compile(program, "docs/guide/embedding.md", "exec"), namespace)
+    exec(compile(program, "docs/guide/embedding.md", "exec", dont_inherit=True), namespace)
     async with asyncio.timeout(DEADLINE_S):
         await namespace["main"](tmp_path)
     assert capsys.readouterr().out == printed
