@@ -38,13 +38,15 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
 
 def _check_scope(name: str, scope: Scope, with_recovery: bool, limit_s: float) -> int:
-    _print(name, *wrap(f"Bounds: {scope.describe_bounds()}.", "  "))
+    _print(name)
     progress = ProgressDisplay(limit_s)
     result = check(scope, with_recovery=with_recovery, on_progress=progress.update)
     progress.clear()
+    bounds = f"Bounds: {scope.describe_bounds()}."
     if result.violation:
-        _print("", *tell(result))
+        _print("", *tell(result), "", *wrap(bounds))
         return EXIT_VIOLATION
+    _print(*wrap(bounds, "  "))
     if result.is_cut_short:
         return _report_cut_short(result)
     if not result.model.has_reached_goal:
@@ -68,8 +70,8 @@ def _show_why_rule_matters(rule: Rule, limit_s: float) -> int:
         _print(*wrap(f"No run within these bounds needs the rule: {bounds}."))
         return EXIT_INCOMPLETE
     _print("Here is a shortest run that goes wrong without this rule. !! marks where the rule is missed.")
-    _print(*wrap(f"No shorter run does so within these bounds: {bounds}."), "")
-    _print(*tell(result, rule.effect))
+    _print("", *tell(result, rule.effect), "")
+    _print(*wrap(f"No shorter run goes wrong within these bounds: {bounds}."))
     return EXIT_VIOLATION
 
 

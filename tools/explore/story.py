@@ -31,9 +31,9 @@ from tools.explore.server import Server
 _WIDTH = 100
 _INDENT = " " * 4
 _LEGEND = (
-    "n1@3 is the node n1 in term 3. In a log, 2@1 is the entry with index 2 from term 1, and 2@1:x is such "
-    "an entry with a client's write. A node knows that the entries left of its | are committed. * marks the "
-    "node that has acted. Timers may fire in any order."
+    "In a log, 2@1 is the entry with index 2 from term 1, and 2@1:x is such an entry with a client's write. "
+    "A node knows that the entries left of its | are committed. * marks the node that has acted. Timers may "
+    "fire in any order."
 )
 
 IsLost = Callable[[Envelope], bool]
@@ -114,7 +114,7 @@ def _show_servers(state: State, active: Server | None = None) -> Iterator[str]:
             words.append("(doesn't know that it was replaced)")
         role = "learner" if node.membership.get_learner(server.name) else role_name(node.role)
         marker = "*" if server is active else " "
-        yield f"{_INDENT}{marker} {server.name}@{node.current_term} {role:<9}  {' '.join(words)}"
+        yield f"{_INDENT}{marker} {server.name}  term {node.current_term}  {role:<9}  {' '.join(words)}"
 
 
 def _describe_voters(membership: Membership) -> str:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from dataclasses import replace
 from pathlib import Path
 
@@ -29,6 +30,8 @@ def test_removed_rule_gives_counterexample_in_golden_file(rule: str, capsys: Cap
         "run this test with --rewrite, and read the diff"
     )
     assert "!! With the rule" in output
+    assert output.split("\n\n")[-1].startswith("No shorter run goes wrong within these bounds: ")
+    assert not re.search(r"n\d@", output), "@ is only for an entry's index and term"
 
 
 @pytest.mark.slow
@@ -58,7 +61,10 @@ def test_complete_search_prints_its_bounds_and_succeeds(capsys: Capture) -> None
 def test_learner_that_gets_ahead_fails_recovery_check(name: str, capsys: Capture) -> None:
     with RULES["learners-wait"].mutant.applied():
         assert main([name, "--recovery"]) == EXIT_VIOLATION
-    assert "it violates recovery" in capsys.readouterr().out
+    story, _, last_paragraph = capsys.readouterr().out.rpartition("\n\n")
+    assert "it violates recovery" in story
+    assert "Bounds: " not in story
+    assert last_paragraph.startswith("Bounds: ")
 
 
 def test_search_that_runs_out_of_time_says_so_and_fails(capsys: Capture) -> None:
