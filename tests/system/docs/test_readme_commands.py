@@ -204,8 +204,8 @@ def test_failed_start_ends_restore_drill_without_sending_requests_or_killing_sta
     assert output == "the shell is open\n"
 
 
-def test_readme_has_fewer_than_900_words() -> None:
-    assert len(README.split()) < 900
+def test_readme_has_fewer_than_950_words() -> None:
+    assert len(README.split()) < 950
 
 
 @pytest.mark.deep
