@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from http import HTTPStatus
 from typing import Annotated, Any, ClassVar
+from urllib.parse import quote
 
 import msgspec
 from aiohttp import web
@@ -14,7 +15,7 @@ from raftkv.api.http.documents import ApiDocument, ErrorCode, LeaseId, NonNegati
 from raftkv.base.cluster_id import MOVED_HEADER
 from raftkv.database import ReadFreshness, UnprivilegedNode
 from raftkv.errors import KeyNotFound, Outcome, RaftkvError, ShardMoved
-from raftkv.state_machine.store.row import Item
+from raftkv.state_machine.store.row import Item, to_client_key
 
 KEY_PATH_PREFIX = "/v1/kv/"
 KEY_PATH_TEMPLATE = "/v1/kv/{key}"
@@ -84,10 +85,19 @@ def build_store_headers(
 # -- keys and values ---------------------------------------------------------------------------------------
 
 
-def build_key_not_found_error(node: UnprivilegedNode, revision: int, freshness: ReadFreshness) -> KeyNotFound:
-    """Return the error for a missing key. It carries a read's headers, because a miss can be stale too."""
+def build_key_not_found_error(
+    node: UnprivilegedNode, key: bytes, revision: int, freshness: ReadFreshness
+) -> KeyNotFound:
+    """Return the error for a missing key, which is given in its stored form.
+
+    The error carries a read's headers, because a miss can be stale too.
+    """
+    detail = "there is no such key"
+    if key.endswith(b"/"):
+        # Don't look for such keys: the user may not be allowed to know whether there are any.
+        detail += f". To list the keys that begin with it, use /v1/kv?prefix={quote(to_client_key(key))}"
     headers = build_store_headers(node, revision, "application/json", freshness)
-    return KeyNotFound("there is no such key", extra={"revision": revision}, headers=headers)
+    return KeyNotFound(detail, extra={"revision": revision}, headers=headers)
 
 
 def build_item_headers(item: Item, etag_suffix: str = "") -> Headers:

@@ -106,6 +106,7 @@ async def test_metrics_port_serves_only_metrics_and_health_endpoints(tmp_path: P
         assert {path: await fetch_status_code(http, "GET", path) for path in served} == served
         for method, path in routes - {("GET", path) for path in (*served, "/readyz/check")}:
             assert await fetch_status_code(http, method, path) == 404, path
+        assert await fetch_status_code(http, "GET", "/") == 404
         # This port has no dashboard to redirect a browser to.
         async with http.get("/", headers={"Accept": "text/html"}, allow_redirects=False) as response:
             assert response.status == 404

@@ -58,9 +58,30 @@ def test_browser_at_root_is_redirected_to_dashboard(client: Connection, root_url
 
 
 def test_other_clients_methods_and_paths_are_not_redirected(client: Connection) -> None:
-    assert client.request("GET", "/", [("Accept", "*/*")]).status == 404
+    assert client.request("GET", "/", [("Accept", "*/*")]).status == 200
     assert client.request("DELETE", "/", [BROWSER_ACCEPT]).status == 404
     assert client.request("GET", "/nothing", [BROWSER_ACCEPT]).status == 404
+
+
+def test_curl_at_root_gets_index_of_paths_that_exist(client: Connection) -> None:
+    reply = client.request("GET", "/", [("Accept", "*/*")])
+    assert (reply.status, reply.headers["content-type"]) == (200, "text/plain; charset=utf-8")
+    assert client.request("HEAD", "/").status == 200
+
+    paths = [word for word in reply.body.decode().split() if word.startswith("/")]
+    assert "/v1/kv?prefix=PREFIX" in paths
+    assert [path for path in paths if client.request("OPTIONS", path).status != 200] == []
+
+
+def test_index_of_secured_node_needs_credentials(loop: MemoryLoop) -> None:
+    node = RestNode(loop, root_token=ROOT_TOKEN)
+    with Connection(node) as client:
+        statuses = [
+            client.request("GET", "/", [("Authorization", f"Bearer {token}")]).status
+            for token in (ROOT_TOKEN, "wrong")
+        ]
+    node.close()
+    assert statuses == [200, 401]
 
 
 def test_redirect_to_dashboard_needs_no_credentials(loop: MemoryLoop) -> None:

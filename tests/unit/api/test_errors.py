@@ -110,13 +110,37 @@ def test_unsupported_method_gets_405_with_allow_header(
 
 @pytest.mark.parametrize(
     "target",
-    ["/", "/v1", "/v1/", "/v1/KV/a", "/v1/kva", "/v2/kv/a", "//v1/kv/a", "/v1/kv%2Fa", "/v1/../v1/kv/a"],
+    ["/v1", "/v1/", "/v1/KV/a", "/v1/kva", "/v2/kv/a", "//v1/kv/a", "/v1/kv%2Fa", "/v1/../v1/kv/a"],
 )
 def test_unknown_path_gets_404_problem_document(client: Connection, target: str) -> None:
     for method in ("GET", "PUT", "PATCH"):
         reply = client.request(method, target)
         assert (reply.status, reply.json["code"]) == (404, "not_found")
         assert reply.headers["content-type"] == "application/problem+json"
+
+
+@pytest.mark.parametrize("method", ["PUT", "POST", "PATCH", "DELETE"])
+def test_write_to_root_gets_404_instead_of_index(client: Connection, method: str) -> None:
+    reply = client.request(method, "/")
+    assert (reply.status, reply.json["code"]) == (404, "not_found")
+
+
+@pytest.mark.parametrize("key", ["users/", "/", "a%20b%2B%26%23%25%3D%7B/", "%C3%A9%FF/", "%00a/"])
+def test_missing_key_that_ends_in_slash_suggests_listing_that_works(client: Connection, key: str) -> None:
+    without_children = client.request("GET", f"/v1/kv/{key}")
+    client.request("PUT", f"/v1/kv/{key}1")
+    client.request("PUT", "/v1/kv/other")
+    reply = client.request("GET", f"/v1/kv/{key}")
+    assert (reply.status, reply.json["code"]) == (404, "key_not_found")
+    assert reply.json["detail"] == without_children.json["detail"]
+
+    suggestion = reply.json["detail"].split()[-1]
+    assert suggestion == f"/v1/kv?prefix={key}"
+    assert len(client.request("GET", suggestion).json["items"]) == 1
+
+
+def test_other_missing_key_gets_no_suggestion(client: Connection) -> None:
+    assert client.request("GET", "/v1/kv/users/1").json["detail"] == "there is no such key"
 
 
 @pytest.mark.parametrize(
