@@ -13,6 +13,7 @@ Unknown keys are errors, so that typos don't go unnoticed.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from contextlib import suppress
 from datetime import timedelta
 from functools import cache
@@ -22,6 +23,7 @@ from typing import Any, NoReturn
 import click
 from click.core import ParameterSource
 
+from raftkv.base.addresses import BadConfig
 from raftkv.base.text import format_duration_in_words
 from raftkv.base.text_files import decode_using_bom
 from raftkv.cli.ambient_options import is_ambient_option
@@ -61,6 +63,36 @@ def has_higher_precedence_source(ctx: click.Context, first: str, second: str) ->
         return len(_SOURCES_BY_PRECEDENCE)
 
     return rank(first) < rank(second)
+
+
+def find_overriding_options(
+    ctx: click.Context, normalize: Callable[[str, Any], object]
+) -> list[click.Option]:
+    """Return the options whose environment variable overrides a different value in the config file.
+
+    ``normalize`` takes a parameter's name and converted value, and returns the form in which to compare it.
+    """
+
+    def differs_from_file(option: click.Option, name: str) -> bool:
+        file_value = ctx.lookup_default(name, call=False)
+        # A function stands for a faulty value. See ``_to_click_default``.
+        if callable(file_value):
+            return True
+        try:
+            return normalize(name, option.type_cast_value(ctx, file_value)) != normalize(
+                name, ctx.params[name]
+            )
+        except (click.BadParameter, BadConfig):
+            return True
+
+    return [
+        option
+        for option in ctx.command.params
+        if isinstance(option, click.Option)
+        and option.name in (ctx.default_map or {})
+        and ctx.get_parameter_source(str(option.name)) is ParameterSource.ENVIRONMENT
+        and differs_from_file(option, str(option.name))
+    ]
 
 
 def make_config_option(*, from_environment: bool) -> click.Option:

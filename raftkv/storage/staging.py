@@ -38,6 +38,14 @@ _NODE_FILE_PATTERN = re.compile(
 )
 
 
+def has_node_files(directory: Path) -> bool:
+    """Return whether ``directory`` itself holds a node's data. False if it can't be listed."""
+    try:
+        return any(_NODE_FILE_PATTERN.match(path.name) for path in directory.iterdir())
+    except OSError:
+        return False
+
+
 def maybe_install_staged_data(files: FileSystem, directory: Path) -> bool:
     """Install the staged data if it belongs to a cluster, and return whether it was installed.
 

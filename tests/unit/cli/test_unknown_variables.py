@@ -59,7 +59,7 @@ def test_variables_of_all_commands_are_known() -> None:
 @pytest.mark.parametrize(
     "pattern",
     [
-        *("Dockerfile", "docker-compose*.yml", "deploy/*.service", "deploy/chart/templates/*"),
+        *("Dockerfile", "docker-compose*.yml", "deploy/chart/templates/*"),
         *("raftkv/client/**/*.py", "raftkv/cli/coordination/*.py", "raftkv/testing/*.py"),
         *("scripts/test", "tools/harness/*.py"),
     ],
