@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import atexit
 import io
+import logging
 import os
 import select
 import stat
@@ -23,6 +24,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
 
+from raftkv.base.journal import add_journal_priority
 from raftkv.base.text import format_count
 
 _MAX_BUFFERED_BYTES = 1 << 20
@@ -33,7 +35,8 @@ _EXIT_TAIL_LINES = 10
 
 
 def _format_dropped_lines_warning(line_count: int) -> str:
-    return f"Warning: {format_count(line_count, 'line')} dropped, because stderr wasn't read in time"
+    text = f"Warning: {format_count(line_count, 'line')} dropped, because stderr wasn't read in time"
+    return add_journal_priority(text, logging.WARNING)
 
 
 def install_nonblocking_stderr(

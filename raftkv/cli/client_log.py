@@ -8,6 +8,7 @@ from contextlib import contextmanager, suppress
 
 import click
 
+from raftkv.base.journal import add_journal_priority
 from raftkv.client.logs import job_logger
 
 
@@ -19,7 +20,7 @@ def print_to_stderr(message: str) -> None:
 
 class _StderrLogHandler(logging.Handler):
     def emit(self, record: logging.LogRecord) -> None:
-        print_to_stderr(record.getMessage())
+        print_to_stderr(add_journal_priority(record.getMessage(), record.levelno))
 
 
 @contextmanager

@@ -13,6 +13,7 @@ Unknown keys are errors, so that typos don't go unnoticed.
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable
 from contextlib import suppress
 from datetime import timedelta
@@ -24,6 +25,7 @@ import click
 from click.core import ParameterSource
 
 from raftkv.base.addresses import BadConfig
+from raftkv.base.journal import add_journal_priority
 from raftkv.base.text import format_duration_in_words
 from raftkv.base.text_files import decode_using_bom
 from raftkv.cli.ambient_options import is_ambient_option
@@ -159,7 +161,7 @@ class _ConfigFileReader:
         if not self._root_ctx.resilient_parsing:
             for key in sorted(self._known_keys - self._ambient_keys):
                 advice = "Move it to the table of its command"
-                click.echo(f"Warning: {self._path}: {key!r} is ignored at the top level. {advice}", err=True)
+                self._warn(f"{key!r} is ignored at the top level. {advice}")
         return defaults
 
     def _build_command_defaults(
@@ -256,12 +258,14 @@ class _ConfigFileReader:
         retention_s = parse_duration(value)
         if not self._root_ctx.resilient_parsing:
             in_words = format_duration_in_words(round(retention_s * 1000))
-            click.echo(
-                f"Warning: {self._path}: {option.opts[0].lstrip('-')} = {value} has no unit, so it means "
-                f'{in_words}. Add a unit, as in "{value}s" or "7d"',
-                err=True,
+            self._warn(
+                f"{option.opts[0].lstrip('-')} = {value} has no unit, so it means "
+                f'{in_words}. Add a unit, as in "{value}s" or "7d"'
             )
         return timedelta(seconds=retention_s)
+
+    def _warn(self, message: str) -> None:
+        click.echo(add_journal_priority(f"Warning: {self._path}: {message}", logging.WARNING), err=True)
 
     def _make_usage_error(self, message: str) -> click.UsageError:
         return click.UsageError(f"{self._path}: {message}", self._root_ctx)

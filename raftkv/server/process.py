@@ -20,7 +20,7 @@ from raftkv.server.bootstrap.discovery import open_http_discovery
 from raftkv.server.os_environment import OsEnvironment, raise_open_file_limit
 from raftkv.server.runtime import NodeRuntime
 from raftkv.server.secrets import NodeSecrets
-from raftkv.server.systemd import StartupNotifier
+from raftkv.server.systemd import SystemdNotifier
 from raftkv.storage.datadir import lock_data_dir
 from raftkv.storage.disk import OsFileSystem
 from raftkv.storage.files import FileLock
@@ -96,7 +96,7 @@ async def _serve(config: Config, on_loaded: Callable[[NodeSecrets], None] = lamb
     asyncio.get_running_loop().set_exception_handler(handle_loop_exception)
     secrets = await NodeSecrets.load(config)
     lock = lock_data_dir(OsFileSystem(), config.data_dir)
-    notifier = StartupNotifier()
+    notifier = SystemdNotifier()
     notifier_task = asyncio.create_task(notifier.run())
     try:
         # ``_run_node`` sets the real callback.
@@ -118,7 +118,7 @@ async def _run_node(
     signals: StopSignalHandler,
     on_loaded: Callable[[NodeSecrets], None],
     *,
-    notifier: StartupNotifier,
+    notifier: SystemdNotifier,
 ) -> bool:
     """Find the cluster, load the data, and run the node. Return True if it must start over to rejoin."""
     files = OsFileSystem()

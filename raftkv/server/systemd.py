@@ -1,4 +1,4 @@
-"""Readiness notification for a systemd service with ``Type=notify``. See sd_notify(3)."""
+"""The readiness notification and the status line of a systemd service with ``Type=notify``. See sd_notify(3)."""
 
 from __future__ import annotations
 
@@ -18,10 +18,9 @@ logger = get_logger(__name__)
 # After waiting this long, typically for a quorum, the node notifies systemd although it isn't ready.
 # Otherwise, starting a cluster's first node would block the operator or script that starts the others.
 _QUORUM_TIMEOUT_S = 30.0
-_POLL_INTERVAL_S = 0.1
-
-# The status is cleared, because nothing updates it after startup.
-_READY_MESSAGE = "READY=1\nSTATUS="
+_STARTUP_INTERVAL_S = 0.1
+# Each refresh costs a read barrier, like a request for ``/readyz``.
+_REFRESH_INTERVAL_S = 3.0
 
 # These results of ``_probe_readiness`` resolve without intervention, so the timeout doesn't apply to them.
 # "behind" (still catching up) and "stopping" come from ``run_readiness_checks``.
@@ -37,9 +36,10 @@ def notify(address: str, message: str) -> None:
         sender.sendto(message.encode(), address)
 
 
-class StartupNotifier:
+class SystemdNotifier:
     """Sends ``READY=1`` when ``/readyz`` passes, or after 30 s in states that may need intervention.
 
+    It also keeps the status line of ``systemctl status`` up to date: the node's role, or why it isn't ready.
     The caller reports each startup phase through the ``on_*`` methods.
     """
 
@@ -47,6 +47,10 @@ class StartupNotifier:
         # The source of the current state: a fixed description, the bootstrap or restore in progress, or, once
         # the node accepts requests, its database.
         self._phase: BootstrapParticipant | NodeDatabase | str = "loading"
+        # Whether ``READY=1`` was sent.
+        self._has_started = False
+        self._has_send_failed = False
+        self._last_message = ""
         self._reset_deadline()
 
     def on_discovery(self) -> None:
@@ -64,29 +68,60 @@ class StartupNotifier:
         self._reset_deadline()
 
     async def run(self) -> None:
-        """Report the node's state until ``READY=1`` is sent. Does nothing without ``NOTIFY_SOCKET``."""
+        """Report the node's state until cancelled. Does nothing without ``NOTIFY_SOCKET``."""
         address = os.environ.get("NOTIFY_SOCKET")
         if not address:
             return
-        last_message = ""
-        while last_message != _READY_MESSAGE:
-            state = await self._probe_readiness()
-            if state in _TRANSIENT_STATES:
-                self._reset_deadline()
-            is_overdue = asyncio.get_running_loop().time() >= self._deadline
-            message = _READY_MESSAGE if state == "ready" or is_overdue else f"STATUS=Starting: {state}"
-            try:
-                if message != last_message:
-                    notify(address, message)
-                    last_message = message
-            except BlockingIOError:
-                pass  # systemd's queue is full, so retry.
-            except OSError as error:
+        try:
+            while True:
+                await self._report(address)
+                is_starting = not (self._has_started or self._has_send_failed)
+                await asyncio.sleep(_STARTUP_INTERVAL_S if is_starting else _REFRESH_INTERVAL_S)
+        finally:
+            # systemd would keep showing the last status.
+            self._try_send(address, "STATUS=")
+
+    async def _report(self, address: str) -> None:
+        """Probe the node, and send its status line, together with ``READY=1`` when that is due."""
+        state = await self._probe_readiness()
+        if state in _TRANSIENT_STATES:
+            self._reset_deadline()
+        status = self._describe(state)
+        if self._has_started:
+            self._try_send(address, f"STATUS={status}")
+        elif state != "ready" and asyncio.get_running_loop().time() < self._deadline:
+            self._try_send(address, f"STATUS=Starting: {state}")
+        elif self._try_send(address, f"READY=1\nSTATUS={status}"):
+            self._has_started = True
+            if state != "ready":
+                logger.warning("Reported startup to systemd, although the node isn't ready", reason=state)
+
+    def _try_send(self, address: str, message: str) -> bool:
+        """Send ``message`` unless it repeats the last one, and return whether systemd has it."""
+        if message == self._last_message:
+            return True
+        try:
+            notify(address, message)
+        except BlockingIOError:
+            # systemd's queue is full.
+            return False
+        except OSError as error:
+            if not self._has_send_failed:
                 logger.warning("Can't notify systemd: check NOTIFY_SOCKET", socket=address, reason=str(error))
-                return
-            await asyncio.sleep(_POLL_INTERVAL_S)
+            self._has_send_failed = True
+            return False
+        self._has_send_failed = False
+        self._last_message = message
+        return True
+
+    def _describe(self, state: str) -> str:
+        """Return the status line for a result of ``_probe_readiness``."""
         if state != "ready":
-            logger.warning("Reported startup to systemd, although the node isn't ready", reason=state)
+            return f"Not ready: {state}"
+        if not isinstance(self._phase, NodeDatabase):
+            return "Ready"
+        status = self._phase.privileged_node.status()
+        return f"Ready: {'learner' if status['node'] in status['learners'] else status['role']}"
 
     def _reset_deadline(self) -> None:
         self._deadline = asyncio.get_running_loop().time() + _QUORUM_TIMEOUT_S
@@ -99,10 +134,21 @@ class StartupNotifier:
             case RestoringParticipant():
                 return "restoring"
             case NodeDatabase() as database:
-                try:
-                    return (await run_readiness_checks(database)).status
-                except RaftkvError as error:
-                    # The node is overloaded or shutting down.
-                    return str(error)
+                return await _probe_database(database)
             case bootstrap:
                 return "ready" if bootstrap.is_ready else "waiting for members"
+
+
+async def _probe_database(database: NodeDatabase) -> str:
+    try:
+        state = (await run_readiness_checks(database)).status
+    except RaftkvError as error:
+        # The node is overloaded or shutting down. A newline would end the status.
+        state = " ".join(str(error).split())
+    if state == "ready" or state in _TRANSIENT_STATES:
+        return state
+    # A node that isn't a member gets no quorum, even from a healthy cluster.
+    status = database.privileged_node.brief_status()
+    if status["node"] in status["members"] or status["repairing"]:
+        return state
+    return "removed from the cluster" if status["knows_members"] else "waiting to be added to the cluster"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from typing import Any
@@ -10,6 +11,7 @@ import click
 
 from raftkv.backup.errors import BackupError, BadArgument
 from raftkv.backup.progress import CHUNKS_UNIT, Progress
+from raftkv.base.journal import add_journal_priority
 from raftkv.base.text import format_count
 from raftkv.cli.output import CliError
 from raftkv.cli.progress import PROGRESS_THRESHOLD, AdvanceCallback, show_progress_bar
@@ -63,7 +65,7 @@ def print_info(text: str) -> None:
 
 
 def print_warning(text: str) -> None:
-    click.secho(f"Warning: {text}", fg="yellow", err=True)
+    click.secho(add_journal_priority(f"Warning: {text}", logging.WARNING), fg="yellow", err=True)
 
 
 def format_per_group_summary(summary: dict[str, Any]) -> str:

@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import json
+import os
 import subprocess
 import sys
 from pathlib import Path
+
+import pytest
 
 from tools.harness.waiting import DEADLINE_S
 
@@ -82,3 +85,67 @@ def test_console_log_is_plain_text_and_omits_local_variables_from_tracebacks() -
 
 def test_redirected_console_log_has_no_color_codes() -> None:
     assert not [line for line in capture_log_lines("info", "console") if "\x1b" in line]
+
+
+def capture_journal(file: Path, *arguments: str, is_journal: bool = True) -> tuple[int, list[str]]:
+    """Run Python with ``file`` as stderr, and return its exit code and the lines."""
+    with file.open("w") as stream:
+        status = (file if is_journal else file.parent).stat()
+        environment = {**os.environ, "JOURNAL_STREAM": f"{status.st_dev}:{status.st_ino}"}
+        command = [sys.executable, *arguments]
+        result = subprocess.run(
+            command, cwd=ROOT, env=environment, stderr=stream, timeout=DEADLINE_S, check=False
+        )
+    return result.returncode, file.read_text().splitlines()
+
+
+def test_journal_gets_priority_before_each_json_line(tmp_path: Path) -> None:
+    _, lines = capture_journal(tmp_path / "log", "-c", LOGGING_PROGRAM, "debug", "json")
+    priorities = {(json.loads(line[3:])["level"], line[:3]) for line in lines}
+    assert priorities == {("debug", "<7>"), ("info", "<6>"), ("warning", "<4>"), ("error", "<3>")}
+
+
+def test_journal_gets_priority_on_each_line_of_traceback(tmp_path: Path) -> None:
+    _, lines = capture_journal(tmp_path / "log", "-c", LOGGING_PROGRAM, "error", "console")
+    assert "<3>ValueError: the reason" in lines
+    assert {line[:3] for line in lines} == {"<3>", "<4>"}
+
+
+def test_inherited_journal_variable_adds_no_priority(tmp_path: Path) -> None:
+    _, lines = capture_journal(tmp_path / "log", "-c", LOGGING_PROGRAM, "info", "json", is_journal=False)
+    assert {line[0] for line in lines} == {"{"}
+
+
+@pytest.mark.parametrize(
+    ("command", "exit_code"),
+    [
+        ("serve --data-dir unused --listen x", 78),
+        ("--config missing serve", 2),
+        ("backup --retain long x", 2),
+    ],
+)
+def test_journal_gets_fatal_errors_as_errors(command: str, exit_code: int, tmp_path: Path) -> None:
+    code, lines = capture_journal(tmp_path / "log", "-m", "raftkv", *command.split())
+    assert code == exit_code
+    assert lines[-1].startswith("<3>Error: ")
+    assert {line[:3] for line in lines} == {"<3>"}
+
+
+def test_journal_gets_warnings_and_crashes_of_other_commands(tmp_path: Path) -> None:
+    program = """
+import logging
+from raftkv.cli import client_log, main
+from raftkv.cli.backup import reporting
+
+def run(**_):
+    reporting.print_warning("backup")
+    with client_log.show_client_warnings():
+        logging.getLogger("raftkv.client").error("worker")
+    raise KeyError("bug")
+
+main.get_command(None, "status").callback = run
+main(["status"])
+"""
+    code, lines = capture_journal(tmp_path / "log", "-c", program)
+    assert code == 1
+    assert [*lines[:2], lines[-1]] == ["<4>Warning: backup", "<3>worker", "<3>KeyError: 'bug'"]

@@ -1,10 +1,11 @@
-"""Tests for when a node sends its readiness notification to systemd."""
+"""Tests for when a node sends its readiness notification and its status line to systemd."""
 
 from __future__ import annotations
 
 import asyncio
+from itertools import chain, repeat
 from pathlib import Path
-from unittest.mock import AsyncMock, Mock, call
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
@@ -27,7 +28,14 @@ def notify(monkeypatch: pytest.MonkeyPatch) -> Mock:
 
 
 def ready_count(notify: Mock) -> int:
-    return notify.call_args_list.count(call("/run/notify", "READY=1\nSTATUS="))
+    return sum(call.args[1].startswith("READY=1\n") for call in notify.call_args_list)
+
+
+def take_statuses(notify: Mock) -> list[str]:
+    """Return the status lines that all nodes have sent since the last call."""
+    statuses = [call.args[1].partition("STATUS=")[2] for call in notify.call_args_list]
+    notify.reset_mock()
+    return statuses
 
 
 @pytest.mark.slow
@@ -99,8 +107,46 @@ async def test_ready_notification_waits_for_restore_without_timeout(
 async def test_notification_is_retried_if_socket_is_full_and_failure_is_logged_if_socket_is_missing(
     notify: Mock, tmp_path: Path
 ) -> None:
-    notify.side_effect = [BlockingIOError(), FileNotFoundError("missing")]
+    notify.side_effect = chain([BlockingIOError()], repeat(FileNotFoundError("missing")))
     async with launch_cluster(tmp_path, 1) as cluster:
         (event,) = await cluster.until_logged(cluster.nodes[0], "Can't notify systemd")
         assert event["reason"] == "missing"
         assert (await cluster.request("GET", cluster.nodes[0], "/readyz")).status == 200
+        await asyncio.sleep(7)
+        assert len(cluster.nodes[0].events("Can't notify systemd")) == 1
+        notify.reset_mock(side_effect=True)
+        await asyncio.sleep(4)
+        assert ready_count(notify) == 1
+
+
+@pytest.mark.slow
+async def test_status_line_follows_quorum_and_is_cleared_at_exit(notify: Mock, tmp_path: Path) -> None:
+    async with launch_cluster(tmp_path) as cluster:
+        await asyncio.sleep(5)
+        assert {"Ready: leader", "Ready: follower"} <= set(take_statuses(notify))
+        await asyncio.sleep(10)
+        assert take_statuses(notify) == []
+        for node in cluster.nodes[1:]:
+            await node.terminate()
+        await asyncio.sleep(10)
+        statuses = take_statuses(notify)
+        assert statuses.count("") == 2
+        assert statuses[-1] == "Not ready: no quorum"
+        cluster.nodes[1].start()
+        await asyncio.sleep(10)
+        assert ready_count(notify) == 1
+        ready_statuses = {status for status in take_statuses(notify) if status.startswith("Ready")}
+        assert ready_statuses == {"Ready: leader", "Ready: follower"}
+
+
+@pytest.mark.slow
+async def test_status_line_shows_that_node_is_behind_until_it_catches_up(
+    notify: Mock, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    barrier = AsyncMock()
+    monkeypatch.setattr(Driver, "read_barrier", barrier)
+    async with launch_cluster(tmp_path, 1):
+        for error, status in [(TimedOut("behind"), "Not ready: behind"), (None, "Ready: leader")]:
+            barrier.side_effect = error
+            await asyncio.sleep(4)
+            assert take_statuses(notify)[-1] == status
