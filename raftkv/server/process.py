@@ -17,6 +17,7 @@ from raftkv.base.metrics import Histogram
 from raftkv.config import Config
 from raftkv.server.bootstrap import restoring, startup
 from raftkv.server.bootstrap.discovery import open_http_discovery
+from raftkv.server.monitors.reachability import warn_if_unreachable
 from raftkv.server.os_environment import OsEnvironment, raise_open_file_limit
 from raftkv.server.runtime import NodeRuntime
 from raftkv.server.secrets import NodeSecrets
@@ -94,6 +95,7 @@ def handle_loop_exception(loop: asyncio.AbstractEventLoop, context: dict[str, An
 async def _serve(config: Config, on_loaded: Callable[[NodeSecrets], None] = lambda secrets: None) -> None:
     """Lock the data directory and run the node. ``on_loaded`` is called once it has loaded its data."""
     asyncio.get_running_loop().set_exception_handler(handle_loop_exception)
+    warn_if_unreachable(config)
     secrets = await NodeSecrets.load(config)
     lock = lock_data_dir(OsFileSystem(), config.data_dir)
     notifier = SystemdNotifier()

@@ -1,4 +1,4 @@
-"""The readiness notification and the status line of a systemd service with ``Type=notify``. See sd_notify(3)."""
+"""Readiness and the status line of a systemd service with ``Type=notify``. See sd_notify(3)."""
 
 from __future__ import annotations
 

@@ -19,6 +19,7 @@ from raftkv.api.http.parameters import CLUSTER_ERRORS, NODE_ID, TIMEOUT, ErrorTy
 from raftkv.api.http.request import Request
 from raftkv.api.http.response import Response, json_response
 from raftkv.api.http.routes import RouteTable, body_spec, json_response_spec
+from raftkv.base.addresses import format_brackets_hint
 from raftkv.config import Address
 from raftkv.consensus.types import AddLearner, MembershipChange, PromoteLearner, RemoveMember, UpdateAddress
 from raftkv.errors import BadRequest, ChangeRefused, FatalNodeError, NoQuorum
@@ -163,7 +164,9 @@ def parse_peer_address(value: str) -> str:
     try:
         address = Address.parse(value, "address")
     except FatalNodeError:
-        raise BadRequest("address must be the node's peer address, as HOST:PORT") from None
+        raise BadRequest(
+            f"address must be the node's peer address, as HOST:PORT{format_brackets_hint(value)}"
+        ) from None
     if address.is_anywhere:
         raise BadRequest(
             f"other nodes can't connect to {address}, a wildcard address: give the node's host name or IP"

@@ -146,7 +146,20 @@ async def test_status_line_shows_that_node_is_behind_until_it_catches_up(
     barrier = AsyncMock()
     monkeypatch.setattr(Driver, "read_barrier", barrier)
     async with launch_cluster(tmp_path, 1):
+        await asyncio.sleep(1)
         for error, status in [(TimedOut("behind"), "Not ready: behind"), (None, "Ready: leader")]:
             barrier.side_effect = error
             await asyncio.sleep(4)
             assert take_statuses(notify)[-1] == status
+
+
+@pytest.mark.slow
+async def test_status_line_says_that_node_waits_to_be_added(notify: Mock, tmp_path: Path) -> None:
+    async with launch_cluster(tmp_path, 2, start=False) as cluster:
+        member, newcomer = cluster.nodes
+        member.cluster = member.cluster.split(",")[0]
+        newcomer.join = member.url
+        member.start()
+        newcomer.start()
+        await asyncio.sleep(40)
+        assert take_statuses(notify)[-1] == "Not ready: waiting to be added to the cluster"
