@@ -111,6 +111,7 @@ def import_etcd_cluster(
                 err=True,
             )
             importer.follow_changes(source, switchover_requested)
+        importer.verify_copy(source)
         importer.finish()
     _print_import_summary(importer, output)
     _fail_if_incomplete(importer)
@@ -121,7 +122,8 @@ def import_etcd_cluster(
 def finish(client: Client, output: str) -> None:
     """Accept writes after an import has stopped following etcd.
 
-    The cluster keeps what was copied. It lacks later changes of etcd, and etcd's users and roles.
+    The cluster keeps what was copied, without comparing it with etcd. It lacks later changes of etcd, and
+    etcd's users and roles.
     """
     from raftkv.etcd.importing.importer import finish_pending_import  # noqa: PLC0415 - needs an extra
 

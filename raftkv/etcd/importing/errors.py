@@ -13,3 +13,7 @@ class EtcdSourceError(ImportFailed):
     def __init__(self, message: str, grpc_code: int = 0) -> None:
         super().__init__(message)
         self.grpc_code = grpc_code
+
+
+class ResponseTooLarge(ImportFailed):
+    """etcd's response exceeds the size that the caller has allowed, so it wasn't read."""

@@ -13,7 +13,7 @@ from urllib.parse import unquote, urlsplit
 
 from raftkv.client.http.tls import TlsContextLoader
 from raftkv.errors import NotInstalled, format_install_hint
-from raftkv.etcd.importing.errors import EtcdSourceError
+from raftkv.etcd.importing.errors import EtcdSourceError, ResponseTooLarge
 
 try:
     import ngh2
@@ -30,12 +30,19 @@ _PREFIX_BYTES = 5
 
 
 def call_grpc(
-    url: str, tls_loader: TlsContextLoader, path: str, request: bytes, auth_token: str
+    url: str,
+    tls_loader: TlsContextLoader,
+    path: str,
+    request: bytes,
+    auth_token: str,
+    *,
+    max_bytes: int | None,
 ) -> Iterator[bytes]:
     """Make a call, and yield the encoded responses as they arrive. An empty ``auth_token`` isn't sent.
 
-    Raises ``EtcdSourceError`` if the server rejects the call, ``OSError`` if the connection fails, and
-    ``ValueError`` if the server doesn't speak gRPC.
+    Raises ``EtcdSourceError`` if the server rejects the call, ``OSError`` if the connection fails,
+    ``ValueError`` if the server doesn't speak gRPC, and ``ResponseTooLarge`` if a response exceeds
+    ``max_bytes``.
     """
     target = urlsplit(url)
     http2 = ngh2.Connection(ngh2.Role.CLIENT)
@@ -56,7 +63,7 @@ def call_grpc(
             context = tls_loader.get_context()
             context.set_alpn_protocols(["h2"])
             connection = stack.enter_context(context.wrap_socket(connection, server_hostname=target.hostname))
-        yield from _iter_grpc_messages(url, _iter_http2_events(connection, http2))
+        yield from _iter_grpc_messages(url, _iter_http2_events(connection, http2), max_bytes)
 
 
 def _iter_http2_events(connection: socket.socket, http2: ngh2.Connection) -> Iterator[Any]:
@@ -74,7 +81,7 @@ def _iter_http2_events(connection: socket.socket, http2: ngh2.Connection) -> Ite
         raise ValueError(str(error)) from None
 
 
-def _iter_grpc_messages(url: str, events: Iterator[Any]) -> Iterator[bytes]:
+def _iter_grpc_messages(url: str, events: Iterator[Any], max_bytes: int | None) -> Iterator[bytes]:
     """Reassemble gRPC messages from HTTP/2 events, and check the call's final status."""
     buffer = bytearray()
     for event in events:
@@ -83,6 +90,8 @@ def _iter_grpc_messages(url: str, events: Iterator[Any]) -> Iterator[bytes]:
             while len(buffer) >= (message_end := _PREFIX_BYTES + int.from_bytes(buffer[1:_PREFIX_BYTES])):
                 yield bytes(buffer[_PREFIX_BYTES:message_end])
                 del buffer[:message_end]
+            if max_bytes is not None and message_end - _PREFIX_BYTES > max_bytes:
+                raise ResponseTooLarge(f"the response of etcd at {url} exceeds {max_bytes} bytes")
         elif isinstance(event, ngh2.ResponseReceived | ngh2.TrailersReceived):
             headers: dict[Any, Any] = dict(event.headers)
             if not headers.get(b"content-type", b"application/grpc").startswith(b"application/grpc"):

@@ -43,6 +43,18 @@ class EtcdSourceClient:
         # The key is arbitrary: only the response header is needed.
         return int(self._call_with_failover("KV.Range", key=b"\0", revision=read_at_revision).header.revision)
 
+    def fetch_range(
+        self, start: bytes, end: bytes, revision: int, *, limit: int, max_bytes: int
+    ) -> Sequence[Message]:
+        """Return the first ``limit`` keys from ``start`` to before ``end``, as ``KeyValue`` messages.
+
+        Raises ``ResponseTooLarge`` if they exceed ``max_bytes``.
+        """
+        response = self._call_with_failover(
+            "KV.Range", max_bytes, key=start, range_end=end, revision=revision, limit=limit
+        )
+        return list(response.kvs)
+
     def find_compact_revision(self, min_revision: int, max_revision: int) -> int:
         """Binary-search between the bounds for etcd's oldest readable revision: its last compaction."""
 
@@ -111,7 +123,10 @@ class EtcdSourceClient:
         request = {"create_request": {"key": b"\0", "range_end": b"\0", "start_revision": after_revision}}
         for message in self._call_current_member("Watch.Watch", request):
             if message.compact_revision:
-                raise ImportFailed("etcd has compacted changes that weren't copied yet. Run the import again")
+                raise ImportFailed(
+                    "etcd has compacted changes that weren't copied yet, or was restored with a higher "
+                    "revision. raftkv stays read-only. Run the import again"
+                )
             if message.canceled:
                 raise EtcdSourceError(f"etcd cancelled the watch: {message.cancel_reason}")
             for revision, events in groupby(message.events, key=lambda event: event.kv.mod_revision):
@@ -121,7 +136,7 @@ class EtcdSourceClient:
                         for sub_revision, event in enumerate(events)
                     ]
 
-    def _call_with_failover(self, method_name: str, **request: Any) -> Message:
+    def _call_with_failover(self, method_name: str, max_bytes: int | None = None, **request: Any) -> Message:
         """Make a unary call. On an error other than OUT_OF_RANGE, retry on the next member."""
         # Try each member, and then the first one again, whose only problem may have been an expired token.
         for retries_left in range(len(self._urls), -1, -1):
@@ -129,7 +144,7 @@ class EtcdSourceClient:
                 if self._credentials and not self._auth_token:
                     (login,) = self._call_current_member("Auth.Authenticate", self._credentials)
                     self._auth_token = login.token
-                (response,) = self._call_current_member(method_name, request)
+                (response,) = self._call_current_member(method_name, request, max_bytes)
                 return response
             except EtcdSourceError as error:
                 if error.grpc_code == _OUT_OF_RANGE or not retries_left:
@@ -138,14 +153,18 @@ class EtcdSourceClient:
                 self._urls = [*self._urls[1:], self._urls[0]]
         raise AssertionError("the last try raises")
 
-    def _call_current_member(self, method_name: str, request: Fields) -> Iterator[Message]:
+    def _call_current_member(
+        self, method_name: str, request: Fields, max_bytes: int | None = None
+    ) -> Iterator[Message]:
         """Call a method such as ``KV.Range`` once on the current member, and yield its responses."""
         method = DESCRIPTOR_POOL.FindMethodByName(f"etcdserverpb.{method_name}")
         url = self._urls[0]
         path = f"/etcdserverpb.{method_name.replace('.', '/')}"
         encoded_request = _CODEC.encode(method.input_type, request)
         try:
-            for response in call_grpc(url, self._tls_loader, path, encoded_request, self._auth_token):
+            for response in call_grpc(
+                url, self._tls_loader, path, encoded_request, self._auth_token, max_bytes=max_bytes
+            ):
                 message = _CODEC.decode(method.output_type, response)
                 self._ensure_same_cluster(url, message.header.cluster_id)
                 yield message

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import subprocess
+from collections.abc import Iterator
+from contextlib import contextmanager
 
 from raftkv.launcher import PROGRAM
 from tests.support.etcd.servers import GatewayClient
@@ -24,3 +26,16 @@ def fingerprint_store(server: GatewayClient) -> tuple[object, ...]:
 def run_import(target: GatewayClient, *arguments: object) -> subprocess.CompletedProcess[str]:
     command = [*PROGRAM, "import", *map(str, arguments), "--endpoints", target.url]
     return subprocess.run(command, capture_output=True, text=True, timeout=DEADLINE_S, check=False)
+
+
+@contextmanager
+def live_import(source: GatewayClient, endpoints: str, *options: str) -> Iterator[subprocess.Popen[str]]:
+    command = [*PROGRAM, "import", "etcd", source.url, "--endpoints", endpoints, *options]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True) as process:
+        try:
+            assert process.stdout is not None
+            line = next(text for text in process.stdout if not text.startswith("Warning: "))
+            assert "Following etcd" in line, line
+            yield process
+        finally:
+            process.kill()

@@ -106,8 +106,8 @@ class GatewayClient:
 
 
 @contextmanager
-def run_etcd(directory: Path, version: str = "3.5") -> Iterator[GatewayClient]:
-    server = GatewayClient(*reserve_ports(1))
+def run_etcd(directory: Path, version: str = "3.5", port: int | None = None) -> Iterator[GatewayClient]:
+    server = GatewayClient(port or reserve_ports(1)[0])
     peer = f"http://127.0.0.1:{server.port + PEER_PORT_OFFSET}"
     options = (
         f"--name=n1 --listen-client-urls={server.url} --advertise-client-urls={server.url} "

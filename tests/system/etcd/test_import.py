@@ -6,8 +6,7 @@ import asyncio
 import json
 import signal
 import subprocess
-from collections.abc import Iterator
-from contextlib import AsyncExitStack, contextmanager
+from contextlib import AsyncExitStack
 from dataclasses import replace
 from pathlib import Path
 
@@ -16,9 +15,9 @@ from click.testing import CliRunner
 
 from raftkv import Node
 from raftkv.cli import main
-from raftkv.launcher import PROGRAM, reserve_ports
+from raftkv.launcher import reserve_ports
 from raftkv.testing import LocalCluster
-from tests.support.etcd.imports import fingerprint_store, get_revision, run_import
+from tests.support.etcd.imports import fingerprint_store, get_revision, live_import, run_import
 from tests.support.etcd.servers import VERSIONS, GatewayClient, find_etcd_binary, run_etcd, run_raftkv
 from tests.support.etcd.workload import LEASES, EtcdWorkload
 from tests.support.scale import sample_case_rows
@@ -39,19 +38,6 @@ def fill(server: GatewayClient, seed: int) -> None:
         path, body = workload.request(compacts=False)
         if "xff\\xff" not in str(body):  # skip requests that could delete the keys above
             server.call(path, **body)
-
-
-@contextmanager
-def live_import(source: GatewayClient, endpoints: str, *options: str) -> Iterator[subprocess.Popen[str]]:
-    command = [*PROGRAM, "import", "etcd", source.url, "--endpoints", endpoints, *options]
-    with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True) as process:
-        try:
-            assert process.stdout is not None
-            line = next(text for text in process.stdout if not text.startswith("Warning: "))
-            assert "Following etcd" in line, line
-            yield process
-        finally:
-            process.kill()
 
 
 def switch_over(process: subprocess.Popen[str]) -> None:
