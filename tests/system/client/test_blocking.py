@@ -156,3 +156,19 @@ async def test_raw_batch_waits_for_first_attempt_if_hedged_response_lacks_result
             with Client(endpoints, timeout=DEADLINE_S, learn=False) as client:
                 reply = await asyncio.to_thread(client._runner.run, client._executor.call(request))
             assert reply.json() == {"results": []}
+
+
+def test_response_is_freed_without_garbage_collection(client: Client) -> None:
+    def count_responses() -> int:
+        return sum(type(instance) is requests.BufferedResponse for instance in gc.get_objects())
+
+    client.put("k", "v")
+    gc.collect()
+    gc.disable()
+    try:
+        count_before = count_responses()
+        for _ in range(10):
+            client.page()
+        assert count_responses() <= count_before
+    finally:
+        gc.enable()
