@@ -41,9 +41,11 @@ _NODE_FILE_PATTERN = re.compile(
 def has_node_files(directory: Path) -> bool:
     """Return whether ``directory`` itself holds a node's data. False if it can't be listed."""
     try:
-        return any(_NODE_FILE_PATTERN.match(path.name) for path in directory.iterdir())
+        names = {path.name for path in directory.iterdir()}
     except OSError:
         return False
+    # By itself, ``restored`` is an unfinished restore, or a data directory that the operator has named so.
+    return any(map(_NODE_FILE_PATTERN.match, names - {"restored"}))
 
 
 def maybe_install_staged_data(files: FileSystem, directory: Path) -> bool:

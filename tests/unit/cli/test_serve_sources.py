@@ -64,6 +64,12 @@ def test_node_refuses_to_ignore_data_in_state_directory_until_told(line: str, st
     assert run_serve(line, "--data-dir", other, STATE_DIRECTORY=state)[1] == Path(other)
 
 
+def test_data_directory_named_restored_is_not_mistaken_for_data_of_state_directory() -> None:
+    Path("empty/restored").mkdir()
+    Path("empty/restored/IDENTITY").touch()
+    assert run_serve('data-dir = "empty/restored"', STATE_DIRECTORY="empty")[1] == Path("empty/restored")
+
+
 def test_data_directory_is_required_without_state_directory() -> None:
     result, _ = run_serve("", STATE_DIRECTORY="")
     assert result.exit_code == 2
