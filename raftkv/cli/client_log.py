@@ -18,6 +18,11 @@ def print_to_stderr(message: str) -> None:
         click.echo(message, err=True)
 
 
+def warn_on_stderr(message: str) -> None:
+    """Like ``print_to_stderr``, but the line has a warning's priority in systemd's journal."""
+    print_to_stderr(add_journal_priority(message, logging.WARNING))
+
+
 class _StderrLogHandler(logging.Handler):
     def emit(self, record: logging.LogRecord) -> None:
         print_to_stderr(add_journal_priority(record.getMessage(), record.levelno))

@@ -14,7 +14,7 @@ import click
 
 from raftkv import Client, Item, View
 from raftkv.base.text import format_size_over_limit
-from raftkv.cli.client_log import print_to_stderr, show_client_warnings
+from raftkv.cli.client_log import print_to_stderr, show_client_warnings, warn_on_stderr
 from raftkv.cli.coordination.supervision import SupervisionLimits, init_supervisor, supervision_options
 from raftkv.cli.data.changes import is_sync_message
 from raftkv.cli.options import ProgramRunningCommand, parse_duration_or_infinity, pass_read_client
@@ -113,7 +113,7 @@ class _WatchedPrefixCopy:
         self._view = view
         self.items = view.copy()
         if not self.items:
-            print_to_stderr(f"Warning: there are no keys below {prefix!r}")
+            warn_on_stderr(f"Warning: there are no keys below {prefix!r}")
 
     def refresh(self) -> bool:
         """Update ``items`` from the view, and return whether they changed."""
@@ -151,7 +151,7 @@ class _DebouncedEnvironment:
             try:
                 self.variables = self._build_variables()
             except CliError as failure:
-                print_to_stderr(f"The command keeps its variables: {failure.message}")
+                warn_on_stderr(f"The command keeps its variables: {failure.message}")
 
     def _build_variables(self) -> dict[str, str]:
         values: dict[str, bytes] = {}

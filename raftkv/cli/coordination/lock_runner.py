@@ -19,7 +19,7 @@ import click
 
 from raftkv import Client, LockHeld, LockLost, NoSuchLease, RaftkvError
 from raftkv.base.threads import run_in_daemon_thread
-from raftkv.cli.client_log import print_to_stderr, show_client_warnings
+from raftkv.cli.client_log import print_to_stderr, show_client_warnings, warn_on_stderr
 from raftkv.cli.coordination.supervision import (
     MIN_TTL_S,
     CommandAborted,
@@ -172,7 +172,7 @@ def _release_by_revoking_lease(
         lease.end(client.timeout_s)
     except RaftkvError as error:
         if warn_on_failure:
-            print_to_stderr(f"Can't release {target} ({error}). It expires within {ttl_s:g} s")
+            warn_on_stderr(f"Can't release {target} ({error}). It expires within {ttl_s:g} s")
 
 
 def acquire_with_existing_lease(target: LockTarget, lease_id: int, wait_s: float, value: bytes) -> Holder:

@@ -10,7 +10,7 @@ import shlex
 from difflib import get_close_matches
 
 from raftkv import Client, RaftkvError
-from raftkv.cli.client_log import print_to_stderr
+from raftkv.cli.client_log import warn_on_stderr
 from raftkv.cli.output import escape_bytes
 from raftkv.client.encoding import encode_key
 
@@ -42,9 +42,9 @@ def warn_if_unknown_queue(client: Client, name: str, *, may_be_new: bool = False
     similar = [escape_bytes(encode_key(other)) for other in queues if _is_similar_name(name, other)]
     problem = f"Warning: the queue {escape_bytes(encode_key(name))} is unknown or empty."
     if similar:
-        print_to_stderr(f"{problem} Did you mean {' or '.join(similar[:_MAX_SUGGESTIONS])}?")
+        warn_on_stderr(f"{problem} Did you mean {' or '.join(similar[:_MAX_SUGGESTIONS])}?")
     elif not may_be_new:
-        print_to_stderr(f"{problem} To see all queues, run: raftkv queue list")
+        warn_on_stderr(f"{problem} To see all queues, run: raftkv queue list")
 
 
 def warn_if_schedule_name(client: Client, name: str, cron_option: str) -> None:
@@ -55,7 +55,7 @@ def warn_if_schedule_name(client: Client, name: str, cron_option: str) -> None:
         return
     if name in schedules:
         shown_name = escape_bytes(encode_key(name))
-        print_to_stderr(
+        warn_on_stderr(
             f"Warning: the schedule {shown_name} isn't affected, only the queue of that name. "
             f"For the schedule, run: raftkv cron {shlex.quote(shown_name)} {cron_option}"
         )

@@ -149,3 +149,29 @@ main(["status"])
     code, lines = capture_journal(tmp_path / "log", "-c", program)
     assert code == 1
     assert [*lines[:2], lines[-1]] == ["<4>Warning: backup", "<3>worker", "<3>KeyError: 'bug'"]
+
+
+def test_journal_gets_interpreter_warnings_of_node_as_warnings(tmp_path: Path) -> None:
+    program = """
+import warnings
+from raftkv.base import logs
+
+logs.configure_logging("info", "n1", console=False)
+warnings.warn("from a library", RuntimeWarning)
+"""
+    _, (line,) = capture_journal(tmp_path / "log", "-c", program)
+    assert line.startswith("<4>")
+    assert "RuntimeWarning: from a library" in json.loads(line[3:])["event"]
+
+
+def test_journal_gets_schedulers_warning_about_missing_command(tmp_path: Path) -> None:
+    command = "cron --endpoints http://127.0.0.1:1 --timeout 50ms nightly @daily -- no-such-command"
+    program = f"""
+from unittest.mock import patch
+from raftkv.cli import main
+
+with patch("raftkv.cli.coordination.cron.show_client_warnings", side_effect=SystemExit):
+    main({command.split()})
+"""
+    _, lines = capture_journal(tmp_path / "log", "-c", program)
+    assert lines[0].startswith("<4>Warning: command 'no-such-command' not found")
