@@ -222,6 +222,6 @@ def test_comparison_fails_if_etcd_compacts_copied_revision_meanwhile(
     etcd.put(*KEYS)
     with (
         copy_etcd(etcd, new, write_and_compact) as importer,
-        pytest.raises(ImportFailed, match=r"can't compare .* revision 2: .*compacted.* stays read-only"),
+        pytest.raises(ImportFailed, match=r"can't compare .* revision 2: .*compacted.* read-only. Stop the"),
     ):
         importer.verify_copy(etcd.source)
