@@ -8,6 +8,7 @@ For example::
 
 A command uses a top-level key only if the option is *ambient* for it, that is, allowlisted in
 ``ambient_options``. The command's own table, such as ``[status]`` or ``[wal.dump]``, takes precedence.
+``restore`` prepares a node for ``serve``, so it also reads that node's identity from ``[serve]``.
 Unknown keys are errors, so that typos don't go unnoticed.
 """
 
@@ -43,6 +44,9 @@ _SOURCES_BY_PRECEDENCE = (
 
 # A config file may give these options in seconds without a unit, so that files from 0.3.0 still start a node.
 _NODE_RETENTION_OPTIONS = ("history_retention", "archive_retention")
+
+# The keys of [serve] that ``restore`` reads, too. Like ``serve``, it prefers them to top-level keys.
+_NODE_IDENTITY_KEYS = ("id", "cluster", "data_dir")
 
 
 class CommandLineOnlyOption(click.Option):
@@ -153,7 +157,9 @@ class _ConfigFileReader:
         self._top_level_values = {
             _normalize_key(key): value for key, value in document.items() if key not in tables
         }
-        defaults = self._build_command_defaults(self._root_ctx.command, dotted_name="", table=tables)
+        defaults = self._build_command_defaults(
+            self._root_ctx.command, dotted_name="", table=_with_restore_defaults(tables)
+        )
         if unknown_keys := self._top_level_values.keys() - self._known_keys:
             raise self._make_usage_error(f"no command has the option {min(unknown_keys)!r}")
         # Keys that aren't ambient only cause a warning: 0.3.0 accepted them, so they must not prevent a node
@@ -269,6 +275,14 @@ class _ConfigFileReader:
 
     def _make_usage_error(self, message: str) -> click.UsageError:
         return click.UsageError(f"{self._path}: {message}", self._root_ctx)
+
+
+def _with_restore_defaults(tables: dict[str, dict[str, Any]]) -> dict[str, dict[str, Any]]:
+    """Return ``tables``, with the node's identity from [serve] wherever [restore] lacks it."""
+    serve = {_normalize_key(key): value for key, value in tables.get("serve", {}).items()}
+    restore = {_normalize_key(key): value for key, value in tables.get("restore", {}).items()}
+    identity = {key: serve[key] for key in _NODE_IDENTITY_KEYS if key in serve}
+    return tables | {"restore": identity | restore}
 
 
 def _normalize_key(key: str) -> str:

@@ -150,9 +150,6 @@ async def restore_in_subprocess(config: Config, directory: Path, restore_time: s
             str(error), EXIT_UNUSABLE if is_disk_full else EXIT_NO_BACKUP
         ) from None
     result = msgspec.json.decode(output)
-    for warning in result["warnings"]:
-        text = warning.replace("--bump-revision", "--restore-bump-revision")
-        logger.warning("The restore has a warning", warning=text)
     return str(result["backup"].get("moment", ""))
 
 

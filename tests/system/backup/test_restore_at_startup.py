@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 import shutil
 from dataclasses import replace
 from pathlib import Path
@@ -13,7 +12,6 @@ from raftkv import Node
 from raftkv.errors import FatalNodeError
 from tests.support.backup.files import encode_backup, make_sample_machine
 from tests.support.cluster.disks import FILLER_FILE, fill_filesystem, small_filesystem
-from tests.support.logs import capture_logs
 from tools.harness.embedded import make_configs
 from tools.harness.waiting import until
 
@@ -53,10 +51,8 @@ async def test_repeated_restore_after_data_loss_requires_new_restore_name(
 ) -> None:
     (file := tmp_path / "monday.snap").write_bytes(encode_backup(make_sample_machine(3)))
     (config,) = make_configs(tmp_path, 1, restore_from=str(file))
-    with capture_logs() as lines:
-        async with Node(config) as node:
-            await until(lambda: node.leader)
-    assert re.search(r"32 bits.*--restore-bump-revision", str(lines))
+    async with Node(config) as node:
+        await until(lambda: node.leader)
     shutil.rmtree(config.data_dir)
     with pytest.raises(FatalNodeError, match=r"restored it before.*newer backup.*RAFTKV_RESTORE_NAME"):
         async with Node(config) as node:

@@ -52,3 +52,8 @@ def test_cert_reports_invalid_names_and_missing_optional_dependency(
 def test_output_says_whether_ca_was_created_or_reused(tmp_path: Path) -> None:
     assert cert(str(tmp_path))[1].startswith(f"Created a new CA in {tmp_path}.")
     assert cert(str(tmp_path))[1].startswith(f"Reused the existing CA in {tmp_path}.")
+
+
+def test_ipv6_address_may_be_in_brackets(tmp_path: Path) -> None:
+    assert "the node at n1, fd00::1\n" in cert(str(tmp_path), "n1,[fd00::1]")[1]
+    assert "is not the name of a host" in cert(str(tmp_path), "[fd00::1]:9001")[1]

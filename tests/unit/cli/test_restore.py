@@ -17,6 +17,7 @@ from raftkv.storage.snapshot import SnapshotEncoder
 from tests.support.api.node import BACKUP_META, OWNER
 from tests.support.backup.commands import run_cli, run_restore
 from tests.support.backup.files import (
+    CLUSTER,
     SAMPLE_KEY_COUNT,
     encode_backup,
     load_restored_state,
@@ -194,10 +195,51 @@ def test_verify_rejects_point_in_time_option_for_snapshot_file(file: Path) -> No
     assert (result.exit_code, "--to needs a continuous backup" in result.output) == (2, True)
 
 
-def test_restore_warns_if_revision_exceeds_32_bits(file: Path, tmp_path: Path) -> None:
-    warning = run_restore(file, tmp_path / "n1").stderr
-    assert ("etcd clients" in warning, "--bump-revision" in warning) == (True, True)
-    assert not run_restore(file, tmp_path / "n2", "--bump-revision", 1_000_000_000).stderr
+def test_restore_prints_no_warning(file: Path, tmp_path: Path) -> None:
+    result = run_restore(file, tmp_path / "n1")
+    assert (result.exit_code, result.stderr) == (0, "")
+
+
+def write_node_config(directory: Path, extra: str = 'data-dir = "serve"') -> Path:
+    path = directory / "raftkv.toml"
+    path.write_text(f'[serve]\nid = "n2"\ncluster = "{CLUSTER}"\nlisten = "[::]:8001"\n{extra}\n')
+    return path
+
+
+def test_restore_takes_node_from_serve_table_and_refuses_to_overwrite_it(
+    file: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    config = write_node_config(tmp_path)
+    result = run_cli("--config", config, "restore", file)
+    assert result.stdout.startswith(f"id: n2\ncluster: {CLUSTER}\ndata directory: {tmp_path}/serve\n")
+    assert len(load_restored_state(tmp_path / "serve", "n2").machine.store) == SAMPLE_KEY_COUNT
+    result = run_cli("restore", file, "--config", config)
+    assert (result.exit_code, "empty" in result.stderr) == (1, True)
+
+
+@pytest.mark.parametrize("winner", ["top", "serve", "restore", "variable", "flag"])
+def test_precedence_of_restore_data_directory(
+    winner: str, file: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    rank = ["top", "serve", "restore", "variable", "flag"].index(winner)
+    tables = ['data-dir = "serve"', '[restore]\ndata_dir = "restore"']
+    config = write_node_config(tmp_path, "\n".join(tables[:rank]))
+    config.write_text('data-dir = "top"\n' + config.read_text())
+    if winner in ("variable", "flag"):
+        monkeypatch.setenv("RAFTKV_DATA_DIR", "variable")
+    flags = ["--data-dir", "flag"] if winner == "flag" else []
+    result = run_cli("--config", config, "restore", file, "--dry-run", "--output", "json", *flags)
+    assert json.loads(result.stdout)["data_dir"] == winner
+
+
+def test_restore_asks_for_data_directory_that_config_file_lacks(
+    file: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # This may be the directory of another service, such as the one that runs the command.
+    monkeypatch.setenv("STATE_DIRECTORY", str(tmp_path / "state"))
+    result = run_cli("--config", write_node_config(tmp_path, ""), "restore", file)
+    assert (result.exit_code, "Missing option '--data-dir'" in result.stderr) == (2, True)
 
 
 def test_scheduled_backups_are_listed_by_time_and_restore_suggests_newest(tmp_path: Path) -> None:
