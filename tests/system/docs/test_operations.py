@@ -60,9 +60,9 @@ async def test_documented_backup_and_restore_commands_preserve_all_keys(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     save = commands("backups.md", "Back up")
-    restore = commands("backups.md", "Restore", "On your own machines")
-    serve = [command for command in restore if command.startswith("raftkv serve")]
-    assert [len(save), len(restore), len(serve)] == [2, 6, 3], "a command was added or removed: look here"
+    (restore,) = commands("backups.md", "Restore", "On your own machines")
+    serve = [command.replace("data/", "new/") for command in commands("cluster.md", "Start a cluster")[:3]]
+    assert len(save) == 2, "a command was added or removed: look here"
     (tmp_path / "old").mkdir()
     async with launch_cluster(tmp_path / "old") as old:
         for number in range(30):
@@ -73,7 +73,8 @@ async def test_documented_backup_and_restore_commands_preserve_all_keys(
         original_items = await old.items(old.nodes[0], "")
     assert len(original_items) == 30
     nodes = HarnessNode.plan_cluster(tmp_path, 3)
-    for command in restore[:-3]:
+    for name in ("n1", "n2", "n3"):
+        command = restore.replace("new/n1 --id n1", f"new/{name} --id {name}")
         await run(tmp_path, arguments(command, nodes, nodes))
     async with launch_cluster(tmp_path / "unused", start=False) as harness:
         new = ProcessCluster(nodes, harness.session, tmp_path)

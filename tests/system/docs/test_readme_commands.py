@@ -24,9 +24,6 @@ from tools.harness.quick_start import STEPS
 from tools.harness.waiting import DEADLINE_S, block_until
 
 README = read_doc_page("README.md")
-(RESTORE_DRILL,) = find_code_blocks(
-    extract_section(read_doc_page("docs/operations/backups.md"), "Try a restore"), "sh"
-)
 ACTIVATE = ". .venv/bin/activate\n"
 DJANGO = extract_section(read_doc_page("docs/guide/django.md"), "Try the example project")
 pytestmark = pytest.mark.skipif(shutil.which("curl") is None, reason="curl isn't installed")
@@ -38,8 +35,8 @@ class Checkout:
     def __init__(self, directory: Path) -> None:
         self.directory = directory
         self.shells: list[subprocess.Popen[bytes]] = []
-        ports = [*reserve_ports(3), *reserve_ports(3)]
-        self.ports = dict(zip(("8001", "8002", "8003", "8101", "8102", "8103"), map(str, ports), strict=True))
+        ports = reserve_ports(3)
+        self.ports = dict(zip(("8001", "8002", "8003"), map(str, ports), strict=True))
         first = self.ports["8001"]
         (directory / ".venv").symlink_to(sys.prefix)
         (directory / "examples").symlink_to(ROOT / "examples")
@@ -58,12 +55,12 @@ class Checkout:
             "PATH": os.pathsep.join(
                 entry for entry in os.get_exec_path() if not Path(entry, "raftkv").exists()
             ),
-            "RAFTKV_ENDPOINTS": ",".join(f"http://127.0.0.1:{port}" for port in ports[:3]),
+            "RAFTKV_ENDPOINTS": ",".join(f"http://127.0.0.1:{port}" for port in ports),
         }
 
     def start(self, *commands: str) -> subprocess.Popen[bytes]:
         """Start a shell that runs blocks of commands, and exits if one of them fails."""
-        script = re.sub(r"\b8[01]0[123]\b", lambda match: self.ports[match[0]], "".join(commands))
+        script = re.sub(r"\b800[123]\b", lambda match: self.ports[match[0]], "".join(commands))
         with (self.directory / "shell.log").open("w") as log:
             shell = subprocess.Popen(
                 ["bash", "-ec", script],
@@ -184,49 +181,23 @@ def test_cluster_script_reports_taken_port_before_it_installs_anything(
     assert (result.returncode, f"port {port + offset} is in use" in result.stderr) == (1, True)
 
 
-def test_failed_start_ends_restore_drill_without_sending_requests_or_killing_stale_pid(
-    tmp_path: Path,
-) -> None:
-    (tmp_path / "scripts").mkdir()
-    script = tmp_path / "scripts/cluster"
-    script.write_text("#!/bin/sh\nexit 1\n")
-    script.chmod(0o755)
-    pid_file = tmp_path / "data/restored/n1.pid"
-    pid_file.parent.mkdir(parents=True)
-    pid_file.write_text("stale\n")
-    stand_ins = """
-        curl() { echo "curl $*"; }
-        raftkv() { echo "raftkv $*"; }
-        kill() { if [ "$1" = -0 ]; then builtin kill "$@"; else echo "kill $*"; fi; }
-    """
-    command = ["bash", "-c", f"{stand_ins}{RESTORE_DRILL}echo the shell is open"]
-    output = subprocess.check_output(command, cwd=tmp_path, text=True, timeout=DEADLINE_S)
-    assert output == "the shell is open\n"
-
-
 def test_readme_has_fewer_than_950_words() -> None:
     assert len(README.split()) < 950
 
 
 @pytest.mark.deep
-def test_documented_restore_drill_recovers_quick_start_key(tmp_path: Path) -> None:
+def test_documented_restore_of_local_cluster_loses_only_later_writes(tmp_path: Path) -> None:
     page = read_doc_page("docs/operations/backups.md")
-    steps = find_code_blocks(extract_section(page, "Back up") + extract_section(page, "Try a restore"), "sh")
+    (back_up,) = find_code_blocks(extract_section(page, "Back up"), "sh")
+    restore = find_code_blocks(extract_section(page, "Restore"), "sh")[0]
     with checkout_in(tmp_path) as checkout:
+        script = checkout.start_cluster()
+        checkout.paste(ACTIVATE, "raftkv put before x\n", back_up, "raftkv put after x\n")
+        script.send_signal(signal.SIGINT)
+        assert script.wait(DEADLINE_S) == 0
+        checkout.paste(ACTIVATE, restore.removesuffix("./scripts/cluster\n"))
         checkout.start_cluster()
-        checkout.paste(STEPS[1].commands)
-        assert "hello" in checkout.paste(ACTIVATE, *steps)
-
-
-@pytest.mark.deep
-def test_restore_drill_can_be_repeated_with_same_file_name(tmp_path: Path) -> None:
-    with checkout_in(tmp_path) as checkout:
-        checkout.start_cluster()
-        for key in ("first-week", "second-week"):
-            back_up = f"raftkv put {key} x >/dev/null\nraftkv backup --force monday.snap\n"
-            assert key in checkout.paste(
-                ACTIVATE, back_up, RESTORE_DRILL, "kill $!; wait; rm -rf data/restored\n"
-            )
+        assert checkout.paste(ACTIVATE, "raftkv list --keys-only").split() == ["before"]
 
 
 def test_django_guide_commands_print_documented_log_message(tmp_path: Path) -> None:
