@@ -223,7 +223,7 @@ def restore(hosts: Hosts, steps: dict[int, Step], expected: dict[str, str]) -> N
     outputs = hosts.follow(steps[10])
     hosts.expect_keys(expected)
     checksums = re.findall(r"checksum (\w+)", "".join(outputs))
-    assert checksums == checksums[:1] * len(NODES), outputs
+    assert (len(checksums), len(set(checksums))) == (len(NODES), 1), outputs
     (output,) = hosts.follow(steps[11])
     assert "rehearsal/before" in output, output
     hosts.follow(steps[12])

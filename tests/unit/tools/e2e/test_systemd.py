@@ -1,0 +1,23 @@
+"""Tests that the checks of ``tools/e2e/systemd.py`` can fail."""
+
+from __future__ import annotations
+
+from unittest.mock import Mock
+
+import pytest
+
+from tools.e2e.systemd import Hosts, Step, read_steps, restore
+
+
+def restore_with_outputs(outputs: list[str]) -> None:
+    def follow(step: Step) -> list[str]:
+        return outputs if len(step.nodes) > 1 else ["rehearsal/before"]
+
+    restore(Mock(Hosts, follow=follow), read_steps(), {})
+
+
+@pytest.mark.parametrize("outputs", [["", "", ""], ["checksum a:", "checksum a:", "checksum b:"]])
+def test_restore_needs_same_checksum_from_every_host(outputs: list[str]) -> None:
+    restore_with_outputs(["checksum a:"] * 3)
+    with pytest.raises(AssertionError):
+        restore_with_outputs(outputs)
