@@ -195,9 +195,19 @@ def test_verify_rejects_point_in_time_option_for_snapshot_file(file: Path) -> No
     assert (result.exit_code, "--to needs a continuous backup" in result.output) == (2, True)
 
 
-def test_restore_prints_no_warning(file: Path, tmp_path: Path) -> None:
+def test_restore_exceeds_32_bit_revisions_without_warning(file: Path, tmp_path: Path) -> None:
     result = run_restore(file, tmp_path / "n1")
     assert (result.exit_code, result.stderr) == (0, "")
+    assert load_restored_state(tmp_path / "n1").machine.store.revision >= 1 << 31
+
+
+def test_recover_warns_if_revision_exceeds_32_bits(file: Path, tmp_path: Path) -> None:
+    run_restore(file, tmp_path / "old", "--bump-revision", 7)
+    load_restored_state(tmp_path / "old")
+    new = ("--new-data-dir", tmp_path / "new", "--id", "n1", "--cluster", "n1=127.0.0.1:9001")
+    command = ("recover", "--data-dir", tmp_path / "old", *new)
+    assert "32 bits" in run_cli(*command).output
+    assert "32 bits" not in run_cli(*command, "--bump-revision", 1_000_000_000).output
 
 
 def write_node_config(directory: Path, extra: str = 'data-dir = "serve"') -> Path:

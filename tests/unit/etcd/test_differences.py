@@ -21,7 +21,7 @@ ROWS = {
     "large responses with old values": [
         "test_slow_response_is_aborted_when_it_pins_too_many_compacted_values"
     ],
-    "revisions after a restore": ["test_restore_warns_if_revision_exceeds_32_bits"],
+    "revisions after a restore": ["test_restore_exceeds_32_bit_revisions_without_warning"],
     "deleting a range": ["test_range_delete_work_budget_matches_documented_key_counts"],
     "transactions": ["test_txn_is_limited_to_5000_operations_and_8_mib_of_writes"],
     "keys per lease": ["test_keys_per_lease_are_capped_so_expiry_fits_work_budget"],
