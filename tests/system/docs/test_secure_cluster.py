@@ -13,11 +13,17 @@ def test_restore_step_can_be_repeated_after_it_has_failed(tmp_path: Path) -> Non
     (tmp_path / "raftkv").mkdir()
     (tmp_path / "raftkv/old").touch()
 
-    def run_step(restore: str) -> str:
-        stand_ins = f'raftkv() {{ {restore}; }}; systemctl() {{ echo "$1"; }}\n'
+    def run_step(restore: str, *, time_s: int) -> str:
+        stand_ins = f'raftkv() {{ {restore}; }}; systemctl() {{ echo "$1"; }}; date() {{ echo {time_s}; }}\n'
         script = stand_ins + read_steps()[10].commands.replace("/var/lib", shlex.quote(str(tmp_path)))
-        return subprocess.run(["bash", "-c", script], capture_output=True, text=True, check=False).stdout
+        command = ["bash", "-c", script]
+        return subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False).stdout
 
-    assert run_step("false") == ""
-    assert run_step("echo restored") == "restored\nstart\n"
+    # Without the backup, the data stays in place.
+    assert run_step("echo restored", time_s=1) == ""
+    assert (tmp_path / "raftkv/old").exists()
+
+    (tmp_path / "restore.snap").touch()
+    assert run_step("false", time_s=2) == "restore.snap\n"
+    assert run_step("echo restored", time_s=3) == "restore.snap\nrestored\nstart\n"
     assert [path.name for path in tmp_path.glob("raftkv.old-*/*")] == ["old"]
