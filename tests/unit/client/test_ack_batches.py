@@ -18,7 +18,6 @@ from raftkv.errors import BadRequest, JobLost, NoQuorum, PermissionDenied, Quota
 from tests.support.api.node import RestNode
 
 SLOTS = 8
-OLD_NODE_DETAIL = "Object contains unknown field `also`"
 Send = Callable[[], Awaitable[Any]]
 
 
@@ -209,19 +208,7 @@ async def test_job_that_suppresses_its_cancellation_is_requeued(node: RestNode) 
         assert (await queue.stats()).waiting == 1
 
 
-async def test_old_node_gets_single_requests_and_batches_resume_later(worker: LockstepWorker) -> None:
-    async def reject_once(send: Send) -> None:
-        worker.send_batch = lambda send: send()
-        raise BadRequest(OLD_NODE_DETAIL)
-
-    worker.send_batch = reject_once
-    assert await worker.run(rounds=3) == once_each(3 * SLOTS)
-    assert worker.batch_sizes == [SLOTS, *[1] * 2 * SLOTS, SLOTS]
-
-
-@pytest.mark.parametrize(
-    "error", [BadRequest(OLD_NODE_DETAIL, outcome=Outcome.UNKNOWN), asyncio.CancelledError()]
-)
+@pytest.mark.parametrize("error", [BadRequest("rejected", outcome=Outcome.UNKNOWN), asyncio.CancelledError()])
 async def test_applied_batch_with_unknown_outcome_is_neither_repeated_nor_reported_as_lost(
     worker: LockstepWorker, error: BaseException
 ) -> None:

@@ -15,12 +15,11 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from copy import copy
 from dataclasses import dataclass, field
-from math import inf
 from typing import Any
 
 from raftkv.base.durations import Duration
 from raftkv.base.queues import MAX_JOBS_PER_ACK
-from raftkv.client.calls.queues import QueueApiClient, is_unknown_field_error
+from raftkv.client.calls.queues import QueueApiClient
 from raftkv.client.errors import Unreachable
 from raftkv.client.forks import register_fork_listener
 from raftkv.client.http.failures import is_cluster_unavailable_error
@@ -35,9 +34,6 @@ _LARGE_BATCH_SIZE = 16
 
 # An acknowledgement whose writes have more JSON than this is sent alone. That bounds the size of a batch.
 _MAX_WRITES_BYTES = 4 << 10
-
-# How long to send single requests after a node of 0.4.0 has rejected a batch.
-_OLD_NODE_PAUSE_S = 10.0
 
 # A slot's response or error. None means that the slot must send its own request.
 _AckResult = dict[str, Any] | Exception | None
@@ -72,7 +68,6 @@ class AckBatcher:
     def __init__(self, api: QueueApiClient) -> None:
         self._api = api
         self._runtime = api.executor.runtime
-        self._paused_until_s = -inf
         self.after_fork()
         register_fork_listener(self)
 
@@ -89,7 +84,7 @@ class AckBatcher:
         """
         is_small = "then" not in document or len(json.dumps(document["then"])) <= _MAX_WRITES_BYTES
         ack = _PendingAck(document, timeout, self._runtime.create_event())
-        if is_small and self._runtime.time() >= self._paused_until_s:
+        if is_small:
             result = await self._join_batch(ack)
             if isinstance(result, Exception):
                 raise result
@@ -158,8 +153,6 @@ class AckBatcher:
             self._start_batch_if_due()
             await self._send(acks)
         except BaseException as error:
-            if len(acks) > 1 and is_unknown_field_error(error, "also"):
-                self._paused_until_s = self._runtime.time() + _OLD_NODE_PAUSE_S
             was_not_applied = isinstance(error, RaftkvError) and error.outcome is Outcome.NOT_APPLIED
             for ack in acks:
                 ack.is_outcome_unknown = not was_not_applied
