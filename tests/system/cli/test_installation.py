@@ -55,6 +55,18 @@ def test_server_commands_print_install_hint_without_server_extra(missing: str) -
     assert (client, node) == ("Client", HINT)
 
 
+@pytest.mark.parametrize(
+    ("missing", "has_node"), [("", True), ("apsw prometheus_client structlog uvloop", False)]
+)
+def test_help_describes_what_is_installed(missing: str, has_node: bool) -> None:
+    program = (
+        "import sys; sys.modules.update(dict.fromkeys(sys.argv[1].split())); import raftkv; help(raftkv)"
+    )
+    output = subprocess.check_output([sys.executable, "-c", program, missing], text=True)
+    assert "class Client(" in output
+    assert ("class Node(" in output) == has_node
+
+
 @pytest.mark.parametrize("shell", SHELLS)
 def test_completion_command_prints_script_for_each_shell(shell: str) -> None:
     """For bash, click starts a process to check its version."""
