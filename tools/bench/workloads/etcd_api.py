@@ -87,12 +87,17 @@ async def measure_restart_s(store: StoreUnderTest, keys: int, value_bytes: int) 
     await load_keys(store, keys, value_bytes)
     node = next(iter(store.cluster.others(store.leader)), store.leader)
     node.kill()
+    return await measure_start_s(node, make_key(keys - 1))
+
+
+async def measure_start_s(node: HarnessNode, last_key: bytes) -> float:
+    """Start a node, and return the time until it serves a linearizable read of ``last_key``."""
     started_s = time.perf_counter()
     node.start()
     while True:
         try:
             with connect(node) as channel:
-                response = send(channel, RANGE, encode(RANGE, key=make_key(keys - 1)), timeout_s=1)
+                response = send(channel, RANGE, encode(RANGE, key=last_key), timeout_s=1)
         except grpc.RpcError:
             assert node.alive, node.log_tail(5)
             await asyncio.sleep(0.05)

@@ -31,11 +31,15 @@ class StoreUnderTest:
     loaded_keys: int = 0
     loading_s: float = 0.0
 
-    async def settle(self) -> None:
-        """Wait for running snapshots, which would slow down the next measurement, and find the leader."""
+    async def settle(self, *, without: HarnessNode | None = None) -> None:
+        """Wait for running snapshots, which would slow down the next measurement, and find the leader.
+
+        ``without`` is a node that was stopped on purpose.
+        """
+        nodes = [node for node in self.cluster.nodes if node is not without]
 
         async def is_quiet() -> bool:
-            for node in self.cluster.nodes:
+            for node in nodes:
                 if not node.alive:
                     raise RunError(f"{node.name} has ended:\n{node.log_tail(5)}")
                 status = await self.cluster.status(node)
