@@ -176,6 +176,31 @@ def test_node_serves_all_data_from_data_directory_of_each_release(store: Path, t
         check_accounts(client, store)
 
 
+@parametrize_stores("raft", since="0.7.0")
+def test_history_of_each_release_tells_stories_of_its_jobs(store: Path, tmp_path: Path) -> None:
+    shutil.copytree(store / "n1", tmp_path / "n1")
+    with running(LocalCluster(1, directory=tmp_path)) as client:
+        cancelled, done = client.queue("orders").finished_jobs().stories
+    assert (cancelled.id, cancelled.outcome) == ("job-2", "cancelled")
+    assert [attempt.result for attempt in cancelled.attempts] == ["cancelled"]
+    assert (done.id, done.outcome, done.value) == ("job-1", "done", b"paid")
+    assert [(attempt.result, attempt.error) for attempt in done.attempts] == [
+        ("failed", "no bank"),
+        ("done", ""),
+    ]
+
+
+@parametrize_stores("raft", since="0.7.0")
+def test_waiting_trigger_of_each_release_repeats_its_due_time(store: Path, tmp_path: Path) -> None:
+    shutil.copytree(store / "n1", tmp_path / "n1")
+    with running(LocalCluster(1, directory=tmp_path)) as client:
+        (original,) = client.schedule_runs("invoices")
+        assert client.trigger_schedule("invoices", due=original.due).joined
+        run_schedule(client, "invoices")
+        repeated, _ = client.schedule_runs("invoices")
+    assert (repeated.due, repeated.manual, repeated.status) == (original.due, True, "succeeded")
+
+
 @parametrize_stores("raft", "paxos")
 def test_history_archive_of_each_release_is_readable(store: Path, tmp_path: Path) -> None:
     """A node would silently replace an archive that it can't read, so this test opens the file itself."""
