@@ -45,6 +45,7 @@ def is_set(command: str, option: str, *arguments: str) -> bool:
         ("rollback", "yes", False),
         ("backup", "force", False),
         ("cron", "delete", False),
+        ("cron", "backoff", False),
         ("recover", "force_new_cluster", False),
         ("get", "timeout", True),
         ("put", "idempotency_key", True),
