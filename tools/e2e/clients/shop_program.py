@@ -35,6 +35,9 @@ REVENUE = "shop/{shop}/revenue"
 RUNS = "shop/runs"
 SALES = "shop/{shop}/sales"
 BILLED = "shop/{shop}/billed"
+SUMMARY_JOB = "summary"
+SUMMARY_REQUESTED = "shop/{shop}/summary/requested"
+SUMMARY_WRITTEN = "shop/{shop}/summary/written"
 ARTICLES = 16
 RUN_EVERY_S = 2
 
@@ -103,6 +106,10 @@ def run_web(client: Client) -> None:
                 assert written.succeeded, f"the lock was lost before order {number}"
                 catalog.wait_for(written.revision)
                 assert set(catalog.values()) == set(client.scan(CATALOG)), "the view differs from the store"
+
+                # Under the lock, so that the last replacement has the highest number.
+                requested = Put(SUMMARY_REQUESTED, str(number))
+                queue.put(str(number), id=SUMMARY_JOB, if_duplicate="replace", writes=[requested])
             amount = secrets.randbits(32)
             queue.put(
                 json.dumps({"number": number, "amount": amount}), delay=int(number % _SPECIAL_JOB_PERIOD == 0)
@@ -146,6 +153,26 @@ def pay(job: Job) -> None:
     else:
         job.ack(Increment(PAYMENTS), Increment(REVENUE, order["amount"]))
         report("payment", number=order["number"])
+
+
+def summarize(client: Client, job: Job) -> None:
+    """Run the job that each order replaces. It is slow, so it is usually replaced while it runs."""
+    number = job.json()
+    time.sleep(_ORDER_INTERVAL_S)
+    requested = client.get(SUMMARY_REQUESTED)
+    assert requested is not None
+    job.ack(Put(SUMMARY_WRITTEN, str(number)))
+    report("summary", number=number, has_successor=int(requested.text) > number)
+
+
+def run_worker(client: Client) -> None:
+    def handle(job: Job) -> None:
+        if job.id == SUMMARY_JOB:
+            summarize(client, job)
+        else:
+            pay(job)
+
+    client.queue(NAME, ttl=DEADLINE_S).work(handle)
 
 
 def pay_unless_lost(job: Job) -> None:
@@ -194,7 +221,7 @@ def main(role: str, *arguments: str) -> None:
         elif role == "payer":
             client.queue(NAME, ttl=SHORT_TTL_S).work(pay_unless_lost)
         else:
-            client.queue(NAME, ttl=DEADLINE_S).work(pay)
+            run_worker(client)
 
 
 if __name__ == "__main__":

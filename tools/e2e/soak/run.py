@@ -21,6 +21,7 @@ from tools.bench.common.harness import echo
 from tools.e2e.builds import Build, check_logs
 from tools.e2e.clients.shop_program import ARTICLES, NAME, ORDERS, PRICE
 from tools.e2e.programs import ProgramRunner
+from tools.e2e.soak.idempotency import KeyUsage, check_no_new_keys
 from tools.e2e.soak.samples import (
     Cycle,
     Event,
@@ -99,6 +100,8 @@ class SoakRun:
         self._backups = directory / "backups"
         self._backup_metrics = ""
         self._price = 0
+        self._keys_at_upgrade: dict[str, KeyUsage] = {}
+        self._successors_at_upgrade = 0
         self._started_s = time.monotonic()
 
     async def run(self) -> None:
@@ -173,6 +176,13 @@ class SoakRun:
         await self._start_backup(self._new)
         await old_backup.stop()
 
+        self._keys_at_upgrade = await self._fetch_key_usage()
+        self._successors_at_upgrade = self._shop.count_successors()
+        self._log_step(
+            f"{self._successors_at_upgrade} jobs were replaced while running, "
+            f"and {self._keys_at_upgrade[self._site.long_lived_node.name].keys} idempotency keys are stored"
+        )
+
     async def _fill_event_cache(self) -> None:
         """Fill the watch event cache. The shop would take most of an hour, which would look like a leak."""
         writes = [Put(f"filler/{number}", "x" * 200) for number in range(ARTICLES)]
@@ -200,6 +210,7 @@ class SoakRun:
         await self._site.transfer_leadership(self._site.long_lived_node)
         for number in range(1, CYCLES + 1):
             begin_s = self._now_s
+            successors = self._shop.count_successors()
             for name, event in events.items():
                 next_s = self._now_s + interval_s
                 self._record_event(name)
@@ -208,6 +219,8 @@ class SoakRun:
                 await asyncio.sleep(next_s - self._now_s)
             await self._check_health()
             await self._check_history()
+            assert self._shop.count_successors() > successors, "no job was replaced while it ran"
+            check_no_new_keys(self._keys_at_upgrade, await self._fetch_key_usage())
             append_record(self._samples, Cycle(begin_s, self._now_s))
             self._log_step(
                 f"cycle {number} of {CYCLES} has passed, after {len(self._shop.reports('order'))} orders"
@@ -322,6 +335,7 @@ class SoakRun:
         await self._shop.stop(BACKUP)
         stored = await _fetch_all_items(self._cluster)
         self._shop.check_data({key: item["value"] for key, item in stored.items()})
+        check_no_new_keys(self._keys_at_upgrade, await self._fetch_key_usage())
 
         async def warnings() -> list[str]:
             return list((await self._site.fetch_warnings()).values())
@@ -331,9 +345,13 @@ class SoakRun:
         revision = (await self._cluster.require_status(self._site.long_lived_node))["revision"]
         self._log_step("restore the backup")
         await self._check_restore(stored)
+        successors = self._shop.count_successors() - self._successors_at_upgrade
+        old_keys = self._keys_at_upgrade[self._site.long_lived_node.name].keys
         figures = {
             "orders and jobs": len(self._shop.reports("order")),
             "scheduled runs": len(self._shop.reports("run")),
+            "idempotency keys until the upgrade": old_keys,
+            "running jobs replaced after it without a new key": successors,
             "revisions": revision,
             "restored keys": len(stored),
         }
@@ -399,6 +417,14 @@ class SoakRun:
             async with self._cluster.session.get(self._backup_metrics) as response:
                 return sum_metric(await response.text(), name)
         return float("nan")
+
+    async def _fetch_key_usage(self) -> dict[str, KeyUsage]:
+        usages = {}
+        for node in self._cluster.nodes:
+            await self._cluster.until_caught_up(node)
+            reply = await self._cluster.request("GET", node, "/metrics")
+            usages[node.name] = KeyUsage.from_metrics(reply.raw.decode())
+        return usages
 
     async def _fetch_statuses(self) -> list[dict[str, Any]]:
         return [await self._cluster.require_status(node) for node in self._cluster.nodes]

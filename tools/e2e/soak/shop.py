@@ -24,6 +24,8 @@ from tools.e2e.clients.shop_program import (
     REVENUE,
     RUN_EVERY_S,
     RUNS,
+    SUMMARY_REQUESTED,
+    SUMMARY_WRITTEN,
 )
 from tools.e2e.queue_upgrade import QueueProcess
 from tools.harness.waiting import DEADLINE_S
@@ -116,12 +118,19 @@ class Shop:
     def reports(self, kind: str) -> list[Report]:
         return [report for program in self._started for report in program.reports if report["kind"] == kind]
 
+    def count_successors(self) -> int:
+        """Return how many deliveries are known to have ended after their job was replaced."""
+        return sum(summary["has_successor"] for summary in self.reports("summary"))
+
     def check_data(self, stored: Mapping[str, str]) -> None:
         """Check that all work was done exactly once and matches ``stored``. All work must have stopped."""
         orders = sorted(self.reports("order"), key=lambda order: order["number"])
         numbers = range(1, len(orders) + 1)
         _check_exactly_once("orders", [order["number"] for order in orders], numbers)
         _check_exactly_once("payments", [payment["number"] for payment in self.reports("payment")], numbers)
+        summaries = [summary["number"] for summary in self.reports("summary")]
+        assert summaries.count(len(orders)) == 1, "the last replacement of the summary hasn't run once"
+        assert len(set(summaries)) == len(summaries), "a summary has run twice"
         due_times = [run["due_s"] for run in self.reports("run")]
         _check_exactly_once(
             "scheduled runs", due_times, range(min(due_times), max(due_times) + 1, RUN_EVERY_S)
@@ -130,6 +139,7 @@ class Shop:
         expected = {f"{CATALOG}{order['number'] % ARTICLES}": order["article"] for order in orders}
         revenue = sum(order["amount"] for order in orders)
         totals = {ORDERS: len(orders), PAYMENTS: len(orders), REVENUE: revenue, RUNS: len(due_times)}
+        totals |= {SUMMARY_REQUESTED: len(orders), SUMMARY_WRITTEN: len(orders)}
         expected |= {key: str(total) for key, total in totals.items()}
         actual = {key: value for key, value in stored.items() if key.startswith((f"{NAME}/", "queues/"))}
         wrong = {key: (actual.get(key), expected.get(key)) for key, _ in actual.items() ^ expected.items()}

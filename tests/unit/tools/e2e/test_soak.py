@@ -1,4 +1,4 @@
-"""Tests for the soak test's leak detection, using synthetic samples."""
+"""Tests for the soak test's verdicts, using synthetic samples and metrics."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from tools.e2e.soak.idempotency import KeyUsage, check_no_new_keys
 from tools.e2e.soak.samples import Cycle, Recording, ResourceUsage, RunSummary, Sample, append_record
 from tools.e2e.soak.verdict import count_wraps, find_violations
 
@@ -80,6 +81,27 @@ def test_soak_run_with_too_few_log_wraparounds_is_violation() -> None:
 def test_wraparound_counts_only_when_whole_retained_range_is_replaced() -> None:
     assert count_wraps([(0, 5), (0, 50), (5, 60)]) == 0
     assert count_wraps([(0, 5), (6, 10), (9, 14), (11, 20)]) == 2
+
+
+def parse_key_usage(keys: int, size_bytes: int) -> KeyUsage:
+    return KeyUsage.from_metrics(
+        f"# metrics\nraftkv_idempotency_keys {keys}.0\nraftkv_idempotency_key_bytes {size_bytes}.0\n"
+    )
+
+
+@pytest.mark.parametrize(
+    ("keys", "size_bytes"), [(11, 3_300), (10, 3_001), (1, 300)], ids=["added", "swapped", "evicted"]
+)
+def test_any_change_of_idempotency_keys_since_upgrade_fails(keys: int, size_bytes: int) -> None:
+    at_upgrade = dict.fromkeys(("n1", "n2"), parse_key_usage(10, 3_000))
+    check_no_new_keys(at_upgrade, at_upgrade)
+    with pytest.raises(AssertionError, match="n2 has stored idempotency keys"):
+        check_no_new_keys(at_upgrade, {**at_upgrade, "n2": parse_key_usage(keys, size_bytes)})
+
+
+def test_missing_idempotency_metric_is_not_taken_for_empty_table() -> None:
+    with pytest.raises(AssertionError, match="doesn't report raftkv_idempotency_keys"):
+        KeyUsage.from_metrics("raftkv_revision 7.0\n")
 
 
 def test_interrupted_soak_recording_is_readable_and_reported_as_unfinished(tmp_path: Path) -> None:
