@@ -165,18 +165,20 @@ async def test_member_with_disk_filled_by_wal_recovers_after_key_deletion_and_co
 
 
 async def test_write_with_failed_fsync_is_not_acknowledged(tmp_path: Path) -> None:
-    """A single node with one writer: the disk thread's first fsyncs are for its vote and the no-op of its
-    term, then there is one for each write. The twelfth fails, so at most nine writes can be acknowledged.
+    """A single node with one writer: the disk thread's first fsyncs are for its vote, the no-op of its term
+    and the registration of this startup. Then there is one for each write, and the ninth write's fails.
     """
     async with launch_cluster(tmp_path, size=1) as cluster:
         (node,) = cluster.nodes
         await node.terminate()
+        before = node.count_registrations()
         node.start(build_strace_prefix(tmp_path, "error=EIO:when=12"))
-        await cluster.leader()  # otherwise, a write could share the no-op's fsync
+        # The node accepts writes before it registers, so that entry could otherwise get the failing fsync.
+        await cluster.until(lambda: node.count_registrations() > before, "the startup is registered")
         writes = WriteOutcomes()
         async with WriteLoad(cluster.nodes, "load/", writes=writes, writers=1):
             await expect_fsync_exit(node)
-        assert 0 < len(writes.acknowledged) <= 9
+        assert len(writes.acknowledged) == 8
         assert len(writes.unknown) == 1
         node.start()
         await cluster.leader()
