@@ -20,6 +20,7 @@ from raftkv.base.certificate_names import get_common_name
 from raftkv.cli import main
 from raftkv.client.http.tls import describe_tls_error
 from raftkv.client.http.transport import BadEndpoint
+from raftkv.client.http.urllib3_transport import Urllib3Transport
 from raftkv.client.requests import Request
 from tests.support.api.node import RestNode
 from tests.support.loop_thread import LoopThread
@@ -181,6 +182,25 @@ def test_replaced_ca_file_is_used_for_next_connection(node: RestNode, tmp_path: 
             client.put("a", "1")
         shutil.copy(CLUSTER_CA, ca_path)
         client.put("a", "1", timeout=DEADLINE_S)
+
+
+def test_connections_of_replaced_ca_file_are_closed_without_garbage_collection(
+    node: RestNode, tmp_path: Path
+) -> None:
+    ca_path = tmp_path / "ca.crt"
+    shutil.copy(CLUSTER_CA, ca_path)
+    with raftkv.Client(url(node), ca=ca_path, learn=False, websocket=False, timeout=DEADLINE_S) as client:
+        client.put("a", "1")
+        transport = client._executor.sender.websockets._transport
+        assert isinstance(transport, Urllib3Transport)
+        # Keep the pools alive, as the traceback of a failed request would.
+        old_connectors = list(transport._connectors.values())
+        (old_socket,) = [sock for sock in transport._socket_registry.raw_sockets if sock.fileno() >= 0]
+
+        ca_path.write_text(ca_path.read_text() + ca("another").path.read_text())
+        client.put("a", "2")
+        assert old_connectors != list(transport._connectors.values())
+        assert old_socket.fileno() == -1
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="it reads /proc")
