@@ -43,26 +43,33 @@ class QueueRetries:
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
 
-    async def check_mixed_cluster(self, old_node: HarnessNode, new_node: HarnessNode) -> None:
+    async def check_mixed_cluster(self, old: Build, old_node: HarnessNode, new_node: HarnessNode) -> None:
         """Check that a retry gets the first response, and changes nothing, in both directions."""
         for first_node, retry_node in (old_node, new_node), (new_node, old_node):
             for route in _ROUTES:
-                await self._retry_until_raced(route, first_node, retry_node, new_node)
+                if old.name == "0.6.0":
+                    await self._retry_until_raced(route, first_node, retry_node, new_node)
+                else:
+                    for _ in range(_UPGRADED_ROUNDS):
+                        await self._race_and_retry(route, first_node, retry_node)
 
     async def _retry_until_raced(
         self, route: str, first_node: HarnessNode, retry_node: HarnessNode, new_node: HarnessNode
     ) -> None:
-        # Beside 0.6.0, each second write stores a plain key.
+        # Only beside 0.6.0, each second write stores a plain key.
         key_target = await self._count_idempotency_keys(new_node) + _MIN_RACES
 
         async def retry_once() -> bool:
-            request, response = await self._race(route, first_node)
-            retry = await self._send(request, retry_node)
-            assert retry.body == response.body, f"{request} got {response.body}, but then {retry.body}"
-            await self._check_applied_once(request)
+            await self._race_and_retry(route, first_node, retry_node)
             return await self._count_idempotency_keys(new_node) >= key_target
 
         await self._cluster.until(retry_once, f"requests to /{route} at {first_node.name} lose races")
+
+    async def _race_and_retry(self, route: str, first_node: HarnessNode, retry_node: HarnessNode) -> None:
+        request, response = await self._race(route, first_node)
+        retry = await self._send(request, retry_node)
+        assert retry.body == response.body, f"{request} got {response.body}, but then {retry.body}"
+        await self._check_applied_once(request)
 
     async def check_upgraded_cluster_and_roll_back(self, old: Build) -> None:
         """Check that no key is stored for an hour, and that a retry after a rollback changes nothing."""

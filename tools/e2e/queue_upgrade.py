@@ -126,7 +126,7 @@ class QueueUpgrade:
             await self._cluster.until_caught_up(node)
             await self._until_working(f"upgrade {node.name}", old_worker, new_worker, *backlog_workers)
             if node is self._cluster.nodes[0]:
-                await retries.check_mixed_cluster(self._cluster.nodes[-1], node)
+                await retries.check_mixed_cluster(old, self._cluster.nodes[-1], node)
                 self._report_step("retry requests at the other build")
 
         await self._until(
