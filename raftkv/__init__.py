@@ -1,5 +1,7 @@
 """raftkv: a replicated, durable, linearizable key-value store in Python.
 
+Start with ``help(raftkv.Client)``, or ``help(raftkv.AsyncClient)`` for asyncio.
+
 The public names are listed in ``__init__.pyi``. Each is imported when it is first used, so that
 ``import raftkv`` is fast, and a client needs none of the server's dependencies. ``Node`` and
 ``node_config`` need the extra "server".
