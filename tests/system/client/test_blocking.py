@@ -66,7 +66,9 @@ def test_callback_or_iterator_keeps_view_from_being_garbage_collected(
     gc.collect()
     assert seen.get(timeout=DEADLINE_S) == list(next(states)) == []
     client.put("c/k", "v")
-    assert seen.get(timeout=DEADLINE_S) == list(next(states)) == ["c/k"]
+    assert list(next(states)) == ["c/k"]
+    # A callback that has failed is retried after a backoff, so it may see the empty state again first.
+    block_until(lambda: seen.get(timeout=DEADLINE_S) == ["c/k"])
     assert "ZeroDivisionError" in caplog.text
 
 
