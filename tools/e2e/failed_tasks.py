@@ -114,6 +114,7 @@ class FailedTasksScenario:
 
 def repair_in_browser(url: str, failed: int, screenshot_dir: Path) -> None:
     def take_screenshots(name: str) -> None:
+        page.mouse.move(0, 0)  # A hovered tab looks like the selected one.
         for suffix, width, height in (("-narrow", 360, 1100), ("", 1280, 700)):
             page.set_viewport_size({"width": width, "height": height})
             page.screenshot(path=screenshot_dir / f"{name}{suffix}.png")
