@@ -15,30 +15,7 @@ from tools.harness.group_responses import collect_group_responses
 
 # The fields that were added since the last release, each as "LOCATION: TYPE". Before you list one, check that
 # the release accepts it, and that the checkout can do without it: some responses are parsed strictly.
-ADDED_FIELDS = (
-    {
-        f"POST /v1/history/part {query}['body']['rewinds']: dict"
-        for query in ("at a revision", "at an age", "deleted keys")
-    }
-    | {
-        f"POST /v1/history/part {query}['body']['arrival_revision']: int"
-        for query in ("changes", "purged changes")
-    }
-    | {
-        f"GET /v1/schedules['body']['schedules'][0]{field}"
-        for field in (
-            "['failed_due']: str",
-            "['has_old_scheduler']: bool",
-            "['last_run']['manual']: bool",
-            "['paused_since']: NoneType",
-            "['triggered_at']: NoneType",
-        )
-    }
-    | {
-        f"GET /v1/queues['body']['queues'][0]{field}"
-        for field in ("['worker_count']: int", "['workers']: list")
-    }
-)
+ADDED_FIELDS: set[str] = set()
 
 
 def iter_types(location: str, value: object) -> Iterator[str]:
