@@ -1,1 +1,0 @@
-"""``Database.etcd``: the operations specific to etcd's API, independent of its wire messages."""
