@@ -1,1 +1,1 @@
-"""REST handlers for applications: keys, transactions, watches, leases, locks and services."""
+"""REST handlers for applications: keys, transactions, watches, leases and history."""

@@ -28,7 +28,7 @@ _FaultRates = tuple[tuple[str, float], ...]
 
 CLUSTER_SIZES = (1, 2, 3, 3, 3, 3, 4, 5, 5, 5, 6, 7)
 
-# Kinds of faults that the optional features add. Each is implemented by a method ``inject_<kind>``.
+# Kinds of faults that the ``maybe_add_...`` functions add. Each is implemented by a method ``inject_<kind>``.
 GRAY_FAULTS = ("hung_disk", "limit_bandwidth")
 DISK_REPLACEMENT_FAULTS = ("lost_disk", "restore_old_disk")
 LOG_TAIL_FAULTS = ("shortened_segment", "missing_segment", "zeros_after_stop")
@@ -103,7 +103,7 @@ def _add_follower_pacing(plan: SimulationPlan, seed: int) -> SimulationPlan:
 
 
 def draw_base_plan(random: Random) -> SimulationPlan:
-    """Draw the cluster, its workload and its basic faults, without any optional feature."""
+    """Draw the cluster, its workload and its basic faults."""
     pick = random.choice
     uniform = random.uniform
     timing = _draw_timing(random)
@@ -215,7 +215,7 @@ def _draw_mixed_fault_rates(random: Random, timing: RaftTiming) -> _FaultRates:
     )
 
 
-# -- optional features -------------------------------------------------------------------------------------
+# -- additions to the base plan ---------------------------------------------------------------------------
 
 
 def _flip_coin(random: Random, *, probability: float) -> bool:

@@ -6,7 +6,7 @@ A plain write (a put or delete without a condition, lease or TTL) passes through
 2. ``_execute_commands`` goes through the commands in order.
 3. ``_apply_plain_writes`` calls ``Store.apply_writes``, and builds the results.
 
-The last section attaches the optional features: sharding, etcd's API and import, the on-disk history and
+The last section attaches the subsystems: sharding, etcd's commands and import, the on-disk history and
 custom state machines.
 
 Invalid content never raises an exception: a malformed entry is ignored, and a malformed command gets an error
@@ -111,7 +111,7 @@ _BUCKETS_FREED_PER_ENTRY = 8
 # Predefined because a union written inside an ``isinstance`` call would be rebuilt for every command.
 _PutOrDelete = Put | Delete
 _AtomicCommand = Operation | GrantLease
-_OptionalCommand = EtcdEnvelope | ShardingCommand | CustomCommand | PurgeKeyHistory
+_SubsystemCommand = EtcdEnvelope | ShardingCommand | CustomCommand | PurgeKeyHistory
 
 
 class KvMachine(MachineState):
@@ -137,7 +137,7 @@ class KvMachine(MachineState):
         # The nonzero costs of the current entry's commands, keyed by position.
         self._command_costs: dict[int, int] = {}
 
-        # The remaining fields serve optional features.
+        # The remaining fields serve the subsystems.
         self._command_filter: CommandFilter | None = None
         self.revision_times = RevisionTimeIndex()
         self.history_listener: HistoryListener | None = None
@@ -354,8 +354,8 @@ class KvMachine(MachineState):
         """Call the handler for the command's type."""
         if isinstance(command, _AtomicCommand):
             return (yield from self._execute_atomically(command, budget))
-        if isinstance(command, _OptionalCommand):
-            return (yield from self._dispatch_optional(command, budget))
+        if isinstance(command, _SubsystemCommand):
+            return (yield from self._dispatch_to_subsystem(command, budget))
         match command:
             case SequencedCommand():
                 key: SequencedKey | str = SequencedKey(
@@ -531,13 +531,13 @@ class KvMachine(MachineState):
         self.idempotency_keys = restored.idempotency_keys
         self.client_sessions = restored.client_sessions
         self.time_ms = restored.time_ms
-        self._restore_optional_features(restored)
+        self._restore_subsystems(restored)
         return self
 
-    # -- optional features -----------------------------------------------------------------------------------
+    # -- subsystems ------------------------------------------------------------------------------------------
 
-    def _dispatch_optional(self, command: _OptionalCommand, budget: WorkBudget) -> Sliced[Result]:
-        """Pass a command to the optional feature that it belongs to."""
+    def _dispatch_to_subsystem(self, command: _SubsystemCommand, budget: WorkBudget) -> Sliced[Result]:
+        """Pass a command to the subsystem that it belongs to."""
         match command:
             case EtcdEnvelope():
                 try:
@@ -564,8 +564,8 @@ class KvMachine(MachineState):
         """Let a running etcd import, or else the shard state, if any, decide which commands to reject."""
         self._command_filter = self.etcd.last_import if self.etcd.last_import.is_running else self.shards
 
-    def _restore_optional_features(self, restored: MachineState) -> None:
-        """Adopt the features' state from a snapshot. The store and leases must already be replaced."""
+    def _restore_subsystems(self, restored: MachineState) -> None:
+        """Adopt the subsystems' state from a snapshot. The store and leases must already be replaced."""
         # Snapshots don't include logins, so carry them over.
         restored.etcd.logins = self.etcd.logins
         self.etcd = restored.etcd

@@ -20,7 +20,7 @@ DecodedCommands = Sequence[Command | MalformedResult]
 
 
 class CommandFilter(Protocol):
-    """Lets an optional feature reject commands before they are executed."""
+    """Lets sharding or an import reject commands before they are executed."""
 
     def get_rejection_reason(self, command: Command) -> RejectionReason | None: ...
 

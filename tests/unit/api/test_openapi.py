@@ -20,6 +20,7 @@ from raftkv.errors import BadRequest
 from tests.support.api.client import Connection
 from tests.support.api.error_codes import STATUS
 from tests.support.api.openapi_conformance import DOCUMENT, SCHEMA
+from tests.support.api.routes import ROUTES, load_openapi_document
 from tools.harness.api_limits import LIMITS
 
 PATHS: dict[str, dict[str, Any]] = DOCUMENT["paths"]
@@ -52,7 +53,7 @@ def test_parameter_declaration_drives_both_parsing_and_documentation() -> None:
         """
         raise NotImplementedError
 
-    operation = build_openapi_document(routes.routes)["paths"]["/v1/new/{key}"]["get"]
+    operation = build_openapi_document(routes.routes, tags=())["paths"]["/v1/new/{key}"]["get"]
     assert (operation["operationId"], operation["summary"]) == ("getNew", "Show something new")
     assert operation["description"] == "In detail."
     assert {"$ref": "#/components/parameters/depth"} in operation["parameters"]
@@ -67,7 +68,9 @@ def test_optional_bytes_field_is_documented_as_nullable_string_and_base64() -> N
 
     routes = RouteTable("keys")
     routes.add("GET /previous", returns=json_response_spec("It", Previous))(get_status)
-    assert build_openapi_document(routes.routes)["components"]["schemas"]["Previous"]["properties"] == {
+    assert build_openapi_document(routes.routes, tags=())["components"]["schemas"]["Previous"][
+        "properties"
+    ] == {
         "value": {"type": ["string", "null"]},
         "value_base64": BASE64_SCHEMA,
     }
@@ -79,7 +82,7 @@ def test_different_parameters_with_same_name_raise_value_error() -> None:
         depth = integer_param("depth", low, 9, 3, "How deep")
         routes.add(f"GET /{name}", depth, returns=json_response_spec("It", {}))(get_status)
     with pytest.raises(ValueError, match="two parameters are called depth"):
-        build_openapi_document(routes.routes)
+        build_openapi_document(routes.routes, tags=())
 
 
 @pytest.mark.parametrize("path", PATHS)
@@ -149,3 +152,10 @@ def parameters(method: str, path: str) -> list[dict[str, Any]]:
     known = DOCUMENT["components"]["parameters"]
     listed = (PATHS[path].get(method.lower()) or PATHS[path][f"x-{method.lower()}"]).get("parameters", [])
     return [known[reference["$ref"].rsplit("/", 1)[1]] for reference in listed]
+
+
+def test_no_two_features_or_the_core_declare_the_same_route_or_tag() -> None:
+    """The router would silently serve only one of two such routes."""
+    assert len({route.name for route in ROUTES}) == len(ROUTES)
+    tags = [tag["name"] for tag in load_openapi_document()["tags"]]
+    assert len(set(tags)) == len(tags)
