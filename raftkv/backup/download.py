@@ -35,10 +35,10 @@ from raftkv.backup.parts import (
 )
 from raftkv.backup.progress import Progress
 from raftkv.backup.tee_reader import TeeReader
-from raftkv.base.cluster_id import SNAPSHOT_GROUP_HEADER
 from raftkv.base.threads import run_in_daemon_thread
 from raftkv.client.requests import Consistency
 from raftkv.errors import FatalNodeError, RaftkvError, Unauthenticated
+from raftkv.protocol.cluster_id import SNAPSHOT_GROUP_HEADER
 
 # Maximum number of attempts to download a set of parts that covers every shard.
 MAX_ATTEMPTS = 10

@@ -14,7 +14,6 @@ import click
 from click.core import ParameterSource
 
 import raftkv
-from raftkv.base.consistency_hints import CONSISTENCY_HINTS
 from raftkv.base.timestamps import TIME_FORMATS_HELP, reject_future_time_of_day
 from raftkv.cli.config_file import get_config_key
 from raftkv.cli.output import translate_client_errors
@@ -23,6 +22,7 @@ from raftkv.client import encoding
 from raftkv.client.encoding import decode_key, encode_point_in_time
 from raftkv.client.http.credentials import TOKEN_FILE_VARIABLE, TOKEN_VARIABLE
 from raftkv.client.http.endpoints import DEFAULT_ENDPOINTS, EndpointPool
+from raftkv.protocol.consistency_hints import CONSISTENCY_HINTS
 
 # Silence the client's log, because commands report errors themselves. Long-running commands opt in to showing
 # it (``client_log.py``).

@@ -8,13 +8,13 @@ from contextlib import AbstractAsyncContextManager
 from functools import partial
 from typing import Any, Self
 
-from raftkv.base.cluster_id import ClusterIdPin
 from raftkv.client.http.availability import ConnectionState
 from raftkv.client.http.executor import RequestExecutor
 from raftkv.client.recipes.lifecycle import ClientLifecycle
 from raftkv.client.requests import Request
 from raftkv.client.retry_state import RetryState
 from raftkv.errors import RaftkvError
+from raftkv.protocol.cluster_id import ClusterIdPin
 
 
 class BaseClient:

@@ -1,10 +1,12 @@
-"""The rules on which the clients and the state machine must agree.
+"""The rules on which clients and nodes must agree.
 
-- ``ring`` maps keys to shards.
+- ``named_paths``, ``packed_headers`` and ``socket_messages`` are the forms of requests and responses.
+- ``cluster_id`` has the headers that identify a cluster, and ``consistency_hints`` some error hints.
+- ``ring`` maps keys to shards, and ``revision_time`` converts between times and revisions.
 - ``numbered_keys`` defines the idempotency keys that clients add to their writes.
-- ``limits`` has the limits that both sides check.
+- ``limits`` and ``queues`` have the limits that both sides check.
 - ``schedules`` declares the keys of a cron schedule.
 
-This package is below both sides, so that the clients import nothing of the state machine. A change here
-affects the clients and nodes of other releases.
+This package is below both sides, so that the clients import nothing of a node. A change here affects the
+clients and nodes of other releases.
 """

@@ -9,7 +9,6 @@ from typing import Any
 from raftkv.api.http import call_socket
 from raftkv.api.http.admission import AdmissionController
 from raftkv.api.http.call_socket import WebSocketCallExchange, WebSocketCallHandler
-from raftkv.base.socket_messages import CallRequest
 from raftkv.client.http.websocket import loop_websockets
 from raftkv.client.http.websocket.dispatcher import (
     IDEMPOTENCY_KEY_HEADER,
@@ -19,6 +18,7 @@ from raftkv.client.http.websocket.dispatcher import (
 from raftkv.client.http.websocket.loop_websockets import AsyncWebSocketPool
 from raftkv.client.requests import Request
 from raftkv.database.authorized import AuthorizedDatabase
+from raftkv.protocol.socket_messages import CallRequest
 from tools.mutants.mutant import Mutant, Patch
 from tools.shared_client.run import play
 

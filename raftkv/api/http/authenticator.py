@@ -25,7 +25,6 @@ from multidict import MultiMapping
 from raftkv.api.http.audit import AuditRecord
 from raftkv.api.http.connection import HttpConnection, get_client_address
 from raftkv.base.certificate_names import NODE_URI, get_common_name, is_node_certificate
-from raftkv.base.cluster_id import CERT_NAME_HEADER, FORWARDED_HEADER, NODE_TOKEN_HEADER, SENDER_HEADER
 from raftkv.database import NodeDatabase
 from raftkv.database.auth.accounts import ROOT
 from raftkv.database.auth.etcd_logins import ETCD_LOGIN_PREFIX
@@ -33,6 +32,7 @@ from raftkv.database.auth.passwords import LoginSource
 from raftkv.database.auth.sessions import Authenticator, Session, looks_like_token
 from raftkv.database.authorized import AuthorizedDatabase
 from raftkv.errors import Unauthenticated
+from raftkv.protocol.cluster_id import CERT_NAME_HEADER, FORWARDED_HEADER, NODE_TOKEN_HEADER, SENDER_HEADER
 
 AUTHORIZATION_HEADER = "Authorization"
 

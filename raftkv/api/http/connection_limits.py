@@ -21,9 +21,9 @@ from raftkv.api.http.budget import RequestMemoryBudget
 from raftkv.api.http.client_certificates import has_certificate
 from raftkv.api.http.limits import ApiLimits
 from raftkv.api.http.response import Headers, error_response
-from raftkv.base.cluster_id import CLUSTER_HEADER
 from raftkv.base.logs import get_logger
 from raftkv.errors import Overloaded, RaftkvError
+from raftkv.protocol.cluster_id import CLUSTER_HEADER
 
 logger = get_logger(__name__)
 

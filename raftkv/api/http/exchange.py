@@ -18,15 +18,15 @@ from raftkv.api.http.budget import RequestMemoryBudget
 from raftkv.api.http.connection import HttpConnection
 from raftkv.api.http.memory_reservation import RequestMemoryTracker
 from raftkv.api.http.response import AnyResponse, Headers
-from raftkv.base.cluster_id import FORWARDED_HEADER
-from raftkv.base.packed_headers import (
+from raftkv.database.large_requests import TimeSlicer
+from raftkv.errors import RaftkvError
+from raftkv.protocol.cluster_id import FORWARDED_HEADER
+from raftkv.protocol.packed_headers import (
     PREFER_HEADER,
     SOCKET_OFFER_HEADER,
     pack_headers,
     prefers_packed_headers,
 )
-from raftkv.database.large_requests import TimeSlicer
-from raftkv.errors import RaftkvError
 
 # Stream chunks up to this size are joined into one buffer. Larger chunks are written without copying.
 MAX_JOINED_BYTES = 16 << 10

@@ -28,10 +28,10 @@ from aiohttp import HttpVersion11, web
 from multidict import MultiMapping
 
 from raftkv.api.http.response import Headers, Response
-from raftkv.base.cluster_id import CLUSTER_HEADER, FORWARDED_HEADER, RECEIVER_HEADER, SENDER_HEADER
 from raftkv.dashboard import extract_origins
 from raftkv.database import Database, NodeDatabase
 from raftkv.errors import BadRequest, CrossSite, GroupNotInStore, NoQuorum, UnknownHost, WrongCluster
+from raftkv.protocol.cluster_id import CLUSTER_HEADER, FORWARDED_HEADER, RECEIVER_HEADER, SENDER_HEADER
 from raftkv.state_machine.engine.sharding.owners import GroupIdentity
 
 WILDCARD = "*"

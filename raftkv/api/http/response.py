@@ -12,9 +12,9 @@ from aiohttp import web
 from msgspec import UNSET, Struct, UnsetType
 
 from raftkv.api.http.documents import ApiDocument, ErrorCode, LeaseId, NonNegativeInt, json_schema_extra
-from raftkv.base.cluster_id import MOVED_HEADER
 from raftkv.database import ReadFreshness, UnprivilegedNode
 from raftkv.errors import KeyNotFound, Outcome, RaftkvError, ShardMoved
+from raftkv.protocol.cluster_id import MOVED_HEADER
 from raftkv.state_machine.store.row import Item, to_client_key
 
 KEY_PATH_PREFIX = "/v1/kv/"

@@ -12,8 +12,8 @@ from raftkv.api.http.origin_check import is_cross_site
 from raftkv.api.http.request import Request
 from raftkv.api.http.response import AnyResponse
 from raftkv.api.http.routes import ResponseSpec, RouteTable
-from raftkv.base.socket_messages import MAX_MESSAGE_BYTES, SOCKET_PATH
 from raftkv.errors import BadRequest, CrossSite
+from raftkv.protocol.socket_messages import MAX_MESSAGE_BYTES, SOCKET_PATH
 
 routes = RouteTable("nodes", served_by="own_cluster")
 

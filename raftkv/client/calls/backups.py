@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from raftkv.base.cluster_id import CLUSTER_HEADER, SNAPSHOT_GROUP_HEADER
 from raftkv.base.durations import Duration
 from raftkv.client.http.executor import ApiNamespace, StreamingDownload
 from raftkv.client.requests import Consistency, Request, build_query
+from raftkv.protocol.cluster_id import CLUSTER_HEADER, SNAPSHOT_GROUP_HEADER
 
 # A download fails if the node sends no data for this long.
 _STALL_TIMEOUT_S = 30.0

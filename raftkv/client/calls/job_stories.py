@@ -8,11 +8,11 @@ from datetime import datetime
 from typing import Any
 
 from raftkv.base.durations import Duration
-from raftkv.base.queues import MAX_STORIES_PER_REQUEST, AttemptResult, JobOutcome
 from raftkv.client.calls.queues import QueueApiClient
 from raftkv.client.encoding import decode_bytes_field, decode_key
 from raftkv.client.requests import Request, build_query
 from raftkv.errors import BadRequest, UpgradeUnfinished
+from raftkv.protocol.queues import MAX_STORIES_PER_REQUEST, AttemptResult, JobOutcome
 
 
 @dataclass(frozen=True, slots=True)

@@ -18,7 +18,6 @@ from functools import partial
 from types import TracebackType
 from typing import Protocol, TypeVar
 
-from raftkv.base.cluster_id import ClusterIdPin
 from raftkv.base.durations import Duration, to_seconds, to_timeout_s
 from raftkv.client.encoding import Key, decode_key, encode_key
 from raftkv.client.errors import Unreachable
@@ -34,6 +33,7 @@ from raftkv.client.runtime.suspends import (
     suspend_aware_timeout,
 )
 from raftkv.errors import LeaseLost, NoSuchLease, RaftkvError
+from raftkv.protocol.cluster_id import ClusterIdPin
 
 T = TypeVar("T")
 

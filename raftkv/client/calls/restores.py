@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from datetime import UTC, datetime
 
-from raftkv.base.revision_time import time_from_revision
+from raftkv.protocol.revision_time import time_from_revision
 
 _MAX_CLOCK_SKEW_S = 60.0
 

@@ -18,7 +18,6 @@ from collections.abc import Awaitable, Callable
 from math import inf
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
-from raftkv.base.cluster_id import ClusterIdPin
 from raftkv.base.durations import Duration
 from raftkv.client.errors import UNKNOWN_OUTCOME_MESSAGE, Unreachable
 from raftkv.client.forks import reset_if_forked
@@ -37,6 +36,7 @@ from raftkv.client.retry_state import RetryState
 from raftkv.client.runtime.interface import Runtime
 from raftkv.client.tracebacks import drop_internal_frames
 from raftkv.errors import IdempotencyKeyReleased, Outcome, RaftkvError
+from raftkv.protocol.cluster_id import ClusterIdPin
 
 if TYPE_CHECKING:
     from raftkv.client.http.idempotency import IdempotencyKeyGenerator

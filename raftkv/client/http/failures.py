@@ -9,7 +9,6 @@ of them. If any attempt may have applied the write, the outcome is unknown, with
 
 from __future__ import annotations
 
-from raftkv.base.cluster_id import WRONG_CLUSTER_STATUS
 from raftkv.client.errors import INVALID_REQUEST_STATUSES, InvalidResponse, StaleConnection, Unreachable
 from raftkv.client.http.endpoints import EndpointPool
 from raftkv.client.requests import Request
@@ -30,6 +29,7 @@ from raftkv.errors import (
     WorkBudgetExceeded,
     WrongCluster,
 )
+from raftkv.protocol.cluster_id import WRONG_CLUSTER_STATUS
 
 # A call fails early after this many rounds through all endpoints, if they appear to be misconfigured, or all
 # reject the request.

@@ -10,8 +10,6 @@ from collections.abc import AsyncGenerator
 from contextlib import closing, suppress
 from functools import partial
 
-from raftkv.base.cluster_id import CLUSTER_HEADER, FORWARDED_HEADER, MEMBERS_HEADER, ClusterIdPin
-from raftkv.base.packed_headers import PACKED_PREFERENCE, PREFER_HEADER, unpack_headers
 from raftkv.client.errors import (
     UNKNOWN_OUTCOME_MESSAGE,
     StaleConnection,
@@ -47,6 +45,8 @@ from raftkv.client.http.websocket.dispatcher import (
 from raftkv.client.requests import BufferedResponse, Request, parse_error_response
 from raftkv.client.runtime.interface import Runtime
 from raftkv.errors import NoQuorum, Outcome, RaftkvError, TimedOut, WrongCluster
+from raftkv.protocol.cluster_id import CLUSTER_HEADER, FORWARDED_HEADER, MEMBERS_HEADER, ClusterIdPin
+from raftkv.protocol.packed_headers import PACKED_PREFERENCE, PREFER_HEADER, unpack_headers
 
 # The names of response headers are looked up in lowercase.
 _CLUSTER_HEADER = CLUSTER_HEADER.lower()

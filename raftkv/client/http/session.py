@@ -13,9 +13,6 @@ from contextlib import closing, nullcontext
 from math import inf
 from typing import TypeVar
 
-from raftkv.base.cluster_id import CLUSTER_HEADER
-from raftkv.base.named_paths import is_proxy_safe, to_named_path
-from raftkv.base.packed_headers import PACKED_HEADER
 from raftkv.client.http.attempts import RequestAttempt
 from raftkv.client.http.credentials import AUTHORIZATION_HEADER
 from raftkv.client.http.endpoints import split_origin_and_prefix
@@ -37,6 +34,9 @@ from raftkv.client.http.transport import (
 from raftkv.client.requests import Request
 from raftkv.client.runtime.interface import Runtime, expire_now
 from raftkv.errors import BadRequest
+from raftkv.protocol.cluster_id import CLUSTER_HEADER
+from raftkv.protocol.named_paths import is_proxy_safe, to_named_path
+from raftkv.protocol.packed_headers import PACKED_HEADER
 
 T = TypeVar("T")
 

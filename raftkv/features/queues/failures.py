@@ -9,7 +9,7 @@ from datetime import datetime
 from itertools import accumulate
 from typing import NamedTuple
 
-from raftkv.base.queues import MAX_PRIORITY, escape_surrogates
+from raftkv.protocol.queues import MAX_PRIORITY, escape_surrogates
 from raftkv.state_machine.commands.operations import MAX_INT64
 
 # The message after an error's type, in ``TYPE: MESSAGE`` or ``TYPE(MESSAGE)``.

@@ -15,7 +15,7 @@ from __future__ import annotations
 import re
 from typing import NamedTuple
 
-from raftkv.base.queues import MAX_PRIORITY
+from raftkv.protocol.queues import MAX_PRIORITY
 from raftkv.state_machine.store.row import Item
 
 _HEADER_RE = re.compile(rb"([0-9]{17}) (-?[0-9]{1,3})\n")

@@ -36,7 +36,7 @@ from raftkv.consensus.membership import (
 )
 from raftkv.consensus.types import EntryKind, Incarnation, Index, Membership, NodeId
 from raftkv.state_machine.commands.commands import BatchId, RaiseFeatureLevel, encode, encode_batch
-from raftkv.state_machine.commands.features import FEATURE_LEVEL
+from raftkv.state_machine.commands.feature_levels import FEATURE_LEVEL
 from raftkv.state_machine.store.row import MAX_REVISION
 from raftkv.storage.bootstrap import InitialClusterState
 from raftkv.storage.identity import NodeIdentity

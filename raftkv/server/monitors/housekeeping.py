@@ -20,7 +20,7 @@ from raftkv.errors import RaftkvError
 from raftkv.replica.interfaces import PeerView
 from raftkv.server.environment import NodeContext
 from raftkv.state_machine.commands.commands import RaiseFeatureLevel, Tick, TrimHistory, encode
-from raftkv.state_machine.commands.features import FEATURE_LEVEL, OLDEST_LEVEL
+from raftkv.state_machine.commands.feature_levels import FEATURE_LEVEL, OLDEST_LEVEL
 from raftkv.state_machine.engine.machine import KvMachine
 from raftkv.transport.wire.frames import PROTOCOL_VERSION
 

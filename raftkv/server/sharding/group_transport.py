@@ -20,15 +20,6 @@ from typing import Any
 
 import msgpack
 
-from raftkv.base.cluster_id import (
-    FORWARDED_HEADER,
-    MOVED_HEADER,
-    NODE_TOKEN_HEADER,
-    RECEIVER_HEADER,
-    SENDER_HEADER,
-    UPLOAD_ID_HEADER,
-    WRONG_CLUSTER_STATUS,
-)
 from raftkv.base.text import format_size
 from raftkv.client.errors import UNKNOWN_OUTCOME_MESSAGE
 from raftkv.client.http.credentials import AUTHORIZATION_HEADER as AUTHORIZATION
@@ -56,6 +47,15 @@ from raftkv.errors import (
     TimedOut,
     TooManyRequests,
     Unauthenticated,
+)
+from raftkv.protocol.cluster_id import (
+    FORWARDED_HEADER,
+    MOVED_HEADER,
+    NODE_TOKEN_HEADER,
+    RECEIVER_HEADER,
+    SENDER_HEADER,
+    UPLOAD_ID_HEADER,
+    WRONG_CLUSTER_STATUS,
 )
 from raftkv.server.sharding.group_connections import GroupConnectionPool
 from raftkv.state_machine.engine.sharding.owners import GroupIdentity

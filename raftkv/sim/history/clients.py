@@ -18,12 +18,12 @@ from urllib.parse import quote
 
 import msgspec
 
-from raftkv.base.cluster_id import FORWARDED_HEADER
 from raftkv.base.timestamps import format_rfc3339
 from raftkv.client.http.transport import build_request_target
 from raftkv.client.requests import QueryParams, Request, parse_error_response
 from raftkv.consensus.types import InvariantViolation
 from raftkv.errors import NotFound, RaftkvError
+from raftkv.protocol.cluster_id import FORWARDED_HEADER
 from raftkv.sim.history.groups import HistoryGroupRegistry
 from raftkv.sim.history.model import (
     KeyVersionRecord,

@@ -17,7 +17,7 @@ from raftkv.server.bootstrap.rules import InitialMemberMessage, build_initial_cl
 from raftkv.sim.world.durable import ExpectedDiskState
 from raftkv.sim.world.files import SimFileSystem
 from raftkv.sim.world.plan import SimulationPlan
-from raftkv.state_machine.commands.features import FEATURE_LEVEL
+from raftkv.state_machine.commands.feature_levels import FEATURE_LEVEL
 from raftkv.storage.bootstrap import initialize_log, load_or_create_identity
 
 DATA_DIRECTORY = Path("/data")

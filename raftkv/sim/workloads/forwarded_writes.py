@@ -13,10 +13,10 @@ from http import HTTPStatus
 
 import msgspec
 
-from raftkv.base.cluster_id import FORWARDED_HEADER
 from raftkv.client.requests import Request, parse_error_response
 from raftkv.consensus.types import InvariantViolation
 from raftkv.errors import Outcome, RaftkvError
+from raftkv.protocol.cluster_id import FORWARDED_HEADER
 from raftkv.sim.node.rest import send_http_request
 from raftkv.sim.node.server import SimServer
 from raftkv.sim.world.world import SimWorld

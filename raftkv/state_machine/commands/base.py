@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 from msgspec import Struct
 from msgspec.structs import FieldInfo, astuple, fields
 
-from raftkv.state_machine.commands.features import COMMAND_LEVELS, FEATURE_LEVEL, STABLE_NAMES_BY_CLASS
+from raftkv.state_machine.commands.feature_levels import COMMAND_LEVELS, FEATURE_LEVEL, STABLE_NAMES_BY_CLASS
 
 
 class KeySpan(NamedTuple):
@@ -54,8 +54,8 @@ class CommandStruct(Struct, array_like=True, forbid_unknown_fields=True, frozen=
         if level is None or level > FEATURE_LEVEL:
             raise TypeError(
                 f"{cls.__name__} needs a feature level, because earlier releases don't know it. In "
-                "raftkv/state_machine/commands/features.py, set FEATURE_LEVEL to one more than the last "
-                f'release has, and add "{cls.__name__}" with that number to COMMAND_LEVELS'
+                "raftkv/state_machine/commands/feature_levels.py, set FEATURE_LEVEL to one more than the "
+                f'last release has, and add "{cls.__name__}" with that number to COMMAND_LEVELS'
             )
 
     @property

@@ -3,7 +3,7 @@
 Costs are measured in *steps*, a unit of work that takes one to two microseconds. Steps are charged for
 operations, for rows (stored keys) visited or changed, and for bytes read or written. The cost depends only on
 the command and the store, so every node computes the same number. The costs below are thus part of the state
-machine's behavior: changing any of them requires a new feature level (``features.py``).
+machine's behavior: changing any of them requires a new feature level (``feature_levels.py``).
 
 A command starts with a budget of ``work_limit`` steps. If it needs more, it is aborted immediately, and
 changes nothing. Some commands are exempt, such as lease revocations, and puts and deletes without a lease or

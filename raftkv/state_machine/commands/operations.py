@@ -4,8 +4,8 @@ An operation can be a standalone command, or part of a transaction or ``BatchCom
 keys that it reads and writes. Its ``cost`` is the fixed work that it needs regardless of the store's
 contents, in the unit *steps* (``cost.py``). A ``lease`` or ``ttl_ms`` of 0 means none.
 
-To add an operation, define it here, add it to ``Operation``, and assign it a level in ``features.py``. mypy
-then reports every place that must handle it.
+To add an operation, define it here, add it to ``Operation``, and assign it a level in ``feature_levels.py``.
+mypy then reports every place that must handle it.
 """
 
 from __future__ import annotations

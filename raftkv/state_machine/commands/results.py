@@ -7,7 +7,8 @@ Snapshots contain stored results (``state_machine/idempotency/stored_result.py``
 reorder fields.
 
 Stored results are part of the replicated state, and count toward its size limits. Even their error messages
-must therefore be identical on all nodes: changing a message requires a new feature level (``features.py``).
+must therefore be identical on all nodes: changing a message requires a new feature level
+(``feature_levels.py``).
 """
 
 from __future__ import annotations

@@ -65,7 +65,7 @@ from raftkv.state_machine.commands.cost import (
     read_cost,
     revocation_cost,
 )
-from raftkv.state_machine.commands.features import FEATURE_LEVEL
+from raftkv.state_machine.commands.feature_levels import FEATURE_LEVEL
 from raftkv.state_machine.commands.interface import ApplyResult
 from raftkv.state_machine.commands.operations import Delete, Get, Operation, Put
 from raftkv.state_machine.commands.results import (

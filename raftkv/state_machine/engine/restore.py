@@ -23,8 +23,8 @@ from itertools import islice
 
 import msgpack
 
-from raftkv.base.revision_time import revision_from_time
-from raftkv.state_machine.commands.features import FEATURE_LEVEL
+from raftkv.protocol.revision_time import revision_from_time
+from raftkv.state_machine.commands.feature_levels import FEATURE_LEVEL
 from raftkv.state_machine.engine.custom_chunks import is_custom_state_chunk
 from raftkv.state_machine.engine.snapshot import (
     TARGET_CHUNK_VALUES,

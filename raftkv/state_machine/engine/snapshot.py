@@ -19,7 +19,7 @@ from typing import Any, Generic, NamedTuple, TypeVar
 
 import msgpack
 
-from raftkv.state_machine.commands.features import FEATURE_LEVEL, OLDEST_LEVEL
+from raftkv.state_machine.commands.feature_levels import FEATURE_LEVEL, OLDEST_LEVEL
 from raftkv.state_machine.engine.custom_chunks import (
     CustomStateDecoder,
     StateMachineMismatch,

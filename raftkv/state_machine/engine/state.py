@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from raftkv.protocol.numbered_keys import parse_sequenced_key
 from raftkv.state_machine.commands.commands import BatchDeduplicator
-from raftkv.state_machine.commands.features import OLDEST_LEVEL
+from raftkv.state_machine.commands.feature_levels import OLDEST_LEVEL
 from raftkv.state_machine.engine.etcd.state import EtcdState
 from raftkv.state_machine.engine.sharding.state import GroupShardState
 from raftkv.state_machine.engine.timeline import Timeline

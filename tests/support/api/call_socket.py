@@ -11,7 +11,7 @@ import msgspec
 from websockets.frames import Frame, Opcode
 from websockets.protocol import Protocol, Side
 
-from raftkv.base.socket_messages import SOCKET_PATH, CallResponse, ServerHello
+from raftkv.protocol.socket_messages import SOCKET_PATH, CallResponse, ServerHello
 from tests.support.api.client import Connection, Headers, Reply
 from tests.support.api.node import RestNode
 

@@ -9,9 +9,9 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 
-from raftkv.base.cluster_id import FORWARDED_HEADER
 from raftkv.database.sharding.locator import ForwardedRequest
 from raftkv.errors import Outcome
+from raftkv.protocol.cluster_id import FORWARDED_HEADER
 from raftkv.state_machine.engine.sharding.owners import GroupIdentity
 from tests.support.virtual_time import advance
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from raftkv.state_machine.commands.commands import BatchId
-from raftkv.state_machine.commands.features import FEATURE_LEVEL
+from raftkv.state_machine.commands.feature_levels import FEATURE_LEVEL
 from raftkv.state_machine.engine.machine import KvMachine
 from tools.harness.encoded import encode_level
 

@@ -8,7 +8,7 @@ from contextlib import contextmanager
 from unittest.mock import patch
 
 from raftkv.state_machine.commands.base import CommandStruct
-from raftkv.state_machine.commands.features import COMMAND_LEVELS, FEATURE_LEVEL
+from raftkv.state_machine.commands.feature_levels import COMMAND_LEVELS, FEATURE_LEVEL
 
 NEXT_LEVEL = FEATURE_LEVEL + 1
 

@@ -8,7 +8,7 @@ from collections.abc import Iterable
 import msgpack
 
 from raftkv.state_machine.commands.commands import BatchId
-from raftkv.state_machine.commands.features import FEATURE_LEVEL
+from raftkv.state_machine.commands.feature_levels import FEATURE_LEVEL
 from raftkv.state_machine.engine.machine import KvMachine
 from raftkv.state_machine.engine.snapshot import VERSION
 from tools.harness.encoded import (

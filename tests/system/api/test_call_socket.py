@@ -13,9 +13,9 @@ from websockets.asyncio.client import connect
 from websockets.exceptions import ConnectionClosed, InvalidStatus
 
 from raftkv import Node
-from raftkv.base.socket_messages import SOCKET_PATH, CallResponse
 from raftkv.config import Address
 from raftkv.launcher import reserve_ports
+from raftkv.protocol.socket_messages import SOCKET_PATH, CallResponse
 from tools.harness.certificates import user_files
 from tools.harness.embedded import make_client_cert_configs, make_role_body, put_json
 from tools.harness.waiting import DEADLINE_S

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from raftkv.base.cluster_id import CLUSTER_HEADER
+from raftkv.protocol.cluster_id import CLUSTER_HEADER
 from tests.support.api.node import BACKUP_META, OWNER, RestNode
 from tests.support.backup.commands import run_backup, run_cli
 from tests.support.backup.files import SAMPLE_KEY_COUNT, encode_backup, make_sample_machine

@@ -12,7 +12,7 @@ import pytest
 from raftkv import backup
 from raftkv.server.embedding import Node
 from raftkv.state_machine.commands.commands import BatchId
-from raftkv.state_machine.commands.features import FEATURE_LEVEL
+from raftkv.state_machine.commands.feature_levels import FEATURE_LEVEL
 from tests.support.backup.commands import run_cli
 from tests.support.backup.files import encode_backup, make_sample_machine
 from tools.harness.encoded import (

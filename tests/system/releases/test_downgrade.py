@@ -10,12 +10,12 @@ from pathlib import Path
 
 from raftkv import Client
 from raftkv.launcher import PROGRAM, NodeProcess
-from raftkv.state_machine.commands.features import FEATURE_LEVEL
+from raftkv.state_machine.commands.feature_levels import FEATURE_LEVEL
 from tools.harness.waiting import DEADLINE_S, block_until
 
 NEWER_RELEASE = f"""
-from raftkv.state_machine.commands import features
-features.FEATURE_LEVEL = {FEATURE_LEVEL + 1}
+from raftkv.state_machine.commands import feature_levels
+feature_levels.FEATURE_LEVEL = {FEATURE_LEVEL + 1}
 from raftkv.cli import main
 main()
 """

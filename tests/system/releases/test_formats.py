@@ -19,11 +19,11 @@ from raftkv.archive.file import ArchiveFile
 from raftkv.archive.records import LossCause
 from raftkv.backup.continuous.bucket import BackupBucket
 from raftkv.backup.continuous.retention import RetentionPeriodTracker
-from raftkv.base.cluster_id import CLUSTER_HEADER
 from raftkv.cli.data.changes import is_sync_message
 from raftkv.client.recipes.view_cache import ViewCacheFile
 from raftkv.errors import FatalNodeError
 from raftkv.launcher import PROGRAM
+from raftkv.protocol.cluster_id import CLUSTER_HEADER
 from raftkv.settings import LiveSettings
 from raftkv.state_machine.store.row import unpack_item
 from raftkv.storage.cluster_conflict import check_no_conflict_marker

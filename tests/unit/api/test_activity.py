@@ -15,9 +15,9 @@ import pytest
 from raftkv.api.http import request_stats
 from raftkv.api.http.audit import AuditRecord
 from raftkv.api.http.request_stats import DIMENSIONS, MAX_SLOW_REQUESTS, RequestStats
-from raftkv.base.cluster_id import FORWARDED_HEADER
 from raftkv.base.metrics import NodeMetrics
 from raftkv.client.async_client import AsyncClient
+from raftkv.protocol.cluster_id import FORWARDED_HEADER
 from tests.support.api.accounts import ROOT_TOKEN, bearer, create_accounts
 from tests.support.api.client import Connection
 from tests.support.api.groups import KEY, GroupPair

@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from raftkv.state_machine.commands.features import FEATURE_LEVEL
+from raftkv.state_machine.commands.feature_levels import FEATURE_LEVEL
 from tests.support.api.client import Connection, Reply
 from tests.support.api.node import RestNode
 from tests.support.virtual_time import MemoryLoop

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftkv.base.packed_headers import unpack_headers
+from raftkv.protocol.packed_headers import unpack_headers
 from tests.support.api.client import Connection, Reply
 
 PACKED = [("Prefer", "raftkv-packed")]

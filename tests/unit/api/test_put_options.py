@@ -8,7 +8,7 @@ from collections.abc import Iterator
 import pytest
 
 from raftkv.state_machine.commands.commands import decode
-from raftkv.state_machine.commands.features import FEATURE_LEVEL
+from raftkv.state_machine.commands.feature_levels import FEATURE_LEVEL
 from tests.support.api.client import Connection
 from tests.support.api.node import RestNode
 from tests.support.virtual_time import MemoryLoop

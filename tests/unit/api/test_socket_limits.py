@@ -12,7 +12,7 @@ import pytest
 from aiohttp import web
 
 from raftkv.api.http.call_socket import MAX_CALLS
-from raftkv.base.socket_messages import MAX_MESSAGE_BYTES, STATUS_USE_REST
+from raftkv.protocol.socket_messages import MAX_MESSAGE_BYTES, STATUS_USE_REST
 from tests.support.api.barriers import HeldBarriers
 from tests.support.api.call_socket import RawCallSocket
 from tests.support.api.client import Connection

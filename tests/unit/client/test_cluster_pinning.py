@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from raftkv import AsyncClient, LeaseLost, LockLost, RevisionCompacted, Unreachable, WrongCluster
-from raftkv.base.cluster_id import ClusterIdPin
+from raftkv.protocol.cluster_id import ClusterIdPin
 from tests.support.client.stub import (
     CONNECTION_LOST,
     HANGS,

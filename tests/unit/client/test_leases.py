@@ -9,12 +9,12 @@ from contextlib import nullcontext
 import pytest
 
 from raftkv import AsyncClient, LeaseLost, LockHeld, LockLost, Unreachable
-from raftkv.base.cluster_id import ClusterIdPin
 from raftkv.client.calls.leases import AsyncKeptLease
 from raftkv.client.recipes.locks import AsyncLock
 from raftkv.client.results import DeleteResult, LeaseInfo
 from raftkv.client.retry_state import RetryState
 from raftkv.client.runtime.event_loop import EventLoopRuntime
+from raftkv.protocol.cluster_id import ClusterIdPin
 from tests.support.client.stub import (
     CONNECTION_LOST,
     HANGS,

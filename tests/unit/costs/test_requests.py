@@ -16,7 +16,7 @@ import msgspec
 import pytest
 
 from raftkv.database import large_requests
-from raftkv.state_machine.commands.features import FEATURE_LEVEL
+from raftkv.state_machine.commands.feature_levels import FEATURE_LEVEL
 from tests.support.api.client import Connection
 from tests.support.api.node import RestNode
 from tests.support.api.watch_stream import RawWatchStream

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from raftkv.consensus.roles import Leader
-from raftkv.state_machine.commands.features import FEATURE_LEVEL
+from raftkv.state_machine.commands.feature_levels import FEATURE_LEVEL
 from raftkv.state_machine.commands.results import EmptyResult, LeaseResult, PutResult
 from tests.support.replica.harness import ReplicaCluster, ReplicaServer
 from tests.support.scale import scaled

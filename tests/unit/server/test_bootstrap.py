@@ -17,7 +17,7 @@ from raftkv.server.bootstrap.rules import (
     InitialMemberMessage,
     decode_bootstrap_message,
 )
-from raftkv.state_machine.commands.features import FEATURE_LEVEL
+from raftkv.state_machine.commands.feature_levels import FEATURE_LEVEL
 from raftkv.state_machine.engine.machine import KvMachine
 from raftkv.storage.bootstrap import InitialClusterState, write_restored_data
 from tests.support.scale import scaled

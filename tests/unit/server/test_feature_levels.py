@@ -10,7 +10,7 @@ from raftkv.consensus.types import NodeId
 from raftkv.replica.interfaces import PeerView
 from raftkv.server.monitors import housekeeping
 from raftkv.server.monitors.housekeeping import build_version_report, common_feature_level
-from raftkv.state_machine.commands import features as kv_levels
+from raftkv.state_machine.commands import feature_levels as kv_levels
 
 N2 = NodeId("n2")
 N3 = NodeId("n3")

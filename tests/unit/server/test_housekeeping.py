@@ -14,7 +14,7 @@ from raftkv.replica.interfaces import PeerView
 from raftkv.server.environment import TaskIntervals
 from raftkv.server.monitors.housekeeping import LeaderHousekeeper
 from raftkv.state_machine.commands.commands import RaiseFeatureLevel, Tick, TrimHistory
-from raftkv.state_machine.commands.features import FEATURE_LEVEL
+from raftkv.state_machine.commands.feature_levels import FEATURE_LEVEL
 from tests.support.database.lock_node import FakeLockNode
 from tests.support.state_machine.next_release import NEXT_LEVEL, next_release
 from tests.support.virtual_time import advance

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from raftkv.errors import FatalNodeError
-from raftkv.state_machine.commands.features import FEATURE_LEVEL
+from raftkv.state_machine.commands.feature_levels import FEATURE_LEVEL
 from raftkv.state_machine.commands.results import (
     CompactResult,
     DeleteResult,

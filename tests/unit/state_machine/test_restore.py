@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from raftkv.state_machine.commands.commands import BatchId
-from raftkv.state_machine.commands.features import FEATURE_LEVEL
+from raftkv.state_machine.commands.feature_levels import FEATURE_LEVEL
 from raftkv.state_machine.commands.results import PutResult
 from raftkv.state_machine.engine.restore import choose_unused_revision, convert_for_new_cluster
 from raftkv.state_machine.store.row import MAX_REVISION

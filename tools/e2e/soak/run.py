@@ -15,7 +15,7 @@ import aiohttp
 
 from raftkv import AsyncClient, Put, __version__, backup
 from raftkv.launcher import HOST, PROGRAM, reserve_ports
-from raftkv.state_machine.commands.features import FEATURE_LEVEL
+from raftkv.state_machine.commands.feature_levels import FEATURE_LEVEL
 from tools.bench.common.document import describe_environment
 from tools.bench.common.harness import echo
 from tools.e2e.builds import Build, check_logs

@@ -14,7 +14,6 @@ from contextlib import suppress
 from math import inf
 from weakref import WeakSet, finalize
 
-from raftkv.base.socket_messages import CallRequest
 from raftkv.client.forks import register_fork_listener
 from raftkv.client.http.limits import MAX_HTTP_CALLS
 from raftkv.client.http.pending_connections import CONNECT_TIMEOUT_S
@@ -30,6 +29,7 @@ from raftkv.client.http.websocket.dispatcher import OPEN_FAILURE_BACKOFF_S, WAIT
 from raftkv.client.http.websocket.protocol import SansIoWebSocket
 from raftkv.client.requests import BufferedResponse, Request
 from raftkv.client.runtime.threads import current_waiter
+from raftkv.protocol.socket_messages import CallRequest
 
 # Limits per endpoint. Each of ``MAX_HTTP_CALLS`` concurrent calls needs its own socket. Falling back to REST
 # takes several times the CPU time, which would make the client slowest when it has a backlog.

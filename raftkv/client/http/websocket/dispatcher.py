@@ -23,8 +23,6 @@ from collections.abc import Awaitable, Mapping
 from math import inf
 from typing import NamedTuple, Protocol
 
-from raftkv.base.cluster_id import CLUSTER_HEADER
-from raftkv.base.packed_headers import SOCKET_OFFER_HEADER
 from raftkv.client.http import allowed_endpoints
 from raftkv.client.http.credentials import Credentials
 from raftkv.client.http.proxies import find_proxy
@@ -38,6 +36,8 @@ from raftkv.client.http.transport import (
 )
 from raftkv.client.requests import BufferedResponse, QueryParams, Request
 from raftkv.client.runtime.interface import Runtime
+from raftkv.protocol.cluster_id import CLUSTER_HEADER
+from raftkv.protocol.packed_headers import SOCKET_OFFER_HEADER
 
 IDEMPOTENCY_KEY_HEADER = "Idempotency-Key"
 

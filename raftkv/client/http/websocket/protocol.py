@@ -1,4 +1,4 @@
-"""The sans-I/O client side of the WebSocket call protocol, which ``base/socket_messages.py`` defines.
+"""The sans-I/O client side of the WebSocket call protocol, which ``protocol/socket_messages.py`` defines.
 
 A *call* is one REST request and its response, matched by a call number.
 """
@@ -14,7 +14,10 @@ from websockets.frames import Frame, Opcode
 from websockets.protocol import State
 from websockets.uri import parse_uri
 
-from raftkv.base.socket_messages import (
+from raftkv.client.http.transport import NoResponse, RequestNotSent
+from raftkv.client.http.websocket.dispatcher import HandshakeParams, RestFallbackRequired
+from raftkv.client.requests import BufferedResponse
+from raftkv.protocol.socket_messages import (
     SOCKET_PATH,
     STATUS_CANCELLED,
     STATUS_USE_REST,
@@ -22,9 +25,6 @@ from raftkv.base.socket_messages import (
     CallResponse,
     ServerHello,
 )
-from raftkv.client.http.transport import NoResponse, RequestNotSent
-from raftkv.client.http.websocket.dispatcher import HandshakeParams, RestFallbackRequired
-from raftkv.client.requests import BufferedResponse
 
 # A disabled logger outside the logging hierarchy, because at DEBUG level the websockets library would log
 # credentials and values.

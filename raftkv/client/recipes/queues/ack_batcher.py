@@ -18,13 +18,13 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from raftkv.base.durations import Duration
-from raftkv.base.queues import MAX_JOBS_PER_ACK
 from raftkv.client.calls.queues import QueueApiClient
 from raftkv.client.errors import Unreachable
 from raftkv.client.forks import register_fork_listener
 from raftkv.client.http.failures import is_cluster_unavailable_error
 from raftkv.client.runtime.interface import Event, Task
 from raftkv.errors import JobLost, Outcome, RaftkvError
+from raftkv.protocol.queues import MAX_JOBS_PER_ACK
 
 # With fewer running jobs, waiting for an in-flight batch costs more time than batching saves.
 MIN_RUNNING_JOBS = 8

@@ -7,7 +7,7 @@ import sys
 from itertools import groupby
 from traceback import format_exception, format_stack
 
-from raftkv.base.queues import MAX_TRACEBACK_CHARACTERS, escape_surrogates
+from raftkv.protocol.queues import MAX_TRACEBACK_CHARACTERS, escape_surrogates
 
 # Matches the start of a stack frame, including the "|" margin inside an exception group.
 _FRAME_PATTERN = re.compile(r'[ |]+File "')

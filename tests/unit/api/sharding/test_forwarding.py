@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from raftkv.base.packed_headers import unpack_headers
 from raftkv.errors import TimedOut
+from raftkv.protocol.packed_headers import unpack_headers
 from tests.support.api.client import Connection, encode_http_request
 from tests.support.api.groups import KEY, GroupPair
 

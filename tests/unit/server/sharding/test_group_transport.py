@@ -12,7 +12,6 @@ from urllib.parse import parse_qs, urlsplit
 
 import pytest
 
-from raftkv.base.cluster_id import FORWARDED_HEADER
 from raftkv.client.http.transport import NoResponse, RequestNotSent, StreamingResponse, TlsHandshakeFailed
 from raftkv.database.sharding.locator import ForwardedRequest, GroupHttpResponse
 from raftkv.errors import (
@@ -24,6 +23,7 @@ from raftkv.errors import (
     TimedOut,
     Unauthenticated,
 )
+from raftkv.protocol.cluster_id import FORWARDED_HEADER
 from raftkv.server.os_environment import max_client_connections, max_group_connections
 from raftkv.server.sharding.group_connections import GroupConnectionPool
 from raftkv.server.sharding.group_transport import HttpGroupTransport

@@ -22,7 +22,7 @@ from raftkv.state_machine.commands.commands import (
     encode,
 )
 from raftkv.state_machine.commands.etcd import EtcdPut, EtcdTxn
-from raftkv.state_machine.commands.features import COMMAND_LEVELS, STABLE_NAMES_BY_CLASS
+from raftkv.state_machine.commands.feature_levels import COMMAND_LEVELS, STABLE_NAMES_BY_CLASS
 from raftkv.state_machine.commands.operations import Increment, Put, Txn
 from raftkv.state_machine.commands.steps import FenceGroup
 from tests.support.state_machine.harness import StateMachineHarness
