@@ -6,7 +6,8 @@ Both clients run the same coroutines, which delegate all I/O to a runtime and a 
 - ``runtime`` provides waiting and background tasks, on either an event loop or threads.
 - ``http`` chooses the node for each request, sends the request through a transport, and retries it.
 - ``async_client`` defines ``AsyncClient``. ``calls`` and ``recipes`` implement its API groups (such as
-  ``client.users``) and the objects that it returns (such as locks and queues).
+  ``client.users``) and the objects that it returns (such as views and barriers).
+- ``locks``, ``queues`` and ``schedules`` have both for the node's features of the same names.
 - ``sync`` contains their blocking wrappers, and ``base_client`` the base class of both clients.
 - ``forks`` keeps clients usable after the process forks.
 

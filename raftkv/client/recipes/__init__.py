@@ -1,1 +1,1 @@
-"""Coordination recipes built on the client's public API: locks, elections, queues, views and more."""
+"""Recipes that need no code on the nodes, such as views and barriers, and what all recipes share."""

@@ -14,6 +14,7 @@ from typing import Any, NoReturn
 
 from raftkv.base.durations import Duration
 from raftkv.base.signatures import get_signature
+from raftkv.client.locks.lock import AsyncLeadership
 from raftkv.client.recipes.base import logger
 from raftkv.client.recipes.lifecycle import (
     ActivityStopped,
@@ -21,7 +22,6 @@ from raftkv.client.recipes.lifecycle import (
     StoppableActivity,
     parse_time_limit_s,
 )
-from raftkv.client.recipes.locks import AsyncLeadership
 from raftkv.client.retry_state import RetryState, compute_backoff_s
 from raftkv.client.runtime.interface import Runtime
 from raftkv.errors import RaftkvError

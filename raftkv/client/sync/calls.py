@@ -12,9 +12,9 @@ from raftkv.client.calls.accounts import AsyncRoles, AsyncTokens, AsyncUsers
 from raftkv.client.calls.backups import AsyncSnapshotDownload, AsyncSnapshots
 from raftkv.client.calls.history import AsyncHistory
 from raftkv.client.calls.imports import AsyncImportApi
-from raftkv.client.calls.locks import AsyncElections, AsyncLocks
 from raftkv.client.calls.nodes import AsyncNodes
 from raftkv.client.calls.shards import AsyncShards
+from raftkv.client.locks.calls import AsyncElections, AsyncLocks
 from raftkv.client.operations import BaseTxnBuilder
 from raftkv.client.requests import ReplicationLevel
 from raftkv.client.results import TxnResult

@@ -10,7 +10,7 @@ from typing import TypeVar
 from raftkv.base.durations import Duration
 from raftkv.client.calls.leases import AsyncKeptLease
 from raftkv.client.errors import LockLost
-from raftkv.client.recipes.locks import AsyncLeadership, AsyncLock, AsyncReadWriteLock, BaseLock
+from raftkv.client.locks.lock import AsyncLeadership, AsyncLock, AsyncReadWriteLock, BaseLock
 from raftkv.client.sync.wrapper import BlockingContextWrapper, BlockingWrapper, make_blocking
 from raftkv.errors import LeaseLost
 

@@ -23,7 +23,7 @@ _JOB_QUOTA_FRACTION = 0.95
 _TRACEBACK_FRACTION = 0.1
 
 # How far short errors may exceed the quota. A full store may only grow by a limited amount
-# (``quota_exemptions.py``), and most of that is left for the keys with which workers claim jobs.
+# (``database/quota_exemptions.py``), and most of that is left for the keys with which workers claim jobs.
 _SHORT_ERROR_OVERDRAFT_BYTES = 128 << 10
 
 

@@ -26,8 +26,8 @@ from raftkv.client.async_client import AsyncClient, AsyncTxnBuilder
 from raftkv.client.calls.leases import AsyncKeptLease
 from raftkv.client.http.executor import RequestExecutor
 from raftkv.client.http.retries import RetryingCall
+from raftkv.client.locks.lock import BaseLock
 from raftkv.client.recipes import lifecycle
-from raftkv.client.recipes.locks import BaseLock
 from raftkv.client.recipes.partitions import AsyncPartitions
 from raftkv.client.requests import Request
 from raftkv.errors import Outcome, RaftkvError

@@ -712,7 +712,7 @@ def test_child_does_not_reuse_lock_lease_cached_by_parent(url: str) -> None:
     run(
         url,
         """
-        from raftkv.client.recipes import spare_leases
+        from raftkv.client.locks import spare_leases
         spare_leases.REUSE_WINDOW_S = 3600
         spare_leases.CLONE_SUSPECTED_AFTER_S = 3600
         spare_leases.MAX_SPARE_TTL_S = 3600
@@ -883,7 +883,7 @@ def test_acknowledgement_in_child_does_not_wait_for_batches_of_parent(url: str) 
         url,
         """
         from types import SimpleNamespace
-        from raftkv.client.recipes.queues.ack_batcher import AckBatcher
+        from raftkv.client.queues.ack_batcher import AckBatcher
 
         client = raftkv.Client(URL)
         runtime = client._executor.runtime

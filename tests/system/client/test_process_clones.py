@@ -219,7 +219,7 @@ ADVANCE_WALL_CLOCK = "time.time = lambda real=time.time: real() + 10"
 @pytest.mark.parametrize("value", [None, "same"])
 def test_memory_snapshot_clones_cannot_both_hold_lock(url: str, clock: str, value: str | None) -> None:
     program = f"""
-        from raftkv.client.recipes import spare_leases
+        from raftkv.client.locks import spare_leases
 
         # By the monotonic clock, the spare lease stays recent on a busy machine, too.
         spare_leases.REUSE_WINDOW_S = 3600

@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from raftkv import Client, DuplicateJob, Increment, Job, JobLost, Put
-from raftkv.client.recipes.queues.ack_batcher import AckBatcher
+from raftkv.client.queues.ack_batcher import AckBatcher
 from raftkv.client.runtime import threads
 from tests.support.api.node import RestNode
 from tests.support.cli.run_commands import spawn_cli

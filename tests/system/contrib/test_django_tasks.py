@@ -27,7 +27,7 @@ from django.tasks.signals import task_enqueued, task_finished, task_started
 from django.test import RequestFactory, TestCase, override_settings
 
 import raftkv
-from raftkv.client.recipes.queues.worker_lease import get_worker_name
+from raftkv.client.queues.worker_lease import get_worker_name
 from raftkv.contrib.django import client, rate_limit, records
 from raftkv.contrib.django.conf import current_client
 from raftkv.contrib.django.schedules import load_schedules

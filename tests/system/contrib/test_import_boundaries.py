@@ -26,10 +26,10 @@ EXCEPTIONS = {
         "_inner",
         "_claimed",
         "_runner",
-        "raftkv.client.recipes.queues.claimed_job.were_ack_writes_rejected",
-        "raftkv.client.recipes.queues.queue.run_queue_worker",
-        "raftkv.client.recipes.queues.tracebacks.format_user_traceback",
-        "raftkv.client.recipes.queues.worker_lease.get_worker_name",
+        "raftkv.client.queues.claimed_job.were_ack_writes_rejected",
+        "raftkv.client.queues.queue.run_queue_worker",
+        "raftkv.client.queues.tracebacks.format_user_traceback",
+        "raftkv.client.queues.worker_lease.get_worker_name",
         "raftkv.client.sync.recipes.wrap_job_handler",
     },
 }
@@ -81,7 +81,7 @@ def test_plugins_use_only_public_api_and_allowlisted_internals() -> None:
     [
         "import raftkv.state_machine",
         "from raftkv import client",
-        "from raftkv.client.recipes.clock import ClusterWallClock",
+        "from raftkv.client.schedules.clock import ClusterWallClock",
         "raftkv.base.durations",
         "self.client._clock",
         "job._ack_and_prefetch()",

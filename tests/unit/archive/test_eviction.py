@@ -196,7 +196,7 @@ def test_merged_history_gaps_are_bounded_and_cover_leased_keys_but_not_config_ke
 
 def test_bookkeeping_prefixes_match_prefixes_of_all_recipes_and_plugins() -> None:
     package = Path(raftkv.__file__).parent
-    paths = [*package.glob("client/recipes/**/*.py"), *package.glob("contrib/**/*.py")]
+    paths = [*package.glob("client/**/*.py"), *package.glob("contrib/**/*.py")]
     sources = "".join(path.read_text() for path in paths)
     kinds = re.findall(r"build_recipe_prefix\(\W([\w-]+)", sources) + re.findall(r'f"([\w-]+)/\{\{', sources)
     assert {b"%s/{" % kind.encode() for kind in kinds} == set(CLIENT_BOOKKEEPING_PREFIXES)

@@ -18,7 +18,7 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from raftkv.client.recipes.cron import CronExpression
+from raftkv.client.schedules.cron import CronExpression
 
 MINUTE = timedelta(minutes=1)
 WINDOW_S = 3 * 3600  # on each side of a change

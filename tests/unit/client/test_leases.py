@@ -10,7 +10,7 @@ import pytest
 
 from raftkv import AsyncClient, LeaseLost, LockHeld, LockLost, Unreachable
 from raftkv.client.calls.leases import AsyncKeptLease
-from raftkv.client.recipes.locks import AsyncLock
+from raftkv.client.locks.lock import AsyncLock
 from raftkv.client.results import DeleteResult, LeaseInfo
 from raftkv.client.retry_state import RetryState
 from raftkv.client.runtime.event_loop import EventLoopRuntime

@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from raftkv import AsyncClient, AsyncJob, Increment, NotANumber, Put, QuotaExceeded
-from raftkv.client.recipes.queues.worker_lease import get_worker_name
+from raftkv.client.queues.worker_lease import get_worker_name
 from tests.support.api.node import RestNode
 
 

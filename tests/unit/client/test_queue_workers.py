@@ -12,7 +12,7 @@ import pytest
 
 from raftkv import AsyncClient, AsyncJob, NoSuchLease, NotFound, PermissionDenied, RaftkvError, Unreachable
 from raftkv.client.http.limits import MAX_LONG_POLLS
-from raftkv.client.recipes.queues.worker_lease import get_worker_name
+from raftkv.client.queues.worker_lease import get_worker_name
 from raftkv.client.requests import Request
 from tests.support.api.node import RestNode
 from tests.support.client.account import Account

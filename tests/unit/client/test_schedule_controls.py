@@ -154,7 +154,7 @@ async def test_manual_and_scheduled_runs_start_in_order_of_their_times(
 async def test_waiting_for_manual_run_does_not_make_scheduled_run_too_late(
     client: AsyncClient, report: Report, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("raftkv.client.recipes.schedule._MAX_LATENESS_S", 2)
+    monkeypatch.setattr("raftkv.client.schedules.schedule._MAX_LATENESS_S", 2)
     report.run_s = 14
     async with report.scheduler(client, missed="skip"):
         await client.trigger_schedule(NAME)
@@ -165,7 +165,7 @@ async def test_waiting_for_manual_run_does_not_make_scheduled_run_too_late(
 async def test_scheduled_run_waits_for_at_most_one_manual_run(
     client: AsyncClient, report: Report, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("raftkv.client.recipes.schedule._MAX_LATENESS_S", 2)
+    monkeypatch.setattr("raftkv.client.schedules.schedule._MAX_LATENESS_S", 2)
     report.run_s = 14
     async with report.scheduler(client, missed="skip"):
         await client.trigger_schedule(NAME)
@@ -179,7 +179,7 @@ async def test_scheduled_run_waits_for_at_most_one_manual_run(
 async def test_manual_run_that_a_restart_interrupts_does_not_make_scheduled_run_too_late(
     client: AsyncClient, report: Report, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("raftkv.client.recipes.schedule._MAX_LATENESS_S", 2)
+    monkeypatch.setattr("raftkv.client.schedules.schedule._MAX_LATENESS_S", 2)
     report.run_s = 60
     async with report.scheduler(client, missed="skip"):
         await client.trigger_schedule(NAME)

@@ -11,9 +11,9 @@ from typing import Any
 import pytest
 
 from raftkv import AsyncClient, BadRequest, LockHeld, NotFound, RaftkvError, check_schedule
-from raftkv.client.recipes.cron import parse_expression
-from raftkv.client.recipes.schedule_backoff import compute_retry_wait_s
 from raftkv.client.requests import Request
+from raftkv.client.schedules.backoff import compute_retry_wait_s
+from raftkv.client.schedules.cron import parse_expression
 from tests.support.api.node import RestNode
 from tests.support.client.schedule_clock import EPOCH_S, mark_restored
 from tests.support.client.scheduled_report import NAME, PREFIX, Report, listed, sleep_until

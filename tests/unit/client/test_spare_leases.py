@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 
 from raftkv import AsyncClient, NoSuchLease
-from raftkv.client.recipes.spare_leases import MAX_SPARES, SpareLease, SpareLeasePool
+from raftkv.client.locks.spare_leases import MAX_SPARES, SpareLease, SpareLeasePool
 from raftkv.client.runtime.suspends import SuspendAwareTimestamp
 from raftkv.testing import Sim, simulate
 from tests.support.virtual_time import advance

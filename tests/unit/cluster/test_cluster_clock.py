@@ -10,8 +10,8 @@ from types import SimpleNamespace
 import pytest
 
 from raftkv import AsyncClient, NodeStatus, NoQuorum, Run, Unreachable
-from raftkv.client.recipes.clock import REFRESH_INTERVAL_S, ClusterWallClock
 from raftkv.client.runtime.event_loop import EventLoopRuntime
+from raftkv.client.schedules.clock import REFRESH_INTERVAL_S, ClusterWallClock
 from raftkv.server.os_environment import OsEnvironment
 from tests.support.api.accounts import ROOT_TOKEN, bearer
 from tools.harness.access import TOKEN_VARIABLE

@@ -9,8 +9,8 @@ from datetime import datetime, timedelta
 import pytest
 
 from raftkv import Run, check_schedule
-from raftkv.client.recipes.cron import parse_expression
-from raftkv.client.recipes.schedule import MissedRunPolicy
+from raftkv.client.schedules.cron import parse_expression
+from raftkv.client.schedules.schedule import MissedRunPolicy
 from raftkv.testing import Sim, simulate
 
 without_faults = simulate(replay="0:none")

@@ -11,7 +11,7 @@ import pytest
 
 import raftkv.client
 from raftkv import AsyncClient, AsyncJob
-from raftkv.client.recipes.queues.ack_batcher import AckBatcher
+from raftkv.client.queues.ack_batcher import AckBatcher
 from raftkv.client.requests import Request
 from raftkv.sim.programs import faults
 from raftkv.testing import Sim, SimulationFailed, simulate

@@ -10,8 +10,8 @@ from datetime import datetime
 import pytest
 
 from raftkv import LockHeld, Run
-from raftkv.client.recipes.cron import CronExpression
-from raftkv.client.recipes.schedule import MissedRunPolicy
+from raftkv.client.schedules.cron import CronExpression
+from raftkv.client.schedules.schedule import MissedRunPolicy
 from raftkv.testing import Sim, simulate
 
 without_faults = simulate(replay="0:none")

@@ -8,8 +8,8 @@ from datetime import datetime
 from typing import Any
 
 from raftkv.base.durations import Duration
-from raftkv.client.calls.queues import QueueApiClient
 from raftkv.client.encoding import decode_bytes_field, decode_key
+from raftkv.client.queues.calls import QueueApiClient
 from raftkv.client.requests import Request, build_query
 from raftkv.errors import BadRequest, UpgradeUnfinished
 from raftkv.protocol.queues import MAX_STORIES_PER_REQUEST, AttemptResult, JobOutcome

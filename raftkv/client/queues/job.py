@@ -8,7 +8,7 @@ from typing import Any, Self
 
 from raftkv.base.durations import Duration
 from raftkv.client.operations import Compare, CreateRevision, Operation
-from raftkv.client.recipes.queues.claimed_job import ClaimedJob, format_error_and_traceback
+from raftkv.client.queues.claimed_job import ClaimedJob, format_error_and_traceback
 from raftkv.client.results import OpResult
 
 

@@ -14,11 +14,11 @@ from contextlib import asynccontextmanager, suppress
 from math import inf
 
 from raftkv.base.durations import Duration
+from raftkv.client.queues.claimed_job import ClaimedJob
+from raftkv.client.queues.fetcher import JobFetcher
+from raftkv.client.queues.job_limits import JobBurst, JobPermit
 from raftkv.client.recipes.base import logger
 from raftkv.client.recipes.lifecycle import ActivityStopped, StoppableActivity
-from raftkv.client.recipes.queues.claimed_job import ClaimedJob
-from raftkv.client.recipes.queues.fetcher import JobFetcher
-from raftkv.client.recipes.queues.job_limits import JobBurst, JobPermit
 
 
 class WorkerSlot:

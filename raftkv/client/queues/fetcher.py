@@ -18,9 +18,9 @@ from collections.abc import Collection, Sequence
 from math import inf
 from typing import Self
 
-from raftkv.client.calls.queues import QUEUE_STATUS_PATH
 from raftkv.client.http.limits import FifoSemaphoreState, Permit
-from raftkv.client.recipes.queues.claimed_job import ClaimedJob, JobClaimer
+from raftkv.client.queues.calls import QUEUE_STATUS_PATH
+from raftkv.client.queues.claimed_job import ClaimedJob, JobClaimer
 from raftkv.client.runtime.interface import Notifier, Task
 from raftkv.errors import RaftkvError
 

@@ -1,7 +1,7 @@
 """Low-level client and result types for the queue REST API.
 
 A *delivery* is one attempt of a worker at a job, and a *dead letter* is a job that has used up its attempts.
-Applications use the high-level queue in ``recipes/queues/queue.py``.
+Applications use the high-level queue in ``queue.py``.
 """
 
 from __future__ import annotations

@@ -22,15 +22,15 @@ from typing import Any, TypeVar
 
 from raftkv.base.durations import Duration, to_seconds
 from raftkv.client.atomic import AtomicCounter
-from raftkv.client.calls.queues import JobDelivery, QueueApiClient, has_available_job, parse_delivery
 from raftkv.client.logs import job_logger
 from raftkv.client.operations import Operation, validate_operations
+from raftkv.client.queues.calls import JobDelivery, QueueApiClient, has_available_job, parse_delivery
+from raftkv.client.queues.isolation import JobIsolationLock
+from raftkv.client.queues.job_limits import JobBurst, JobPermit
+from raftkv.client.queues.tracebacks import format_user_traceback
+from raftkv.client.queues.worker_lease import WorkerLease, WorkerLeasePool
 from raftkv.client.recipes.base import logger
 from raftkv.client.recipes.lifecycle import ActivityStopped, ClientLifecycle, is_user_function_failure
-from raftkv.client.recipes.queues.isolation import JobIsolationLock
-from raftkv.client.recipes.queues.job_limits import JobBurst, JobPermit
-from raftkv.client.recipes.queues.tracebacks import format_user_traceback
-from raftkv.client.recipes.queues.worker_lease import WorkerLease, WorkerLeasePool
 from raftkv.client.requests import Request, build_json_request
 from raftkv.client.results import OpResult, parse_txn_result
 from raftkv.client.retry_state import RetryState, is_transient

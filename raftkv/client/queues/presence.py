@@ -15,7 +15,7 @@ from __future__ import annotations
 from contextlib import suppress
 from math import inf
 
-from raftkv.client.recipes.queues.worker_lease import RECONCILE_INTERVAL_S, WorkerLease, WorkerLeasePool
+from raftkv.client.queues.worker_lease import RECONCILE_INTERVAL_S, WorkerLease, WorkerLeasePool
 from raftkv.client.runtime.interface import NextStepTiming
 from raftkv.errors import RaftkvError
 

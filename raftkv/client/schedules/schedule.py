@@ -4,7 +4,7 @@ The processes elect a leader, which claims each due time with a write before it 
 is conditional on still holding the leadership, so each due time is claimed only once, even if a paused
 process resumes and acts as the leader. The run for one due time may take several attempts.
 
-Operators pause, resume and trigger a schedule through keys of their own (``schedule_controls.py``). Whenever
+Operators pause, resume and trigger a schedule through keys of their own (``controls.py``). Whenever
 those change, the leader reads the whole schedule again, as it does after its election.
 
 Nodes also read the keys that this module writes, which ``protocol/schedules.py`` declares.
@@ -24,10 +24,9 @@ from raftkv.base.durations import Duration, to_seconds, to_timeout_s
 from raftkv.client.calls.restores import RestoreInfo
 from raftkv.client.encoding import check_positive_int
 from raftkv.client.errors import LockLost
+from raftkv.client.locks.lock import AsyncLeadership, describe_current_process
 from raftkv.client.operations import Compare, Delete, ModRevision, Operation, Put, Txn
 from raftkv.client.recipes.base import RecipeClientProtocol, build_recipe_prefix, logger
-from raftkv.client.recipes.clock import REFRESH_INTERVAL_S, ClusterWallClock
-from raftkv.client.recipes.cron import CronExpression, ScheduleExpression, parse_expression
 from raftkv.client.recipes.leader import campaign_until_stopped
 from raftkv.client.recipes.lifecycle import (
     DEFAULT_GRACE_S,
@@ -35,11 +34,12 @@ from raftkv.client.recipes.lifecycle import (
     StoppableActivity,
     parse_time_limit_s,
 )
-from raftkv.client.recipes.locks import AsyncLeadership, describe_current_process
-from raftkv.client.recipes.schedule_backoff import compute_retry_wait_s, parse_backoff_s
-from raftkv.client.recipes.schedule_controls import Control, ControlsChanged, ScheduleControls
 from raftkv.client.retry_state import RetryState
 from raftkv.client.runtime.interface import Runtime, expire_now
+from raftkv.client.schedules.backoff import compute_retry_wait_s, parse_backoff_s
+from raftkv.client.schedules.clock import REFRESH_INTERVAL_S, ClusterWallClock
+from raftkv.client.schedules.controls import Control, ControlsChanged, ScheduleControls
+from raftkv.client.schedules.cron import CronExpression, ScheduleExpression, parse_expression
 from raftkv.errors import RaftkvError
 from raftkv.protocol.schedules import (
     OBEYS_CONTROLS_SUFFIX,

@@ -12,9 +12,12 @@ from typing import Any, Literal, overload
 from weakref import WeakValueDictionary
 
 from raftkv.base.durations import Duration, to_seconds, to_timeout_s
-from raftkv.client.calls.job_stories import FinishedJobs, JobStory, fetch_finished_jobs, fetch_stories
 from raftkv.client.calls.leases import LeaseClientProtocol
-from raftkv.client.calls.queues import (
+from raftkv.client.encoding import Data, check_positive_int, encode_value
+from raftkv.client.errors import DuplicateJob, Unreachable
+from raftkv.client.http.executor import RequestExecutor
+from raftkv.client.operations import BaseTxnBuilder, Compare, Operation
+from raftkv.client.queues.calls import (
     QUEUE_STATUS_PATH,
     DeadLetter,
     DeadLetterGroup,
@@ -27,10 +30,14 @@ from raftkv.client.calls.queues import (
     parse_job_info,
     parse_queue_stats,
 )
-from raftkv.client.encoding import Data, check_positive_int, encode_value
-from raftkv.client.errors import DuplicateJob, Unreachable
-from raftkv.client.http.executor import RequestExecutor
-from raftkv.client.operations import BaseTxnBuilder, Compare, Operation
+from raftkv.client.queues.claimed_job import ClaimedJob, JobClaimer, is_task_cancelling, parse_delay_s
+from raftkv.client.queues.fetcher import JobFetcher
+from raftkv.client.queues.isolation import JobIsolationLock
+from raftkv.client.queues.job import AsyncJob
+from raftkv.client.queues.slot import WorkerSlot, open_slot
+from raftkv.client.queues.stories import FinishedJobs, JobStory, fetch_finished_jobs, fetch_stories
+from raftkv.client.queues.worker import JobFunction, QueueHandlerConfig, QueueWorker
+from raftkv.client.queues.worker_lease import REGISTRATION_TTL_S, WorkerLeasePool
 from raftkv.client.recipes.base import build_recipe_prefix, log_fatal_error
 from raftkv.client.recipes.leader import check_callback_signature
 from raftkv.client.recipes.lifecycle import (
@@ -39,13 +46,6 @@ from raftkv.client.recipes.lifecycle import (
     ClientLifecycle,
     parse_time_limit_s,
 )
-from raftkv.client.recipes.queues.claimed_job import ClaimedJob, JobClaimer, is_task_cancelling, parse_delay_s
-from raftkv.client.recipes.queues.fetcher import JobFetcher
-from raftkv.client.recipes.queues.isolation import JobIsolationLock
-from raftkv.client.recipes.queues.job import AsyncJob
-from raftkv.client.recipes.queues.slot import WorkerSlot, open_slot
-from raftkv.client.recipes.queues.worker import JobFunction, QueueHandlerConfig, QueueWorker
-from raftkv.client.recipes.queues.worker_lease import REGISTRATION_TTL_S, WorkerLeasePool
 from raftkv.client.requests import Request, build_query
 from raftkv.errors import BadRequest, NoSuchJob, Outcome, RaftkvError, UpgradeUnfinished
 from raftkv.protocol.queues import (

@@ -20,10 +20,10 @@ from math import inf
 from typing import Protocol
 
 from raftkv.client.calls.leases import AsyncKeptLease, LeaseClientProtocol
-from raftkv.client.calls.queues import QueueApiClient
 from raftkv.client.forks import CLONE_SUSPECTED_AFTER_S
+from raftkv.client.queues.ack_batcher import MIN_RUNNING_JOBS, AckBatcher
+from raftkv.client.queues.calls import QueueApiClient
 from raftkv.client.recipes.permissions import annotate_permission_error
-from raftkv.client.recipes.queues.ack_batcher import MIN_RUNNING_JOBS, AckBatcher
 from raftkv.client.requests import Request, build_json_request, build_query
 from raftkv.client.runtime.interface import NextStepTiming, Notifier, Runtime, Task
 from raftkv.errors import JobLost, RaftkvError

@@ -20,12 +20,12 @@ from typing import Self
 
 from raftkv.base.durations import Duration, to_seconds, to_timeout_s
 from raftkv.client.calls.leases import AsyncKeptLease, LeaseClientProtocol, run_unless_lease_lost
-from raftkv.client.calls.locks import build_proclaim_request, poll_until_acquired
 from raftkv.client.encoding import Data, build_path, decode_bytes_field, encode_bytes_field, encode_value
 from raftkv.client.errors import LockLost
 from raftkv.client.http.executor import RequestExecutor
+from raftkv.client.locks.calls import build_proclaim_request, poll_until_acquired
+from raftkv.client.locks.spare_leases import REUSE_WINDOW_S, LockLease, SpareLease, SpareLeasePool
 from raftkv.client.operations import Compare
-from raftkv.client.recipes.spare_leases import REUSE_WINDOW_S, LockLease, SpareLease, SpareLeasePool
 from raftkv.client.retry_state import RetryState
 from raftkv.client.runtime.interface import Timeout, expire_now
 from raftkv.errors import CrossShard, NoSuchLease, PermissionDenied, RaftkvError

@@ -11,8 +11,8 @@ from __future__ import annotations
 
 from itertools import count
 
+from raftkv.client.queues.isolation import JobIsolationLock
 from raftkv.client.recipes.lifecycle import StoppableActivity
-from raftkv.client.recipes.queues.isolation import JobIsolationLock
 from raftkv.client.runtime.interface import Runtime
 
 # With several queues, a burst ends after this many jobs, or with the first job to finish after this time.

@@ -18,10 +18,10 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from raftkv.base.durations import Duration
-from raftkv.client.calls.queues import QueueApiClient
 from raftkv.client.errors import Unreachable
 from raftkv.client.forks import register_fork_listener
 from raftkv.client.http.failures import is_cluster_unavailable_error
+from raftkv.client.queues.calls import QueueApiClient
 from raftkv.client.runtime.interface import Event, Task
 from raftkv.errors import JobLost, Outcome, RaftkvError
 from raftkv.protocol.queues import MAX_JOBS_PER_ACK

@@ -8,8 +8,8 @@ from __future__ import annotations
 from datetime import datetime
 
 from raftkv.base.durations import Duration, to_seconds
-from raftkv.client.recipes.cron import ScheduleExpression
 from raftkv.client.retry_state import compute_backoff_s
+from raftkv.client.schedules.cron import ScheduleExpression
 from raftkv.protocol.schedules import StoredRun
 
 # The default backoff is this share of the interval, within these bounds. Five attempts then span a quarter

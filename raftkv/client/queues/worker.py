@@ -17,15 +17,15 @@ from typing import NamedTuple
 
 from raftkv.base.durations import Duration
 from raftkv.client.atomic import AtomicCounter
+from raftkv.client.queues.claimed_job import ClaimedJob, JobClaimer, is_task_cancelling
+from raftkv.client.queues.fetcher import JobFetcher
+from raftkv.client.queues.job import AsyncJob
+from raftkv.client.queues.job_limits import JobBudget, JobPermit
+from raftkv.client.queues.presence import WorkerPresence
+from raftkv.client.queues.slot import WorkerSlot, open_slot
+from raftkv.client.queues.tracebacks import format_thread_stack
 from raftkv.client.recipes.base import logger
 from raftkv.client.recipes.lifecycle import ActivityStopped, StoppableActivity, TimeLimitExceeded
-from raftkv.client.recipes.queues.claimed_job import ClaimedJob, JobClaimer, is_task_cancelling
-from raftkv.client.recipes.queues.fetcher import JobFetcher
-from raftkv.client.recipes.queues.job import AsyncJob
-from raftkv.client.recipes.queues.job_limits import JobBudget, JobPermit
-from raftkv.client.recipes.queues.presence import WorkerPresence
-from raftkv.client.recipes.queues.slot import WorkerSlot, open_slot
-from raftkv.client.recipes.queues.tracebacks import format_thread_stack
 from raftkv.client.runtime.interface import Notifier, Task, wait_for_task
 from raftkv.errors import JobLost, RaftkvError
 

@@ -1,4 +1,4 @@
-"""Client API that lists, pauses and triggers schedules. The scheduler is in ``recipes/schedule.py``."""
+"""Client API that lists, pauses and triggers schedules. The scheduler is in ``schedule.py``."""
 
 from __future__ import annotations
 
