@@ -27,7 +27,7 @@ PURE_STANDARD_LIBRARY = frozenset({
 })
 PURE_LIBRARIES = {
     "consensus": frozenset({"msgspec"}),
-    "protocol": frozenset({"zlib"}),
+    "protocol": frozenset({"msgspec", "re", "urllib.parse", "zlib"}),
     "state_machine": frozenset({"msgpack", "msgspec", "zlib"}),
 }
 # fmt: on
@@ -105,7 +105,7 @@ def impurities(source: Source) -> Iterator[str]:
         return
     allowed = PURE_STANDARD_LIBRARY | PURE_LIBRARIES[package] | {"raftkv"}
     for line, name in imports(source):
-        if name.split(".")[0] not in allowed:
+        if not any(name == module or name.startswith(f"{module}.") for module in allowed):
             yield source.at(line, f"{package} is pure and must not import {name}")
     for line, name in calls(source):
         if name in IMPURE_BUILTINS:

@@ -15,7 +15,8 @@ from random import Random
 from unittest.mock import patch
 
 from raftkv import AsyncClient, BadRequest, LockHeld, Run
-from raftkv.client.recipes import lifecycle, schedule
+from raftkv.client.recipes import lifecycle
+from raftkv.client.schedules import schedule
 from raftkv.sim.history.plan import HistoryPlan
 from raftkv.sim.report import SimulationReport, run_and_report
 from raftkv.sim.world.internals import disable_coroutine_finalizers

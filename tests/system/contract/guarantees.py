@@ -56,7 +56,7 @@ TESTED_ELSEWHERE = {
         "tests/unit/cluster/test_cluster_conflict.py"
     ),
     "schedules": "tests/unit/cluster/test_cluster_clock.py",
-    "jobs": "tests/unit/client/test_queue_features.py",
+    "jobs": "tests/unit/client/queues/test_queue_features.py",
     "continuous backups": "tests/unit/backup/continuous/test_maintenance.py",
     "scheduled backups": "tests/unit/backup/test_schedule.py",
     "tokens": "tests/unit/cluster/test_cluster_clock.py",

@@ -1,6 +1,6 @@
 """Tests for documented differences from etcd.
 
-tests/unit/etcd/test_differences.py maps each row in the guide to its tests.
+tests/unit/features/etcd/test_differences.py maps each row in the guide to its tests.
 """
 
 from __future__ import annotations

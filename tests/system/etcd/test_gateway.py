@@ -18,7 +18,7 @@ Pair = tuple[GatewayClient, GatewayClient]
 ALL = {"key": b"\0", "range_end": b"\0"}
 PUT = {"request_put": {"key": b"a"}}
 LEADER = {"name": b"e", "key": b"e/4b", "rev": 2, "lease": 75}
-# The spellings that only etcd 3.6 accepts are in tests/unit/etcd/test_etcd_36.py.
+# The spellings that only etcd 3.6 accepts are in tests/unit/features/etcd/test_etcd_36.py.
 ODD_VALUES = {
     "limit": '" 1"|null|1.5|1e-1|""|"x"|"1x"|true|[]|{}|9223372036854775808|"-1"',
     "sort_order": '"2"|"descend"|"DESCEND"|2|9|1.5',

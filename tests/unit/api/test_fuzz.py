@@ -59,7 +59,7 @@ def test_random_rest_request_gets_no_5xx_and_kept_alive_connection_stays_usable(
 @examples(200)
 def test_random_bytes_get_no_5xx_from_rest_api_and_node_stays_live(fuzzed: RestNode, data: bytes) -> None:
     """The node must also close the connection once the client has finished sending."""
-    # The gRPC preface: see tests/unit/etcd/test_fuzz.py
+    # The gRPC preface: see tests/unit/features/etcd/test_fuzz.py
     assume(not data.startswith(b"PRI * HTTP/2.0"))
     with Connection(fuzzed) as client:
         client.send(data + b"\r\n\r\n")

@@ -9,10 +9,12 @@ import pytest
 
 from raftkv import AsyncClient
 from raftkv.client.calls import leases
+from raftkv.client.locks import spare_leases
 from raftkv.client.queues import worker_lease
-from raftkv.client.recipes import partitions, schedule, spare_leases
+from raftkv.client.recipes import partitions
 from raftkv.client.runtime import suspends
 from raftkv.client.schedules import clock as cluster_clock
+from raftkv.client.schedules import schedule
 from tests.support.api.node import RestNode
 from tests.support.client.account import account  # noqa: F401
 from tests.support.client.node import REALISTIC_LIMITS, running_cluster_clock

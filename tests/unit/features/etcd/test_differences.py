@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-TESTS = Path(__file__).parents[2]
+TESTS = Path(__file__).parents[3]
 # The names of each row's tests, keyed by the row's first cell.
 ROWS = {
     "history": [

@@ -1,6 +1,6 @@
 """Tests for the requests and responses of ``/v1/locks`` and ``/v1/elections``.
 
-The wait queue itself is tested in ``tests/unit/database/test_locks.py``.
+The wait queue itself is tested in ``tests/unit/features/locks/test_locks.py``.
 """
 
 from __future__ import annotations
