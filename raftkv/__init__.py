@@ -2,6 +2,34 @@
 
 Start with ``help(raftkv.Client)``, or ``help(raftkv.AsyncClient)`` for asyncio.
 
+The packages form four rings::
+
+    Core: the Raft store, in a write's order
+      api/            REST routes
+      database/       checks permissions, quotas and shards; proposes commands
+      server/         runs a node, driving its I/O
+      replica/        joins consensus and state machine, without I/O
+      consensus/      Raft, Paxos and Zab
+      transport/      msgpack between nodes, over HTTP
+      storage/        writes the log (WAL) and snapshots to disk
+      state_machine/  applies commands to the keys in memory
+      archive/        keeps old versions, for undo
+      protocol/       rules shared with clients
+      base/           small helpers
+    Features: the core runs without them
+      features/       locks, queues, schedules, etcd: each with routes and permissions
+    Clients
+      client/         Python clients
+      cli/            the raftkv command, which also starts nodes
+      dashboard/      web page
+      backup/         saves and restores backups
+      contrib/        Django, Celery, APScheduler
+    Learning and testing
+      playground/     real nodes to break
+      sim/            deterministic simulator
+      verify/         linearizability checker
+      testing/        pytest fixtures
+
 The public names are listed in ``__init__.pyi``. Each is imported when it is first used, so that
 ``import raftkv`` is fast, and a client needs none of the server's dependencies. ``Node`` and
 ``node_config`` need the extra "server".

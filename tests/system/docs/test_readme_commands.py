@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import re
 import shutil
@@ -105,20 +106,44 @@ def checkout_in(directory: Path) -> Iterator[Checkout]:
         block_until(lambda: log.read_text().count("stopped; ") == log.read_text().count("Dashboard: "))
 
 
-def test_quick_start_without_docker_prints_what_the_readme_shows(tmp_path: Path) -> None:
+def follow_quick_start_without_docker(checkout: Checkout) -> None:
+    """Run each step, and compare its output with the README's. The cluster keeps running."""
     assert "`kill -9 $(cat data/cluster/n1.pid)`" in README
     _start, *steps, restart_step = STEPS
+    replacements = {f":{port}": f":{free_port}" for port, free_port in checkout.ports.items()}
+    replacements[r"docker compose kill (\w+)"] = r"kill -9 $(cat data/cluster/\1.pid)"
+    replacements[r"docker compose start .*"] = ""
+    script = checkout.start_cluster()
+    for step in steps:
+        step.run(replacements, checkout.directory)
+    script.send_signal(signal.SIGINT)
+    assert script.wait(DEADLINE_S) == 0
+    checkout.start_cluster()
+    restart_step.run(replacements, checkout.directory)
+
+
+def test_quick_start_without_docker_prints_what_the_readme_shows(tmp_path: Path) -> None:
     with checkout_in(tmp_path) as checkout:
-        replacements = {f":{port}": f":{free_port}" for port, free_port in checkout.ports.items()}
-        replacements[r"docker compose kill (\w+)"] = r"kill -9 $(cat data/cluster/\1.pid)"
-        replacements[r"docker compose start .*"] = ""
-        script = checkout.start_cluster()
-        for step in steps:
-            step.run(replacements, tmp_path)
-        script.send_signal(signal.SIGINT)
-        assert script.wait(DEADLINE_S) == 0
-        checkout.start_cluster()
-        restart_step.run(replacements, tmp_path)
+        follow_quick_start_without_docker(checkout)
+
+
+def test_quick_start_needs_no_feature_and_no_tool_for_learning_or_testing(tmp_path: Path) -> None:
+    package = shutil.copytree(ROOT / "raftkv", tmp_path / "copy" / "raftkv")
+    for feature in ("etcd", "locks", "queues", "schedules"):
+        shutil.rmtree(package / "features" / feature)
+    (package / "features" / "installed.py").write_text("FEATURES = ()\n")
+    for folder in ("contrib", "playground", "sim", "testing", "verify"):
+        shutil.rmtree(package / folder)
+
+    with checkout_in(tmp_path) as checkout:
+        checkout.environment["PYTHONPATH"] = os.pathsep.join([str(package.parent), str(ROOT)])
+        follow_quick_start_without_docker(checkout)
+
+        # The nodes did run the copy, and their metrics and API document work without the features.
+        checkout.paste("curl -sSf http://127.0.0.1:8003/metrics")
+        paths = json.loads(checkout.paste("curl -sSf http://127.0.0.1:8003/openapi.json"))["paths"]
+        assert "/v1/kv" in paths
+        assert not [path for path in paths if re.match("/v1/(locks|queues|schedules|import)", path)]
 
 
 def test_quick_start_has_plain_commands_that_end_after_a_failed_start() -> None:

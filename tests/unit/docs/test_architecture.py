@@ -1,11 +1,14 @@
-"""Tests for the package table in ``docs/internals/architecture.md``."""
+"""Tests for the package maps in ``docs/internals/architecture.md``, the README and ``help(raftkv)``."""
 
 from __future__ import annotations
 
 import re
 import tomllib
+from pathlib import Path
+from textwrap import indent
 
-from tools.harness.pages import extract_section, read_doc_page
+import raftkv
+from tools.harness.pages import ROOT, extract_section, find_code_blocks, read_doc_page
 
 
 def test_package_table_lists_all_packages_in_import_layer_order() -> None:
@@ -18,3 +21,10 @@ def test_package_table_lists_all_packages_in_import_layer_order() -> None:
         assert listed == sorted(listed, key=depths.__getitem__)
         all_listed += listed
     assert sorted(all_listed) == sorted(depths.keys() - {"__main__"})
+
+
+def test_readme_and_package_docstring_have_the_same_map_of_all_packages() -> None:
+    (package_map,) = find_code_blocks(extract_section(read_doc_page("README.md"), "Architecture"), "text")
+    packages = [path.parent.name for path in ROOT.glob("raftkv/*/__init__.py")]
+    assert sorted(re.findall(r"^  (\w+)/", package_map, re.MULTILINE)) == sorted(packages)
+    assert indent(package_map, "    ") in Path(raftkv.__file__).read_text()
