@@ -6,8 +6,7 @@ There are two kinds of predecessor:
 - A *replaced* cluster merely ran on the same nodes before a restore. Its clients switch to the restored
   cluster, but its data may be unrelated, so it must never count as an ancestor.
 
-The ids of replaced clusters are marked with a prefix. Nodes running 0.3.0 preserve a prefixed id, but never
-match it to a cluster.
+The ids of replaced clusters are marked with a prefix.
 """
 
 from __future__ import annotations

@@ -100,7 +100,7 @@ class PeerTransport(Transport, Protocol):
 
     def count_dropped_messages(self) -> dict[NodeId, int]: ...
 
-    async def query_snapshot_transfer(self, peer: NodeId, transfer_id: str) -> TransferStatus | None:
+    async def query_snapshot_transfer(self, peer: NodeId, transfer_id: str) -> TransferStatus:
         """Ask the peer where a transfer stands. See ``SnapshotClient.query``."""
         ...
 
@@ -109,7 +109,7 @@ class PeerTransport(Transport, Protocol):
         peer: NodeId,
         offer: SnapshotOffer,
         chunks: AsyncIterator[Sequence[bytes]],
-        status: TransferStatus | None,
+        status: TransferStatus,
     ) -> str:
         """Send a snapshot, and return the peer's response text. See ``SnapshotClient.send``."""
         ...

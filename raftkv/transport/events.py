@@ -57,11 +57,8 @@ class IncomingSnapshot(Protocol):
         ...
 
 
-SnapshotOfferHandler = Callable[[NodeId, SnapshotOffer, TransferPosition | None], IncomingSnapshot | None]
-"""Accepts an offered snapshot, or returns None if it isn't needed. Raises ``SnapshotRejected``.
-
-The position is None if the sender can't resume transfers.
-"""
+SnapshotOfferHandler = Callable[[NodeId, SnapshotOffer, TransferPosition], IncomingSnapshot | None]
+"""Accepts an offered snapshot, or returns None if it isn't needed. Raises ``SnapshotRejected``."""
 
 
 @dataclass(frozen=True, slots=True)

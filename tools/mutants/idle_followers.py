@@ -159,7 +159,7 @@ def idle_follower_must_check_credentials(cluster: ScriptedCluster) -> None:
     """Enable authentication while the idle follower lags."""
     writer = _ContinuousWriter(cluster)
     idle_follower = writer.wait_for_idle_follower()
-    # The query for confirmations would wake the follower, too. But a node of 0.6.0 sends none.
+    # The query for confirmations would wake the follower, too, and so hide the mutant.
     with patch.object(AccountStore, "wait_for_propagation"):
         cluster.send(cluster.leader, lambda db, until: db.accounts.set_auth_required(until))
         cluster.wait(_TIMING.pace_ms)

@@ -120,7 +120,7 @@ class ClusterBootstrap:
             generate_id: Returns a random id.
             restore_point: Set if the node restored a backup at startup.
             replaced_cluster_ids: The clusters that the node belonged to before that restore, newest first.
-                Only the creator's list is used, because 0.3.0 nodes reject new fields in bootstrap messages.
+                Only the creator's list is used: bootstrap messages have no field for it.
         """
         self._local_member = build_local_member_info(config, identity, restore_point)
         self._peer_addresses = {

@@ -373,11 +373,6 @@ def encode_bootstrap_message(message: BootstrapMessage) -> bytes:
         document[_WIRE_FIELD_NAMES.get(name, name)] = value
     if isinstance(message, InitialClusterState):
         document["entries"] = [[int(kind), b64encode(data).decode()] for kind, data in message.entries]
-        if not message.min_revision:
-            # Omit the default, for compatibility with earlier releases.
-            del document["min_revision"]
-    elif isinstance(message, InitialMemberMessage) and not message.restore_fingerprint:
-        del document["restore"], document["moment"]
     return msgspec.json.encode(document)
 
 

@@ -1,7 +1,7 @@
 """Reports which members are catching up (``consensus/catch_up.py``), and how far they are.
 
-The leader decides, and the other nodes repeat its status report. Without that report, as under a leader of
-0.6.0, no member counts as catching up.
+The leader decides, and the other nodes repeat its status report. Without that report, no member counts as
+catching up.
 
 The leader also reports disconnected members, which each node then leaves out. Otherwise, a member that
 returns would count as a spare until the next report.
@@ -143,11 +143,8 @@ class CatchUpMonitor:
         }
 
     def _count_received_bytes(self, peer: NodeId, transfer: Mapping[str, int]) -> int:
-        report = self._get_peer_report(peer)
-        if report and "receiving_snapshot" not in report:
-            # A member of 0.6.0 doesn't say. The sender's count runs ahead by the size of the socket buffers.
-            return transfer["sent_bytes"]
-        match report.get("receiving_snapshot"):
+        # The sender's own count runs ahead by the size of the socket buffers.
+        match self._get_peer_report(peer).get("receiving_snapshot"):
             case {"index": index, "received_bytes": int(received_bytes)} if index == transfer["index"]:
                 return received_bytes
             case _:

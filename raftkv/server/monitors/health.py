@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from functools import partial
 
+from raftkv.base.logs import get_logger
 from raftkv.server.bootstrap import startup
 from raftkv.server.environment import NodeContext, NodeEnvironment, TaskIntervals
 from raftkv.server.machine_errors import SkippedCustomCommandMonitor
@@ -20,8 +21,9 @@ from raftkv.server.monitors.log_monitor import StuckLogMonitor
 from raftkv.server.monitors.lost_majority import LostMajorityMonitor
 from raftkv.server.monitors.memory import MemoryMonitor
 from raftkv.server.monitors.rejection import NodeRejectionMonitor
-from raftkv.server.monitors.zab import ZabMonitor
 from raftkv.server.snapshots.jobs import SnapshotSubsystem
+
+logger = get_logger(__name__)
 
 
 class HealthMonitors:
@@ -41,11 +43,11 @@ class HealthMonitors:
         on_disk_space_measured: Callable[[LocalDiskSpace], None],
     ) -> None:
         self._network = context.network
+        self._uses_zab = context.config.consensus == "zab"
         coordinator = snapshots.coordinator
 
         # The node's place in the cluster.
         self._lost_majority = LostMajorityMonitor(context)
-        self.zab = ZabMonitor(context)
         self.rejection = NodeRejectionMonitor(context, on_fatal, on_removed)
         self.cluster_conflict = ClusterConflictMonitor(
             context, startup_state.files, on_fatal, is_first_start=is_first_start
@@ -73,7 +75,11 @@ class HealthMonitors:
 
     def start(self) -> None:
         """Run the initial checks, before the network starts."""
-        self.zab.warn_at_startup()
+        if self._uses_zab:
+            logger.warning(
+                "Zab is for study and comparison: it elects more slowly than Raft, and fails in some partial "
+                "partitions. In production, use --consensus raft"
+            )
         self.cluster_conflict.on_membership_changed()
         self.memory.update_limits()
 
@@ -91,7 +97,6 @@ class HealthMonitors:
         self.memory.update_limits()
         self.rejection.check()
         self._lost_majority.check()
-        self.zab.check()
         self.divergence.compare_checksums(self._network.get_peer_views())
 
     def close(self) -> None:

@@ -7,7 +7,7 @@ pacing and idle detection.
 - A node is *idle* if, for ``RaftTiming.idle_after_ms``, it has served no watch, no stale read, and no request
   that waits for a lock or a revision. The node announces this in its periodic status report.
 - When an idle follower gets a watch or a stale read, it immediately notifies the leader by requesting a read
-  barrier (ReadIndex), which every release understands. The barrier completes when the node has caught up.
+  barrier (ReadIndex). The barrier completes when the node has caught up.
 - Writes and linearizable reads need no tracking here, because they reach the leader anyway.
 - A node that sends no report is never considered idle.
 

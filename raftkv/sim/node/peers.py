@@ -85,7 +85,7 @@ class _SnapshotTransferState:
 
     sender: PeerTransportServerProtocol
     offer: SnapshotOffer
-    position: TransferPosition | None
+    position: TransferPosition
 
     # The link's connection number when the transfer started.
     connection_number: int
@@ -350,17 +350,20 @@ class SimPeerTransport:
         peer: NodeId,
         offer: SnapshotOffer,
         chunks: AsyncIterator[Sequence[bytes]],
-        status: TransferStatus | None,
+        status: TransferStatus,
     ) -> str:
         """Send a snapshot, and return ``_SNAPSHOT_INSTALLED`` or ``_SNAPSHOT_NOT_NEEDED``.
 
         Raises ``SnapshotTransferError``, and whatever ``chunks`` raises.
         """
         server = self.server
-        position = None if status is None else status.position
         connection_number = self._context.network.links[server.name, peer].connection_number
         transfer = _SnapshotTransferState(
-            server, offer, position, connection_number, is_relayed=server.expected_disk.has_installed_snapshot
+            server,
+            offer,
+            status.position,
+            connection_number,
+            is_relayed=server.expected_disk.has_installed_snapshot,
         )
         meta = offer.meta
         self._context.world.trace(f"{server.name}@{offer.term} → {peer} snapshot {meta.index}@{meta.term}")

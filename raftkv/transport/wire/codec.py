@@ -18,21 +18,17 @@ from msgspec.msgpack import Decoder
 from raftkv.consensus.membership import check_id, decode_membership
 from raftkv.consensus.messages import (
     MAX_ARRAY_ITEMS,
-    AckEpoch,
     AppendEntries,
     ChangeMembers,
     Envelope,
-    FollowerInfo,
     InstallSnapshot,
-    LeaderInfo,
     LinkMessage,
-    Notification,
     Promise,
     Propose,
 )
 from raftkv.consensus.types import EntryKind, NodeId, RegisterIncarnation, Term, WireStruct
 from raftkv.transport.wire.control_frames import StatusFrame
-from raftkv.transport.wire.frames import MAX_FRAME_BYTES, ZAB_VERSION, WireError, decode, encode
+from raftkv.transport.wire.frames import MAX_FRAME_BYTES, WireError, decode, encode
 
 # Valid frames have far fewer entries. Checking millions would block the event loop.
 MAX_FRAME_ENTRIES = 1 << 17
@@ -61,11 +57,6 @@ class _RawEnvelopeFrame(WireStruct, frozen=True, tag=1):
 _MESSAGES_WITH_ENTRIES = (AppendEntries, Promise)
 _LINK_FRAME_DECODER: Decoder[_EnvelopeFrame | StatusFrame] = Decoder(_EnvelopeFrame | StatusFrame)
 _ENVELOPE_FRAME_DECODER = Decoder(_EnvelopeFrame)
-
-
-def unsupported_message_types(version: int) -> tuple[type, ...]:
-    """Return the types of the messages that a peer can't decode if ``version`` is its newest protocol."""
-    return (Notification, FollowerInfo, LeaderInfo, AckEpoch) if version < ZAB_VERSION else ()
 
 
 def encode_envelope(envelope: Envelope) -> bytes:

@@ -17,15 +17,9 @@ from msgspec.msgpack import Decoder, Encoder
 
 from raftkv.errors import format_error_line
 
-# The newest and oldest supported protocol versions.
+# The newest and oldest supported protocol versions. The oldest is the newest of the last release.
 PROTOCOL_VERSION = 10
-OLDEST_VERSION = 7
-# The version that added Zab's messages.
-ZAB_VERSION = 8
-# The version in which the receiver of a bulk link began to send keepalives, too.
-BULK_KEEPALIVE_VERSION = 9
-# The version that added the heartbeat link.
-HEARTBEAT_LINK_VERSION = 10
+OLDEST_VERSION = 10
 
 MAX_FRAME_BYTES = 64 << 20
 # A ``WireError`` quotes at most this much of the underlying error.

@@ -35,7 +35,7 @@ class FakeSnapshotReceiver:
     outcomes: list[str] = field(default_factory=list)
 
     def on_offer(
-        self, sender: NodeId, offer: SnapshotOffer, position: TransferPosition | None
+        self, sender: NodeId, offer: SnapshotOffer, position: TransferPosition
     ) -> IncomingSnapshot | None:
         self.offers.append((sender, offer))
         self.position = position

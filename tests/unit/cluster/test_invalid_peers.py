@@ -12,7 +12,7 @@ import pytest
 from raftkv.consensus.types import NodeId
 from raftkv.transport.hello import LINK_PATH
 from raftkv.transport.wire.control_frames import Hello, encode_hello
-from raftkv.transport.wire.frames import PROTOCOL_VERSION
+from raftkv.transport.wire.frames import OLDEST_VERSION, PROTOCOL_VERSION
 from tools.harness.cluster import HarnessNode, ProcessCluster, launch_cluster
 
 UPGRADE = (
@@ -71,6 +71,7 @@ async def test_invalid_hello_is_rejected_with_specific_close_code(tmp_path: Path
             (PROTOCOL_VERSION, right, "n9", 4005),
             (PROTOCOL_VERSION, right, leader.name, 4003),
             (PROTOCOL_VERSION + 1, right, peer, 4001),
+            (OLDEST_VERSION - 1, right, peer, 4001),
         ):
             hello = Hello(version, cluster_id, NodeId(name), NodeId(leader.name), 1, "http://x")
             assert await send_hello(cluster, leader, encode_hello(hello)) == code

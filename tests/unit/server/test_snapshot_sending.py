@@ -42,22 +42,22 @@ class FakeSnapshotTransport:
         self.open = asyncio.Event()
         self.open.set()
         self.under_way = 0
-        # The offset that the peer reports. None for a peer that can't resume.
-        self.offset: int | None = None
+        # The offset that the peer reports.
+        self.offset = 0
         self.is_reachable = True
         self.longest_silence_s = 0.0
 
-    async def query_snapshot_transfer(self, peer: NodeId, transfer_id: str) -> TransferStatus | None:
+    async def query_snapshot_transfer(self, peer: NodeId, transfer_id: str) -> TransferStatus:
         if not self.is_reachable:
             raise SnapshotTransferError("unreachable")
-        return None if self.offset is None else TransferStatus(TransferPosition(transfer_id, self.offset))
+        return TransferStatus(TransferPosition(transfer_id, self.offset))
 
     async def send_snapshot(
         self,
         peer: NodeId,
         offer: SnapshotOffer,
         chunks: AsyncIterator[Sequence[bytes]],
-        status: TransferStatus | None,
+        status: TransferStatus,
     ) -> str:
         self.attempts += 1
         self.under_way += 1

@@ -8,9 +8,7 @@ import pytest
 
 from raftkv.consensus.messages import Envelope, Propose
 from raftkv.consensus.types import NodeId, Term
-from raftkv.transport import listener
 from raftkv.transport.hello import AuxiliaryLink
-from raftkv.transport.wire.frames import BULK_KEEPALIVE_VERSION
 from tests.support.logs import capture_logs
 from tests.support.transport.nodes import (
     UNREACHABLE_ADDRESS,
@@ -56,16 +54,9 @@ async def test_small_messages_are_not_blocked_by_stalled_large_message() -> None
         await until(lambda: received_sizes(receiver) == [4 << 20])
 
 
-@pytest.mark.parametrize("is_receiver_old", [False, True])
-async def test_idle_or_slow_connection_stays_open(
-    is_receiver_old: bool, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    version = BULK_KEEPALIVE_VERSION
-    if is_receiver_old:
-        version -= 1
-        monkeypatch.setattr(listener, "send_keepalives", lambda *_: asyncio.sleep(0))
-    sender = RecordingPeer("n1", {}, version=version, max_version=BULK_KEEPALIVE_VERSION)
-    receiver = RecordingPeer("n2", {"n1": UNREACHABLE_ADDRESS}, version=version)
+async def test_idle_or_slow_connection_stays_open() -> None:
+    sender = RecordingPeer("n1", {})
+    receiver = RecordingPeer("n2", {"n1": UNREACHABLE_ADDRESS})
     async with running_peers(receiver, sender), relayed(receiver, BULK_PATH) as relay:
         relay.is_open.set()
         sender.network.set_peers({N2: relay.address})

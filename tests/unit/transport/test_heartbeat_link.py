@@ -15,7 +15,6 @@ from raftkv.transport.heartbeat_copies import MIN_COPY_INTERVAL_MS
 from raftkv.transport.hello import LINK_PATH, AuxiliaryLink
 from raftkv.transport.limits import LinkLimits
 from raftkv.transport.wire.codec import encode_envelopes
-from raftkv.transport.wire.frames import HEARTBEAT_LINK_VERSION, OLDEST_VERSION, PROTOCOL_VERSION
 from tests.support.transport.nodes import (
     UNREACHABLE_ADDRESS,
     RecordingPeer,
@@ -52,11 +51,11 @@ class RelayedPair:
 
 
 @asynccontextmanager
-async def relayed_pair(path: str, receiver_version: int = PROTOCOL_VERSION) -> AsyncIterator[RelayedPair]:
+async def relayed_pair(path: str) -> AsyncIterator[RelayedPair]:
     """Connect two peers with the default timeouts, through a relay that disturbs the link at ``path``."""
     limits = LinkLimits()
-    sender = RecordingPeer("n1", {}, limits=limits, version=OLDEST_VERSION, max_version=PROTOCOL_VERSION)
-    receiver = RecordingPeer("n2", {"n1": UNREACHABLE_ADDRESS}, limits=limits, version=receiver_version)
+    sender = RecordingPeer("n1", {}, limits=limits)
+    receiver = RecordingPeer("n2", {"n1": UNREACHABLE_ADDRESS}, limits=limits)
     async with running_peers(receiver, sender), relayed(receiver, path) as relay:
         sender.network.set_peers({N2: relay.address})
         await advance(100)
@@ -75,13 +74,6 @@ async def test_frequent_heartbeats_are_copied_once_per_interval() -> None:
     async with relayed_pair(LINK_PATH) as pair:
         counts = [len(await pair.send(HEARTBEAT, wait_ms=0.4 * MIN_COPY_INTERVAL_MS)) for _ in range(6)]
         assert counts == [2, 1, 1, 2, 1, 1]
-
-
-async def test_older_peer_gets_no_heartbeat_link() -> None:
-    async with relayed_pair(HEARTBEAT_PATH, HEARTBEAT_LINK_VERSION - 1) as pair:
-        assert await pair.send(HEARTBEAT) == [HEARTBEAT]
-        assert pair.relay.downstream == []
-        assert pair.sender.network.count_dropped_messages() == {N2: 0}
 
 
 async def test_stalled_heartbeat_link_loses_no_heartbeat_and_is_replaced() -> None:

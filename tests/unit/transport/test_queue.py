@@ -23,7 +23,6 @@ from raftkv.transport.limits import LinkLimits
 from raftkv.transport.queue import SendQueue
 from raftkv.transport.wire.codec import decode_envelopes, decode_frame, encode_envelope
 from raftkv.transport.wire.control_frames import encode_hello, encode_status
-from raftkv.transport.wire.frames import PROTOCOL_VERSION
 from tests.support.logs import capture_logs
 from tests.support.transport.nodes import RecordingPeer, make_envelope, make_hello, running_peers
 from tools.harness.waiting import until
@@ -33,7 +32,7 @@ N2 = NodeId("n2")
 
 def open_queue(**limits: Any) -> SendQueue:
     queue = SendQueue(N2, LinkLimits(**limits))
-    queue.open(PROTOCOL_VERSION)
+    queue.open()
     return queue
 
 
@@ -53,10 +52,10 @@ def test_closed_queue_drops_new_and_pending_messages() -> None:
     queue.push(make_envelope("n1", "n2"))
     assert queue.pop_frame() is None
     assert queue.dropped_messages == 1
-    queue.open(PROTOCOL_VERSION)
+    queue.open()
     queue.push(make_envelope("n1", "n2"))
     queue.close()
-    queue.open(PROTOCOL_VERSION)
+    queue.open()
     assert queue.pop_frame() is None
 
 

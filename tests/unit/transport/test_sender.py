@@ -12,7 +12,6 @@ from raftkv.transport.limits import LinkLimits
 from raftkv.transport.queue import SendQueue
 from raftkv.transport.sender import FrameSender
 from raftkv.transport.wire.codec import decode_envelopes
-from raftkv.transport.wire.frames import PROTOCOL_VERSION
 from tests.support.transport.nodes import make_envelope, make_peer_pair, running_peers
 from tools.harness.waiting import until
 
@@ -22,7 +21,7 @@ class Connection:
 
     def __init__(self) -> None:
         self.sender = FrameSender(SendQueue(NodeId("n2"), LinkLimits()))
-        self.sender.queue.open(PROTOCOL_VERSION)
+        self.sender.queue.open()
         self.frames: list[list[int]] = []
         self.error: Exception | None = None
         self.has_room = asyncio.Event()

@@ -22,17 +22,22 @@ from raftkv.transport.snapshot_transfer import (
     SNAPSHOT_PATH,
     IncomingSnapshot,
     SnapshotRejected,
-    SnapshotServer,
     SnapshotTransferError,
 )
 from raftkv.transport.wire.control_frames import Hello
-from raftkv.transport.wire.snapshot_stream import SnapshotOffer, SnapshotStreamEncoder, TransferPosition
+from raftkv.transport.wire.snapshot_stream import (
+    SnapshotOffer,
+    SnapshotStreamEncoder,
+    TransferPosition,
+    TransferStatus,
+)
 from tests.support.transport.nodes import make_hello, set_peer_address
 from tests.support.transport.snapshots import N1, N2, FakeSnapshotReceiver, snapshot_peers
 from tools.harness.waiting import DEADLINE_S, until
 
 OFFER = SnapshotOffer(Term(7), SnapshotMeta(Index(10), Term(6), 5), b"extra")
 CHUNKS = [b"one", b"two" * 50_000, b"three"]
+START = TransferStatus(TransferPosition("7-1", 0))
 
 
 async def stream_chunks(chunks: Sequence[bytes] = CHUNKS) -> AsyncIterator[Sequence[bytes]]:
@@ -49,7 +54,7 @@ async def endless_chunks() -> AsyncIterator[Sequence[bytes]]:
 async def test_snapshot_offer_and_chunks_arrive_unchanged() -> None:
     receiver = FakeSnapshotReceiver()
     async with snapshot_peers(receiver) as (sender, _):
-        assert await sender.send_snapshot(N1, OFFER, stream_chunks()) == "taken"
+        assert await sender.send_snapshot(N1, OFFER, stream_chunks(), START) == "taken"
     assert receiver.offers == [(N2, OFFER)]
     assert receiver.chunks == CHUNKS
     assert receiver.outcomes[0] == "finished"
@@ -58,7 +63,7 @@ async def test_snapshot_offer_and_chunks_arrive_unchanged() -> None:
 async def test_transfer_stops_when_receiver_does_not_need_snapshot() -> None:
     receiver = FakeSnapshotReceiver(needs_snapshot=False)
     async with snapshot_peers(receiver) as (sender, _):
-        assert await sender.send_snapshot(N1, OFFER, endless_chunks()) == "not needed"
+        assert await sender.send_snapshot(N1, OFFER, endless_chunks(), START) == "not needed"
 
 
 @pytest.mark.parametrize("when", ["at the offer", "at a chunk"])
@@ -71,7 +76,7 @@ async def test_sender_gets_rejection_before_stream_ends(when: str) -> None:
     )
     async with snapshot_peers(receiver) as (sender, _):
         with pytest.raises(SnapshotTransferError, match=r"rejected by n1 \(409\): term 7 is over"):
-            await sender.send_snapshot(N1, OFFER, endless_chunks())
+            await sender.send_snapshot(N1, OFFER, endless_chunks(), START)
     assert receiver.outcomes == ([] if when == "at the offer" else ["given up"])
 
 
@@ -79,7 +84,7 @@ async def test_snapshot_from_another_cluster_is_rejected() -> None:
     receiver = FakeSnapshotReceiver()
     async with snapshot_peers(receiver, cluster="c2") as (sender, _):
         with pytest.raises(SnapshotTransferError, match=r"403.*n1 belongs to cluster c1, not c2"):
-            await sender.send_snapshot(N1, OFFER, stream_chunks())
+            await sender.send_snapshot(N1, OFFER, stream_chunks(), START)
     assert receiver.offers == []
 
 
@@ -103,7 +108,7 @@ async def test_snapshot_with_wrong_sender_or_receiver_is_rejected_with_403(said:
 async def post(address: str, body: bytes | AsyncIterator[bytes]) -> tuple[int, str]:
     async with (
         aiohttp.ClientSession() as session,
-        session.post(f"http://{address}{SNAPSHOT_PATH}", data=body) as response,
+        session.post(f"http://{address}{SNAPSHOT_PATH}/7-1/0", data=body) as response,
     ):
         return response.status, await response.text()
 
@@ -156,7 +161,7 @@ async def test_chunk_source_error_ends_upload_on_both_sides() -> None:
     receiver = FakeSnapshotReceiver()
     async with snapshot_peers(receiver) as (sender, _):
         with pytest.raises(ChunkSourceError):
-            await sender.send_snapshot(N1, OFFER, failing())
+            await sender.send_snapshot(N1, OFFER, failing(), START)
         await until(lambda: receiver.outcomes)
     assert receiver.outcomes == ["suspended"]
 
@@ -190,7 +195,7 @@ async def test_sender_times_out_when_receiver_never_reads() -> None:
         set_peer_address(sender, N1, f"127.0.0.1:{port}")
         for chunks in (nothing(), endless_chunks()):
             with pytest.raises(SnapshotTransferError, match="no progress"):
-                await asyncio.wait_for(sender.send_snapshot(N1, OFFER, chunks), 61)
+                await asyncio.wait_for(sender.send_snapshot(N1, OFFER, chunks, START), 61)
     gone.set()
     server.close()
     await server.wait_closed()
@@ -200,7 +205,7 @@ async def test_sender_times_out_when_receiver_never_responds() -> None:
     receiver = FakeSnapshotReceiver(hangs=True)
     async with snapshot_peers(receiver) as (sender, _):
         with pytest.raises(SnapshotTransferError, match="no progress"):
-            await sender.send_snapshot(N1, OFFER, stream_chunks())
+            await sender.send_snapshot(N1, OFFER, stream_chunks(), START)
 
 
 async def test_unreachable_receiver_raises_transfer_error_with_address() -> None:
@@ -208,7 +213,7 @@ async def test_unreachable_receiver_raises_transfer_error_with_address() -> None
     async with snapshot_peers(receiver) as (sender, _):
         set_peer_address(sender, N1, "127.0.0.1:1")
         with pytest.raises(SnapshotTransferError, match=r"127\.0\.0\.1:1"):
-            await sender.send_snapshot(N1, OFFER, stream_chunks())
+            await sender.send_snapshot(N1, OFFER, stream_chunks(), START)
 
 
 async def test_partial_snapshot_is_freed_on_disconnect_without_garbage_collection(
@@ -229,7 +234,7 @@ async def test_partial_snapshot_is_freed_on_disconnect_without_garbage_collectio
 
     monkeypatch.setattr(receiver, "on_offer", offered)
     encoder = SnapshotStreamEncoder()
-    head = f"POST {SNAPSHOT_PATH} HTTP/1.1\r\nHost: localhost\r\nContent-Length: 1000000\r\n\r\n"
+    head = f"POST {SNAPSHOT_PATH}/7-1/0 HTTP/1.1\r\nHost: localhost\r\nContent-Length: 1000000\r\n\r\n"
     async with snapshot_peers(receiver) as (_, address):
         _, writer = await asyncio.open_connection(*address.split(":"))
         writer.write(
@@ -301,23 +306,10 @@ async def test_snapshot_is_compressed_if_receiver_accepts_zstd(accepts_zstd: boo
     proxy = BufferingProxy()
     async with proxy.connect(receiver) as sender:
         status = await sender.query_snapshot_transfer(N1, "7-1")
-        assert status is not None
         assert status.accepts_zstd
         await sender.send_snapshot(N1, OFFER, stream_chunks(), replace(status, accepts_zstd=accepts_zstd))
     assert receiver.chunks == CHUNKS
     assert (proxy.forwarded_bytes < len(CHUNKS[1])) == accepts_zstd
-
-
-async def test_receiver_of_0_6_0_gets_whole_uncompressed_snapshot(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(
-        SnapshotServer, "add_routes", lambda self, router: router.add_post(SNAPSHOT_PATH, self._handle_upload)
-    )
-    receiver = FakeSnapshotReceiver()
-    proxy = BufferingProxy()
-    async with proxy.connect(receiver) as sender:
-        assert await query_and_send(sender, stream_chunks()) == "taken"
-    assert (receiver.position, receiver.chunks) == (None, CHUNKS)
-    assert proxy.forwarded_bytes > len(CHUNKS[1])
 
 
 @pytest.mark.slow
