@@ -1,7 +1,8 @@
 """Access to the data files and API samples written by past releases.
 
 Each directory of ``tests/releases`` was written by ``tools/release_files.py``, with the release that it is
-named after. Never change the files of a release. ``older`` is from a build before 0.1.
+named after. Never change the files of a release. Only the last one keeps its ``api/openapi.json``. ``older``
+is from a build before 0.1.
 """
 
 from __future__ import annotations
