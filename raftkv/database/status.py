@@ -114,9 +114,9 @@ class StatusReportForPeers(
     last_index: int
     # The cluster's current feature level.
     level: int
-    # Always true. Version 0.5.0 omits it, and would drop a job's successor (``queues/successors.py``).
+    # Always true, and only sent for 0.7.0, which refuses to replace a job while a member omits it.
     supports_job_successors: bool
-    # Always true. Version 0.6.0 omits it (``QueueExecutor.needs_plain_derived_keys``).
+    # Always true, and only sent for 0.7.0, which derives plain idempotency keys while a member omits it.
     derives_numbered_keys: bool
     warnings: dict[str, str]
 

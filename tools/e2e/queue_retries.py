@@ -21,10 +21,8 @@ _QUEUE_PATH = "/v1/queues/retried"
 _REPLACEMENT = {"id": "a", "value": "", "if_duplicate": "replace"}
 _ROUTES = "jobs", "ack", "fail", "release"
 
-# How many requests of each kind must have needed a second write.
-_MIN_RACES = 3
-# How many requests of each kind are sent where a second write leaves no trace.
-_UPGRADED_ROUNDS = 25
+# How many requests of each kind are sent, so that some lose their race.
+_ROUNDS = 25
 # A request starts up to this long after its rival, so that it sometimes loses the race even at the leader.
 _MAX_STAGGER_S = 0.005
 
@@ -43,39 +41,19 @@ class QueueRetries:
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
 
-    async def check_mixed_cluster(self, old: Build, old_node: HarnessNode, new_node: HarnessNode) -> None:
+    async def check_mixed_cluster(self, old_node: HarnessNode, new_node: HarnessNode) -> None:
         """Check that a retry gets the first response, and changes nothing, in both directions."""
         for first_node, retry_node in (old_node, new_node), (new_node, old_node):
             for route in _ROUTES:
-                if old.name == "0.6.0":
-                    await self._retry_until_raced(route, first_node, retry_node, new_node)
-                else:
-                    for _ in range(_UPGRADED_ROUNDS):
-                        await self._race_and_retry(route, first_node, retry_node)
-
-    async def _retry_until_raced(
-        self, route: str, first_node: HarnessNode, retry_node: HarnessNode, new_node: HarnessNode
-    ) -> None:
-        # Only beside 0.6.0, each second write stores a plain key.
-        key_target = await self._count_idempotency_keys(new_node) + _MIN_RACES
-
-        async def retry_once() -> bool:
-            await self._race_and_retry(route, first_node, retry_node)
-            return await self._count_idempotency_keys(new_node) >= key_target
-
-        await self._cluster.until(retry_once, f"requests to /{route} at {first_node.name} lose races")
-
-    async def _race_and_retry(self, route: str, first_node: HarnessNode, retry_node: HarnessNode) -> None:
-        request, response = await self._race(route, first_node)
-        retry = await self._send(request, retry_node)
-        assert retry.body == response.body, f"{request} got {response.body}, but then {retry.body}"
-        await self._check_applied_once(request)
+                for _ in range(_ROUNDS):
+                    request, response = await self._race(route, first_node)
+                    await self._check_retry(request, response, retry_node)
 
     async def check_upgraded_cluster_and_roll_back(self, old: Build) -> None:
-        """Check that no key is stored for an hour, and that a retry after a rollback changes nothing."""
+        """Check that no key is stored for an hour, and that a retry after a rollback is recognized."""
         node = self._cluster.nodes[0]
         key_count = await self._count_idempotency_keys(node)
-        requests = [(await self._race(route, node))[0] for route in _ROUTES for _ in range(_UPGRADED_ROUNDS)]
+        races = [await self._race(route, node) for route in _ROUTES for _ in range(_ROUNDS)]
         assert await self._count_idempotency_keys(node) == key_count, "new nodes have stored plain keys"
 
         await node.terminate()
@@ -83,11 +61,13 @@ class QueueRetries:
         node.start()
         await self._cluster.until_serving(node)
         old.check_node(node)
-        for request in requests:
-            retry = await self._send(request, node)
-            # 0.6.0 can't find a second write with a numbered key (docs/reference/rest.md).
-            assert retry.body.get("code") in (None, "condition_failed", "job_lost"), retry.body
-            await self._check_applied_once(request)
+        for request, response in races:
+            await self._check_retry(request, response, node)
+
+    async def _check_retry(self, request: _SentRequest, response: NodeResponse, node: HarnessNode) -> None:
+        retry = await self._send(request, node)
+        assert retry.body == response.body, f"{request} got {response.body}, but then {retry.body}"
+        await self._check_applied_once(request)
 
     async def _race(self, route: str, node: HarnessNode) -> tuple[_SentRequest, NodeResponse]:
         """Send a request to ``node``, while another node replaces its job. Remove the job afterwards."""

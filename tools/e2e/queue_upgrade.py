@@ -126,7 +126,7 @@ class QueueUpgrade:
             await self._cluster.until_caught_up(node)
             await self._until_working(f"upgrade {node.name}", old_worker, new_worker, *backlog_workers)
             if node is self._cluster.nodes[0]:
-                await retries.check_mixed_cluster(old, self._cluster.nodes[-1], node)
+                await retries.check_mixed_cluster(self._cluster.nodes[-1], node)
                 self._report_step("retry requests at the other build")
 
         await self._until(
@@ -246,9 +246,6 @@ class QueueUpgrade:
                 early_s = jobs[report["id"]]["due_s"] - report["began_s"]
                 assert early_s < CLOCK_ERROR_S, f"{worker.name} has begun a job {early_s:.1f} s too early"
         leftover_keys = [item.key async for item in self._admin.scan("queues/")]
-
-        # A 0.2.0 node doesn't know about these keys, so it doesn't delete them.
-        leftover_keys = [key for key in leftover_keys if not key.startswith(f"{PREFIX}failures/")]
         assert not leftover_keys, f"the empty queue has keys: {leftover_keys}"
 
 

@@ -19,7 +19,7 @@ from raftkv.base.durations import Duration
 from raftkv.client.encoding import build_path, decode_bytes_field, decode_key, encode_bytes_field, encode_key
 from raftkv.client.http.executor import RequestExecutor
 from raftkv.client.requests import Request, build_json_request, build_query
-from raftkv.errors import BadRequest, Outcome, RaftkvError
+from raftkv.errors import Outcome, RaftkvError
 
 JobState = Literal["waiting", "delayed", "running", "dead"]
 
@@ -42,8 +42,8 @@ class QueueStats:
         oldest_age_s: How long the oldest waiting job has been due, in seconds. 0 if no job is waiting.
         paused: Whether the queue is paused.
         failing: How many of the waiting, delayed and running jobs have a stored failure from an earlier
-            attempt, or 0 if not reported.
-        worker_count: The number of live worker processes, busy or idle. None from a node of 0.5.0.
+            attempt.
+        worker_count: The number of live worker processes, busy or idle.
         workers: The names of up to 20 of them, as ``host:pid``, sorted.
     """
 
@@ -54,7 +54,7 @@ class QueueStats:
     oldest_age_s: float
     paused: bool = False
     failing: int = 0
-    worker_count: int | None = field(default=None, compare=False)
+    worker_count: int = field(default=0, compare=False)
     workers: tuple[str, ...] = field(default=(), compare=False)
 
 
@@ -187,9 +187,9 @@ def parse_queue_stats(document: Mapping[str, Any]) -> QueueStats:
         dead=document["dead"],
         oldest_age_s=document["oldest_age_s"],
         paused=document["paused"],
-        failing=document.get("failing") or 0,
-        worker_count=document.get("worker_count"),
-        workers=tuple(document.get("workers") or ()),
+        failing=document["failing"],
+        worker_count=document["worker_count"],
+        workers=tuple(document["workers"]),
     )
 
 
@@ -212,11 +212,6 @@ def parse_job_info(document: Mapping[str, Any]) -> JobInfo:
 def has_available_job(status: Mapping[str, Any]) -> bool:
     """Return whether a response is the status of a queue that has a job to claim."""
     return bool(status.get("waiting")) and not status["paused"]
-
-
-def is_unknown_field_error(error: BaseException, name: str) -> bool:
-    """Return whether a node rejected a request because its version doesn't support the field ``name``."""
-    return isinstance(error, BadRequest) and f"unknown field `{name}`" in error.detail
 
 
 def encode_job_value(value: bytes) -> dict[str, str]:

@@ -152,7 +152,7 @@ class AsyncJob:
         Raises:
             JobLost: The delivery has ended, and another worker may have the job. Nothing was changed.
             RaftkvError: The call failed. The job is delivered again, but perhaps without the delay, and this
-                attempt may count. If the delay was rejected, as by a node of 0.5.0, the attempt has failed.
+                attempt may count. If the delay was rejected, the attempt has failed.
         """
         await self._claimed.release(delay, idempotency_key, timeout)
 

@@ -26,7 +26,6 @@ from raftkv.client.queues.calls import (
     QueueApiClient,
     QueueStats,
     encode_job_value,
-    is_unknown_field_error,
     parse_job_info,
     parse_queue_stats,
 )
@@ -47,7 +46,7 @@ from raftkv.client.recipes.lifecycle import (
     parse_time_limit_s,
 )
 from raftkv.client.requests import Request, build_query
-from raftkv.errors import BadRequest, NoSuchJob, Outcome, RaftkvError, UpgradeUnfinished
+from raftkv.errors import NoSuchJob, Outcome, RaftkvError
 from raftkv.protocol.queues import (
     MAX_ATTEMPTS,
     MAX_JOBS_PER_PUT,
@@ -163,7 +162,6 @@ class AsyncQueue:
         Raises:
             DuplicateJob: With ``if_duplicate="raise"``, a waiting or running job has this id.
             ConditionFailed: A condition doesn't hold. Nothing was changed.
-            UpgradeUnfinished: With ``if_duplicate="replace"``, a node runs 0.5.0. Nothing was changed.
             IdempotencyKeyReused: The idempotency key was used with other arguments. Nothing was changed.
             RaftkvError: The call failed. Its ``outcome`` says whether the job may have been added.
         """
@@ -184,15 +182,7 @@ class AsyncQueue:
             document |= {"if": txn_fields["if"], "then": txn_fields["then"]}
         # Derive the key as ``put_many`` does for its first request.
         request_key = self._api.derive_idempotency_key(idempotency_key, "add", _FIRST_JOB_POSITION)
-        try:
-            (job,) = (await self._api.post_json("/jobs", document, request_key, timeout))["jobs"]
-        except BadRequest as error:
-            if is_unknown_field_error(error, "if_duplicate"):
-                raise UpgradeUnfinished(
-                    "the node is too old to replace a job. Upgrade all members, and try again",
-                    outcome=error.outcome,
-                ) from None
-            raise
+        (job,) = (await self._api.post_json("/jobs", document, request_key, timeout))["jobs"]
         if if_duplicate == "raise" and not job["added"]:
             raise DuplicateJob(
                 f"the job {job_id!r} is waiting or running in the queue {self.name!r}. Nothing was changed"
@@ -393,8 +383,7 @@ class AsyncQueue:
 
         Args:
             state: ``waiting``, ``delayed``, ``running`` or ``dead``. None means all except dead letters.
-                ``retrying`` lists previously attempted jobs, first delayed and then waiting. Nodes running
-                0.2.0 reject it.
+                ``retrying`` lists previously attempted jobs, first delayed and then waiting.
             timeout: The time limit for each request, in seconds. Defaults to the client's timeout.
 
         Yields:
@@ -424,7 +413,6 @@ class AsyncQueue:
 
         Raises:
             RevisionCompacted: The node keeps no history.
-            UpgradeUnfinished: The node runs 0.6.0.
         """
         check_positive_int("limit", limit, MAX_STORIES_PER_REQUEST)
         return await fetch_stories(self._api, validate_job_id(id), limit, timeout)
@@ -444,7 +432,6 @@ class AsyncQueue:
 
         Raises:
             RevisionCompacted: The node keeps no history.
-            UpgradeUnfinished: The node runs 0.6.0.
         """
         check_positive_int("limit", limit, _MAX_JOBS)
         return await fetch_finished_jobs(self._api, limit, cursor, timeout)

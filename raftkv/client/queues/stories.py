@@ -11,7 +11,6 @@ from raftkv.base.durations import Duration
 from raftkv.client.encoding import decode_bytes_field, decode_key
 from raftkv.client.queues.calls import QueueApiClient
 from raftkv.client.requests import Request, build_query
-from raftkv.errors import BadRequest, UpgradeUnfinished
 from raftkv.protocol.queues import MAX_STORIES_PER_REQUEST, AttemptResult, JobOutcome
 
 
@@ -90,7 +89,8 @@ class FinishedJobs:
 async def fetch_stories(
     api: QueueApiClient, job_id: str, limit: int, timeout: Duration | None
 ) -> tuple[JobStory, ...]:
-    document = await _get(api, f"{api.build_job_path(job_id)}/stories", timeout, limit=limit)
+    request = Request("GET", f"{api.build_job_path(job_id)}/stories", build_query(limit=limit))
+    document = await api.send(request, timeout)
     return tuple(map(_parse_story, document["stories"]))
 
 
@@ -101,26 +101,13 @@ async def fetch_finished_jobs(
     stories: list[JobStory] = []
     while True:
         page_limit = min(MAX_STORIES_PER_REQUEST, limit - len(stories))
-        page = await _get(api, "/finished", timeout, limit=page_limit, cursor=cursor)
+        page = await api.send(
+            Request("GET", "/finished", build_query(limit=page_limit, cursor=cursor)), timeout
+        )
         stories += map(_parse_story, page["stories"])
         cursor = page["cursor"]
         if cursor is None or len(stories) == limit:
             return FinishedJobs(tuple(stories), cursor, _parse_time(page["since"]))
-
-
-async def _get(
-    api: QueueApiClient, path: str, timeout: Duration | None, **query: str | int | None
-) -> dict[str, Any]:
-    try:
-        return await api.send(Request("GET", path, build_query(**query)), timeout)
-    except BadRequest as error:
-        # 0.6.0 takes the path's last segment for part of the name or id, and then rejects ``limit``.
-        if "unknown query parameter" not in error.detail:
-            raise
-        raise UpgradeUnfinished(
-            "the node is too old to tell what has happened to jobs. Upgrade all members, and try again",
-            outcome=error.outcome,
-        ) from None
 
 
 def _parse_story(document: Mapping[str, Any]) -> JobStory:

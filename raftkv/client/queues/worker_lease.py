@@ -34,7 +34,7 @@ RECONCILE_INTERVAL_S = 2.0
 # Reconciliations share a thread pool, and may wait for a free thread indefinitely.
 _RECONCILE_DELAY = NextStepTiming(delay_s=RECONCILE_INTERVAL_S, max_delay_s=inf, pool_key="worker leases")
 
-# How long to wait before repeating a failed registration, which an old node or a full store rejects.
+# How long to wait before repeating a failed registration, which a full store rejects.
 _REGISTRATION_RETRY_S = 10.0
 
 # A worker keeps its lease for this long after a job, so that the next job doesn't wait for a new lease.

@@ -142,9 +142,8 @@ function retriesLink(queue, { failing, waiting, delayed }) {
   );
 }
 
-/** Name a queue's workers. Nodes of 0.5.0 don't report them. */
+/** Name a queue's workers. */
 function workerList({ workers, worker_count: count }) {
-  if (!workers) return null;
   const more = count > workers.length ? ` and ${formatNumber(count - workers.length)} more` : "";
   return mutedText(`Workers: ${workers.join(", ") || "none"}${more}`);
 }
@@ -171,7 +170,7 @@ async function queueList(cursor, actionButton) {
       ],
       ...COUNTED_STATES.map(countLink),
       stats.waiting > 0 && formatDuration(stats.oldest_age_s),
-      typeof stats.worker_count === "number" && formatNumber(stats.worker_count),
+      formatNumber(stats.worker_count),
       pauseButton(queue, stats, actionButton),
     ];
   });
@@ -383,7 +382,7 @@ async function taskResult(queue, id) {
   const result = task && JSON.parse(item.value);
   if (!result?.finished_at)
     return mutedText("No result is stored: it was cancelled, or its result has expired or wasn't kept.");
-  // 0.2.0 workers also store the results of failed tasks.
+  // Workers of 0.2.0 also stored the results of failed tasks.
   const state = result.status === "SUCCESSFUL" ? badge("good", "Succeeded") : badge("bad", "Failed");
   const cells = [state, relativeTime(result.finished_at), result.worker_ids?.at(-1)];
   return [

@@ -116,8 +116,8 @@ class KeyChanges(Struct):
     gap: KeyGap | None
     # Changes before this time may be missing. 0 if none are missing.
     complete_since_ms: int = field(name="since_ms")
-    # This group's revision when the key's shard last arrived, or 0. None from a 0.6.0 node.
-    arrival_revision: int | None = None
+    # This group's revision when the key's shard last arrived, or 0.
+    arrival_revision: int
 
 
 class HistoryReader:

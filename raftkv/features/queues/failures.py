@@ -32,7 +32,7 @@ class FailureRecord(NamedTuple):
     priority: int = 0
 
     def __bytes__(self) -> bytes:
-        # Version 0.2.0 requires the ``error`` field, even if it is empty.
+        # The stored format always has the ``error`` field, even if it is empty.
         fields = {name: value for name, value in self._asdict().items() if value or name == "error"}
         return json.dumps(fields).encode()
 

@@ -164,9 +164,6 @@ class SoakRun:
         await self._until(has_new_level, f"the feature level {FEATURE_LEVEL} on all nodes")
         await self._until_working()
 
-        # A job that failed on a new node and finished on a 0.2.0 node leaves its failure record behind.
-        await self._admin.delete_prefix(f"{QUEUE}failures/")
-
         self._record_event("client upgrade")
         for names in (LONG_LIVED_PROCESSES, REDEPLOYED_PROCESSES):
             await self._deploy(*names)

@@ -189,12 +189,12 @@ async def test_rejected_snooze_fails_attempt_instead_of_repeating_job_at_once(
 ) -> None:
     call = client._executor.call
 
-    async def call_old_node(request: Request, *more: Any) -> Any:
+    async def reject_delay(request: Request, *more: Any) -> Any:
         if request.path.endswith("/release") and b"delay" in (request.body or b""):
-            raise BadRequest("Object contains unknown field `delay`")
+            raise BadRequest("the delay is invalid")
         return await call(request, *more)
 
-    monkeypatch.setattr(client._executor, "call", call_old_node)
+    monkeypatch.setattr(client._executor, "call", reject_delay)
     await queue.put("")
     with pytest.raises(BadRequest):
         await (await queue.get()).release(delay=60)

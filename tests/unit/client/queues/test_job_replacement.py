@@ -23,15 +23,14 @@ from raftkv import (
     absent,
     exists,
 )
-from raftkv.client.requests import Request
-from raftkv.errors import UpgradeUnfinished
+from raftkv.database.derived_keys import derive_plain_key
+from raftkv.features.queues import producer, requests
 from raftkv.features.queues.executor import QueueExecutor
 from raftkv.features.queues.nacks import NackHandler
 from raftkv.features.queues.producer import JobProducer
 from raftkv.features.queues.queue import JobQueue
 from raftkv.features.queues.requests import NewJob, QueueRequestContext
 from raftkv.features.queues.wait_queue import WorkerWaitQueue
-from raftkv.replica.interfaces import PeerView
 from raftkv.state_machine.commands.operations import Txn
 from tests.support.api.node import RestNode
 
@@ -355,7 +354,12 @@ async def test_clear_removes_successor_only_after_the_delivery(
 # -- idempotency keys --------------------------------------------------------------------------------------
 
 NUMBERED_KEY = f"client:{'a' * 32}:1:1"
-OLD_PEER = PeerView("n2", "n2:7000", True, None, status={"supports_job_successors": True}, status_age_ms=0)
+
+
+def derive_keys_like_0_6_0(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Store results as 0.6.0 did: conflicts are unmarked, and derived keys are plain."""
+    monkeypatch.setattr(producer, "parse_sequenced_key", lambda _: None)
+    monkeypatch.setattr(requests, "derive_key", derive_plain_key)
 
 
 def replace_before_next_commit(queue: AsyncQueue, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -431,37 +435,31 @@ async def test_ack_whose_next_claim_is_rejected_leaves_no_lasting_key(
 
 
 @pytest.mark.parametrize("route", ["jobs", "ack", "fail", "release"])
-@pytest.mark.parametrize("is_mixed_at_first", [False, True])
-@pytest.mark.parametrize("is_mixed_at_retry", [False, True])
-async def test_request_that_lost_a_race_applies_once_while_members_change_their_release(
-    node: RestNode,
-    queue: AsyncQueue,
-    monkeypatch: pytest.MonkeyPatch,
-    *,
-    route: str,
-    is_mixed_at_first: bool,
-    is_mixed_at_retry: bool,
+@pytest.mark.parametrize("is_stored_by_0_6_0", [False, True])
+async def test_retry_of_request_that_lost_a_race_finds_its_stored_result(
+    node: RestNode, queue: AsyncQueue, monkeypatch: pytest.MonkeyPatch, route: str, is_stored_by_0_6_0: bool
 ) -> None:
     send = await prepare_request(queue, route)
-    node.service.peer_views = [OLD_PEER] if is_mixed_at_first else []
     replace_before_next_commit(queue, monkeypatch)
-    response = await send()
+    with pytest.MonkeyPatch.context() as old_release_patch:
+        if is_stored_by_0_6_0:
+            derive_keys_like_0_6_0(old_release_patch)
+        response = await send()
     revision = node.store.revision
-    node.service.peer_views = [OLD_PEER] if is_mixed_at_retry else []
     assert await send() == response
     assert node.store.revision == revision
 
-    # Beside 0.6.0, the derived key is the one that it would derive.
     label = "second" if route == "jobs" else "successor"
     old_key = sha256(f"{label} {NUMBERED_KEY}".encode()).hexdigest()
     keys = [key for key, _ in node.service.machine.idempotency_keys.export_results()]
-    assert keys == ([old_key] if is_mixed_at_first else [])
+    assert keys == ([old_key] if is_stored_by_0_6_0 else [])
     assert await queue.cancel("a")
 
 
 @pytest.mark.parametrize("route", ["jobs", "ack", "fail", "release"])
-async def test_concurrent_duplicates_that_disagree_about_the_members_get_the_same_response(
-    node: RestNode, queue: AsyncQueue, monkeypatch: pytest.MonkeyPatch, route: str
+@pytest.mark.parametrize("is_stored_by_0_6_0", [False, True])
+async def test_request_gets_the_response_of_a_duplicate_that_its_node_has_not_applied_yet(
+    queue: AsyncQueue, monkeypatch: pytest.MonkeyPatch, route: str, is_stored_by_0_6_0: bool
 ) -> None:
     send = await prepare_request(queue, route)
     commit = QueueExecutor.commit
@@ -470,10 +468,13 @@ async def test_concurrent_duplicates_that_disagree_about_the_members_get_the_sam
     async def overtake(self: QueueExecutor, txn: Txn, request: QueueRequestContext, *more: Any) -> Any:
         if request.idempotency_key not in (None, NUMBERED_KEY):
             monkeypatch.undo()
-            node.service.peer_views = [OLD_PEER]
             # The duplicate needs the lock that the first request holds, as if it were at another node.
             monkeypatch.setattr(WorkerWaitQueue, "lock_replacement", lambda *_: nullcontext())
-            responses.append(await send())
+            with pytest.MonkeyPatch.context() as old_release_patch:
+                # A replacement's stored conflict has already decided on the kind of key.
+                if is_stored_by_0_6_0 and route != "jobs":
+                    derive_keys_like_0_6_0(old_release_patch)
+                responses.append(await send())
         return await commit(self, txn, request, *more)
 
     monkeypatch.setattr(QueueExecutor, "commit", overtake)
@@ -500,29 +501,7 @@ async def test_lagging_duplicate_of_a_failure_report_says_that_the_job_is_not_de
     assert await drain(queue) == [("new", 1)]
 
 
-@pytest.mark.parametrize(
-    ("is_connected", "status", "key_count"),
-    [
-        (True, {"derives_numbered_keys": True}, 0),
-        (False, {"derives_numbered_keys": True}, 0),
-        (False, None, 0),
-        (True, None, 0),
-        (True, {}, 1),
-        (False, {}, 1),
-    ],
-)
-async def test_ending_uses_a_plain_key_while_a_member_reports_the_old_release(
-    node: RestNode, queue: AsyncQueue, is_connected: bool, status: dict[str, object] | None, key_count: int
-) -> None:
-    running = await start(queue)
-    await replace(queue, "new")
-    node.service.peer_views = [PeerView("n2", "n2:7000", is_connected, None, status, status_age_ms=0)]
-    await running.release()
-    assert len(node.service.machine.idempotency_keys) == key_count
-    assert await drain(queue) == [("new", 1)]
-
-
-# -- beside 0.5.0 ------------------------------------------------------------------------------------------
+# -- leftover keys and invalid requests ------------------------------------------------------------------
 
 
 async def test_successor_that_an_old_node_has_left_behind_does_not_replace_a_later_job(
@@ -536,46 +515,6 @@ async def test_successor_that_an_old_node_has_left_behind_does_not_replace_a_lat
     assert await drain(queue) == [("later", 1)]
     await replace(queue, "new")
     assert await drain(queue) == [("new", 1)]
-
-
-@pytest.mark.parametrize(
-    ("is_connected", "status", "is_refused"),
-    [
-        (True, {"version": "0.5.0"}, True),
-        (False, {"version": "0.5.0"}, False),
-        (True, None, False),
-        (True, {"supports_job_successors": True}, False),
-    ],
-)
-async def test_replace_is_refused_while_a_reachable_member_reports_no_support(
-    node: RestNode,
-    queue: AsyncQueue,
-    monkeypatch: pytest.MonkeyPatch,
-    *,
-    is_connected: bool,
-    status: dict[str, object] | None,
-    is_refused: bool,
-) -> None:
-    peer = PeerView("n2", "n2:7000", is_connected, client_url=None, status=status, status_age_ms=0)
-    monkeypatch.setattr(node.service, "peers", lambda: [peer])
-    if is_refused:
-        with pytest.raises(UpgradeUnfinished, match="n2"):
-            await replace(queue, "new")
-    else:
-        await replace(queue, "new")
-    assert await queue.clear() == int(not is_refused)
-
-
-async def test_old_node_is_reported_as_an_unfinished_upgrade(
-    client: AsyncClient, queue: AsyncQueue, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    async def call_old_node(request: Request, *_: Any) -> Any:
-        raise BadRequest("Object contains unknown field `if_duplicate`")
-
-    with monkeypatch.context() as patch:
-        patch.setattr(client._executor, "call", call_old_node)
-        with pytest.raises(UpgradeUnfinished, match="Upgrade all members"):
-            await replace(queue, "new")
 
 
 @pytest.mark.parametrize("body", [{"value": ""}, {"jobs": [{"id": "a", "value": ""}]}])
