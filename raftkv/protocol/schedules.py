@@ -4,7 +4,7 @@ Only the schedule's leading scheduler writes the state and the run records. Node
 as dicts, so that a scheduler writes back the fields of other releases, which it doesn't know.
 
 Operators pause, resume and trigger a schedule through its *controls*. Nodes write those, and the leading
-scheduler obeys. NB: They must be JSON too, because a 0.5.0 scheduler parses every key of its schedule.
+scheduler obeys. Their values are JSON, too.
 """
 
 from __future__ import annotations
@@ -24,11 +24,12 @@ RESUMED_KEY = f"{CONTROLS_PREFIX}resumed"
 # Exists while a manual run waits. The claim of that run deletes it.
 TRIGGERED_KEY = f"{CONTROLS_PREFIX}triggered"
 
-# Ends the election value of a scheduler that obeys these keys. Those of 0.5.0 and earlier ignore them.
+# Ends a scheduler's election value. It is only there for nodes of 0.7.0, which reject a pause or a trigger
+# while a scheduler lacks it.
 OBEYS_CONTROLS_SUFFIX = b" (obeys controls)"
 
-# "enqueued" is only reported. Such a run is stored as "succeeded" with a ``task``, because a scheduler
-# running 0.2.0 would retry any other status.
+# "enqueued" is only reported. Such a run is stored as "succeeded" with a ``task``, because schedulers
+# retry any other status.
 RunStatus = Literal["running", "succeeded", "enqueued", "failed", "interrupted"]
 
 
@@ -37,14 +38,14 @@ class StoredControl(TypedDict):
 
     # When it was requested. For a trigger, this is also the due time of the manual run.
     time: str
-    # Set only by a trigger that repeats a due time. That is in ``time``, where a 0.6.0 scheduler finds it.
+    # Set only by a trigger that repeats a due time. That due time is in ``time``.
     requested: NotRequired[str]
 
 
 class NextDue(TypedDict):
     """The due time of a schedule's next run."""
 
-    # The value of ``last`` from which ``due`` was computed. A scheduler running 0.2.0 updates only ``last``,
+    # The value of ``last`` from which ``due`` was computed. Schedulers of 0.2.0 updated only ``last``,
     # so ``due`` is stale if ``after`` and ``last`` differ.
     after: float
     due: str

@@ -54,7 +54,7 @@ class ScheduleInfo:
         timezone: The name of its time zone.
         last_run: The latest run, or None if it has never run.
         next_run: When the next run is due. None while the schedule is paused, after a resume until a
-            scheduler has computed it, and with a 0.2.0 scheduler, which doesn't store this time.
+            scheduler has computed it, and if a 0.2.0 scheduler made the last run.
         late: Whether the next run has been due for more than a minute, or the schedule is stalled because the
             clocks were set back. A paused schedule is never late.
         has_scheduler: Whether a process runs the schedule. A dead process counts until its TTL expires.
@@ -64,10 +64,9 @@ class ScheduleInfo:
             the last run is in the future.
         paused_since: When the schedule was paused, in UTC, or None if it isn't paused.
         triggered_at: When the manual run that waits to start was triggered, in UTC, or None if none waits.
-        has_old_scheduler: Whether a scheduler runs raftkv 0.5.0 or earlier, and so ignores pauses and
-            triggers.
+        has_old_scheduler: Always False. It remains for programs that were written for 0.7.0.
         failed_due: The due time of the last finished scheduled run, if that failed or was interrupted. It
-            stays until a run for that due time or a later one succeeds. A 0.6.0 node reports None.
+            stays until a run for that due time or a later one succeeds.
     """
 
     cron: str
@@ -107,7 +106,7 @@ def parse_run_record(document: ScheduledRun) -> RunRecord:
 
 
 def parse_trigger_result(document: dict[str, Any]) -> TriggerResult:
-    failed_due = _parse_optional_time(document.get("failed_due"))
+    failed_due = _parse_optional_time(document["failed_due"])
     return TriggerResult(document["joined"], document["has_scheduler"], failed_due)
 
 
@@ -127,11 +126,9 @@ async def list_schedules(executor: RequestExecutor, timeout: Duration | None) ->
                 has_scheduler=entry["has_scheduler"],
                 failed=entry["failed"],
                 late_s=entry["late_s"],
-                # Nodes of earlier releases omit these fields.
-                paused_since=_parse_optional_time(entry.get("paused_since")),
-                triggered_at=_parse_optional_time(entry.get("triggered_at")),
-                has_old_scheduler=entry.get("has_old_scheduler", False),
-                failed_due=_parse_optional_time(entry.get("failed_due")),
+                paused_since=_parse_optional_time(entry["paused_since"]),
+                triggered_at=_parse_optional_time(entry["triggered_at"]),
+                failed_due=_parse_optional_time(entry["failed_due"]),
             )
         if (cursor := page["cursor"]) is None:
             return dict(sorted(schedules.items()))

@@ -335,7 +335,7 @@ class ScheduleRunner:
                 due_at_s = self._cron.find_last_due(due_at_s, self._clock.now())
             self._mark_handled_until(state, due_at_s)
             if is_paused:
-                # The resume would skip this time too, but until then, a 0.5.0 node would report it as late.
+                # The resume would skip this time too, but a trigger can only repeat a stored due time.
                 await activity.wait_unless_stopped(partial(self._store_skip, leadership, state))
             elif self._missed_policy == "skip" and self._is_too_late(due_at_s, record):
                 logger.warning(

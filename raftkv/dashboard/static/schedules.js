@@ -100,7 +100,6 @@ function scheduleCells(schedule, actionButton) {
     [
       h("a", { href: `#jobs?${buildQuery({ schedule: name })}` }, displayBytes(name)),
       !schedule.has_scheduler && [" ", badge("bad", "no scheduler")],
-      schedule.has_old_scheduler && [" ", badge("warn", "old scheduler")],
     ],
     [h("code", {}, schedule.cron), ` (${schedule.timezone})`],
     [relativeTime(run?.due) ?? "never", run?.manual && [" ", badge("", "manual")]],

@@ -167,7 +167,7 @@ async def test_overdue_schedule_is_listed_as_late_until_scheduler_restarts(
 @pytest.mark.slow
 @without_faults
 async def test_schedule_advanced_by_scheduler_of_version_0_2_0_is_not_listed_as_late(sim: Sim) -> None:
-    """A 0.2.0 scheduler advances ``last``, and leaves unknown fields unchanged."""
+    """A 0.2.0 scheduler advanced ``last``, and left unknown fields unchanged."""
     client = sim.client()
     key = "schedules/{report}/state"
     due = await until_due(-5)
@@ -193,7 +193,7 @@ async def test_run_that_enqueues_task_is_listed_as_enqueued_but_stored_as_succee
     assert (run.status, run.task, run.task_id) == ("enqueued", "shop.report", "7")
     assert (await client.schedules())["report"].last_run == run
 
-    # A scheduler of 0.2.0 would repeat the run if any other status were stored.
+    # A scheduler would repeat the run if any other status were stored.
     assert [item.json()["status"] async for item in client.scan("schedules/{report}/runs/")] == ["succeeded"]
 
 

@@ -8,7 +8,6 @@ import pytest
 
 from raftkv import (
     AsyncClient,
-    LockHeld,
     NotFound,
     Permission,
     PermissionDenied,
@@ -50,7 +49,7 @@ async def test_paused_schedule_finishes_its_run_and_skips_due_times_until_resume
         schedule = await listed(client)
         assert schedule.paused_since.timestamp() - EPOCH_S == pytest.approx(11, abs=0.1)
         assert (schedule.last_run.status, schedule.next_run) == ("succeeded", None)
-        # A 0.5.0 node knows only this key, and must not report the schedule as late.
+        # The skipped times are stored, so that a trigger can repeat them.
         assert (await client.get(f"{PREFIX}state")).json()["last"] == EPOCH_S + 30
         await client.resume_schedule(NAME)
         await sleep_until(45)
@@ -333,24 +332,13 @@ async def test_run_that_is_missed_after_restore_and_resume_is_caught_up(
         assert report.log == [(22, 20)]
 
 
-async def test_old_standby_scheduler_blocks_pause_and_trigger_and_is_listed(
+async def test_scheduler_marks_its_election_entry_for_nodes_of_0_7_0(
     client: AsyncClient, report: Report
 ) -> None:
+    """Without the mark, they reject a pause or a trigger."""
     async with report.scheduler(client):
-        await client.pause_schedule(NAME)
-        assert not (await listed(client)).has_old_scheduler
-        # This is how a 0.5.0 scheduler campaigns.
-        standby = asyncio.create_task(client.campaign(f"{PREFIX}leader").acquire())
-        await sleep_until(2)
-        assert (await listed(client)).has_old_scheduler
-        await client.resume_schedule(NAME)
-        for control in (client.pause_schedule, client.trigger_schedule):
-            with pytest.raises(LockHeld, match=r"its scheduler 'process .* runs raftkv 0\.5\.0"):
-                await control(NAME)
-        schedule = await listed(client)
-        assert (schedule.paused_since, schedule.triggered_at) == (None, None)
-        standby.cancel()
-        await asyncio.wait([standby])
+        leader = await client.leader(f"{PREFIX}leader")
+        assert leader.value.endswith(b" (obeys controls)")
 
 
 async def test_controls_need_read_and_write_permission_for_schedule(account: Account, report: Report) -> None:

@@ -203,7 +203,7 @@ async def test_run_of_former_expression_can_be_repeated_by_its_local_time(
 
 
 @pytest.mark.usefixtures("failed")
-async def test_repeat_stores_due_time_where_0_6_0_scheduler_reads_it(client: AsyncClient) -> None:
+async def test_repeat_stores_due_time_where_schedulers_read_it(client: AsyncClient) -> None:
     await client.trigger_schedule(NAME, due=at(10))
     control = json.loads((await client.get(f"{PREFIX}controls/triggered")).value)
     assert datetime.fromisoformat(control["time"]) == at(10)

@@ -8,7 +8,6 @@ from datetime import datetime
 import pytest
 
 from raftkv import AsyncClient, LockHeld, RestoreInfo
-from raftkv.features.schedules.rest import _parse_schedule_page
 from tests.support.api.client import Connection
 from tests.support.api.groups import KEY, GroupPair
 from tests.support.api.schedules import LONG_AGO, schedule_keys
@@ -63,9 +62,6 @@ def test_controls_follow_schedule_to_its_new_group_and_paused_schedule_is_not_la
             schedule = (await client.schedules())[KEY]
             assert schedule.paused_since
             assert schedule.triggered_at
-            async with client.campaign(f"schedules/{{{KEY}}}/leader"):
-                with pytest.raises(LockHeld):
-                    await client.pause_schedule(KEY)
             await client.resume_schedule(KEY)
             assert (await client.schedules())[KEY].paused_since is None
 
@@ -92,13 +88,6 @@ def test_failed_run_in_another_group_is_listed_and_can_be_repeated(
 
     groups.move("g2")
     loop.run(repeat())
-
-
-def test_listing_of_group_that_runs_0_5_0_is_parsed() -> None:
-    schedule = {"name": KEY, "cron": "@daily", "timezone": "UTC", "next_run": None, "last_run": None}
-    health = {"late_s": 0.0, "late": False, "failed": False, "has_scheduler": True}
-    page = _parse_schedule_page({"schedules": [schedule | health], "cursor": None})
-    assert [health.paused_since for health in page.by_name.values()] == [None]
 
 
 @pytest.mark.parametrize("is_owner_restored", [False, True])
