@@ -159,17 +159,16 @@ groups:
         annotations:
           summary: The continuous backup at {{ $labels.instance }} is {{ $value | humanizeDuration }} behind.
       - alert: RaftkvBackupDown
-        # A backup works if it reports a lag, unless it reports that it isn't ready. 0.3.0 only reports the lag.
         expr: |
           group by (job, namespace) (
             (
               # A target is down or crash-looping. Each restart resets its lag.
               (up{job="raftkv-backup"} or up and on (job, namespace, instance) last_over_time(raftkv_backup_lag_seconds[7d]))
-              unless on (job, namespace, instance) (raftkv_backup_lag_seconds unless ignoring (group) raftkv_backup_ready == 0)
+              unless on (job, namespace, instance) raftkv_backup_ready == 1
             ) or (
               # A target has disappeared, and has no working replacement.
               (last_over_time(up{job="raftkv-backup"}[7d]) or last_over_time(raftkv_backup_lag_seconds[7d]))
-              unless on (job, namespace) (raftkv_backup_lag_seconds unless ignoring (group) raftkv_backup_ready == 0)
+              unless on (job, namespace) raftkv_backup_ready == 1
             )
           )
         # Long enough to replace a pod. Prometheus may need 5 more minutes to notice that a series has ended.

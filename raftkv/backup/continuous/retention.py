@@ -3,7 +3,7 @@
 Objects are never overwritten, so each setting is an empty object named ``retention-GENERATION-MS.raftkv``.
 GENERATION increases with each new setting, and MS is the retention in milliseconds. The highest generation
 wins. If two concurrent settings have the same generation, the longer retention wins. Processes that share a
-bucket see a change in their next listing. Release 0.3.0 ignores these objects.
+bucket see a change in their next listing.
 """
 
 from __future__ import annotations

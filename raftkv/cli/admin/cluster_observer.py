@@ -95,7 +95,7 @@ class ObservedNode:
 
     @property
     def members_catching_up(self) -> set[str]:
-        """The ids of the members that this node reports as catching up. A node of 0.6.0 reports none."""
+        """The ids of the members that this node reports as catching up."""
         progress = self.report.get("catching_up") if self.report is not None else None
         return set(progress) if isinstance(progress, Mapping) else set()
 

@@ -132,8 +132,6 @@ def run_under_lock(
             # From now on, a forced release of the lock also counts as a loss of the lease.
             lease.track_lock(holder.fencing_token)
 
-            # Don't name the variable after --lease: in 0.3.0, it would set that option for any ``raftkv put``
-            # that the command runs.
             env_vars = {
                 "RAFTKV_FENCING_TOKEN": str(holder.fencing_token),
                 "RAFTKV_HELD_LEASE": str(lease.id),

@@ -175,7 +175,7 @@ class AsyncKeptLease(BackgroundService):
     def track_lock(self, fencing_token: int) -> None:
         """Treat the lease as lost once a renewal shows that a lock or leadership was released, by anyone.
 
-        Renewal then stops. This method sends no request, and has no effect with 0.3.0 nodes.
+        Renewal then stops. This method sends no request.
 
         Args:
             fencing_token: The token that ``locks.acquire`` or ``elections.acquire`` returned for this lease.
@@ -386,7 +386,7 @@ class AsyncKeptLease(BackgroundService):
         """Return why the lease counts as lost although ``renewal`` succeeded, or None if it is valid."""
         if self._has_switched_cluster:
             return _CLUSTER_SWITCH_REASON
-        # None if the node is too old to report the tokens.
+        # None if the node can't tell, for example while the lease's shard is moving.
         held_tokens = renewal.fencing_tokens
         if held_tokens is not None and not tracked_tokens.issubset(held_tokens):
             # The lease no longer holds a lock or leadership that was passed to ``track_lock``.

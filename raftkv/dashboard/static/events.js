@@ -21,7 +21,7 @@ export class EventLog {
   add({ node, clock_ms, wall_ms, events }, sentAt, receivedAt) {
     const clock = measureClock(clock_ms, sentAt, receivedAt, this.#monotonicClocks.get(node));
     this.#monotonicClocks.set(node, clock);
-    // 0.3.0 nodes don't send `wall_ms`, so comparisons with it are false.
+    // `wall_ms` is null until the node knows the time, which fails this test.
     if (Math.abs(wall_ms - receivedAt) < MAX_REFERENCE_OFFSET_MS) {
       this.#referenceNode ??= node;
       if (node === this.#referenceNode)

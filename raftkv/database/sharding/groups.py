@@ -142,11 +142,11 @@ class GroupRpcHandler:
             self._received_bytes_by_upload.pop(upload_id, None)
 
     async def get_received_bytes(self, upload_id: str, /, *, deadline: float) -> int:
-        """Return how much of a running call this node has received, or 0. Version 0.5.0 lacks this method."""
+        """Return how much of a running call this node has received, or 0."""
         return self._received_bytes_by_upload.get(upload_id, 0)
 
     async def get_mover_status(self, may_relay: bool, /, *, deadline: float) -> MoverStatus:
-        """Return what fails on the home cluster's leader. Version 0.5.0 lacks this method.
+        """Return what fails on the home cluster's leader.
 
         With ``may_relay``, a follower asks its leader. Raises ``NoQuorum`` if that isn't possible.
         """
@@ -226,7 +226,7 @@ class GroupRpcHandler:
         return sorted(set(shards).intersection(await self.get_pin_details(deadline=deadline)))
 
     async def get_pin_details(self, *, deadline: float) -> dict[int, ShardPinSummary]:
-        """Return the details of all pinned shards, by number. Version 0.3.0 lacks this method."""
+        """Return the details of all pinned shards, by number."""
         pins_by_shard: dict[int, ShardPinSummary] = {}
         # ``collect_pins`` fills in the dict. The slicer lets other tasks run during a long scan.
         await TimeSlicer().collect(collect_pins(self._machine, pins_by_shard))

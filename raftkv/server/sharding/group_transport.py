@@ -36,13 +36,11 @@ from raftkv.database.sharding.groups import GroupClient
 from raftkv.database.sharding.locator import ForwardedRequest, GroupHttpResponse
 from raftkv.database.types import GroupRpcChannel
 from raftkv.errors import (
-    BadRequest,
     IdempotencyKeyReleased,
     NoQuorum,
     Outcome,
     Overloaded,
     RaftkvError,
-    RequestTimeout,
     ShardMoved,
     TimedOut,
     TooManyRequests,
@@ -346,8 +344,7 @@ class HttpGroupTransport:
         Only the receiver can tell, because kernels and proxies accept megabytes that they haven't delivered.
         """
         receiver = GroupClient(self.connect([node.url], node.expected_group))
-        started_at_s = _now()
-        deadline = started_at_s + timeout_s
+        deadline = _now() + timeout_s
         received_bytes = 0
         while not cancel_scope.expired():
             cancel_scope.reschedule(deadline)
@@ -357,9 +354,6 @@ class HttpGroupTransport:
             try:
                 received_bytes = await receiver.get_received_bytes(upload_id, deadline=deadline)
                 has_progressed = received_bytes > previous_bytes
-            except BadRequest:
-                # A node of 0.5.0 can't tell, but it responds with 408 when the request's timeout is over.
-                has_progressed = _now() < started_at_s + timeout_s
             except RaftkvError:
                 has_progressed = False
             if has_progressed:
@@ -456,15 +450,7 @@ class _HttpGroupRpcChannel:
 
     async def call(self, method: str, *arguments: Any, deadline: float) -> Any:
         body = bytes(msgpack.packb((method, *arguments)))
-        try:
-            result = await self._post(body, min(deadline - _now(), _MAX_RPC_TIMEOUT_S))
-        except RequestTimeout:
-            # A node of 0.5.0 needs the whole body within the timeout. It has applied nothing.
-            result = await self._post(body, _MAX_RPC_TIMEOUT_S)
-        return msgpack.unpackb(result, strict_map_key=False)
-
-    async def _post(self, body: bytes, timeout_s: float) -> bytes:
-        """Send an encoded call, and return the encoded result. Raises ``RaftkvError``."""
+        timeout_s = min(deadline - _now(), _MAX_RPC_TIMEOUT_S)
         deadline = _now() + timeout_s
         headers = dict(_MSGPACK_HEADERS)
         if len(body) > MAX_SMALL_RPC_BYTES:
@@ -480,7 +466,8 @@ class _HttpGroupRpcChannel:
                 break
         if response.error is not None:
             raise response.error
-        return await response.read_unless_stalled(max(timeout_s, _MIN_STALL_TIMEOUT_S))
+        result = await response.read_unless_stalled(max(timeout_s, _MIN_STALL_TIMEOUT_S))
+        return msgpack.unpackb(result, strict_map_key=False)
 
 
 def _make_unreachable_error(nodes: Sequence[_RemoteNodeHealth], since_s: float) -> NoQuorum:

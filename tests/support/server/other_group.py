@@ -21,7 +21,7 @@ USER_HEADERS = {FORWARDED_HEADER: "10.0.0.7", "Authorization": "Bearer of-a-user
 PUT = ForwardedRequest("PUT", "/v1/kv/a", USER_HEADERS, b"1")
 GET = ForwardedRequest("GET", "/v1/kv/a", USER_HEADERS, b"", is_idempotent=True)
 IDEMPOTENT_PUT = PUT._replace(is_idempotent=True)
-_ERROR_CODES = {401: "unauthenticated", 408: "request_timeout", 409: "key_released", 503: "no_quorum"}
+_ERROR_CODES = {401: "unauthenticated", 409: "key_released", 503: "no_quorum"}
 
 
 @dataclass

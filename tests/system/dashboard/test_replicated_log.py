@@ -125,15 +125,15 @@ def test_partition_shows_sides_and_conflicting_entry_until_repair(
 
 
 def test_nodes_without_terms_get_rows_and_leader_never_lags(page: Page, cluster: LocalCluster) -> None:
-    def respond_like_busy_old_release(route: Route) -> None:
+    def respond_like_busy_node_without_terms(route: Route) -> None:
         response = route.fetch()
         overview = response.json()
-        del overview["term_starts"]
+        overview["term_starts"] = []
         index = 100 if overview["role"] == "leader" else 153
         indexes = dict.fromkeys(("commit_index", "last_applied", "last_index"), index)
         route.fulfill(response=response, json=overview | indexes)
 
-    page.route("**/v1/overview*", respond_like_busy_old_release)
+    page.route("**/v1/overview*", respond_like_busy_node_without_terms)
     page.goto(f"{cluster.nodes[0].url}/ui")
     expect(page.locator(".log-entry.committed[data-index='100']")).to_have_text(["?"] * 3)
     expect(find_node_row(page, cluster.leader().name).locator("[data-head=Lag]")).to_have_text("0")

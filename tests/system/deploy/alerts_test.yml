@@ -145,14 +145,6 @@ tests:
     promql_expr_test:
       - {expr: 'last_over_time(ALERTS{alertstate="firing"}[1h])', eval_time: 30m, exp_samples: []}
 
-  - name: a working backup of 0.3.0 raises no alert
-    interval: 1m
-    input_series:
-      - {series: 'up{job="raftkv-backup", namespace="a", instance="old"}', values: "1x30"}
-      - {series: 'raftkv_backup_lag_seconds{job="raftkv-backup", namespace="a", instance="old"}', values: "1x30"}
-    promql_expr_test:
-      - {expr: 'last_over_time(ALERTS{alertstate="firing"}[1h])', eval_time: 30m, exp_samples: []}
-
   - name: a restarted node that doesn't catch up alerts, although it reports no staleness
     interval: 1m
     input_series:

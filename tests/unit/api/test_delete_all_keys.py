@@ -96,7 +96,6 @@ async def test_client_deletes_all_keys_with_flag(loop: MemoryLoop, fields: dict[
 
 
 async def test_client_sends_start_key_instead_of_all_keys_flag() -> None:
-    """Old nodes reject the flag."""
     async with (
         StubNode([StubResponse({"deleted": 1, "revision": 1})]) as node,
         AsyncClient(node.url) as client,

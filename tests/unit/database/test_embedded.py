@@ -38,7 +38,7 @@ async def test_lease_grant_proposes_routing_key_even_on_unsharded_store() -> Non
 
 
 async def test_lease_grant_retried_without_routing_key_returns_same_lease() -> None:
-    """A node running 0.2.0 drops the key."""
+    """The fingerprints that earlier releases have stored omit the key."""
     database = EmbeddedDatabase(FakeService().database)
     first, again = [
         await database.grant_lease(5_000, key=key, idempotency_key="i", deadline=inf) for key in (b"k", None)

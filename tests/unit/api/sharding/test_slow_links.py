@@ -88,16 +88,6 @@ def test_upload_continues_while_its_progress_reports_wait_in_growing_queue(
     assert serves_shard(groups.other)
 
 
-def test_upload_that_completes_just_after_timeout_succeeds_if_receiver_cannot_report_progress(
-    groups: GroupPair, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """The sender must outwait a node of 0.5.0, whose own timeout starts later."""
-    monkeypatch.delitem(groups_module._RPC_METHODS, "received")
-    groups.put_behind_proxy().bytes_per_s = len(LARGE_VALUE) / 6
-    groups.move("g2")
-    assert serves_shard(groups.other)
-
-
 def test_many_accounts_are_copied_without_delaying_response_to_account_change(
     loop: MemoryLoop, groups: GroupPair
 ) -> None:

@@ -19,7 +19,6 @@ from raftkv.errors import (
     Outcome,
     Overloaded,
     RaftkvError,
-    RequestTimeout,
     TimedOut,
     Unauthenticated,
 )
@@ -102,16 +101,6 @@ async def test_conflict_response_after_lost_attempt_has_unknown_outcome(group: G
 async def test_internal_call_succeeds_when_health_check_response_is_slow(group: Group) -> None:
     group.first.last_byte_delay_s = 2
     assert await group.others.connect([group.first.url], REMOTE_GROUP).call("state", deadline=now() + 60) == 7
-
-
-async def test_call_that_node_of_0_5_0_does_not_receive_in_time_is_repeated_with_long_timeout(
-    group: Group,
-) -> None:
-    group.first.status = 408
-    with pytest.raises(RequestTimeout):
-        await group.others.connect(group.urls, REMOTE_GROUP).call("steps", deadline=now() + 5)
-    queries = [parse_qs(urlsplit(head.split()[1]).query) for head in group.first.received_requests]
-    assert [round(int(query["timeout"][0].removesuffix("ms")) / 1000) for query in queries] == [5, 60]
 
 
 async def test_stalled_upload_fails_over_to_next_node(group: Group) -> None:
