@@ -305,3 +305,31 @@ def test_error_for_empty_body_lists_required_fields(client: Connection) -> None:
         reply = client.request("POST", path)
         assert reply.status == 400
         assert field in re.split("[ ,;]+", reply.json["detail"].partition("Required fields: ")[2])
+
+
+def grant_lease(client: Connection) -> int:
+    return int(post(client, "/v1/leases", {"ttl": "1h"}).json["lease"])
+
+
+@pytest.mark.parametrize(("path", "field"), [("/v1/txn", "then"), ("/v1/batch", "ops")])
+def test_claim_with_waiter_is_rejected(client: Connection, path: str, field: str) -> None:
+    claim = {"prefix": "q/", "lease": grant_lease(client), "waiter": "a"}
+    reply = post(client, path, {field: [{"claim": claim}]})
+    assert reply.status == 400
+    assert "no longer takes a waiter" in reply.json["detail"]
+    assert client.request("GET", "/v1/kv/q/waiting/a").status == 404
+
+
+def test_claim_with_empty_waiter_is_accepted(client: Connection) -> None:
+    """A node of 0.7.0 adds the field when it forwards a batch to another group."""
+    claim = {"prefix": "q/", "lease": grant_lease(client), "waiter": ""}
+    reply = post(client, "/v1/batch", {"ops": [{"put": {"key": "q/1", "value": ""}}, {"claim": claim}]})
+    assert reply.json["results"][1]["claim"]["item"]["key"] == "q/1"
+
+
+def test_claim_without_lease_hands_key_to_lease_of_waiting_key(client: Connection) -> None:
+    lease = grant_lease(client)
+    txn(client, then=[{"put": {"key": "q/waiting/a", "value": "", "lease": lease}}])
+    txn(client, then=[{"put": {"key": "q/1", "value": "hello"}}, {"claim": {"prefix": "q/"}}])
+    assert client.request("GET", f"/v1/kv/q/handed/{lease}").body == b"3:q/1hello"
+    assert client.request("GET", "/v1/kv/q/waiting/a").status == 404

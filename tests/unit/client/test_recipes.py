@@ -24,7 +24,6 @@ from raftkv import (
     Put,
     RateLimited,
 )
-from raftkv.client.requests import encode_json
 from tests.support.api.node import RestNode
 from tools.harness.waiting import until
 
@@ -319,13 +318,12 @@ async def test_job_costs_three_writes_with_one_or_many_workers(
     assert len(await client.leases()) == 1
 
 
-async def test_dead_idle_workers_using_legacy_job_claims_consume_no_job_attempts(client: AsyncClient) -> None:
+async def test_waiter_keys_that_0_1_0_left_in_queue_consume_no_job_attempts(client: AsyncClient) -> None:
     queue = client.queue(NAME, max_attempts=2)
     dead = []
     for place in "123":
         dead.append((await client.grant(600)).lease)
-        claim = {"lease": dead[-1], "prefix": f"queues/{{{NAME}}}/jobs/", "waiter": place}
-        assert (await client.batch(encode_json({"ops": [{"claim": claim}]}))).results == (None,)
+        await client.put(f"queues/{{{NAME}}}/jobs/waiting/{place}", "", lease=dead[-1])
     living = asyncio.create_task(queue.get())
     job_id = await queue.put("a")
     for lease in dead[:2]:
