@@ -6,25 +6,25 @@ The packages form four rings::
 
     Core: the Raft store, in a write's order
       api/            REST routes
-      database/       checks permissions, quotas and shards; proposes commands
+      database/       checks permissions, quotas and shards; stores nothing
       server/         runs a node, driving its I/O
       replica/        joins consensus and state machine, without I/O
       consensus/      Raft, Paxos and Zab
       transport/      msgpack between nodes, over HTTP
       storage/        writes the log (WAL) and snapshots to disk
       state_machine/  applies commands to the keys in memory
-      archive/        keeps old versions, for undo
+      archive/        old versions in SQLite, for undo
       protocol/       rules shared with clients
       base/           small helpers
     Features: the core runs without them
-      features/       locks, queues, schedules, etcd: each with routes and permissions
+      features/       locks, queues, schedules, etcd's API: routes and permissions
     Clients
-      client/         Python clients
-      cli/            the raftkv command, which also starts nodes
-      dashboard/      web page
+      client/         Python clients; nodes use one
+      cli/            the raftkv command; starts nodes
+      dashboard/      every node's web page
       backup/         saves and restores backups
       contrib/        Django, Celery, APScheduler
-    Learning and testing
+    Learning and testing: no node needs these
       playground/     real nodes to break
       sim/            deterministic simulator
       verify/         linearizability checker

@@ -168,7 +168,7 @@ def test_first_program_without_a_cluster_shows_one_frame_of_raftkv() -> None:
 def test_other_readme_commands_succeed_in_order_in_single_shell(tmp_path: Path) -> None:
     for name, program in zip(("hello.py", "jobs.py"), find_code_blocks(README, "python"), strict=True):
         (tmp_path / name).write_text(program.replace("Client()", f"Client(timeout={DEADLINE_S})"))
-    commands = re.findall(r"`((?:python|raftkv) [^`]+)`", README)
+    commands = re.findall(r"`((?:(?:\.venv/bin/)?python|raftkv) [^`]+)`", README)
 
     # These run until Ctrl-C. Each replaces its shell, so that the test can interrupt it.
     commands.remove("raftkv playground")
