@@ -446,7 +446,7 @@ class OsFileLock:
     """An ``flock`` on both a file and its directory, which the kernel releases when the process exits.
 
     The directory lock holds even if the file is deleted. The file contains the owner's pid. Its lock excludes
-    raftkv 0.1.0 processes, and processes on other machines that share the file system.
+    processes on other machines that share the file system.
     """
 
     def __init__(self, path: Path) -> None:

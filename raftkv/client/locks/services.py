@@ -80,7 +80,7 @@ class InstanceRegistrar:
         """Register the instance again if ``renewal`` shows that its entry is gone.
 
         ``renewal.fencing_tokens`` has one token per entry that is attached to the lease, so it is empty if
-        this entry is gone. It is None if the node doesn't report the tokens.
+        this entry is gone. It is None if the node can't tell, for example while the lease's shard is moving.
         """
         if renewal.fencing_tokens is None:
             return

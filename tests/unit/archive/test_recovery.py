@@ -486,7 +486,7 @@ async def test_history_lost_warning_survives_restart_until_retention_ends(node: 
     restarted = ArchivedMachine(node.file.path, copy_via_snapshot(node.machine))
     await restarted.archive.flush()
     assert "archive corrupt" in warnings(restarted)["history_lost"]
-    # Release 0.1.0 reads the first row, and accepts exactly these fields.
+    # Every release reads the first row, and accepts exactly these fields.
     first = restarted.file._fetch_value("SELECT json FROM state")
     assert (len(msgspec.json.decode(first, type=ArchiveFileMetadata)), restarted.file.state.version) == (8, 4)
     restarted.wall_ms += 8 * DAY_MS

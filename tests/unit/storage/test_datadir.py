@@ -48,8 +48,8 @@ def test_second_lock_is_rejected_even_after_lock_file_is_deleted(tmp_path: Path)
     first.release()
 
 
-def lock_as_the_first_release(path: Path) -> BinaryIO:
-    """raftkv 0.1.0 only locks the file."""
+def lock_only_the_file(path: Path) -> BinaryIO:
+    """Lock as a process on another machine does, whose directory lock has no effect here."""
     file = (path / "LOCK").open("ab")
     try:
         fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -59,23 +59,23 @@ def lock_as_the_first_release(path: Path) -> BinaryIO:
     return file
 
 
-def test_lock_is_mutually_exclusive_with_file_only_lock_of_version_0_1_0(tmp_path: Path) -> None:
-    with lock_as_the_first_release(tmp_path):
+def test_lock_is_mutually_exclusive_with_lock_of_another_machine(tmp_path: Path) -> None:
+    with lock_only_the_file(tmp_path):
         assert "in use" in str(lock_error(tmp_path))
     lock = lock_data_dir(OsFileSystem(), tmp_path)
     with pytest.raises(BlockingIOError):
-        lock_as_the_first_release(tmp_path)
+        lock_only_the_file(tmp_path)
     (tmp_path / "LOCK").unlink()
     renew_data_dir_lock(lock, tmp_path)
     with pytest.raises(BlockingIOError):
-        lock_as_the_first_release(tmp_path)
+        lock_only_the_file(tmp_path)
     lock.release()
 
 
 def test_lock_renewal_fails_if_replaced_lock_file_is_held_elsewhere(tmp_path: Path) -> None:
     lock = lock_data_dir(OsFileSystem(), tmp_path)
     (tmp_path / "LOCK").unlink()
-    with lock_as_the_first_release(tmp_path), pytest.raises(FatalNodeError, match="in use"):
+    with lock_only_the_file(tmp_path), pytest.raises(FatalNodeError, match="in use"):
         renew_data_dir_lock(lock, tmp_path)
     lock.release()
 
