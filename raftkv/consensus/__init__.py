@@ -33,7 +33,8 @@ Where to start reading
 - ``changes.py``: membership changes by joint consensus. ``membership.py`` encodes memberships, tracks their
   history in the log, and computes the effect of each change.
 - ``catch_up.py``: which members are so far behind that a majority shouldn't depend on them.
-- ``transfer.py``: leadership transfer, on request and before a node shuts down.
+- ``transfer.py``: leadership transfer, on request and before a node shuts down. ``step_down.py`` decides
+  when a leader gives up by itself, and ``priority.py`` which nodes let the others go first.
 - ``core.py``, ``log.py``, ``roles.py``, ``progress.py``, ``quorum.py``: the state and the majority
   calculations that these modules share.
 - ``invariants.py``: Raft's safety properties (Figure 3), as checks for tests and the simulator.
@@ -60,6 +61,7 @@ Differences from the paper
   removal. A removed leader transfers leadership (thesis 3.10).
 - *Fast election*: when the connection to the leader breaks, followers request PreVotes within milliseconds.
   See ``election.py``.
+- A leader whose commits are overdue *resigns*, although its heartbeats arrive. See ``step_down.py``.
 - An AppendEntries rejection carries a hint that lets the leader skip whole terms. Both sides use the same
   rule (``Log.find_last_possible_match``).
 - The leader sends a new commit index immediately to followers that are waiting for it. Other followers

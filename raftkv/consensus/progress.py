@@ -13,6 +13,8 @@ from enum import Enum
 from raftkv.consensus.flow_control import Pacing, SendWindow
 from raftkv.consensus.types import Index, RaftTiming
 
+_ROUND_TRIP_SAMPLES = 8
+
 
 class ReplicationMode(Enum):
     """How the leader currently sends entries to a follower."""
@@ -51,6 +53,7 @@ class Progress:
     window: SendWindow = field(init=False)
     pacing: Pacing = field(init=False)
     heartbeats: HeartbeatProgress = field(init=False)
+    round_trips: RoundTripTimer = field(init=False)
     commit_notices: CommitNoticeProgress = field(init=False)
     health: FollowerHealth = field(init=False)
 
@@ -60,6 +63,7 @@ class Progress:
         self.window = SendWindow()
         self.pacing = Pacing()
         self.heartbeats = HeartbeatProgress()
+        self.round_trips = RoundTripTimer()
         self.commit_notices = CommitNoticeProgress()
         self.health = FollowerHealth(last_contact_at_ms=now_ms)
 
@@ -148,6 +152,32 @@ class HeartbeatProgress:
 
     # The follower's ``match_index`` at the last periodic heartbeat.
     last_match_index: Index = Index(0)
+
+
+@dataclass(slots=True)
+class RoundTripTimer:
+    """Measures how fast a follower replies to periodic heartbeats, one heartbeat at a time."""
+
+    # The round that is being timed, or None, and when its heartbeat was sent.
+    _round: int | None = None
+    _sent_at_ms: float = 0.0
+
+    _samples_ms: deque[float] = field(default_factory=lambda: deque(maxlen=_ROUND_TRIP_SAMPLES))
+
+    @property
+    def min_ms(self) -> float:
+        """The shortest recent round trip, which a passing delay doesn't affect. Infinite without a sample."""
+        return min(self._samples_ms, default=float("inf"))
+
+    def on_heartbeat_sent(self, round_number: int, now_ms: float) -> None:
+        if self._round is None:
+            self._round = round_number
+            self._sent_at_ms = now_ms
+
+    def on_reply(self, round_number: int, now_ms: float) -> None:
+        if self._round is not None and round_number >= self._round:
+            self._samples_ms.append(now_ms - self._sent_at_ms)
+            self._round = None
 
 
 @dataclass(slots=True)

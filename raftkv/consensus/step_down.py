@@ -1,5 +1,7 @@
-"""The policy by which an unhealthy leader hands over leadership.
+"""The policy by which a leader gives up leadership: it is unhealthy, can't commit, or avoids leadership.
 
+An unhealthy leader
+-------------------
 A node is *unhealthy* if, for example, its disk is nearly full or slow. A disk is *slow* if a write is or
 recently was overdue, and also *stalled* if one is overdue right now (``health.py``).
 
@@ -11,23 +13,50 @@ steps down so that the others elect a new leader. It does neither unless that wo
   that disk. Otherwise no leader could be elected, and even reads, which need no disk, would stop.
 - The leader first waits for an election timeout. If all disks stall simultaneously, the other members report
   their stalls within that time.
+
+A leader that can't commit
+--------------------------
+If the leader's uplink carries heartbeats but too few entries, no follower starts an election. So the leader
+*resigns* when an entry has waited some seconds for its commit, while the other voters could have formed a
+quorum without it. A transfer wouldn't work, because its target needs the whole log. All links may be equally
+slow, so a node resigns at most once per ``RESIGNATION_BACKOFF_MS`` (``priority.py``).
+
+A leader that avoids leadership
+-------------------------------
+It transfers leadership as soon as a healthy voter of normal priority is up to date.
 """
 
 from __future__ import annotations
 
+from math import inf
+
+from raftkv.consensus.catch_up import needs_snapshot
 from raftkv.consensus.core import RaftState
 from raftkv.consensus.progress import Progress
 from raftkv.consensus.replication import LogReplicator
 from raftkv.consensus.roles import Leader
 from raftkv.consensus.transfer import LeaderTransferHandler
+from raftkv.consensus.types import RaftTiming
 
 # The backoff between transfer attempts, as a multiple of the maximum election timeout. Attempts are spaced
 # out because each one blocks writes.
 _RETRY_BACKOFF_TIMEOUTS = 10
 
+# How often that backoff doubles for a leader that avoids leadership, but keeps being elected again.
+_MAX_BACKOFF_DOUBLINGS = 6
+
+# A commit is overdue after this long, which is far more than lossy links between sites need.
+_MIN_COMMIT_TIMEOUT_MS = 4_000
+
+
+def compute_commit_timeout_ms(timing: RaftTiming) -> float:
+    """Return how long an entry may wait for its commit before the leader resigns."""
+    # With long timeouts, followers need longer to report a slow disk, or to count as unreachable.
+    return max(_MIN_COMMIT_TIMEOUT_MS, 2 * timing.disk_timeout_ms, 2 * timing.election_timeout_max_ms)
+
 
 class StepDownPolicy:
-    """Decides when an unhealthy leader transfers leadership or steps down."""
+    """Decides when a leader transfers leadership, steps down or resigns."""
 
     def __init__(
         self, state: RaftState, replication: LogReplicator, transfers: LeaderTransferHandler
@@ -36,14 +65,19 @@ class StepDownPolicy:
         self._replication = replication
         self._transfers = transfers
 
+        # When a leader that avoids leadership may try again. It outlasts the term, which a failure may end.
+        self._handover_due_at_ms = -inf
+
     def tick(self, leader: Leader) -> bool:
         """Start a leadership transfer if one is due. Return whether the leader must step down instead."""
         state = self._state
         now_ms = state.now_ms
         timing = state.timing
         if state.health.is_healthy(now_ms):
-            leader.unhealthy_since_ms = float("inf")
+            leader.unhealthy_since_ms = inf
             leader.has_tried_transfer = False
+            if state.priorities.avoids_leadership:
+                self._maybe_hand_over(leader)
             return False
         leader.unhealthy_since_ms = min(leader.unhealthy_since_ms, now_ms)
         grace_ends_at_ms = leader.unhealthy_since_ms + timing.election_timeout_min_ms
@@ -69,13 +103,51 @@ class StepDownPolicy:
 
         During joint consensus, this must hold for both the old and the new voters.
         """
-        state = self._state
-
-        def is_working(progress: Progress) -> bool:
-            return (
-                progress.health.is_reachable(state.now_ms, state.timing) and not progress.health.is_disk_slow
-            )
-
-        is_leader_working = not state.health.is_disk_slow(state.now_ms)
+        is_leader_working = not self._state.health.is_disk_slow(self._state.now_ms)
         # With booleans, ``highest_reached_by_quorum`` returns whether a quorum has the value True.
-        return self._replication.highest_reached_by_quorum(leader, is_leader_working, is_working)
+        return self._replication.highest_reached_by_quorum(leader, is_leader_working, self._is_working)
+
+    def _is_working(self, progress: Progress) -> bool:
+        state = self._state
+        return progress.health.is_reachable(state.now_ms, state.timing) and not progress.health.is_disk_slow
+
+    def should_resign(self, leader: Leader) -> bool:
+        """Advance the commit timer, and return whether the leader must resign. Call this on every tick."""
+        state = self._state
+        timing = state.timing
+        timer = leader.commit_timer
+        # A longer gap between ticks is a pause of this process, which says nothing about its links.
+        elapsed_ms = min(state.now_ms - timer.updated_at_ms, 2 * timing.heartbeat_ms)
+        timer.updated_at_ms = state.now_ms
+        if state.commit_index >= timer.index:
+            timer.index = state.log.last_index
+            timer.waited_ms = 0.0
+            return False
+        if not self._have_others_quorum(leader):
+            return False
+        timer.waited_ms += elapsed_ms
+        is_overdue = timer.waited_ms >= compute_commit_timeout_ms(timing)
+        return is_overdue and not state.priorities.get_local(state.now_ms).has_resigned
+
+    def _have_others_quorum(self, leader: Leader) -> bool:
+        """Return whether the other voters could elect a leader and commit entries without this node."""
+
+        def can_commit(progress: Progress) -> bool:
+            return self._is_working(progress) and not needs_snapshot(progress, self._state.log)
+
+        return self._replication.highest_reached_by_quorum(leader, False, can_commit)
+
+    def _maybe_hand_over(self, leader: Leader) -> None:
+        """Start a transfer to a voter of normal priority, with exponential backoff if that keeps failing."""
+        state = self._state
+        priorities = state.priorities
+        is_backing_off = priorities.handover_attempts > 0 and state.now_ms < self._handover_due_at_ms
+        if (
+            leader.transfer is None
+            and not is_backing_off
+            and self._transfers.try_transfer_to_preferred(leader)
+        ):
+            backoff_ms = _RETRY_BACKOFF_TIMEOUTS * state.timing.election_timeout_max_ms
+            doublings = min(priorities.handover_attempts, _MAX_BACKOFF_DOUBLINGS)
+            self._handover_due_at_ms = state.now_ms + backoff_ms * 2**doublings
+            priorities.handover_attempts += 1

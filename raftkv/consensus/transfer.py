@@ -11,13 +11,14 @@ leader after an election timeout, or if its connection to the target breaks, it 
 resumes normal operation. Should the target win later anyway, this node steps down as after any election.
 
 Because a transfer blocks writes, a requested target is rejected immediately if it is unlikely to take over,
-or has just failed to.
+or has just failed to. So is one that avoids leadership, while another voter can lead (``priority.py``).
 """
 
 from __future__ import annotations
 
 from raftkv.consensus.core import RaftState
 from raftkv.consensus.messages import TimeoutNow
+from raftkv.consensus.priority import NORMAL_PRIORITY, PriorityReport
 from raftkv.consensus.progress import Progress, ReplicationMode
 from raftkv.consensus.roles import Leader, LeaderTransfer
 from raftkv.consensus.types import Index, NodeId
@@ -52,7 +53,9 @@ class LeaderTransferHandler:
             target = self._choose_target(leader)
             if target is None:
                 return "no other member is reachable and up to date"
-        elif reason := self._find_rejection_reason(leader, target):
+        elif reason := self._find_rejection_reason(leader, target) or self._find_avoidance_reason(
+            leader, target
+        ):
             return reason
         self._set_transfer_target(leader, target)
         return ""
@@ -63,6 +66,21 @@ class LeaderTransferHandler:
         if target is not None:
             self._set_transfer_target(leader, target)
         return target is not None
+
+    def try_transfer_to_preferred(self, leader: Leader) -> bool:
+        """Start a transfer to a healthy, up-to-date voter of normal priority. Return False without one."""
+        state = self._state
+        target = self._choose_target(leader)
+        if target is None or not self._can_lead(leader, target):
+            return False
+        # A report from an earlier term may predate the target's resignation.
+        if state.priorities.get_report(target) != PriorityReport(NORMAL_PRIORITY, state.current_term):
+            return False
+        # This leader works, so it blocks no writes for a target that may still have to catch up.
+        if leader.progress[target].mode is not ReplicationMode.REPLICATE:
+            return False
+        self._set_transfer_target(leader, target)
+        return True
 
     def _set_transfer_target(self, leader: Leader, target: NodeId) -> None:
         state = self._state
@@ -86,6 +104,27 @@ class LeaderTransferHandler:
             return f"{target} has just failed to take over"
         return ""
 
+    def _can_lead(self, leader: Leader, peer: NodeId) -> bool:
+        return not self._find_rejection_reason(leader, peer) and not leader.progress[peer].health.is_disk_slow
+
+    def _find_avoidance_reason(self, leader: Leader, target: NodeId) -> str:
+        """Return an error if ``target`` avoids leadership while a voter that doesn't can lead, or else ""."""
+        state = self._state
+        priorities = state.priorities
+        if not priorities.get_report(target).priority.avoids_leadership:
+            return ""
+        alternatives = [
+            peer
+            for peer in leader.progress
+            if not priorities.get_report(peer).priority.avoids_leadership and self._can_lead(leader, peer)
+        ]
+        is_voter = state.node_id in state.membership.voters
+        if is_voter and not priorities.avoids_leadership and state.health.is_healthy(state.now_ms):
+            alternatives.append(state.node_id)
+        if not alternatives:
+            return ""
+        return f"{target} runs with --avoid-leadership, so it can't be named while {alternatives[0]} can lead"
+
     def _can_catch_up_quickly(self, progress: Progress) -> bool:
         """Return whether the entries that the follower lacks fit in one window of in-flight messages."""
         log = self._state.log
@@ -106,8 +145,9 @@ class LeaderTransferHandler:
     def _choose_target(self, leader: Leader, *, must_be_healthier: bool = False) -> NodeId | None:
         """Return the best transfer target among the reachable voters, or None if none is eligible.
 
-        Healthy voters with the most complete log are preferred. With ``must_be_healthier``, voters with a
-        slow disk are excluded. So are voters with any other problem, unless this node's own disk is slow.
+        Healthy voters are preferred, then by priority, the most complete log, and the fastest replies. With
+        ``must_be_healthier``, voters with a slow disk are excluded. So are voters that have resigned or have
+        any other problem, unless this node's own disk is slow.
         """
         state = self._state
 
@@ -116,24 +156,28 @@ class LeaderTransferHandler:
         # with a slow disk.
         allow_other_problems = not must_be_healthier or state.health.is_disk_slow(state.now_ms)
 
-        def preference(peer: NodeId) -> tuple[bool, bool, bool, int, float]:
+        def preference(peer: NodeId) -> tuple[bool, bool, bool, bool, bool, int, float]:
             """Return a sort key with the most important criterion first. Greater is better."""
             progress = leader.progress[peer]
+            priority = state.priorities.get_report(peer).priority
             return (
                 not self._find_rejection_reason(leader, peer),
                 not progress.health.is_disk_slow,
+                not priority.has_resigned,
+                not priority.avoids_leadership,
                 progress.mode is ReplicationMode.REPLICATE,
                 progress.match_index,
-                progress.health.last_contact_at_ms,
+                -progress.round_trips.min_ms,
             )
 
         def is_eligible(peer: NodeId) -> bool:
             progress = leader.progress[peer]
+            has_resigned = state.priorities.get_report(peer).priority.has_resigned
             return (
                 peer in state.membership.voters
                 and progress.health.is_reachable(state.now_ms, state.timing)
                 and state.now_ms >= progress.health.transfer_backoff_until_ms
-                and (allow_other_problems or not progress.health.unhealthy_reason)
+                and (allow_other_problems or not (progress.health.unhealthy_reason or has_resigned))
                 and (allow_slow_disk or not progress.health.is_disk_slow)
             )
 

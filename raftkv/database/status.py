@@ -90,6 +90,15 @@ class InternalUrlReport(TypedDict, total=False):
     internal_url: str
 
 
+class LeadershipReport(TypedDict):
+    """Why the node lets the others lead."""
+
+    # It runs with ``--avoid-leadership``.
+    avoids_leadership: bool
+    # In the last five minutes, it has stepped down as the leader because its commits were overdue.
+    has_resigned: bool
+
+
 class StatusReportForPeers(
     DiskSpaceReport,
     ChecksumReport,
@@ -99,6 +108,7 @@ class StatusReportForPeers(
     VersionReport,
     MembershipReport,
     InternalUrlReport,
+    LeadershipReport,
 ):
     """The part of the status that is sent to the other nodes.
 

@@ -30,6 +30,7 @@ from raftkv.sim.faults.swarm import (
     MEMBER_CHANGE_FAULT,
     MINORITY_READS_FAULT,
     SLOW_MEMBER_TRIAL,
+    THROTTLE_UPLINK,
 )
 from raftkv.sim.history.plan import HISTORY_FAULTS, TRANSIENT_FAULTS
 from raftkv.sim.world.internals import get_running_loop_or_none
@@ -97,6 +98,7 @@ _FAULT_KINDS = (
     MEMBER_CHANGE_FAULT,
     CORRUPT_SNAPSHOT_FAULT,
     MINORITY_READS_FAULT,
+    THROTTLE_UPLINK,
 )
 _OPERATOR_REQUESTS = ("membership change", "compaction", "snapshot", "transfer")
 _COMMAND_REJECTIONS = ("lease_exists", "no_such_lease", "not_a_number", "too_costly")
@@ -112,7 +114,8 @@ PROBES = (
     "crash between slices",  # a large command is applied incrementally, in slices
     "snapshot requested between slices",
     # A trial tests one gray failure, such as a hung disk, after the random faults have ended.
-    *(f"trial {kind}" for kind in (*GRAY_FAILURE_TRIALS, SLOW_MEMBER_TRIAL)),
+    *(f"trial {kind}" for kind in (*GRAY_FAILURE_TRIALS, SLOW_MEMBER_TRIAL, THROTTLE_UPLINK)),
+    "leader with a throttled uplink replaced",
     *sorted(LOGGED_PROBES),
     *(f"{request} answered" for request in _OPERATOR_REQUESTS),
     *(f"{request} refused" for request in _OPERATOR_REQUESTS),

@@ -21,9 +21,15 @@ _IGNORED_FIELDS = {
     "limits",
     # Only stale reads, cluster time and status reports depend on these, and the checker tests none of them.
     "up_to_date_at_ms",
+    "_highest_leader_commit",
+    "_awaited_commits",
     "startup_last_index",
     "observed_cluster_time",
     "last_durable_write",
+    # No time passes in which a commit could become overdue.
+    "commit_timer",
+    # This only breaks ties between the targets of a transfer, and the event "transfer" tries them all.
+    "round_trips",
 }
 
 

@@ -38,6 +38,7 @@ _PEER_FIELDS = (
     "last_applied",
     "last_index",
     "disk_full",
+    "avoids_leadership",
     "catching_up",
     "warnings",
     "version",

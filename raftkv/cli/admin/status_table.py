@@ -115,7 +115,7 @@ def render_terminal_footer(nodes: Sequence[ObservedNode], now_s: float) -> list[
         for node in _sort_by_name(nodes)
         if not node.is_reachable
     ]
-    return [render_quorum_summary(nodes), *reasons, *render_warnings(nodes)]
+    return [render_quorum_summary(nodes), *reasons, *render_notes(nodes)]
 
 
 def render_quorum_summary(nodes: Sequence[ObservedNode]) -> Text:
@@ -167,14 +167,21 @@ def _count_voters_beyond_majority(voters: set[str], connected: set[str]) -> int:
 def render_plain_footer(nodes: Sequence[ObservedNode]) -> list[Text]:
     """Return the lines below ``format_plain_table``.
 
-    They contain the warnings, preceded by the summary if the log is stuck, or a member is down or behind.
+    They contain the notes, preceded by the summary if the log is stuck, or a member is down or behind.
     """
     leader = find_leader(nodes)
     is_node_down = leader is not None and not all(link.is_connected for link in leader.peer_links)
     is_catching_up = leader is not None and bool(leader.members_catching_up)
     if is_node_down or is_catching_up or is_log_stuck(nodes):
-        return [render_quorum_summary(nodes), *render_warnings(nodes)]
-    return render_warnings(nodes)
+        return [render_quorum_summary(nodes), *render_notes(nodes)]
+    return render_notes(nodes)
+
+
+def render_notes(nodes: Sequence[ObservedNode]) -> list[Text]:
+    """Return a line for each node that avoids leadership, followed by the warnings."""
+    avoiding = [node for node in _sort_by_name(nodes) if (node.report or {}).get("avoids_leadership")]
+    lines = [Text(f"{node.name} avoids leadership (--avoid-leadership)") for node in avoiding]
+    return [*lines, *render_warnings(nodes)]
 
 
 def render_warnings(nodes: Sequence[ObservedNode]) -> list[Text]:

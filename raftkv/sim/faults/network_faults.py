@@ -7,7 +7,7 @@ from functools import partial
 
 from raftkv.consensus.types import NodeId
 from raftkv.sim.faults.injector import FaultInjector, FaultNotApplicable
-from raftkv.sim.faults.swarm import min_bandwidth_bytes_per_ms
+from raftkv.sim.faults.swarm import THROTTLED_BYTES_PER_MS, min_bandwidth_bytes_per_ms
 from raftkv.sim.world.network import Link
 
 _NO_BANDWIDTH_LIMIT = 0.0
@@ -106,6 +106,14 @@ class NetworkFaults:
         if len(self._injector.server_names) == 1:
             # A single node has no links, so nothing was clogged.
             raise FaultNotApplicable
+
+    def inject_throttle_uplink(self) -> None:
+        """Let one node send almost nothing but heartbeats, while it receives at full speed."""
+        name = self._injector.pick_server_name()
+        links = self._network.outgoing_links(name)
+        self._world.trace(f"the uplink of {name} is throttled")
+        self._network.limit_bandwidth(links, THROTTLED_BYTES_PER_MS)
+        self._injector.call_after_outage(partial(self._network.limit_bandwidth, links, _NO_BANDWIDTH_LIMIT))
 
     def inject_limit_bandwidth(self) -> None:
         """Limit the bandwidth of one node's links or all links, sometimes enough to disturb elections."""

@@ -41,6 +41,10 @@ DISK_SHORTAGE_FAULTS = ("tight_disk", "disk_full", "slow_disk")
 
 # The faults that may be tested in isolation at the end of a run (``trials.py``).
 GRAY_FAILURE_TRIALS = (*GRAY_FAULTS, "disk_full")
+# Both a kind of fault and a trial.
+THROTTLE_UPLINK = "throttle_uplink"
+# The bandwidth of a throttled uplink's connections. Simulated heartbeats need a small part of it.
+THROTTLED_BYTES_PER_MS = 2.0
 SLOW_MEMBER_TRIAL = "slow_member"
 
 # A node's total memory in low-memory runs. The log's share of it is 20 kB.
@@ -91,6 +95,8 @@ def draw_plan(seed: int, random: Random, consensus: str = "raft") -> SimulationP
     if "zab" in parse_algorithms(consensus):
         plan = maybe_add_scrambled_elections(plan, make_random(salt="elections"))
     plan = maybe_add_low_memory(plan, make_random(salt="memory"))
+    plan = maybe_add_throttled_uplinks(plan, make_random(salt="uplinks"))
+    plan = maybe_add_avoided_leadership(plan, make_random(salt="priorities"))
     return maybe_add_snapshot_entry_limit(plan, make_random(salt="snapshot entries"))
 
 
@@ -356,6 +362,27 @@ def maybe_add_gray_failures(plan: SimulationPlan, random: Random) -> SimulationP
         timing=replace(timing, disk_timeout_ms=disk_timeout_ms),
         fault_rates=(*plan.fault_rates, *((kind, per_second) for kind in kinds)),
         gray_failure=random.choice(GRAY_FAILURE_TRIALS),
+    )
+
+
+def maybe_add_throttled_uplinks(plan: SimulationPlan, random: Random) -> SimulationPlan:
+    """Add uplinks that carry a node's heartbeats, but too few of its entries."""
+    if plan.gray_failure or plan.size < 3 or not _flip_coin(random, probability=0.15):
+        return plan
+    per_second = _draw_fault_rate(random, plan.timing, per_timeout=(0.1, 0.5))
+    return replace(
+        plan, fault_rates=(*plan.fault_rates, (THROTTLE_UPLINK, per_second)), gray_failure=THROTTLE_UPLINK
+    )
+
+
+def maybe_add_avoided_leadership(plan: SimulationPlan, random: Random) -> SimulationPlan:
+    """Run some or all servers with ``--avoid-leadership``."""
+    # The other trials count a handover as a failure.
+    if plan.gray_failure not in ("", THROTTLE_UPLINK) or not _flip_coin(random, probability=0.2):
+        return plan
+    names = plan.server_names
+    return replace(
+        plan, avoiding_leadership=tuple(sorted(random.sample(names, random.randint(1, len(names)))))
     )
 
 

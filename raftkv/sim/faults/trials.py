@@ -10,11 +10,17 @@ from collections.abc import Callable, Collection, Sequence
 from typing import Protocol
 
 from raftkv.consensus.roles import Leader
+from raftkv.consensus.step_down import compute_commit_timeout_ms
 from raftkv.consensus.types import Index, InvariantViolation
 from raftkv.server.memory import MemoryBudget
 from raftkv.sim.checks.safety_checks import SafetyChecker
 from raftkv.sim.faults.disk_faults import FULL_DISK_FREE_BYTES_CHOICES
-from raftkv.sim.faults.swarm import SLOW_MEMBER_TRIAL, min_bandwidth_bytes_per_ms
+from raftkv.sim.faults.swarm import (
+    SLOW_MEMBER_TRIAL,
+    THROTTLE_UPLINK,
+    THROTTLED_BYTES_PER_MS,
+    min_bandwidth_bytes_per_ms,
+)
 from raftkv.sim.node.bootstrap import DATA_DIRECTORY
 from raftkv.sim.node.server import SimServer
 from raftkv.sim.workloads.clients import ClientRequest, KeyValueWorkload
@@ -96,6 +102,7 @@ def run_gray_failure_trial(sim: ClusterUnderTest, servers: Sequence[SimServer]) 
         "limit_bandwidth": _run_low_bandwidth_trial,
         "disk_full": _run_full_disk_trial,
         SLOW_MEMBER_TRIAL: _run_slow_member_trial,
+        THROTTLE_UPLINK: _run_throttled_uplink_trial,
     }
     if sim.plan.gray_failure:
         _wait_until_healthy(sim, servers)
@@ -173,6 +180,35 @@ def _run_low_bandwidth_trial(sim: ClusterUnderTest, servers: Sequence[SimServer]
     if _count_append_rejections(sim, servers) != rejections_before:
         raise InvariantViolation("entries overtook earlier ones on a slow link")
     sim.network.limit_bandwidth(sim.network.links, _NO_BANDWIDTH_LIMIT)
+
+
+def _run_throttled_uplink_trial(sim: ClusterUnderTest, servers: Sequence[SimServer]) -> None:
+    """Give the leader an entry that its uplink carries too slowly. The others must take over if they can."""
+    timing = sim.plan.timing
+    leader = _find_leader(servers)
+    assert leader.consensus is not None
+    others = [server for server in servers if server is not leader]
+    if leader.consensus.priority.has_resigned or not _is_voter_majority(sim, others):
+        return
+    slowest_clock_rate = 1 - sim.plan.clock_drift
+    failover_timeout_ms = compute_commit_timeout_ms(timing) / slowest_clock_rate
+    failover_timeout_ms += FAILOVER_ELECTION_TIMEOUTS * timing.election_timeout_max_ms
+    links = sim.network.outgoing_links(leader.name)
+    sim.network.limit_bandwidth(links, THROTTLED_BYTES_PER_MS)
+    leader.put(b"uplink", bytes(int(2 * failover_timeout_ms * THROTTLED_BYTES_PER_MS)), timing.heartbeat_ms)
+    sim.run_until(
+        failover_timeout_ms,
+        lambda: any(server.is_leader for server in others),
+        servers,
+        error=f"{leader.name} can't commit, and wasn't replaced as the leader",
+    )
+    sim.world.probes["leader with a throttled uplink replaced"] += 1
+    sim.check_availability(others)
+
+    # Frames that are already in transit would keep their delay.
+    sim.network.limit_bandwidth(links, _NO_BANDWIDTH_LIMIT)
+    for _, peer in links:
+        sim.network.disconnect(leader.name, peer, [leader.name, peer])
 
 
 def _count_append_rejections(sim: ClusterUnderTest, servers: Sequence[SimServer]) -> int:

@@ -56,6 +56,7 @@ def build_node_config(
         cluster=initial_members if is_initial_member else {},
         join=() if is_initial_member else join_urls,
         add_self=add_self_address is not None,
+        avoid_leadership=name in plan.avoiding_leadership,
         advertise_peer=add_self_address,
         snapshot_bytes=plan.snapshots.trigger_bytes or _UNLIMITED_BYTES,
         snapshot_entries=plan.snapshots.trigger_entries or _UNLIMITED_ENTRIES,

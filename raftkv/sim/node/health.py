@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
+from raftkv.server.warnings import build_resignation_warning
 from raftkv.sim.node.server import SimServer
 
 
@@ -16,8 +17,10 @@ def find_health_problems(server: SimServer, allowed_warnings: Collection[str] = 
         return ["it isn't serving clients"]
     service = server.node.service
     node = server.node.replica.node
+    # A node can't tell when the cause of its resignation has passed, so that warning outlasts most runs.
+    ignored_warnings = {*allowed_warnings, *build_resignation_warning(node.node_id)}
     problems = [
-        text for name, text in service.status_for_peers()["warnings"].items() if name not in allowed_warnings
+        text for name, text in service.status_for_peers()["warnings"].items() if name not in ignored_warnings
     ]
 
     # A non-voter is fine if an operator has added it as a permanent learner (``promote`` is False).

@@ -199,6 +199,9 @@ class SimulationPlan:
 
     # The gray failure (such as a very slow disk) to test at the end of the run, or "" for none.
     gray_failure: str = ""
+
+    # The servers that run with ``--avoid-leadership``.
+    avoiding_leadership: tuple[NodeId, ...] = ()
     intervals: TaskIntervals = TaskIntervals()
 
     # The clusters that this cluster was restored from.

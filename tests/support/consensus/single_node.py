@@ -45,6 +45,7 @@ class NodeHarness:
         limits: RaftLimits = RaftLimits(),
         timing: RaftTiming = RaftTiming(),
         instant_disk: bool = True,
+        avoids_leadership: bool = False,
     ) -> None:
         self.names = [f"n{i}" for i in range(1, size + 1)]
         self.peers = self.names[1:]
@@ -60,6 +61,7 @@ class NodeHarness:
             log=Log(entries(*log)),
             timing=timing,
             limits=limits,
+            avoids_leadership=avoids_leadership,
         )
         self.now_ms = 0.0
         self.ready = self.node.take_ready()

@@ -37,6 +37,7 @@ TESTED_ELSEWHERE = {
     "system clocks jump or disagree": "tests/unit/sim",
     "clocks run at different speeds": "tests/unit/sim",
     "the leader's disk hangs": "tests/system/cluster/test_disks.py",
+    "the leader's uplink is too slow for the writes": "tests/unit/sim/test_leaders.py",
     "a disk is full": "tests/system/cluster/test_disks.py",
     "a write to the disk fails": "tests/system/cluster/test_disks.py",
     "a node crashes in the middle of a write": "tests/system/cluster/test_disks.py",

@@ -136,6 +136,19 @@ def test_node_unreachable_from_browser_shows_status_reported_by_peer(
     expect(find_node_row(page, "n3")).to_contain_text("unreachable")
 
 
+def test_node_that_avoids_leadership_is_marked_and_healthy(page: Page, cluster: LocalCluster) -> None:
+    node = cluster.node("n3")
+    node.stop()
+    node.options += ("--avoid-leadership",)
+    node.start()
+    # The mark must also arrive in a peer's report.
+    page.route(lambda url: url.startswith(node.url), lambda route: route.abort())
+    page.goto(f"{cluster.nodes[0].url}/ui")
+    expect(find_node_row(page, "n3")).to_contain_text("avoids leadership")
+    expect_text(page, "3 of 3 nodes up")
+    expect(find_node_row(page, "n1")).not_to_contain_text("avoids leadership")
+
+
 def test_credentials_are_not_sent_to_non_node_at_advertised_address(
     page: Page, cluster: LocalCluster
 ) -> None:

@@ -9,7 +9,12 @@ import pytest
 from rich.console import Console
 
 from raftkv.cli.admin.cluster_observer import ClusterObserver, ObservedNode, compute_apply_lag, find_leader
-from raftkv.cli.admin.status_table import format_plain_table, render_live_view, render_quorum_summary
+from raftkv.cli.admin.status_table import (
+    format_plain_table,
+    render_live_view,
+    render_plain_footer,
+    render_quorum_summary,
+)
 from tests.support.cli.reports import NODES, make_status_report
 
 
@@ -147,6 +152,16 @@ def test_apply_lag_is_distance_behind_leader_and_never_negative(
     stable_cluster.report_status("n2", "follower", 3, "n1", last_applied=applied)
     views = stable_cluster.observer.nodes
     assert compute_apply_lag(views[1], find_leader(views)) == expected
+
+
+def test_node_that_avoids_leadership_is_noted_and_counts_as_healthy(stable_cluster: ObserverHarness) -> None:
+    summary = render_quorum_summary(stable_cluster.observer.nodes)
+    stable_cluster.report_status("n3", "follower", 3, "n1", avoids_leadership=True)
+    nodes = stable_cluster.observer.nodes
+    assert [line.plain for line in render_plain_footer(nodes)] == [
+        "n3 avoids leadership (--avoid-leadership)"
+    ]
+    assert render_quorum_summary(nodes) == summary
 
 
 def test_plain_table_has_rows_for_reachable_and_unreachable_nodes(stable_cluster: ObserverHarness) -> None:

@@ -18,7 +18,15 @@ from tools.explore.scopes import SCOPES
 from tools.explore.server import Server
 
 # The fields that the fingerprint leaves out on purpose.
-IGNORED = {"up_to_date_at_ms", "startup_last_index", "observed_cluster_time", "last_durable_write"}
+IGNORED = {
+    "up_to_date_at_ms",
+    "startup_last_index",
+    "observed_cluster_time",
+    "last_durable_write",
+    "_highest_leader_commit",
+    "commit_timer",
+    "round_trips",
+}
 
 
 @pytest.fixture

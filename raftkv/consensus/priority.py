@@ -1,0 +1,95 @@
+"""Which voters should lead. This only orders campaigns and handovers, and changes no voting rule.
+
+Two things lower a node's priority. Neither makes it unhealthy (``health.py``):
+
+- It *avoids leadership*, because its operator wants the leader elsewhere, such as near the clients.
+- It has recently *resigned*: it stepped down because its commits were overdue (``step_down.py``). Its links
+  may still be too slow, so it ranks even lower.
+
+Such a node *yields*: it lets the others campaign first. It does campaign eventually, because it may be the
+only one that can win. Nodes learn each other's priorities from status reports, which the caller passes on.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from math import inf
+from typing import NamedTuple
+
+from raftkv.consensus.types import NodeId, RaftTiming, Term
+
+# How long a resignation lowers the priority, and rules out another resignation.
+RESIGNATION_BACKOFF_MS = 300_000
+
+# How long a node that has resigned yields, in maximum election timeouts. In the election that replaces it,
+# it has the best log, and the others may need seconds to learn of the resignation over its slow links.
+_YIELD_TO_SUCCESSOR_TIMEOUTS = 10
+_YIELD_AFTER_RESIGNATION_TIMEOUTS = 2
+
+
+class Priority(NamedTuple):
+    """What lowers a node's priority."""
+
+    has_resigned: bool = False
+    avoids_leadership: bool = False
+
+
+NORMAL_PRIORITY = Priority()
+
+
+class PriorityReport(NamedTuple):
+    """A peer's priority, and its term when it reported that."""
+
+    priority: Priority = NORMAL_PRIORITY
+    term: Term = Term(0)
+
+
+class PriorityTracker:
+    """Tracks this node's priority and its peers', and how long this node yields."""
+
+    def __init__(self, timing: RaftTiming) -> None:
+        self._timing = timing
+        self.avoids_leadership = False
+        self.peer_reports: Mapping[NodeId, PriorityReport] = {}
+        self._resigned_until_ms = -inf
+
+        # When this node stops yielding in the current election. None until it begins to yield.
+        self._yield_until_ms: float | None = None
+
+        # The handovers that this node has started because it avoids leadership, since it last followed a
+        # leader. Each has failed, or is in progress.
+        self.handover_attempts = 0
+
+    def get_local(self, now_ms: float) -> Priority:
+        return Priority(now_ms < self._resigned_until_ms, self.avoids_leadership)
+
+    def get_report(self, peer: NodeId) -> PriorityReport:
+        return self.peer_reports.get(peer, PriorityReport())
+
+    def record_resignation(self, now_ms: float) -> None:
+        self._resigned_until_ms = now_ms + RESIGNATION_BACKOFF_MS
+        self._yield_until_ms = now_ms + _YIELD_TO_SUCCESSOR_TIMEOUTS * self._timing.election_timeout_max_ms
+
+    def yield_until_ms(self, now_ms: float) -> float:
+        """Return when this node may campaign. The first call in an election starts the wait."""
+        priority = self.get_local(now_ms)
+        if priority == NORMAL_PRIORITY:
+            return -inf
+        if self._yield_until_ms is None:
+            self._yield_until_ms = now_ms + self._get_yield_duration_ms(priority)
+        return self._yield_until_ms
+
+    def _get_yield_duration_ms(self, priority: Priority) -> float:
+        min_ms = self._timing.election_timeout_min_ms
+        max_ms = self._timing.election_timeout_max_ms
+        if priority.has_resigned:
+            return _YIELD_AFTER_RESIGNATION_TIMEOUTS * max_ms
+        # This outlasts the others' random timeouts, but not the wait of an unhealthy node.
+        return max(min_ms, max_ms - min_ms)
+
+    def on_election_won(self) -> None:
+        self._yield_until_ms = None
+
+    def on_leader_contact(self) -> None:
+        self._yield_until_ms = None
+        self.handover_attempts = 0

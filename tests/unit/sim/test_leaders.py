@@ -1,0 +1,47 @@
+"""Tests for resignations and ``--avoid-leadership`` on simulated nodes, with each election algorithm."""
+
+from __future__ import annotations
+
+import pytest
+
+from raftkv.sim import simulate_seed
+from raftkv.sim.faults.swarm import THROTTLE_UPLINK
+from raftkv.sim.run import Simulation
+from tools.mutants import leaders
+
+SEEDS = [
+    pytest.param(seed, id=algorithm, marks=pytest.mark.deep if algorithm == "mixed" else pytest.mark.slow)
+    for seed, algorithm in enumerate(leaders.ALGORITHMS)
+]
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.parametrize(
+    "name",
+    [
+        "throttled_leader_is_replaced",
+        "entries_in_transit_do_not_delay_the_election",
+        pytest.param("each_node_resigns_once_if_all_links_are_slow", marks=pytest.mark.deep),
+        "throttled_leader_stays_if_the_others_need_it",
+        "resigned_node_ranks_below_nodes_that_avoid_leadership",
+        pytest.param("resigned_node_leads_again_after_its_backoff", marks=pytest.mark.deep),
+        "others_campaign_first",
+        "node_that_had_to_win_hands_over",
+        "leader_stays_if_all_avoid_leadership",
+        "handover_chooses_it_last",
+        "it_takes_over_from_a_hung_disk",
+        pytest.param("failing_handovers_back_off", marks=pytest.mark.deep),
+    ],
+)
+def test_scenario(name: str, seed: int) -> None:
+    assert getattr(leaders, name)(seed).failure is None
+
+
+@pytest.mark.deep
+@pytest.mark.parametrize("consensus", ["raft", "paxos", "zab"])
+def test_random_runs_replace_leader_with_throttled_uplink(consensus: str) -> None:
+    plans = {seed: Simulation(seed, consensus=consensus).plan for seed in range(60)}
+    seeds = [seed for seed, plan in plans.items() if plan.gray_failure == THROTTLE_UPLINK]
+    reports = [simulate_seed(seed, consensus=consensus) for seed in seeds]
+    assert [report.failure for report in reports] == [None] * len(seeds)
+    assert any(report.probes["leader with a throttled uplink replaced"] for report in reports)

@@ -1,0 +1,311 @@
+"""Scenarios about which node leads: a leader that can't commit resigns, and some nodes avoid leadership.
+
+The seed selects the algorithm, from ``ALGORITHMS``.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from typing import Any
+
+from raftkv.consensus.election import RaftElection
+from raftkv.consensus.node import ConsensusNode
+from raftkv.consensus.priority import RESIGNATION_BACKOFF_MS, PriorityTracker
+from raftkv.consensus.step_down import StepDownPolicy, compute_commit_timeout_ms
+from raftkv.consensus.transfer import LeaderTransferHandler
+from raftkv.consensus.types import NodeId, RaftTiming
+from raftkv.errors import NoSuccessor
+from raftkv.sim.node.server import SimServer
+from raftkv.sim.report import run_and_report
+from tools.mutants.cluster import PLAN, CheckedCluster, Scenario, Script, ScriptedCluster
+from tools.mutants.mutant import Mutant, edit
+
+ALGORITHMS = ("raft", "paxos", "zab", "mixed")
+
+_TIMING = RaftTiming()
+_COMMIT_TIMEOUT_MS = compute_commit_timeout_ms(_TIMING)
+# Enough for status reports, an election by timeout, and a handover.
+_SETTLE_MS = 3_000
+# Clients write 40 KB/s, and a throttled connection carries half of that.
+_WRITE_INTERVAL_MS = 100
+_VALUE_BYTES = 4_000
+_THROTTLED_BYTES_PER_MS = 20.0
+
+
+def _scenario(*, avoiding: str = "", **changes: Any) -> Callable[[Script], Scenario]:
+    """Decorate a script. ``avoiding`` names the nodes with ``--avoid-leadership``, separated by spaces."""
+    plan = replace(PLAN, avoiding_leadership=tuple(map(NodeId, avoiding.split())), **changes)
+    return lambda script: (
+        lambda seed: run_and_report(CheckedCluster(seed, plan, script, ALGORITHMS[seed % len(ALGORITHMS)]))
+    )
+
+
+def _get_term(server: SimServer) -> int:
+    assert server.consensus is not None
+    return server.consensus.current_term
+
+
+def _list_leaders(cluster: ScriptedCluster) -> list[str]:
+    return [server.name for server in cluster.nodes if server.is_leader]
+
+
+def _transfer(cluster: ScriptedCluster, target: str | None) -> str:
+    """Transfer leadership, wait until all nodes have reported in the new term, and return the leader."""
+    node_id = None if target is None else NodeId(target)
+    leader: str
+    leader, _ = cluster.call(
+        cluster.leader, lambda db, until: db.node_interface.transfer_leadership(node_id, until)
+    )
+    cluster.wait(_SETTLE_MS)
+    return leader
+
+
+def _write(cluster: ScriptedCluster, server: SimServer, size_bytes: int) -> None:
+    """Start a write. Its value is unique, as the simulator's checks require."""
+    server.put(b"load", (b"%f" % cluster.world.now_ms).ljust(size_bytes), 3_000)
+
+
+def _watch_leaders(
+    cluster: ScriptedCluster, duration_ms: float, writer: SimServer | None = None
+) -> list[str]:
+    """Return the successive leaders during this time, while a client of ``writer`` writes steadily."""
+    leaders = _list_leaders(cluster)
+    for elapsed_ms in range(0, int(duration_ms), 5):
+        if writer is not None and elapsed_ms % _WRITE_INTERVAL_MS == 0:
+            _write(cluster, writer, _VALUE_BYTES)
+        cluster.wait(5)
+        leaders += [name for name in _list_leaders(cluster) if name not in leaders[-1:]]
+    return leaders
+
+
+def _throttle(cluster: ScriptedCluster, servers: Sequence[SimServer], bytes_per_ms: float) -> None:
+    for server in servers:
+        cluster.network.limit_bandwidth(cluster.network.outgoing_links(server.name), bytes_per_ms)
+
+
+def _make_leader_resign(cluster: ScriptedCluster) -> SimServer:
+    """Throttle the leader's uplink until another node has taken over. Return the former leader."""
+    cluster.wait(_SETTLE_MS)
+    leader = cluster.leader
+    _throttle(cluster, [leader], _THROTTLED_BYTES_PER_MS)
+    # The commits fall behind by half a second per second, and the timer may have to start over once.
+    leaders = _watch_leaders(cluster, 4 * _COMMIT_TIMEOUT_MS + _SETTLE_MS, writer=cluster.follower)
+    assert leaders[0] == leader.name
+    assert len(leaders) == 2, f"the throttled leader should be replaced once, but the leaders were {leaders}"
+    return leader
+
+
+# -- a leader that can't commit ------------------------------------------------------------------------------
+
+
+@_scenario()
+def throttled_leader_is_replaced(cluster: ScriptedCluster) -> None:
+    resigned = _make_leader_resign(cluster)
+    cluster.put(cluster.leader, b"v")
+    assert resigned.node is not None
+    assert list(resigned.node.service.status_for_peers()["warnings"]) == [f"{resigned.name}/resigned"]
+
+
+@_scenario()
+def entries_in_transit_do_not_delay_the_election(cluster: ScriptedCluster) -> None:
+    """Fill the leader's uplink with entries that arrive more often than an election timeout, for 20 s."""
+    cluster.wait(_SETTLE_MS)
+    leader = cluster.leader
+    _throttle(cluster, [leader], bytes_per_ms=200.0)
+    for _ in range(100):
+        _write(cluster, leader, 40_000)
+        cluster.wait(1)
+    cluster.wait_until(lambda: not leader.is_leader, "the leader doesn't resign")
+    leaders = _watch_leaders(cluster, _SETTLE_MS)
+    assert leaders, "the old leader's entries prevent an election"
+    assert leader.name not in leaders, "the leader that resigned was elected again"
+
+
+@_scenario()
+def each_node_resigns_once_if_all_links_are_slow(cluster: ScriptedCluster) -> None:
+    cluster.wait(_SETTLE_MS)
+    _throttle(cluster, cluster.nodes, _THROTTLED_BYTES_PER_MS)
+    resignations = 0
+    for _ in cluster.nodes * 2:
+        cluster.wait_until(lambda: bool(_list_leaders(cluster)), "no leader is elected")
+        leader = cluster.leader
+        term = _get_term(leader)
+        _write(cluster, leader, int(2 * _COMMIT_TIMEOUT_MS * _THROTTLED_BYTES_PER_MS))
+        cluster.wait(2 * _COMMIT_TIMEOUT_MS + _SETTLE_MS)
+        resignations += _get_term(leader) != term
+    assert resignations == len(cluster.nodes), f"the leader has resigned {resignations} times"
+
+
+@_scenario()
+def throttled_leader_stays_if_the_others_need_it(cluster: ScriptedCluster) -> None:
+    cluster.wait(_SETTLE_MS)
+    leader = cluster.leader
+    term = _get_term(leader)
+    cluster.follower.kill()
+    _throttle(cluster, [leader], _THROTTLED_BYTES_PER_MS)
+    _watch_leaders(cluster, 4 * _COMMIT_TIMEOUT_MS, writer=leader)
+    assert _get_term(leader) == term, "the leader resigned, although the others have no quorum"
+
+
+@_scenario(avoiding="n2 n3")
+def resigned_node_ranks_below_nodes_that_avoid_leadership(cluster: ScriptedCluster) -> None:
+    resigned = _make_leader_resign(cluster)
+    assert resigned.name == "n1"
+    _throttle(cluster, [resigned], bytes_per_ms=0.0)
+    cluster.wait(4 * _COMMIT_TIMEOUT_MS)
+    assert _list_leaders(cluster) != ["n1"], "leadership was handed back to the node that resigned"
+    assert _transfer(cluster, None) != "n1", "a handover chose the node that resigned"
+
+    # Both a broken connection and silence start an election.
+    cluster.leader.kill()
+    assert "n1" not in _watch_leaders(cluster, _SETTLE_MS), "the node that resigned campaigned first"
+    cluster.start()
+    cuts = cluster.network.cut_links(cluster.network.node_links(cluster.leader.name))
+    assert "n1" not in _watch_leaders(cluster, _SETTLE_MS), "the node that resigned timed out first"
+    cluster.network.heal_links(cuts)
+
+
+@_scenario(avoiding="n2 n3")
+def resigned_node_leads_again_after_its_backoff(cluster: ScriptedCluster) -> None:
+    _throttle(cluster, [_make_leader_resign(cluster)], bytes_per_ms=0.0)
+    cluster.wait(RESIGNATION_BACKOFF_MS)
+    assert _list_leaders(cluster) == ["n1"]
+    cluster.run_until_healthy(lambda: cluster.nodes)
+    _make_leader_resign(cluster)
+
+
+# -- --avoid-leadership --------------------------------------------------------------------------------------
+
+
+@_scenario(size=5, avoiding="n1 n5")
+def others_campaign_first(cluster: ScriptedCluster) -> None:
+    """In a fast election, the lowest id begins, and Zab prefers the highest."""
+    cluster.wait(_SETTLE_MS)
+    cluster.leader.kill()
+    leaders = _watch_leaders(cluster, _SETTLE_MS)
+    cluster.start()
+    cluster.network.cut_links(cluster.network.node_links(cluster.leader.name))
+    leaders += _watch_leaders(cluster, _SETTLE_MS)
+    assert not {"n1", "n5"} & set(leaders), f"a node that avoids leadership was among the leaders {leaders}"
+
+
+@_scenario(avoiding="n3")
+def node_that_had_to_win_hands_over(cluster: ScriptedCluster) -> None:
+    cluster.wait(_SETTLE_MS)
+    leader = cluster.leader
+    (behind,) = (server for server in cluster.nodes[:2] if server is not leader)
+    behind.kill()
+    cluster.put(leader, b"v")
+    leader.kill()
+    behind.start()
+    # Paxos lets the node that is behind adopt the missing entry, and win at once.
+    leaders = _watch_leaders(cluster, 2 * _SETTLE_MS)
+    assert leaders in (["n3", behind.name], [behind.name]), f"the leaders were {leaders}"
+
+
+@_scenario(avoiding="n1 n2 n3")
+def leader_stays_if_all_avoid_leadership(cluster: ScriptedCluster) -> None:
+    cluster.wait(_SETTLE_MS)
+    _transfer(cluster, cluster.follower.name)
+    cluster.leader.kill()
+    cluster.wait(_SETTLE_MS)
+    (leader,) = _list_leaders(cluster)
+    cluster.start()
+    assert _watch_leaders(cluster, 5 * _SETTLE_MS) == [leader]
+    cluster.run_until_healthy(lambda: cluster.nodes)
+
+
+@_scenario(avoiding="n1")
+def handover_chooses_it_last(cluster: ScriptedCluster) -> None:
+    cluster.wait(_SETTLE_MS)
+    for _ in range(4):
+        assert _transfer(cluster, None) != "n1", "a handover chose the node that avoids leadership"
+    (other,) = (server for server in cluster.nodes[1:] if not server.is_leader)
+    other.kill()
+    cluster.wait(_SETTLE_MS)
+    try:
+        _transfer(cluster, "n1")
+    except NoSuccessor as error:
+        refusal = error.detail
+    else:
+        raise AssertionError("a transfer to n1 is accepted, although the leader can lead")
+    assert "n1 runs with --avoid-leadership" in refusal
+    assert _transfer(cluster, None) == "n1"
+
+
+@_scenario(avoiding="n2 n3")
+def it_takes_over_from_a_hung_disk(cluster: ScriptedCluster) -> None:
+    cluster.wait(_SETTLE_MS)
+    leader = cluster.leader
+    leader.fsync_gate.hang()
+    leader.put(b"k", b"v", 100)
+    cluster.wait(_TIMING.disk_timeout_ms + _SETTLE_MS)
+    assert _list_leaders(cluster) in (["n2"], ["n3"])
+    leader.fsync_gate.resume()
+    cluster.wait_until(lambda: leader.is_leader, "leadership doesn't return once the disk works")
+
+
+@_scenario(size=5, avoiding="n1")
+def failing_handovers_back_off(cluster: ScriptedCluster) -> None:
+    """Leave only the links of n1. Each other node can then depose it, but none can win."""
+    cluster.network.cut_links([link for link in cluster.network.links if "n1" not in link])
+    cluster.wait(_SETTLE_MS)
+    hub = cluster.nodes[0]
+    term = _get_term(hub)
+    cluster.wait(45_000)
+    # Three attempts fit in this time, and each costs about two terms.
+    assert _get_term(hub) - term <= 10, (
+        f"handovers that can't succeed have cost {_get_term(hub) - term} terms"
+    )
+
+
+ALL = (
+    # The random runs have a trial for this one.
+    Mutant("leader with overdue commits stays", ((StepDownPolicy, "should_resign", lambda *_: False),)),
+    Mutant(
+        "resignation doesn't end the term",
+        (edit(ConsensusNode, "_resign", "state.current_term + 1", "state.current_term"),),
+        scenario=entries_in_transit_do_not_delay_the_election,
+    ),
+    Mutant(
+        "leader resigns again and again",
+        (edit(StepDownPolicy, "should_resign", "return is_overdue and", "return is_overdue or False and"),),
+        scenario=each_node_resigns_once_if_all_links_are_slow,
+    ),
+    Mutant(
+        "leader resigns without a successor",
+        ((StepDownPolicy, "_have_others_quorum", lambda *_: True),),
+        scenario=throttled_leader_stays_if_the_others_need_it,
+    ),
+    Mutant(
+        "resigned node yields only as long as others",
+        (edit(PriorityTracker, "_get_yield_duration_ms", "if priority.has_resigned:", "if False:"),),
+        scenario=resigned_node_ranks_below_nodes_that_avoid_leadership,
+    ),
+    Mutant(
+        "handover chooses a resigned node",
+        (edit(LeaderTransferHandler, "_choose_target", "not priority.has_resigned,", "True,"),),
+        scenario=resigned_node_ranks_below_nodes_that_avoid_leadership,
+    ),
+    Mutant(
+        "node that avoids leadership doesn't yield",
+        ((RaftElection, "_should_yield", lambda _: False),),
+        scenario=others_campaign_first,
+    ),
+    Mutant(
+        "leader that avoids leadership stays",
+        ((StepDownPolicy, "_maybe_hand_over", lambda *_: None),),
+        scenario=node_that_had_to_win_hands_over,
+    ),
+    Mutant(
+        "handover ignores --avoid-leadership",
+        (edit(LeaderTransferHandler, "_choose_target", "not priority.avoids_leadership,", "True,"),),
+        scenario=handover_chooses_it_last,
+    ),
+    Mutant(
+        "failed handovers are repeated at once",
+        (edit(StepDownPolicy, "_maybe_hand_over", "priorities.handover_attempts > 0", "False"),),
+        scenario=failing_handovers_back_off,
+    ),
+)
