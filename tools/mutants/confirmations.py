@@ -2,16 +2,24 @@
 
 from __future__ import annotations
 
+import asyncio
+
 from raftkv.consensus.follower import FollowerHandler
 from raftkv.consensus.messages import Envelope, Heartbeat
 from raftkv.consensus.node import ConsensusNode
 from raftkv.consensus.types import AddLearner, Index, MembershipChange, NodeId, RemoveMember
+from raftkv.database import NodeDatabase
+from raftkv.database.auth import guard
 from raftkv.database.auth.accounts import AccountStore
+from raftkv.database.auth.permissions import Action, Permission
+from raftkv.database.auth.sessions import Authenticator, Session
+from raftkv.database.authorized import AuthorizedDatabase
 from raftkv.database.consistency import Consistency, wait_until_fresh
-from raftkv.errors import RaftkvError
+from raftkv.errors import RaftkvError, Unauthenticated
 from raftkv.replica.confirmations import PendingReplicationConfirmations
 from raftkv.replica.replica import Replica
 from raftkv.sim.node.server import SimServer
+from raftkv.state_machine.commands.operations import Put
 from tools.mutants.cluster import ScriptedCluster, checked_scenario, scenario
 from tools.mutants.mutant import Mutant, edit
 from tools.mutants.races import SETTLE_MS
@@ -154,6 +162,59 @@ def node_stops_during_an_account_change(cluster: ScriptedCluster) -> None:
     assert change.done(), "an account change waits for more than two seconds"
 
 
+def _start_guarded_write(cluster: ScriptedCluster, server: SimServer) -> asyncio.Future[None]:
+    """Create the user ada, let the node's confirmation expire, and start a write that is already admitted."""
+    cluster.wait(SETTLE_MS)
+    permissions = [Permission(frozenset({Action.WRITE}), b"k", b"l")]
+    cluster.call(server, lambda db, until: db.accounts.put_role("app", permissions, deadline=until))
+    cluster.call(
+        server, lambda db, until: db.accounts.put_user("ada", roles=["app"], password_hash="", deadline=until)
+    )
+    cluster.wait(3_000)
+
+    async def write(database: NodeDatabase, deadline: float) -> None:
+        session = Authenticator(database.accounts).authenticate_certificate("ada")
+        with guard.AccessGuard(database.accounts, session):
+            await AuthorizedDatabase(database, session).execute(Put(b"k", b"v"), deadline=deadline)
+
+    return cluster.send(server, write)
+
+
+@scenario()
+def user_is_deleted_while_a_read_barrier_is_delayed(cluster: ScriptedCluster) -> None:
+    """Check that a barrier's late response, which predates the deletion, doesn't authorize a write."""
+    leader = cluster.leader
+    follower = cluster.follower
+    write = _start_guarded_write(cluster, follower)
+    network = cluster.network
+    network.clog_links(network.incoming_links(follower.name), cluster.world.now_ms + 30)
+    cluster.wait(10)
+    follower.pause()
+    cluster.wait(50)
+    # The response is now in the follower's socket, but the entries that follow it don't arrive.
+    network.cut_links(network.incoming_links(follower.name))
+    cluster.call(leader, lambda db, deadline: db.accounts.delete_user("ada", deadline=deadline))
+    cluster.wait(3_000)
+    follower.resume()
+    cluster.wait(50)
+    network.heal_all()
+    cluster.wait_until(write.done, "the write doesn't end")
+    assert isinstance(write.exception(), Unauthenticated), "a deleted user's write is proposed"
+
+
+@scenario()
+def every_read_barrier_is_slow(cluster: ScriptedCluster) -> None:
+    """Check that a user can write through a follower whose messages all take over two seconds."""
+    follower = cluster.follower
+    write = _start_guarded_write(cluster, follower)
+    network = cluster.network
+    for _ in range(5):
+        network.clog_links(network.outgoing_links(follower.name), cluster.world.now_ms + 2_500)
+        cluster.wait(2_500)
+    assert write.done(), "a write waits for one barrier after another"
+    write.result()
+
+
 def _always_a_member(self: Replica) -> None:
     self._is_member = True
 
@@ -187,5 +248,20 @@ ALL = (
         "account change ignores unconfirmed members",
         (edit(AccountStore, "wait_for_propagation", ".difference(query.result())", ""),),
         scenario=node_stops_during_an_account_change,
+    ),
+    Mutant(
+        "write authorized without a confirmation",
+        ((Session, "needs_confirmation", lambda _: False),),
+        scenario=user_is_deleted_while_a_read_barrier_is_delayed,
+    ),
+    Mutant(
+        "write authorized by a delayed read barrier",
+        ((guard, "_MAX_BARRIERS_PER_WRITE", 1),),
+        scenario=user_is_deleted_while_a_read_barrier_is_delayed,
+    ),
+    Mutant(
+        "write waits for a fast read barrier",
+        ((guard, "_MAX_BARRIERS_PER_WRITE", 1_000),),
+        scenario=every_read_barrier_is_slow,
     ),
 )

@@ -3,7 +3,8 @@
 A request may wait after a check: for its body, a read barrier, a lock, the archive or another group. Its user
 may lose access meanwhile. So each request runs in an ``AccessGuard``, which records the checks that it has
 passed. If the local accounts have changed, the guard repeats them before each write is proposed, and before
-the response. Handlers need no code for this (docs/decisions/security.md).
+the response. The local accounts may be stale, so a write also needs a quorum's recent confirmation of them.
+Handlers need no code for this (docs/decisions/security.md).
 
 The guard is in a context variable, because sessions and services are shared between requests. It therefore
 also covers the tasks that a request starts, until the request ends. A write that may outlive its request
@@ -22,6 +23,10 @@ from raftkv.errors import Outcome, PermissionDenied, RaftkvError, Unauthenticate
 
 T = TypeVar("T")
 
+# A read barrier confirms the accounts as of when it was sent. One that a partition has delayed is therefore
+# repeated, but only once: on a link where every barrier is that slow, no write would ever be proposed.
+_MAX_BARRIERS_PER_WRITE = 2
+
 
 class GuardedAccounts(Protocol):
     """The part of ``AccountStore`` that a guard uses."""
@@ -34,6 +39,10 @@ class GuardedSession(Protocol):
     """The part of ``Session`` that a guard uses."""
 
     expires_at_s: int
+
+    def needs_confirmation(self) -> bool: ...
+
+    async def confirm_for_write(self, deadline: float) -> None: ...
 
     def require_valid(self) -> None: ...
 
@@ -117,7 +126,24 @@ class AccessGuard:
 
     def forget_checks(self) -> None:
         """Begin the next request of a stream, whose permissions are independent of the earlier ones."""
-        self._checks.clear()
+        # A write of an earlier request may still be waiting to repeat its checks.
+        if self._reference_count <= 1:
+            self._checks.clear()
+
+    async def _confirm_and_recheck(self, session: GuardedSession, deadline: float) -> None:
+        """Wait until a quorum has confirmed this node's accounts, and call ``recheck``."""
+        # The caller may be a task that outlives the request, whose end would discard the checks.
+        self._reference_count += 1
+        try:
+            for _ in range(_MAX_BARRIERS_PER_WRITE):
+                await session.confirm_for_write(deadline)
+            self.recheck()
+        except RaftkvError as error:
+            if self._has_proposed:
+                error.outcome = Outcome.UNKNOWN
+            raise
+        finally:
+            self._release()
 
     def _release(self) -> None:
         self._reference_count -= 1
@@ -143,12 +169,21 @@ def record_check(session: GuardedSession, check: Callable[..., None], *arguments
         guard._checks[check, arguments] = None
 
 
-def recheck_before_write() -> None:
-    """Repeat the current request's checks, if any. Call this with no wait between it and the write."""
+async def recheck_before_write(deadline: float) -> None:
+    """Repeat the current request's checks, if any. Call this with no wait between it and the write.
+
+    This suspends only if the node's accounts are too old for the user's write. It then catches up first, and
+    raises the errors of ``Session.confirm_for_write``, with the outcome "unknown" after an earlier write.
+    """
     guard = _current_guard.get()
-    if guard is not None and guard._reference_count:
+    if guard is None or not guard._reference_count:
+        return
+    session = guard._session
+    if session is not None and session.needs_confirmation():
+        await guard._confirm_and_recheck(session, deadline)
+    else:
         guard.recheck()
-        guard._has_proposed = True
+    guard._has_proposed = True
 
 
 def create_guarded_task(write: Coroutine[Any, Any, T]) -> asyncio.Task[T]:

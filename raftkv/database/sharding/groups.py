@@ -199,7 +199,7 @@ class GroupRpcHandler:
         steps = [decode_sharding_step(data) for data in encoded_steps]
         if import_bytes := sum(step.added_bytes for step in steps if isinstance(step, ImportShardChunk)):
             await self._host.admission.admit_shard_import(import_bytes, deadline)
-        recheck_before_write()
+        await recheck_before_write(deadline)
         proposals = [
             self._host.node_interface.propose(encode(ShardingCommand(home_cluster_id, step)), deadline)
             for step in steps
@@ -362,7 +362,7 @@ class GroupRpcHandler:
         ]
         commands.append([Put(OWNER_TABLE_KEY, table.encode())])
         # Check only once, because the first command may enable authentication.
-        recheck_before_write()
+        await recheck_before_write(deadline)
         for operations in commands:
             conditions = [
                 Compare(key, CompareTarget.MOD_REVISION, CompareOperator.EQUAL, revision)
@@ -473,7 +473,7 @@ def _make_rpc_stub(
         deadline = cast(float, options["deadline"])
         if method in _WRITING_METHODS:
             # The call has this node's credentials, so the other group can't check the user.
-            recheck_before_write()
+            await recheck_before_write(deadline)
         result = await client._channel.call(wire_name, *arguments, deadline=deadline)
         return cast(T, result) if decode_result is None else decode_result(result)
 

@@ -15,7 +15,7 @@ import pytest
 
 from raftkv.database.auth.etcd_logins import MAX_TOKEN_IDLE_MS
 from raftkv.database.watching import Watch
-from raftkv.errors import TimedOut
+from raftkv.errors import NoQuorum, TimedOut
 from raftkv.server.snapshots.backup import BackupStream
 from tests.support.api.accounts import PASSWORD, PASSWORD_HASH, ROLES, ROOT_TOKEN, bearer
 from tests.support.api.client import Connection, Reply, encode_http_request, open_streaming_response
@@ -272,6 +272,37 @@ def test_shard_table_is_unchanged_after_a_demotion_during_the_read_barrier(loop:
         with client:
             assert client.read_response().status == 403
         assert groups.home.service.database.sharding.table == table
+
+
+@pytest.mark.parametrize("has_quorum", [True, False])
+def test_waiting_take_follows_its_shard_only_with_a_new_confirmation(
+    loop: MemoryLoop, has_quorum: bool
+) -> None:
+    with closing(GroupPair(loop, ROOT_TOKEN)) as groups:
+        ada = User(groups.home)
+        loop.run(groups.home.service.database.copy_accounts_to_groups(inf))
+        service = groups.home.service
+        with start(
+            groups.home, "POST /v1/queues/k/take?wait=30s&timeout=2s", {"ttl": "1h"}, ada.token
+        ) as client:
+            loop.run(advance(10_000))
+            barrier = service.read_barrier
+            timeouts_s = []
+
+            async def confirm(deadline: float) -> None:
+                timeouts_s.append(deadline - loop.time())
+                if not has_quorum:
+                    raise NoQuorum("partitioned")
+                await barrier(deadline)
+
+            # The move's own barriers mustn't count as a confirmation.
+            with pytest.MonkeyPatch.context() as patch:
+                patch.setattr(service, "staleness_upper_bound_ms", lambda: 0 if timeouts_s else None)
+                patch.setattr(service.database.accounts, "catch_up", confirm)
+                groups.move("g2")
+                call(groups.other, "POST /v1/queues/k/jobs", {"value": "v"})
+                assert client.read_response().status == (200 if has_quorum else 503)
+            assert min(timeouts_s) > 1
 
 
 def test_administrator_who_demotes_herself_gets_the_result_once_all_groups_have_it(loop: MemoryLoop) -> None:

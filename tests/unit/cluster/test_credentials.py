@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.api.accounts import PASSWORD, ROOT_TOKEN, basic
+from tests.support.cluster.clocks import set_clocks
 from tests.support.virtual_time import advance
 from tools.harness.access import TOKEN_VARIABLE
 from tools.harness.cluster import HarnessNode, ProcessCluster, launch_cluster
@@ -35,9 +36,9 @@ async def new_token(cluster: ProcessCluster, node: HarnessNode, user: str) -> st
     return token
 
 
-async def new_writer_token(cluster: ProcessCluster, node: HarnessNode, user: str) -> str:
+async def new_writer_token(cluster: ProcessCluster, node: HarnessNode, user: str, *more_actions: str) -> str:
     token = await new_token(cluster, node, user)
-    permissions = [{"actions": ["write"], "prefix": ""}]
+    permissions = [{"actions": ["write", *more_actions], "prefix": ""}]
     await cluster.request("PUT", node, "/v1/roles/monitoring", json={"permissions": permissions})
     return token
 
@@ -170,6 +171,68 @@ async def test_deleted_token_cannot_write_through_request_that_began_earlier(
         await advance(100)
         network.heal()
         assert (await write).status == 401
+
+
+@pytest.mark.slow
+async def test_deleted_token_cannot_claim_job_through_take_that_waits_on_partitioned_node(
+    tmp_path: Path, secured: list[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    set_clocks(monkeypatch, {})
+    async with running_with_relays(tmp_path, options=secured) as (cluster, network):
+        leader = await cluster.leader()
+        node = cluster.others(leader)[0]
+        headers = {
+            "Authorization": f"Bearer {await new_writer_token(cluster, leader, 'ada', 'read', 'watch')}"
+        }
+        lease = (await cluster.request("POST", leader, "/v1/leases", json={"ttl": "5m"})).body["lease"]
+        # When this job is due, the partitioned node tries to claim one.
+        await cluster.request("POST", leader, "/v1/queues/mail/jobs", json={"value": "old", "delay": "4s"})
+        path = "/v1/queues/mail/take?wait=8s"
+        take = asyncio.create_task(
+            cluster.request("POST", node, path, headers=headers, json={"lease": lease})
+        )
+        await advance(200)
+        network.isolate(node)
+        assert (await cluster.request("DELETE", leader, "/v1/users/ada")).status == 200
+        await cluster.request("POST", leader, "/v1/queues/mail/jobs", json={"value": "new"})
+        await advance(3_000)
+        network.heal()
+        assert (await take).status == 401
+        delivery = await cluster.request("POST", leader, "/v1/queues/mail/take", json={"lease": lease})
+        assert delivery.body["job"]["value"] == "new"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", ["job", "lock", "etcd lock"])
+async def test_request_succeeds_after_waiting_on_idle_follower_for_longer_than_its_timeout(
+    tmp_path: Path, secured: list[str], monkeypatch: pytest.MonkeyPatch, kind: str
+) -> None:
+    set_clocks(monkeypatch, {})
+    async with launch_cluster(tmp_path, options=[*secured, "--request-timeout", "1s"]) as cluster:
+        leader = await cluster.leader()
+        node = cluster.others(leader)[0]
+        headers = {
+            "Authorization": f"Bearer {await new_writer_token(cluster, leader, 'ada', 'read', 'watch')}"
+        }
+        document: dict[str, object] = {"ttl": "9s"}
+        if kind == "job":
+            await cluster.request("POST", leader, "/v1/queues/mail/jobs", json={"value": "x", "delay": "12s"})
+            path = "/v1/queues/mail/take?wait=20s"
+        elif kind == "lock":
+            # The waiter's own lease must be renewed several times meanwhile.
+            await cluster.request("POST", leader, "/v1/locks/door", json={"ttl": "12s"})
+            path = "/v1/locks/door?wait=20s"
+        else:
+            await cluster.request("POST", leader, "/v3/lease/grant", json={"ID": 7, "TTL": 12})
+            await cluster.request("POST", leader, "/v3/lock/lock", json={"name": "ZG9vcg==", "lease": 7})
+            path = "/v3/lock/lock"
+            document = {"name": "ZG9vcg=="}
+        waiting = asyncio.create_task(cluster.request("POST", node, path, headers=headers, json=document))
+        await advance(11_000)
+        assert not waiting.done()
+        response = await waiting
+        assert response.status == 200, response
+        assert kind != "job" or response.body["job"]["value"] == "x"
 
 
 @pytest.mark.slow

@@ -2,17 +2,19 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable
+from contextlib import nullcontext
 from math import inf
 
 import pytest
 
 from raftkv.database.auth import passwords
 from raftkv.database.auth.accounts import ROOT, AccountStore
-from raftkv.database.auth.guard import AccessGuard, unguarded
+from raftkv.database.auth.guard import AccessGuard, recheck_before_write, unguarded
 from raftkv.database.auth.permissions import Action, Permission
 from raftkv.database.auth.sessions import Authenticator, Session, looks_like_token
-from raftkv.errors import PermissionDenied, TooManyLogins, Unauthenticated
+from raftkv.errors import NoQuorum, Outcome, PermissionDenied, TooManyLogins, Unauthenticated
 from tests.support.api.accounts import PASSWORD, PASSWORD_HASH, ROOT_TOKEN
 from tests.support.api.node import FakeService
 
@@ -133,6 +135,67 @@ async def test_stale_node_catches_up_before_it_confirms_a_write_unless_the_user_
     assert session.is_valid
     with pytest.raises(Unauthenticated):
         await session.confirm_for_write(inf)
+
+
+@pytest.mark.parametrize("reason", ["confirmed", "root token", "unguarded"])
+async def test_write_check_does_not_suspend_if_confirmed_or_exempt(
+    service: FakeService, accounts: AccountStore, reason: str
+) -> None:
+    authenticator = Authenticator(accounts)
+    session = authenticator.authenticate_certificate("ada")
+    if reason == "root token":
+        session = authenticator.authenticate_token(ROOT_TOKEN)
+    service.confirmed_age = 2_000.0 if reason == "confirmed" else 60_000.0
+    service.barrier_error = NoQuorum("partitioned")
+    with (
+        AccessGuard(accounts, session),
+        unguarded() if reason == "unguarded" else nullcontext(),
+        pytest.raises(StopIteration),
+    ):
+        recheck_before_write(inf).send(None)
+
+
+@pytest.mark.parametrize(("has_proposed", "outcome"), [(False, Outcome.NOT_APPLIED), (True, Outcome.UNKNOWN)])
+async def test_failed_confirmation_has_unknown_outcome_only_after_an_earlier_write(
+    service: FakeService, accounts: AccountStore, has_proposed: bool, outcome: Outcome
+) -> None:
+    with AccessGuard(accounts, Authenticator(accounts).authenticate_certificate("ada")):
+        if has_proposed:
+            await recheck_before_write(inf)
+        service.confirmed_age = 2_001.0
+        service.barrier_error = NoQuorum("partitioned", outcome=Outcome.NOT_APPLIED)
+        with pytest.raises(NoQuorum) as raised:
+            await recheck_before_write(inf)
+    assert raised.value.outcome is outcome
+
+
+@pytest.mark.parametrize("is_stream", [False, True])
+async def test_write_that_waits_for_confirmation_keeps_its_checks_after_the_request_ends(
+    service: FakeService, accounts: AccountStore, monkeypatch: pytest.MonkeyPatch, is_stream: bool
+) -> None:
+    await accounts.put_role("staff", [READ_A_TO_C], deadline=inf)
+    session = Authenticator(accounts).authenticate_certificate("ada")
+    is_reconnected = asyncio.Event()
+    barrier = service.read_barrier
+
+    async def wait_for_reconnection(deadline: float) -> None:
+        await is_reconnected.wait()
+        service.confirmed_age = 0.0
+
+    monkeypatch.setattr(service, "read_barrier", wait_for_reconnection)
+    service.confirmed_age = 60_000.0
+    with AccessGuard(accounts, session) as guard:
+        session.require_key(Action.READ, b"a")
+        write = asyncio.create_task(recheck_before_write(inf))
+        await asyncio.sleep(0)
+        if is_stream:
+            guard.forget_checks()
+    monkeypatch.setattr(service, "read_barrier", barrier)
+    with unguarded():
+        await accounts.put_role("staff", [], deadline=inf)
+    is_reconnected.set()
+    with pytest.raises(PermissionDenied):
+        await write
 
 
 async def test_only_user_tokens_look_like_tokens(accounts: AccountStore) -> None:
