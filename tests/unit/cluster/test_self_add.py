@@ -12,6 +12,7 @@ from unittest.mock import patch
 import pytest
 
 import raftkv
+from raftkv import AsyncClient, TimedOut
 from raftkv.config import Address, Config
 from raftkv.consensus.types import NodeId
 from raftkv.launcher import reserve_ports
@@ -94,6 +95,33 @@ async def test_node_with_lost_disk_replaces_itself_once_quorum_returns(tmp_path:
         n3.kill()
         await cluster.leader(among=[n1, n2])
         assert (await cluster.get(n1, "key")).raw == b"value"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_removal_response_lost", [False, True])
+async def test_learner_with_lost_disk_returns_as_learner(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_removal_response_lost: bool
+) -> None:
+    remove = AsyncClient.remove_member
+
+    async def remove_and_time_out(client: AsyncClient, node: str, **options: Any) -> None:
+        await remove(client, node, **options)
+        raise TimedOut("the response was lost")
+
+    if is_removal_response_lost:
+        monkeypatch.setattr(AsyncClient, "remove_member", remove_and_time_out)
+    async with launch_cluster(tmp_path, size=1) as cluster:
+        (n1,) = cluster.nodes
+        learner = start_new_node(cluster, "n2", n1)
+        assert (await add_member(cluster, learner, n1, promote=False)).status == 200
+        await cluster.until_serving(learner)
+        await asyncio.sleep(3)
+        start_empty(learner, n1)
+        (added,) = await cluster.until_logged(learner, "Added this node to the cluster")
+        await asyncio.sleep(5)
+        assert await fetch_member_roles(cluster, n1) == {"n1": "voter", "n2": "learner"}
+        assert added["role"] == "learner"
+        assert (await cluster.put(learner, "key", "value")).status == 201
 
 
 @pytest.mark.slow
