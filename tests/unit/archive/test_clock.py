@@ -15,6 +15,7 @@ from raftkv.replica.interfaces import PeerView
 NOW = 1_800_000_000_000
 FUTURE = 1_900_000_000_000
 PAST = 1_000
+DAY_MS = 86_400_000
 
 
 def median_now_ms(local_ms: int, *others_ms: int | None, last_ms: int = NOW - 500) -> int:
@@ -45,6 +46,31 @@ def test_median_clock_tolerates_single_wrong_clock(wrong: int) -> None:
     assert median_now_ms(wrong, NOW, NOW) == median_now_ms(NOW, wrong, NOW) == NOW
     for clocks in ((wrong, NOW, None), (NOW, wrong, None)):
         assert abs(median_now_ms(*clocks) - NOW) <= 500
+
+
+@pytest.mark.parametrize("log_ms", [NOW - 500, NOW - DAY_MS, 0], ids=["running", "after outage", "unknown"])
+@pytest.mark.parametrize(
+    "clocks",
+    [
+        (FUTURE, FUTURE, NOW, None, None),
+        (NOW, FUTURE, FUTURE, None, None),
+        (FUTURE, FUTURE, NOW, NOW, None),
+        (FUTURE, FUTURE, FUTURE, NOW, None, None, None),
+        (FUTURE, FUTURE, FUTURE, NOW, NOW, None, None),
+    ],
+)
+def test_minority_of_all_voters_cannot_move_time_ahead(clocks: tuple[int, ...], log_ms: int) -> None:
+    assert median_now_ms(*clocks, last_ms=log_ms) == NOW
+
+
+@pytest.mark.parametrize("log_ms", [NOW - DAY_MS, FUTURE, 0])
+def test_three_right_clocks_of_five_overrule_the_log(log_ms: int) -> None:
+    assert median_now_ms(NOW, NOW, NOW, None, None, last_ms=log_ms) == NOW
+
+
+def test_slow_clocks_hold_time_back_only_to_the_log_time_while_voters_are_missing() -> None:
+    assert median_now_ms(PAST, PAST, NOW, None, None, last_ms=NOW - DAY_MS) == NOW - DAY_MS
+    assert median_now_ms(PAST, PAST, NOW, NOW, NOW, last_ms=NOW - DAY_MS) == NOW
 
 
 def test_local_clock_is_used_unchanged_when_close_to_median() -> None:

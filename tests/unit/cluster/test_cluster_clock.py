@@ -5,33 +5,19 @@ from __future__ import annotations
 import asyncio
 import time
 from pathlib import Path
-from types import SimpleNamespace
 
 import pytest
 
 from raftkv import AsyncClient, NodeStatus, NoQuorum, Run, Unreachable
 from raftkv.client.runtime.event_loop import EventLoopRuntime
 from raftkv.client.schedules.clock import REFRESH_INTERVAL_S, ClusterWallClock
-from raftkv.server.os_environment import OsEnvironment
 from tests.support.api.accounts import ROOT_TOKEN, bearer
+from tests.support.cluster.clocks import EPOCH_S, set_clocks
 from tools.harness.access import TOKEN_VARIABLE
 from tools.harness.cluster import launch_cluster
 
 DAY_S = 86_400
-EPOCH_S = 1_800_000_000
-
-
-def set_clocks(monkeypatch: pytest.MonkeyPatch, errors_s: dict[str, float]) -> None:
-    """Make newly started nodes follow virtual time, with the skew in ``errors_s`` for each node id."""
-    create = OsEnvironment.__init__
-    loop = asyncio.get_running_loop()
-    start_s = loop.time()
-
-    def with_clock(self: OsEnvironment, config: SimpleNamespace, *more: object, **named: object) -> None:
-        create(self, config, *more, **named)
-        self.wall_clock = lambda: EPOCH_S + loop.time() - start_s + errors_s.get(config.node_id, 0)
-
-    monkeypatch.setattr(OsEnvironment, "__init__", with_clock)
+SKEW_WARNING = "This node's clock differs from the other members' clocks"
 
 
 async def next_due(url: str, within_s: float = 5) -> float:
@@ -82,6 +68,34 @@ async def test_member_restarted_without_quorum_reports_no_wall_time(tmp_path: Pa
         alone.start()
         await asyncio.sleep(1)
         assert (await cluster.require_status(alone))["wall_ms"] is None
+
+
+@pytest.mark.slow
+async def test_two_wrong_clocks_of_five_do_not_decide_the_time_while_two_voters_are_down(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    errors_s: dict[str, float] = {}
+    set_clocks(monkeypatch, errors_s)
+    async with launch_cluster(tmp_path, size=5) as cluster:
+        running = cluster.nodes[:3]
+        n1, n2, n3 = running
+        await cluster.request("POST", n3, "/v1/queues/later/jobs", json={"value": "x", "delay": "1h"})
+        for node in cluster.nodes:
+            node.kill()
+        errors_s.update(n1=DAY_S, n2=DAY_S)
+        n1.start()
+        n2.start()
+        await asyncio.sleep(2)
+        # These writes are timestamped as soon as there is a leader.
+        writes = [asyncio.create_task(cluster.put(node, node.name, "x")) for node in (n1, n2)]
+        n3.start()
+        assert [response.status for response in await asyncio.gather(*writes)] == [201, 201]
+        await asyncio.sleep(2)
+        for node in running:
+            assert EPOCH_S < (await cluster.require_status(node))["wall_ms"] / 1000 < EPOCH_S + 60
+            take = await cluster.request("POST", node, "/v1/queues/later/take", json={"ttl": "1m"})
+            assert take.body["job"] is None
+        assert [node for node in running if node.events(SKEW_WARNING)] == [n1, n2]
 
 
 async def test_schedule_pauses_and_logs_after_clocks_are_set_back(
