@@ -226,8 +226,9 @@ def _run_large_value_workload(
     value_bytes = LARGE_VALUE_FACTOR * sim.plan.limits.max_urgent_bytes
     # Make the random writes below pad their values by up to this size.
     sim.clients.max_padding_bytes = value_bytes
-    # The number of large values that a link can carry within the recovery timeout.
-    max_backlog = sim.recovery_timeout_ms * bytes_per_ms / value_bytes
+    # The number of large values that a link can carry in time. With more, the leader would have to resign.
+    max_wait_ms = min(sim.recovery_timeout_ms, compute_commit_timeout_ms(sim.plan.timing))
+    max_backlog = max_wait_ms * bytes_per_ms / value_bytes - 1
     send_until_ms = world.now_ms + LOW_BANDWIDTH_ELECTION_TIMEOUTS * sim.plan.timing.election_timeout_max_ms
     pending_requests: dict[SimServer, list[ClientRequest]] = {server: [] for server in servers}
     while world.now_ms < send_until_ms:
