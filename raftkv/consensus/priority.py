@@ -7,7 +7,8 @@ Two things lower a node's priority. Neither makes it unhealthy (``health.py``):
   may still be too slow, so it ranks even lower.
 
 Such a node *yields*: it lets the others campaign first. It does campaign eventually, because it may be the
-only one that can win. Nodes learn each other's priorities from status reports, which the caller passes on.
+only one that can win, and then hands over (``step_down.py``). Nodes learn each other's priorities from status
+reports, which the caller passes on.
 """
 
 from __future__ import annotations
@@ -21,14 +22,16 @@ from raftkv.consensus.types import NodeId, RaftTiming, Term
 # How long a resignation lowers the priority, and rules out another resignation.
 RESIGNATION_BACKOFF_MS = 300_000
 
-# How long a node that has resigned yields, in maximum election timeouts. In the election that replaces it,
-# it has the best log, and the others may need seconds to learn of the resignation over its slow links.
-_YIELD_TO_SUCCESSOR_TIMEOUTS = 10
-_YIELD_AFTER_RESIGNATION_TIMEOUTS = 2
+# How long a node yields, in maximum election timeouts. Each wait outlasts those above it.
+_AVOIDING_YIELD_TIMEOUTS = 1
+_RESIGNED_YIELD_TIMEOUTS = 3
+# In the election that replaces a leader that has resigned, that node has the best log, and the others may
+# need seconds to learn of the resignation over its slow links.
+_SUCCESSION_YIELD_TIMEOUTS = 10
 
 
 class Priority(NamedTuple):
-    """What lowers a node's priority."""
+    """What lowers a node's priority. Of two such tuples, the lesser is the better leader."""
 
     has_resigned: bool = False
     avoids_leadership: bool = False
@@ -56,9 +59,8 @@ class PriorityTracker:
         # When this node stops yielding in the current election. None until it begins to yield.
         self._yield_until_ms: float | None = None
 
-        # The handovers that this node has started because it avoids leadership, since it last followed a
-        # leader. Each has failed, or is in progress.
-        self.handover_attempts = 0
+        # Whether this node's latest campaign was for a leadership transfer.
+        self.was_transfer_target = False
 
     def get_local(self, now_ms: float) -> Priority:
         return Priority(now_ms < self._resigned_until_ms, self.avoids_leadership)
@@ -68,7 +70,7 @@ class PriorityTracker:
 
     def record_resignation(self, now_ms: float) -> None:
         self._resigned_until_ms = now_ms + RESIGNATION_BACKOFF_MS
-        self._yield_until_ms = now_ms + _YIELD_TO_SUCCESSOR_TIMEOUTS * self._timing.election_timeout_max_ms
+        self._yield_until_ms = now_ms + _SUCCESSION_YIELD_TIMEOUTS * self._timing.election_timeout_max_ms
 
     def yield_until_ms(self, now_ms: float) -> float:
         """Return when this node may campaign. The first call in an election starts the wait."""
@@ -76,20 +78,10 @@ class PriorityTracker:
         if priority == NORMAL_PRIORITY:
             return -inf
         if self._yield_until_ms is None:
-            self._yield_until_ms = now_ms + self._get_yield_duration_ms(priority)
+            timeouts = _RESIGNED_YIELD_TIMEOUTS if priority.has_resigned else _AVOIDING_YIELD_TIMEOUTS
+            self._yield_until_ms = now_ms + timeouts * self._timing.election_timeout_max_ms
         return self._yield_until_ms
 
-    def _get_yield_duration_ms(self, priority: Priority) -> float:
-        min_ms = self._timing.election_timeout_min_ms
-        max_ms = self._timing.election_timeout_max_ms
-        if priority.has_resigned:
-            return _YIELD_AFTER_RESIGNATION_TIMEOUTS * max_ms
-        # This outlasts the others' random timeouts, but not the wait of an unhealthy node.
-        return max(min_ms, max_ms - min_ms)
-
-    def on_election_won(self) -> None:
+    def on_leader_known(self) -> None:
+        """Record that the election is over, so that this node yields again in the next."""
         self._yield_until_ms = None
-
-    def on_leader_contact(self) -> None:
-        self._yield_until_ms = None
-        self.handover_attempts = 0

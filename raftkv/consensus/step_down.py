@@ -1,4 +1,4 @@
-"""The policy by which a leader gives up leadership: it is unhealthy, can't commit, or avoids leadership.
+"""The policy by which a leader gives up leadership: it is unhealthy, can't commit, or isn't preferred.
 
 An unhealthy leader
 -------------------
@@ -21,9 +21,10 @@ If the leader's uplink carries heartbeats but too few entries, no follower start
 quorum without it. A transfer wouldn't work, because its target needs the whole log. All links may be equally
 slow, so a node resigns at most once per ``RESIGNATION_BACKOFF_MS`` (``priority.py``).
 
-A leader that avoids leadership
--------------------------------
-It transfers leadership as soon as a healthy voter of normal priority is up to date.
+A leader with a lowered priority
+--------------------------------
+A node that avoids leadership, or has resigned, may have had to win. It transfers leadership as soon as a
+healthy voter with a better priority is up to date.
 """
 
 from __future__ import annotations
@@ -32,6 +33,7 @@ from math import inf
 
 from raftkv.consensus.catch_up import needs_snapshot
 from raftkv.consensus.core import RaftState
+from raftkv.consensus.priority import NORMAL_PRIORITY
 from raftkv.consensus.progress import Progress
 from raftkv.consensus.replication import LogReplicator
 from raftkv.consensus.roles import Leader
@@ -42,8 +44,8 @@ from raftkv.consensus.types import RaftTiming
 # out because each one blocks writes.
 _RETRY_BACKOFF_TIMEOUTS = 10
 
-# How often that backoff doubles for a leader that avoids leadership, but keeps being elected again.
-_MAX_BACKOFF_DOUBLINGS = 6
+# For a leader with a lowered priority that keeps being elected again, that backoff doubles up to this.
+_MAX_HANDOVER_BACKOFF_MS = 300_000
 
 # A commit is overdue after this long, which is far more than lossy links between sites need.
 _MIN_COMMIT_TIMEOUT_MS = 4_000
@@ -65,8 +67,9 @@ class StepDownPolicy:
         self._replication = replication
         self._transfers = transfers
 
-        # When a leader that avoids leadership may try again. It outlasts the term, which a failure may end.
-        self._handover_due_at_ms = -inf
+        # The latest handover to a better priority. These outlast the term, which even a failure may end.
+        self._handed_over_at_ms = -inf
+        self._handover_backoff_ms = 0.0
 
     def tick(self, leader: Leader) -> bool:
         """Start a leadership transfer if one is due. Return whether the leader must step down instead."""
@@ -76,8 +79,7 @@ class StepDownPolicy:
         if state.health.is_healthy(now_ms):
             leader.unhealthy_since_ms = inf
             leader.has_tried_transfer = False
-            if state.priorities.avoids_leadership:
-                self._maybe_hand_over(leader)
+            self._maybe_hand_over(leader)
             return False
         leader.unhealthy_since_ms = min(leader.unhealthy_since_ms, now_ms)
         grace_ends_at_ms = leader.unhealthy_since_ms + timing.election_timeout_min_ms
@@ -138,16 +140,25 @@ class StepDownPolicy:
         return self._replication.highest_reached_by_quorum(leader, False, can_commit)
 
     def _maybe_hand_over(self, leader: Leader) -> None:
-        """Start a transfer to a voter of normal priority, with exponential backoff if that keeps failing."""
+        """Start a transfer to a voter with a better priority, with exponential backoff if this recurs.
+
+        The target may be unable to win or to stay the leader, and each attempt interrupts the writes.
+        """
         state = self._state
-        priorities = state.priorities
-        is_backing_off = priorities.handover_attempts > 0 and state.now_ms < self._handover_due_at_ms
+        priority = state.priorities.get_local(state.now_ms)
+        if state.priorities.was_transfer_target:
+            # An operator may have named this node, after repairing its uplink.
+            priority = priority._replace(has_resigned=False)
+        elapsed_ms = state.now_ms - self._handed_over_at_ms
         if (
-            leader.transfer is None
-            and not is_backing_off
-            and self._transfers.try_transfer_to_preferred(leader)
+            priority == NORMAL_PRIORITY
+            or leader.transfer is not None
+            or elapsed_ms < self._handover_backoff_ms
         ):
-            backoff_ms = _RETRY_BACKOFF_TIMEOUTS * state.timing.election_timeout_max_ms
-            doublings = min(priorities.handover_attempts, _MAX_BACKOFF_DOUBLINGS)
-            self._handover_due_at_ms = state.now_ms + backoff_ms * 2**doublings
-            priorities.handover_attempts += 1
+            return
+        if self._transfers.try_transfer_to_better_priority(leader, priority):
+            self._handed_over_at_ms = state.now_ms
+            if elapsed_ms < 2 * self._handover_backoff_ms:
+                self._handover_backoff_ms = min(2 * self._handover_backoff_ms, _MAX_HANDOVER_BACKOFF_MS)
+            else:
+                self._handover_backoff_ms = _RETRY_BACKOFF_TIMEOUTS * state.timing.election_timeout_max_ms

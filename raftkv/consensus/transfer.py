@@ -18,7 +18,7 @@ from __future__ import annotations
 
 from raftkv.consensus.core import RaftState
 from raftkv.consensus.messages import TimeoutNow
-from raftkv.consensus.priority import NORMAL_PRIORITY, PriorityReport
+from raftkv.consensus.priority import NORMAL_PRIORITY, Priority
 from raftkv.consensus.progress import Progress, ReplicationMode
 from raftkv.consensus.roles import Leader, LeaderTransfer
 from raftkv.consensus.types import Index, NodeId
@@ -67,14 +67,15 @@ class LeaderTransferHandler:
             self._set_transfer_target(leader, target)
         return target is not None
 
-    def try_transfer_to_preferred(self, leader: Leader) -> bool:
-        """Start a transfer to a healthy, up-to-date voter of normal priority. Return False without one."""
+    def try_transfer_to_better_priority(self, leader: Leader, local_priority: Priority) -> bool:
+        """Start a transfer to a healthy, up-to-date voter with a better priority. Return whether it did."""
         state = self._state
         target = self._choose_target(leader)
         if target is None or not self._can_lead(leader, target):
             return False
+        priority, reported_in_term = state.priorities.get_report(target)
         # A report from an earlier term may predate the target's resignation.
-        if state.priorities.get_report(target) != PriorityReport(NORMAL_PRIORITY, state.current_term):
+        if priority >= local_priority or priority.has_resigned or reported_in_term != state.current_term:
             return False
         # This leader works, so it blocks no writes for a target that may still have to catch up.
         if leader.progress[target].mode is not ReplicationMode.REPLICATE:
@@ -108,7 +109,7 @@ class LeaderTransferHandler:
         return not self._find_rejection_reason(leader, peer) and not leader.progress[peer].health.is_disk_slow
 
     def _find_avoidance_reason(self, leader: Leader, target: NodeId) -> str:
-        """Return an error if ``target`` avoids leadership while a voter that doesn't can lead, or else ""."""
+        """Return an error if ``target`` avoids leadership while a normal voter can lead, or else ""."""
         state = self._state
         priorities = state.priorities
         if not priorities.get_report(target).priority.avoids_leadership:
@@ -116,10 +117,11 @@ class LeaderTransferHandler:
         alternatives = [
             peer
             for peer in leader.progress
-            if not priorities.get_report(peer).priority.avoids_leadership and self._can_lead(leader, peer)
+            if priorities.get_report(peer).priority == NORMAL_PRIORITY and self._can_lead(leader, peer)
         ]
         is_voter = state.node_id in state.membership.voters
-        if is_voter and not priorities.avoids_leadership and state.health.is_healthy(state.now_ms):
+        is_normal = priorities.get_local(state.now_ms) == NORMAL_PRIORITY
+        if is_voter and is_normal and state.health.is_healthy(state.now_ms):
             alternatives.append(state.node_id)
         if not alternatives:
             return ""

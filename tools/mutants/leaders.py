@@ -96,6 +96,19 @@ def _make_leader_resign(cluster: ScriptedCluster) -> SimServer:
     return leader
 
 
+def _expect_handover_after_forced_win(cluster: ScriptedCluster, winner: SimServer) -> None:
+    """Kill the leader while only ``winner`` has its last entry. The third node must lead in the end."""
+    leader = cluster.leader
+    (behind,) = (server for server in cluster.nodes if server not in (leader, winner))
+    behind.kill()
+    cluster.put(leader, b"v")
+    leader.kill()
+    behind.start()
+    # Paxos lets the node that is behind adopt the missing entry, and win at once.
+    leaders = _watch_leaders(cluster, 2 * _SETTLE_MS)
+    assert leaders in ([winner.name, behind.name], [behind.name]), f"the leaders were {leaders}"
+
+
 # -- a leader that can't commit ------------------------------------------------------------------------------
 
 
@@ -156,6 +169,7 @@ def resigned_node_ranks_below_nodes_that_avoid_leadership(cluster: ScriptedClust
     cluster.wait(4 * _COMMIT_TIMEOUT_MS)
     assert _list_leaders(cluster) != ["n1"], "leadership was handed back to the node that resigned"
     assert _transfer(cluster, None) != "n1", "a handover chose the node that resigned"
+    _transfer(cluster, "n2" if cluster.leader.name == "n3" else "n3")
 
     # Both a broken connection and silence start an election.
     cluster.leader.kill()
@@ -164,6 +178,19 @@ def resigned_node_ranks_below_nodes_that_avoid_leadership(cluster: ScriptedClust
     cuts = cluster.network.cut_links(cluster.network.node_links(cluster.leader.name))
     assert "n1" not in _watch_leaders(cluster, _SETTLE_MS), "the node that resigned timed out first"
     cluster.network.heal_links(cuts)
+
+    # An operator can still choose it.
+    cluster.wait(_SETTLE_MS)
+    _transfer(cluster, "n1")
+    assert _list_leaders(cluster) == ["n1"]
+
+
+@_scenario(avoiding="n2 n3")
+def resigned_node_that_had_to_win_hands_over(cluster: ScriptedCluster) -> None:
+    resigned = _make_leader_resign(cluster)
+    _throttle(cluster, [resigned], bytes_per_ms=0.0)
+    cluster.wait(4 * _COMMIT_TIMEOUT_MS)
+    _expect_handover_after_forced_win(cluster, resigned)
 
 
 @_scenario(avoiding="n2 n3")
@@ -193,15 +220,7 @@ def others_campaign_first(cluster: ScriptedCluster) -> None:
 @_scenario(avoiding="n3")
 def node_that_had_to_win_hands_over(cluster: ScriptedCluster) -> None:
     cluster.wait(_SETTLE_MS)
-    leader = cluster.leader
-    (behind,) = (server for server in cluster.nodes[:2] if server is not leader)
-    behind.kill()
-    cluster.put(leader, b"v")
-    leader.kill()
-    behind.start()
-    # Paxos lets the node that is behind adopt the missing entry, and win at once.
-    leaders = _watch_leaders(cluster, 2 * _SETTLE_MS)
-    assert leaders in (["n3", behind.name], [behind.name]), f"the leaders were {leaders}"
+    _expect_handover_after_forced_win(cluster, cluster.nodes[2])
 
 
 @_scenario(avoiding="n1 n2 n3")
@@ -260,6 +279,23 @@ def failing_handovers_back_off(cluster: ScriptedCluster) -> None:
     )
 
 
+@_scenario(avoiding="n2 n3")
+def handovers_to_a_node_that_is_deposed_again_back_off(cluster: ScriptedCluster) -> None:
+    """Let n1 lose its heartbeats whenever it leads, as on a congested uplink."""
+    links = cluster.network.outgoing_links(NodeId("n1"))
+    takeovers = 0
+    end_ms = cluster.world.now_ms + 45_000
+    while cluster.world.now_ms < end_ms:
+        cluster.wait(500)
+        if cluster.nodes[0].is_leader:
+            takeovers += 1
+            cuts = cluster.network.cut_links(links)
+            cluster.wait(1_500)
+            cluster.network.heal_links(cuts)
+    # Each of the other two hands over after 0, 6, 18 and 42 s at most.
+    assert takeovers <= 8, f"leadership was handed to n1 {takeovers} times"
+
+
 ALL = (
     # The random runs have a trial for this one.
     Mutant("leader with overdue commits stays", ((StepDownPolicy, "should_resign", lambda *_: False),)),
@@ -280,13 +316,18 @@ ALL = (
     ),
     Mutant(
         "resigned node yields only as long as others",
-        (edit(PriorityTracker, "_get_yield_duration_ms", "if priority.has_resigned:", "if False:"),),
+        (edit(PriorityTracker, "yield_until_ms", "if priority.has_resigned else", "if False else"),),
         scenario=resigned_node_ranks_below_nodes_that_avoid_leadership,
     ),
     Mutant(
         "handover chooses a resigned node",
         (edit(LeaderTransferHandler, "_choose_target", "not priority.has_resigned,", "True,"),),
         scenario=resigned_node_ranks_below_nodes_that_avoid_leadership,
+    ),
+    Mutant(
+        "resigned node that had to win stays",
+        (edit(StepDownPolicy, "_maybe_hand_over", "if state.priorities.was_transfer_target:", "if True:"),),
+        scenario=resigned_node_that_had_to_win_hands_over,
     ),
     Mutant(
         "node that avoids leadership doesn't yield",
@@ -304,8 +345,8 @@ ALL = (
         scenario=handover_chooses_it_last,
     ),
     Mutant(
-        "failed handovers are repeated at once",
-        (edit(StepDownPolicy, "_maybe_hand_over", "priorities.handover_attempts > 0", "False"),),
-        scenario=failing_handovers_back_off,
+        "handovers are repeated at once",
+        (edit(StepDownPolicy, "_maybe_hand_over", "elapsed_ms < self._handover_backoff_ms", "False"),),
+        scenario=handovers_to_a_node_that_is_deposed_again_back_off,
     ),
 )

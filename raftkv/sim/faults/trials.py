@@ -205,10 +205,9 @@ def _run_throttled_uplink_trial(sim: ClusterUnderTest, servers: Sequence[SimServ
     sim.world.probes["leader with a throttled uplink replaced"] += 1
     sim.check_availability(others)
 
-    # Frames that are already in transit would keep their delay.
+    # The frames that are already in transit keep their delay.
     sim.network.limit_bandwidth(links, _NO_BANDWIDTH_LIMIT)
-    for _, peer in links:
-        sim.network.disconnect(leader.name, peer, [leader.name, peer])
+    sim.world.run(max(sim.world.now_ms, *(sim.network.links[link].last_arrival_at_ms for link in links)))
 
 
 def _count_append_rejections(sim: ClusterUnderTest, servers: Sequence[SimServer]) -> int:

@@ -25,12 +25,14 @@ SEEDS = [
         "throttled_leader_stays_if_the_others_need_it",
         "resigned_node_ranks_below_nodes_that_avoid_leadership",
         pytest.param("resigned_node_leads_again_after_its_backoff", marks=pytest.mark.deep),
+        "resigned_node_that_had_to_win_hands_over",
         "others_campaign_first",
         "node_that_had_to_win_hands_over",
         "leader_stays_if_all_avoid_leadership",
         "handover_chooses_it_last",
         "it_takes_over_from_a_hung_disk",
         pytest.param("failing_handovers_back_off", marks=pytest.mark.deep),
+        pytest.param("handovers_to_a_node_that_is_deposed_again_back_off", marks=pytest.mark.deep),
     ],
 )
 def test_scenario(name: str, seed: int) -> None:
