@@ -41,10 +41,11 @@ NORMAL_PRIORITY = Priority()
 
 
 class PriorityReport(NamedTuple):
-    """A peer's priority, and its term when it reported that."""
+    """A peer's priority, its term when it reported that, and whether it was shutting down."""
 
     priority: Priority = NORMAL_PRIORITY
     term: Term = Term(0)
+    is_stopping: bool = False
 
 
 class PriorityTracker:

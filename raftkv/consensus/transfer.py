@@ -73,9 +73,11 @@ class LeaderTransferHandler:
         target = self._choose_target(leader)
         if target is None or not self._can_lead(leader, target):
             return False
-        priority, reported_in_term = state.priorities.get_report(target)
-        # A report from an earlier term may predate the target's resignation.
-        if priority >= local_priority or priority.has_resigned or reported_in_term != state.current_term:
+        report = state.priorities.get_report(target)
+        if report.priority >= local_priority or report.priority.has_resigned or report.is_stopping:
+            return False
+        # A report from an earlier term may predate the target's resignation or shutdown.
+        if report.term != state.current_term:
             return False
         # This leader works, so it blocks no writes for a target that may still have to catch up.
         if leader.progress[target].mode is not ReplicationMode.REPLICATE:

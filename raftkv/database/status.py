@@ -97,6 +97,8 @@ class LeadershipReport(TypedDict):
     avoids_leadership: bool
     # In the last five minutes, it has stepped down as the leader because its commits were overdue.
     has_resigned: bool
+    # It is shutting down.
+    stopping: bool
 
 
 class StatusReportForPeers(

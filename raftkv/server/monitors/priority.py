@@ -10,8 +10,12 @@ from raftkv.database.status import LeadershipReport
 from raftkv.replica.interfaces import PeerView
 
 
-def build_leadership_report(priority: Priority) -> LeadershipReport:
-    return {"avoids_leadership": priority.avoids_leadership, "has_resigned": priority.has_resigned}
+def build_leadership_report(priority: Priority, *, is_stopping: bool) -> LeadershipReport:
+    return {
+        "avoids_leadership": priority.avoids_leadership,
+        "has_resigned": priority.has_resigned,
+        "stopping": is_stopping,
+    }
 
 
 def read_peer_priorities(peers: Iterable[PeerView]) -> dict[NodeId, PriorityReport]:
@@ -24,5 +28,5 @@ def read_peer_priorities(peers: Iterable[PeerView]) -> dict[NodeId, PriorityRepo
                 has_resigned=status.get("has_resigned") is True,
                 avoids_leadership=status.get("avoids_leadership") is True,
             )
-            reports[peer.node] = PriorityReport(priority, Term(term))
+            reports[peer.node] = PriorityReport(priority, Term(term), status.get("stopping") is True)
     return reports

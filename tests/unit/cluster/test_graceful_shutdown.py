@@ -94,3 +94,25 @@ async def test_stopping_leader_transfers_leadership_before_requests_finish(tmp_p
         assert leader.alive
         await leader.terminate()
         writer.close()
+
+
+@pytest.mark.slow
+async def test_leadership_is_not_handed_back_to_node_that_is_draining(tmp_path: Path) -> None:
+    async with launch_cluster(tmp_path) as cluster:
+        preferred, *others = cluster.nodes
+        for node in others:
+            await node.terminate()
+            node.options += ("--avoid-leadership",)
+            node.start()
+            await cluster.until_caught_up(node)
+        await advance(2_000)
+        assert await cluster.leader() is preferred
+        term = (await cluster.require_status(preferred))["term"]
+
+        # A request that never ends makes the node drain for seconds.
+        _, writer = await asyncio.open_connection("127.0.0.1", preferred.port)
+        writer.write(b"PUT /v1/kv/slow HTTP/1.1\r\nHost: x\r\nContent-Length: 1000\r\n\r\nhalf of it")
+        await advance(100)
+        await preferred.terminate()
+        writer.close()
+        assert (await cluster.require_status(others[0]))["term"] == term + 1
