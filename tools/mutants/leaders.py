@@ -122,12 +122,13 @@ def throttled_leader_is_replaced(cluster: ScriptedCluster) -> None:
 
 @_scenario()
 def entries_in_transit_do_not_delay_the_election(cluster: ScriptedCluster) -> None:
-    """Fill the leader's uplink with entries that arrive more often than an election timeout, for 20 s."""
+    """Fill the leader's uplink with entries that arrive more often than an election timeout, for 10 s."""
     cluster.wait(_SETTLE_MS)
     leader = cluster.leader
-    _throttle(cluster, [leader], bytes_per_ms=200.0)
-    for _ in range(100):
-        _write(cluster, leader, 40_000)
+    _throttle(cluster, [leader], bytes_per_ms=600.0)
+    # Each value is over half a batch, so it gets an entry of its own. A node submits up to 16 at a time.
+    for server in cluster.nodes * 16:
+        _write(cluster, server, 135_000)
         cluster.wait(1)
     cluster.wait_until(lambda: not leader.is_leader, "the leader doesn't resign")
     leaders = _watch_leaders(cluster, _SETTLE_MS)
