@@ -15,6 +15,7 @@ from raftkv.consensus.types import RaftLimits
 from raftkv.errors import NoQuorum, Outcome, ShuttingDown, TimedOut, TooManyRequests
 from raftkv.replica.pending import ReplicaLimits
 from raftkv.state_machine.commands.results import PutResult
+from tests.support.consensus.resignation import start_resignation_backoff
 from tests.support.replica.harness import ReplicaCluster, ReplicaServer
 from tests.support.scale import scaled
 
@@ -368,6 +369,7 @@ def test_resends_of_uncommitted_batch_add_few_log_entries_and_apply_once() -> No
     """While nothing commits, duplicates must not pile up in the leader's log."""
     cluster = ReplicaCluster()
     leader = cluster.elect()
+    start_resignation_backoff(leader.replica.node)
     cluster.dropped_types = {AppendEntries}
     before = leader.replica.node.log.last_index
     cluster.followers[0].put(b"k", timeout_ms=60_000)

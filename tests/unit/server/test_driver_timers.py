@@ -16,6 +16,7 @@ from raftkv.consensus.messages import (
     PreVote,
 )
 from raftkv.consensus.types import Index, MembershipChangeStatus, NodeId, RemoveMember
+from tests.support.consensus.resignation import start_resignation_backoff
 from tests.support.server.driver_harness import DriverHarness, make_append_entries
 from tests.support.virtual_time import advance, deadline_after, settle, simulate_process_pause
 
@@ -75,6 +76,7 @@ async def test_isolated_node_keeps_sending_pre_votes_without_spinning() -> None:
 async def test_uncommitted_writes_do_not_make_driver_spin() -> None:
     harness = DriverHarness("n1", "n2", "n3")
     await harness.become_leader()
+    start_resignation_backoff(harness.replica.node)
     tickets: list[asyncio.Future[object]] = [harness.put(b"%d" % i, timeout_ms=2 * TEN_S) for i in range(100)]
     await settle()
     await harness.complete_writes()  # its own disk works; the followers' don't

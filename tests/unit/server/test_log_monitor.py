@@ -16,6 +16,7 @@ from raftkv import Node
 from raftkv.consensus.messages import AppendEntries, Envelope
 from raftkv.server.monitors.log_monitor import StuckLogMonitor
 from raftkv.transport.network import PeerNetwork
+from tests.support.consensus.resignation import start_resignation_backoff
 from tests.support.replica.harness import ReplicaCluster, ReplicaServer
 from tools.harness.embedded import make_configs
 from tools.harness.waiting import until
@@ -27,6 +28,7 @@ INTERVAL_S = 0.25
 def monitored_leader() -> tuple[ReplicaCluster, ReplicaServer, StuckLogMonitor]:
     cluster = ReplicaCluster()
     leader = cluster.elect()
+    start_resignation_backoff(leader.replica.node)
     return cluster, leader, StuckLogMonitor(cast(Any, SimpleNamespace(replica=leader.replica, network=None)))
 
 
@@ -61,6 +63,31 @@ def test_slowly_committing_log_is_not_reported_as_stuck() -> None:
         assert stuck_checks(cluster, monitor, 16) == 0
         cluster.dropped_types = set()
         cluster.advance(500)
+
+
+@pytest.mark.parametrize("size", [3, 5])
+def test_log_is_stuck_once_resignations_have_not_helped(size: int) -> None:
+    """Each voter may lead for four seconds and resign, before one has to stay."""
+    cluster = ReplicaCluster(size=size)
+    leader = cluster.elect()
+    network = SimpleNamespace(get_peer_views=list)
+    monitors = [
+        StuckLogMonitor(cast(Any, SimpleNamespace(replica=server.replica, network=network)))
+        for server in cluster.live_servers
+    ]
+    cluster.dropped_types = {AppendEntries}
+    leader.put(b"k")
+    reports = []
+    for _ in range(int((5 * size + 20) / INTERVAL_S)):
+        cluster.advance(INTERVAL_S * 1000, step_ms=25)
+        for monitor in monitors:
+            monitor.check(INTERVAL_S)
+        reports.append(any(monitor.is_stuck for monitor in monitors))
+    assert leader.replica.node.priority.has_resigned
+    assert all(reports[-int(10 / INTERVAL_S) :])
+    cluster.dropped_types = set()
+    cluster.advance(500)
+    assert not any(monitor.is_stuck for monitor in monitors)
 
 
 def test_follower_trusts_log_stuck_flag_only_from_leader_in_current_term() -> None:

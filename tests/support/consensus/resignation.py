@@ -1,0 +1,10 @@
+"""Support for tests of a leader that stays in office although it can't commit."""
+
+from __future__ import annotations
+
+from raftkv.consensus.node import ConsensusNode
+
+
+def start_resignation_backoff(node: ConsensusNode) -> None:
+    """Make ``node`` a leader that has resigned and then had to win again, so it can't resign for minutes."""
+    node._state.priorities.record_resignation(node._state.now_ms)
