@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from raftkv.state_machine.commands.results import PutResult
+from tests.support.consensus.resignation import start_resignation_backoff
 from tests.support.replica.harness import ReplicaServer
 from tests.support.replica.slow_links import SlowLinkCluster
 from tests.support.scale import sample_case_rows
@@ -74,6 +75,7 @@ def test_batch_resent_during_congestion_is_appended_once() -> None:
     """The follower resends the batch, because it can't know how much other data is in flight."""
     cluster = SlowLinkCluster(10)
     leader = cluster.elect()
+    start_resignation_backoff(leader.replica.node)
     before = leader.replica.node.log.last_index
     for number in range(8):
         leader.put(b"large", b"x" * MIB, ticket=number, timeout_ms=60_000)
