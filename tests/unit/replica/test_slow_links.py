@@ -34,6 +34,9 @@ def write_repeatedly(cluster: SlowLinkCluster, server: ReplicaServer, value: byt
 def test_large_values_cause_no_election(mbit_per_s: float, size: int, asked: str) -> None:
     cluster = SlowLinkCluster(mbit_per_s)
     leader = cluster.elect()
+    if size == 4 * MIB:
+        # Each commit takes 7 s, so all writes time out. A leader that could resign would do so.
+        start_resignation_backoff(leader.replica.node)
     term = leader.replica.node.current_term
     server = leader if asked == "leader" else cluster.followers[0]
     done = write_repeatedly(cluster, server, b"x" * size, for_ms=30_000)
