@@ -336,7 +336,7 @@ class RaftkvJobStore(BaseJobStore):  # type: ignore[misc]
     def _on_index_change(self, index: dict[str, raftkv.Item]) -> None:
         """Record the index entries, and wake the scheduler if a new one is due before its planned wakeup."""
         entries = {(key, entry.mod_revision) for key, entry in index.items()}
-        added = entries - self._known_index_entries
+        added = entries - self._known_index_entries - self._ignored_index_entries
         self._known_index_entries = entries
         if added:
             first_key, _ = min(added)

@@ -604,6 +604,25 @@ def test_claimed_job_paused_from_scheduler_thread_stays_stored_and_paused(
     assert [job.next_run_time for job in one.get_jobs()] == [None]
 
 
+def test_late_notification_of_ignored_job_causes_no_wakeup(
+    pair: tuple[SteppedScheduler, SteppedScheduler], client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    old, new = pair
+    new.add_executor(DebugExecutor(), "new")
+    add_daily(new, executor="new")
+    store = old._lookup_jobstore("default")
+    read_page = client.page
+
+    def read_page_and_notify(**bounds: Any) -> raftkv.Page:
+        page = read_page(**bounds)
+        store._known_index_entries = set()
+        store._on_index_change({item.key: item for item in page.items})
+        return page
+
+    monkeypatch.setattr(client, "page", read_page_and_notify)
+    assert old.step(START) != 0
+
+
 def test_job_with_unknown_executor_is_left_to_other_schedulers(
     pair: tuple[SteppedScheduler, SteppedScheduler],
 ) -> None:
