@@ -5,6 +5,7 @@ Requires the "server" extra.
 
 from __future__ import annotations
 
+from dataclasses import replace
 from pathlib import Path
 from typing import NamedTuple
 
@@ -81,5 +82,7 @@ def _bootstrap_from_survivor(config: Config, survivor: SurvivingNodeState, revis
         new_cluster = build_initial_cluster_state(
             [build_local_member_info(config, identity)], cluster_id, previous_cluster_ids
         )
+        # This mark fences the old cluster's members when they connect (``server/monitors/fencing.py``).
+        identity = replace(identity, recovered_from=survivor.owner.cluster_id)
         initialize_log(file_system, directory, identity, new_cluster)
     return cluster_id

@@ -10,7 +10,7 @@ import asyncio
 from typing import Literal, NamedTuple, get_args
 
 from raftkv.base.text import format_duration
-from raftkv.database.node_interface import UnprivilegedNode
+from raftkv.database.node_interface import UnprivilegedNode, raise_if_fenced
 from raftkv.errors import FutureRevision, NoQuorum, RevisionCompacted, TimedOut, TooStale
 from raftkv.state_machine.store.store import Store
 
@@ -63,6 +63,7 @@ async def wait_until_fresh(
     else:
         # The leader may defer sending entries to an idle node, so ask it to keep this node up to date.
         await node.prepare_stale_read(deadline)
+        raise_if_fenced(node)
     if min_revision:
         await node.wait_for_revision(min_revision, deadline)
         reject_pre_restore_revision(store, min_revision)

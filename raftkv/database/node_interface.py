@@ -12,7 +12,7 @@ from typing import Any, Protocol
 from raftkv.base.metrics import NodeMetrics
 from raftkv.consensus.types import Index, MembershipChange, NodeId, Term
 from raftkv.database.status import DashboardStatus, NodeStatus
-from raftkv.errors import NoQuorum
+from raftkv.errors import NoQuorum, ShuttingDown
 from raftkv.replica.interfaces import PeerView
 
 
@@ -20,6 +20,12 @@ def make_members_unknown_error(node: str) -> NoQuorum:
     """Build the error for a membership request to a node that doesn't have the cluster's data yet."""
     detail = f"{node} doesn't have the cluster's data, so it doesn't know the members. Try another node"
     return NoQuorum(detail, retry_after_ms=250)
+
+
+def raise_if_fenced(node: UnprivilegedNode) -> None:
+    """Raise ``ShuttingDown``, on which clients try another node, if this node's cluster was replaced."""
+    if node.fence_reason:
+        raise ShuttingDown(node.fence_reason, retry_after_ms=1000)
 
 
 class StreamingBackup(Iterator[bytes], Protocol):
@@ -171,6 +177,11 @@ class UnprivilegedNode(Protocol):
     @property
     def stopping(self) -> bool:
         """Whether this node is shutting down. It still responds, but should get no new requests."""
+        ...
+
+    @property
+    def fence_reason(self) -> str:
+        """Why this node serves only its status (``server/monitors/fencing.py``), or "" if it isn't fenced."""
         ...
 
     def client_url(self, node: NodeId) -> str | None:

@@ -101,7 +101,13 @@ class LeadershipReport(TypedDict):
     stopping: bool
 
 
+class RepairReport(TypedDict):
+    # Whether this node lost log entries to corruption, and has yet to receive them again.
+    repairing: bool
+
+
 class StatusReportForPeers(
+    RepairReport,
     DiskSpaceReport,
     ChecksumReport,
     LogStallReport,
@@ -124,6 +130,7 @@ class StatusReportForPeers(
     commit_index: int
     last_applied: int
     last_index: int
+    last_term: int
     # The cluster's current feature level.
     level: int
     # Always true, and only sent for 0.7.0, which refuses to replace a job while a member omits it.
@@ -158,7 +165,7 @@ class MemoryStatus(TypedDict, total=False):
     quota_member: str | None
 
 
-class HealthIndicators(DiskSpaceReport, MemoryStatus):
+class HealthIndicators(DiskSpaceReport, MemoryStatus, RepairReport):
     """The part of the status from which health warnings are derived."""
 
     node: NodeId
@@ -168,8 +175,6 @@ class HealthIndicators(DiskSpaceReport, MemoryStatus):
     etcd_alarms: dict[str, str]
     # Whether this node has been added to the cluster.
     knows_members: bool
-    # Whether this node lost log entries to corruption, and has yet to receive them again.
-    repairing: bool
     # Whether this node currently ignores the leader's entries.
     replication_paused: bool
     damage: ScrubStatus
@@ -182,6 +187,11 @@ class HealthIndicators(DiskSpaceReport, MemoryStatus):
 # -- the whole status ----------------------------------------------------------------------------------------
 
 
+class PeerConnectionStatus(TypedDict):
+    connected: bool
+    url: str | None
+
+
 class DashboardStatus(StatusReportForPeers, HealthIndicators):
     """The part of the status that the dashboard shows."""
 
@@ -191,15 +201,21 @@ class DashboardStatus(StatusReportForPeers, HealthIndicators):
     voters: Sequence[NodeId]
     # The old voters during a membership change (joint consensus).
     outgoing: Sequence[NodeId]
+    links: dict[NodeId, PeerConnectionStatus]
+    # The peers whose data this node rejects, each with the fields of ``protocol.diagnosis.RejectedData``.
+    rejected_peers: dict[NodeId, dict[str, Any]]
     fsync_ms: float
     disk_slow: bool
     # ``[index, term]`` of the first known entry of each of the log's latest terms, oldest first.
     term_starts: list[list[int]]
 
 
-class PeerConnectionStatus(TypedDict):
-    connected: bool
-    url: str | None
+class GroupStatus(TypedDict, total=False):
+    """The cluster's place in a sharded store. Omitted until the node has applied enough entries to know."""
+
+    # Both are None if the cluster isn't a group of such a store.
+    store_id: str | None
+    group: str | None
 
 
 class LogStatus(TypedDict):
@@ -250,7 +266,7 @@ class ClockStatus(TypedDict, total=False):
     wall_ms: int | None
 
 
-class NodeStatus(DashboardStatus, ClockStatus, LeaderStatus):
+class NodeStatus(DashboardStatus, ClockStatus, GroupStatus, LeaderStatus):
     """The state of a node that belongs to a cluster."""
 
     # A Unix time, or None without certificates.
@@ -268,7 +284,6 @@ class NodeStatus(DashboardStatus, ClockStatus, LeaderStatus):
     uptime_s: float
     # The number of pending requests, by kind.
     waiting: dict[str, int]
-    links: dict[NodeId, PeerConnectionStatus]
     dropped_messages: dict[NodeId, int]
     log: LogStatus
     # Untyped, because the node itself reads none of its fields.

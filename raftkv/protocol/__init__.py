@@ -5,6 +5,7 @@
 - ``ring`` maps keys to shards, and ``revision_time`` converts between times and revisions.
 - ``numbered_keys`` defines the idempotency keys that clients add to their writes.
 - ``limits`` and ``queues`` have the limits that both sides check.
+- ``diagnosis`` turns status reports into advice, for ``raftkv status`` and for a node's log.
 - ``schedules`` declares the keys of a cron schedule.
 
 This package is below both sides, so that the clients import nothing of a node. A change here affects the

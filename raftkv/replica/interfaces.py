@@ -11,6 +11,7 @@ from typing import Any, Protocol
 
 from raftkv.consensus.messages import Envelope
 from raftkv.consensus.types import NodeId, StorageWrite
+from raftkv.protocol.diagnosis import RejectedData
 
 
 class Storage(Protocol):
@@ -58,3 +59,6 @@ class PeerView:
 
     # The reason if either side rejected the connection; otherwise empty.
     rejection_reason: str = ""
+
+    # Set while this node keeps rejecting the data directory of a process with the peer's id.
+    rejected_data: RejectedData | None = None

@@ -8,7 +8,7 @@ tasks. Only an ``InvariantViolation`` stops the node.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, MutableMapping
+from collections.abc import Awaitable, Callable, Container, MutableMapping
 
 from raftkv.base.logs import get_logger
 from raftkv.consensus.types import InvariantViolation
@@ -44,9 +44,11 @@ class BackgroundTaskSupervisor:
         self._failure_counts[name] = 0
         self._tasks.append(asyncio.create_task(self._supervise(name, work), name=name))
 
-    def stop(self) -> None:
+    def stop(self, keep: Container[str] = ()) -> None:
+        """Cancel all tasks, except for those whose names are in ``keep``."""
         for task in self._tasks:
-            task.cancel()
+            if task.get_name() not in keep:
+                task.cancel()
 
     async def _supervise(self, name: str, work: Callable[[], Awaitable[object]]) -> None:
         loop = asyncio.get_running_loop()

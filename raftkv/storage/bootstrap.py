@@ -36,13 +36,13 @@ from raftkv.consensus.types import (
     Term,
 )
 from raftkv.errors import FatalNodeError
+from raftkv.protocol.diagnosis import format_member_replacement_advice
 from raftkv.storage.datadir import LOCK_NAME
 from raftkv.storage.files import FileSystem
 from raftkv.storage.identity import (
     IDENTITY_NAME,
     NodeIdentity,
     RestoredDataMetadata,
-    format_member_replacement_advice,
     generate_hex_id,
     read_identity,
     write_identity,

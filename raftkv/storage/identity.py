@@ -23,6 +23,7 @@ from raftkv.base.exit_codes import EXIT_CORRUPT, EXIT_UNUSABLE
 from raftkv.consensus.incarnations import prune_incarnations
 from raftkv.consensus.types import Incarnation, NodeId, SnapshotMeta
 from raftkv.errors import FatalNodeError
+from raftkv.protocol.diagnosis import format_member_replacement_advice
 from raftkv.storage.datadir import DiskSpaceReserve
 from raftkv.storage.files import FileSystem, is_out_of_space
 from raftkv.storage.segment import (
@@ -71,6 +72,8 @@ class NodeIdentity:
     runs: Mapping[int, str] = field(default_factory=dict)
     # Set by a restore, and cleared once the node has joined a cluster.
     starting_data: RestoredDataMetadata | None = None
+    # The cluster that ``raftkv recover`` read to create this directory, or "". Only stored if it is set.
+    recovered_from: str = ""
 
     def __post_init__(self) -> None:
         cluster_ids = (self.cluster_id,) if self.cluster_id else ()
@@ -118,14 +121,6 @@ def record_incarnation(
     return identity
 
 
-def format_member_replacement_advice(node: str) -> str:
-    """Return the operator instructions for a member whose data is lost, corrupt or outdated."""
-    return (
-        "Replace the member: start a new node with an empty data directory and --join, and run "
-        f"raftkv member replace {node} NEW_ID HOST:PORT"
-    )
-
-
 def read_identity(files: FileSystem, directory: Path) -> NodeIdentity | None:
     """Read the identity file, or return None if it doesn't exist.
 
@@ -157,6 +152,8 @@ def write_identity(files: FileSystem, directory: Path, identity: NodeIdentity) -
     fields = {"version": _VERSION, **asdict(identity)}
     # Store pairs, because a JSON object can't have integer keys.
     fields["runs"] = list(identity.runs.items())
+    if not identity.recovered_from:
+        del fields["recovered_from"]
     # Round-trip through JSON, so that the checksum covers the fields as they will be read.
     fields = json.loads(json.dumps(fields))
     document = {"identity": fields, "crc32c": google_crc32c.value(_canonical_json(fields))}
@@ -196,6 +193,7 @@ def _decode_identity(fields: Mapping[str, Any]) -> NodeIdentity:
         contacts=dict(fields["contacts"]),
         runs=dict(fields["runs"]),
         starting_data=restored_data,
+        recovered_from=fields.get("recovered_from", ""),
     )
 
 

@@ -49,8 +49,8 @@ from pathlib import Path
 from raftkv.base.exit_codes import EXIT_CORRUPT, EXIT_INTERNAL_ERROR
 from raftkv.consensus.types import MAX_NUMBER, NOTHING_LOST, Index, LogEnd, StorageWrite, Term
 from raftkv.errors import FatalNodeError
+from raftkv.protocol.diagnosis import format_member_replacement_advice
 from raftkv.storage.files import AppendFile, FileSystem, is_out_of_space
-from raftkv.storage.identity import format_member_replacement_advice
 from raftkv.storage.manifest import MANIFEST_NAME, WalManifest, write_manifest
 from raftkv.storage.record import (
     ALIGNMENT_BYTES,

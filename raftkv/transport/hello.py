@@ -19,6 +19,7 @@ from msgspec.structs import replace
 
 from raftkv.consensus.incarnations import find_incarnation_conflict
 from raftkv.consensus.types import Incarnation, NodeId
+from raftkv.protocol.diagnosis import format_data_dir_rejection_prefix
 from raftkv.transport.wire.control_frames import Hello
 
 LINK_PATH = "/raft/v1/link"
@@ -61,6 +62,8 @@ class CloseCode(IntEnum):
     INTERNAL_ERROR = 4008
     # The node has a member's id, but a different data directory or an outdated copy of the right directory.
     DATA_DIR_CONFLICT = 4009
+    # ``raftkv recover`` has created the receiver's cluster from the sender's.
+    CLUSTER_REPLACED = 4010
 
 
 @dataclass(frozen=True, slots=True)
@@ -205,11 +208,6 @@ def _find_incarnation_rejection(
             CloseCode.DATA_DIR_CONFLICT, format_data_dir_rejection_prefix(local_id, sender) + reason
         )
     return None
-
-
-def format_data_dir_rejection_prefix(node: NodeId, peer: NodeId) -> str:
-    """Return the prefix of the close reason with which ``node`` rejects the data directory of ``peer``."""
-    return f"{node} rejects {peer}: "
 
 
 def _find_data_dir_conflict(

@@ -22,7 +22,7 @@ from raftkv.api.http.routes import RouteTable, body_spec, json_response_spec
 from raftkv.base.addresses import format_brackets_hint
 from raftkv.config import Address
 from raftkv.consensus.types import AddLearner, MembershipChange, PromoteLearner, RemoveMember, UpdateAddress
-from raftkv.errors import BadRequest, ChangeRefused, FatalNodeError, NoQuorum
+from raftkv.errors import BadRequest, ChangeRefused, FatalNodeError, NoQuorum, ShuttingDown
 
 routes = RouteTable("members", served_by="own_cluster")
 
@@ -95,7 +95,7 @@ _ERRORS: ErrorTypes = (ChangeRefused, *CLUSTER_ERRORS)
     "GET /v1/cluster/members",
     TIMEOUT,
     returns=json_response_spec("The members", MembersResponse),
-    errors=(NoQuorum,),
+    errors=(NoQuorum, ShuttingDown),
     reports_status=True,
 )
 async def list_members(request: Request) -> Response:

@@ -10,6 +10,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
+from raftkv.protocol import diagnosis
+
 MAX_EVENTS = 200
 
 # How an event describes a node that has entered each role.
@@ -88,22 +90,14 @@ class ObservedNode:
         return None
 
     @property
-    def voter_sets(self) -> list[set[str]]:
-        """The voter sets that each need a majority for a quorum. There are two during joint consensus."""
-        voter_lists = [(self.report or {}).get(field) for field in ("voters", "outgoing")]
-        return [set(map(str, voters)) for voters in voter_lists if voters and isinstance(voters, list)]
-
-    @property
     def members_catching_up(self) -> set[str]:
         """The ids of the members that this node reports as catching up."""
         progress = self.report.get("catching_up") if self.report is not None else None
         return set(progress) if isinstance(progress, Mapping) else set()
 
     @property
-    def warnings(self) -> Mapping[str, str]:
-        """The node's warning messages by condition name. See ``server/warnings.py``."""
-        warnings = self.report.get("warnings") if self.report is not None else None
-        return warnings if isinstance(warnings, Mapping) else {}
+    def cluster_id(self) -> object:
+        return self.report.get("cluster_id") if self.report is not None else None
 
 
 @dataclass(frozen=True, slots=True)
@@ -125,39 +119,20 @@ class ClusterEvent:
     text: str
 
 
+def parse_reports(nodes: Sequence[ObservedNode]) -> list[diagnosis.NodeReport]:
+    return [diagnosis.parse_report(node.report) for node in nodes if node.report is not None]
+
+
+def diagnose_nodes(nodes: Sequence[ObservedNode]) -> diagnosis.Diagnosis:
+    return diagnosis.diagnose(parse_reports(nodes), [node.name for node in nodes if not node.is_reachable])
+
+
 def find_leader(nodes: Sequence[ObservedNode]) -> ObservedNode | None:
-    """Return the node that reports being the leader in the highest observed term, or None.
-
-    Lower terms are ignored, because a deposed leader may still report that role.
-    """
-    leaders = [node for node in nodes if node.role == "leader"]
-    newest_leader = max(leaders, key=lambda node: node.term, default=None)
-    highest_term = max((node.term for node in nodes), default=0)
-    if newest_leader is not None and newest_leader.term >= highest_term:
-        return newest_leader
-    return None
-
-
-def find_unpolled_leader_id(nodes: Sequence[ObservedNode]) -> str | None:
-    """Return the id of a leader that some node follows but that wasn't polled itself, or None."""
-    polled_ids = {node.node_id for node in nodes}
-    reported_leaders = [node.report.get("leader") for node in nodes if node.report is not None]
-    return next(
-        (str(leader_id) for leader_id in reported_leaders if leader_id and leader_id not in polled_ids), None
-    )
-
-
-def has_leader(nodes: Sequence[ObservedNode]) -> bool:
-    """Return whether there is a leader, polled or not."""
-    return find_leader(nodes) is not None or find_unpolled_leader_id(nodes) is not None
-
-
-def is_log_stuck(nodes: Sequence[ObservedNode]) -> bool:
-    """Return whether the leader can't commit its entries. If it wasn't polled, its followers report that."""
-    leader = find_leader(nodes)
-    highest_term = max((node.term for node in nodes), default=0)
-    reporters = [leader] if leader else [node for node in nodes if node.term == highest_term]
-    return any(node.report.get("log_stuck") for node in reporters if node.report)
+    """Return the node that reports being the leader in the highest observed term, or None."""
+    reachable = [node for node in nodes if node.is_reachable]
+    reports = parse_reports(reachable)
+    leader = diagnosis.find_leader(reports)
+    return None if leader is None else reachable[reports.index(leader)]
 
 
 def compute_apply_lag(node: ObservedNode, leader: ObservedNode | None) -> int | None:
@@ -302,9 +277,9 @@ class ClusterObserver:
 
     def _track_stuck_log(self, now_s: float) -> list[ClusterEvent]:
         """Return an event if the log got stuck or recovered. Losing the leader isn't a recovery."""
-        nodes = self.nodes
-        is_stuck = is_log_stuck(nodes)
-        if is_stuck == self._was_log_stuck or not has_leader(nodes):
+        current = diagnose_nodes(self.nodes)
+        is_stuck = current.verdict is diagnosis.Verdict.LOG_STUCK
+        if is_stuck == self._was_log_stuck or not (is_stuck or current.is_available):
             return []
         self._was_log_stuck = is_stuck
         if is_stuck:

@@ -134,4 +134,6 @@ class AsyncNodes(ApiNamespace):
         # response), where it is the HTTP status code.
         status_field = (report or {}).get("status")
         reason = status_field if isinstance(status_field, str) else f"answered {response.status}"
+        if isinstance(detail := (report or {}).get("detail"), str):
+            reason += f": {detail}"
         return Probe(endpoint, report=None, reason=reason)

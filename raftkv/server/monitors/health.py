@@ -6,6 +6,7 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 
 from raftkv.base.logs import get_logger
+from raftkv.database.status import DashboardStatus
 from raftkv.server.bootstrap import startup
 from raftkv.server.environment import NodeContext, NodeEnvironment, TaskIntervals
 from raftkv.server.machine_errors import SkippedCustomCommandMonitor
@@ -14,11 +15,11 @@ from raftkv.server.monitors.catch_up import CatchUpMonitor
 from raftkv.server.monitors.cluster_conflict import ClusterConflictMonitor
 from raftkv.server.monitors.corruption import CorruptionMonitor
 from raftkv.server.monitors.data_dir import DataDirMonitor
+from raftkv.server.monitors.data_loss import DataLossMonitor
 from raftkv.server.monitors.disk_space import DiskSpaceMonitor, LocalDiskSpace
 from raftkv.server.monitors.divergence import DivergenceMonitor
 from raftkv.server.monitors.housekeeping import LeaderHousekeeper
 from raftkv.server.monitors.log_monitor import StuckLogMonitor
-from raftkv.server.monitors.lost_majority import LostMajorityMonitor
 from raftkv.server.monitors.memory import MemoryMonitor
 from raftkv.server.monitors.rejection import NodeRejectionMonitor
 from raftkv.server.snapshots.jobs import SnapshotSubsystem
@@ -47,7 +48,7 @@ class HealthMonitors:
         coordinator = snapshots.coordinator
 
         # The node's place in the cluster.
-        self._lost_majority = LostMajorityMonitor(context)
+        self._data_loss = DataLossMonitor(context)
         self.rejection = NodeRejectionMonitor(context, on_fatal, on_removed)
         self.cluster_conflict = ClusterConflictMonitor(
             context, startup_state.files, on_fatal, is_first_start=is_first_start
@@ -92,11 +93,11 @@ class HealthMonitors:
             "check_data_dir": self._data_dir.run,
         }
 
-    def after_status_report(self) -> None:
+    def after_status_report(self, get_status: Callable[[], DashboardStatus]) -> None:
         """Run the periodic checks that depend on the node's peers."""
         self.memory.update_limits()
         self.rejection.check()
-        self._lost_majority.check()
+        self._data_loss.check(get_status)
         self.divergence.compare_checksums(self._network.get_peer_views())
 
     def close(self) -> None:

@@ -18,9 +18,9 @@ from raftkv.consensus.roles import Leader
 from raftkv.consensus.types import Incarnation, Index, NodeId
 from raftkv.database.status import MembershipReport
 from raftkv.errors import FatalNodeError
+from raftkv.protocol.diagnosis import format_member_replacement_advice
 from raftkv.replica.interfaces import PeerView
 from raftkv.server.environment import NodeContext
-from raftkv.storage.identity import format_member_replacement_advice
 from raftkv.transport.hello import CloseCode
 
 logger = get_logger(__name__)

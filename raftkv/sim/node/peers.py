@@ -30,7 +30,6 @@ from raftkv.sim.node.host import SimServerProtocol
 from raftkv.sim.world.loop import resolve_future
 from raftkv.transport.events import IncomingSnapshot, PeerCallbacks
 from raftkv.transport.hello import CloseCode
-from raftkv.transport.link import NODE_REJECTION_CODES
 from raftkv.transport.peers import LinkDirection, PeerRegistry
 from raftkv.transport.snapshot_transfer import SnapshotRejected, SnapshotTransferError
 from raftkv.transport.wire.control_frames import Hello
@@ -264,8 +263,7 @@ class SimPeerTransport:
             dialer_hello, allowed_nodes, listener_registry.snapshot_known_peer_states()
         )
         if rejection is not None:
-            if rejection.code in NODE_REJECTION_CODES:
-                dialer_registry.rejections_by_peers[listener_name] = rejection.code, rejection.reason
+            dialer_registry.on_link_rejected(listener_name, rejection, by_peer=True)
             self._context.world.trace(f"{listener_name} rejects {dialer_name}: {rejection.reason}")
             return False
 

@@ -8,12 +8,17 @@ from typing import Any
 import pytest
 from rich.console import Console
 
-from raftkv.cli.admin.cluster_observer import ClusterObserver, ObservedNode, compute_apply_lag, find_leader
+from raftkv.cli.admin.cluster_observer import (
+    ClusterObserver,
+    ObservedNode,
+    compute_apply_lag,
+    diagnose_nodes,
+    find_leader,
+)
 from raftkv.cli.admin.status_table import (
     format_plain_table,
     render_live_view,
-    render_plain_footer,
-    render_quorum_summary,
+    render_notes,
 )
 from tests.support.cli.reports import NODES, make_status_report
 
@@ -155,13 +160,11 @@ def test_apply_lag_is_distance_behind_leader_and_never_negative(
 
 
 def test_node_that_avoids_leadership_is_noted_and_counts_as_healthy(stable_cluster: ObserverHarness) -> None:
-    summary = render_quorum_summary(stable_cluster.observer.nodes)
+    summary = diagnose_nodes(stable_cluster.observer.nodes)
     stable_cluster.report_status("n3", "follower", 3, "n1", avoids_leadership=True)
     nodes = stable_cluster.observer.nodes
-    assert [line.plain for line in render_plain_footer(nodes)] == [
-        "n3 avoids leadership (--avoid-leadership)"
-    ]
-    assert render_quorum_summary(nodes) == summary
+    assert [line.plain for line in render_notes(nodes)] == ["n3 avoids leadership (--avoid-leadership)"]
+    assert diagnose_nodes(nodes) == summary
 
 
 def test_plain_table_has_rows_for_reachable_and_unreachable_nodes(stable_cluster: ObserverHarness) -> None:
@@ -219,15 +222,18 @@ def test_live_view_fits_80_columns_and_shows_newest_events(stable_cluster: Obser
         ((), "Leader n1, term 3. 3 of 3 nodes up. The cluster tolerates the loss of 1 node."),
         (
             ("n2",),
-            "Leader n1, term 3. 2 of 3 nodes up. The cluster has no node to spare. Start or reconnect n2.",
+            "Leader n1, term 3. 2 of 3 nodes up. The cluster has no node to spare.",
         ),
-        (("n2", "n3"), "Leader n1, term 3. 1 of 3 nodes up. No quorum. Start or reconnect n2, n3."),
+        (("n2", "n3"), "Leader n1, term 3. 1 of 3 nodes up. No quorum."),
     ],
 )
 def test_quorum_summary_states_how_many_failures_are_tolerated(down: tuple[str, ...], expected: str) -> None:
     links = {node: {"connected": node not in down} for node in ("n2", "n3")}
     view = ObservedNode("http://a", "n1", make_status_report("n1", "leader", 3, "n1", links=links), None, 0.0)
-    assert render_quorum_summary([view]).plain == expected
+    diagnosis = diagnose_nodes([view])
+    assert diagnosis.cause == expected
+    assert bool(diagnosis.steps) == bool(down)
+    assert all(node in diagnosis.steps[0] for node in down)
 
 
 @pytest.mark.parametrize(
@@ -238,14 +244,14 @@ def test_quorum_summary_states_how_many_failures_are_tolerated(down: tuple[str, 
             "n1 n2 n3",
             "",
             "n4 n5",
-            "3 of 5 nodes up. The cluster tolerates the loss of 1 more node. Start or reconnect n4, n5.",
+            "3 of 5 nodes up. The cluster tolerates the loss of 1 more node.",
         ),
-        ("n1 n2 n3", "", "n2 n3", "3 of 5 nodes up. No quorum. Start or reconnect n2, n3."),
+        ("n1 n2 n3", "", "n2 n3", "3 of 5 nodes up. No quorum."),
         (
             "n1 n2 n4",
             "n1 n2 n3",
             "n3",
-            "4 of 5 nodes up. The cluster has no node to spare. Start or reconnect n3.",
+            "4 of 5 nodes up. The cluster has no node to spare.",
         ),
     ],
 )
@@ -256,7 +262,7 @@ def test_only_voters_count_toward_quorum_in_summary(
     status = make_status_report(
         "n1", "leader", 3, "n1", links=links, voters=voters.split(), outgoing=outgoing.split()
     )
-    assert render_quorum_summary([ObservedNode("http://a", "n1", status, None, 0.0)]).plain.endswith(expected)
+    assert diagnose_nodes([ObservedNode("http://a", "n1", status, None, 0.0)]).cause.endswith(expected)
 
 
 def test_malformed_status_report_is_rendered_without_error() -> None:

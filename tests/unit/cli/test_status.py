@@ -26,6 +26,7 @@ from tests.support.virtual_time import MemoryLoop
 LEADER = make_status_report("n1", "leader", 3, "n1")
 FOLLOWER = make_status_report("n2", "follower", 3, "n1")
 BOOTSTRAPPING = {"role": "bootstrapping", "waiting_for": {"n3": "connection refused"}}
+HEALTHY = "Leader n1, term 3. 3 of 3 nodes up. The cluster tolerates the loss of 1 node."
 NO_TLS = "this port expects TLS: use https:// instead of http:// in the endpoints"
 
 Reporting = Callable[..., str]
@@ -66,10 +67,12 @@ def test_piped_output_names_unreachable_node_and_warns_that_no_more_nodes_may_fa
     reporting: Reporting, link: dict[str, str], name: str
 ) -> None:
     links = {"n2": {"connected": True}, "n3": {"connected": False, **link}}
-    result = run_at(f"{DEAD_URL},{reporting(LEADER | {'links': links}, FOLLOWER)}", "status")
+    follower = FOLLOWER | {"links": {"n1": {"connected": True}, "n3": links["n3"]}}
+    result = run_at(f"{DEAD_URL},{reporting(LEADER | {'links': links}, follower)}", "status")
     assert result.stdout.splitlines()[-1].split()[:2] == [name, "unreachable"]
     assert result.stderr.endswith(
-        "2 of 3 nodes up. The cluster has no node to spare. Start or reconnect n3.\n"
+        "2 of 3 nodes up. The cluster has no node to spare.\n"
+        "Start or reconnect n3. If it won't return, run: raftkv member remove n3\n"
     )
 
 
@@ -97,13 +100,14 @@ def test_stuck_log_is_reported_in_pipe_and_exits_4(reporting: Reporting, report:
 @pytest.mark.parametrize("current", [LEADER, make_status_report("n3", "follower", 4, "n1")])
 def test_outdated_report_of_stuck_log_is_ignored(reporting: Reporting, current: dict[str, Any]) -> None:
     result = run_at(reporting(current, FOLLOWER | {"log_stuck": True}), "status")
-    assert (result.exit_code, result.stderr) == (0, "")
+    assert (result.exit_code, "stuck" in result.stderr) == (0, False)
 
 
 def test_bootstrapping_and_rejected_nodes_are_reported_with_reason(reporting: Reporting) -> None:
     rejected = make_status_report("n4", "follower", 3, None) | {"rejected_by": {"n1": "older copy"}}
     result = run_at(reporting(LEADER, BOOTSTRAPPING | {"node": "n2"}, rejected), "status")
     assert result.stderr.splitlines() == [
+        HEALTHY,
         "n2 is waiting for n3: connection refused",
         "n4 is rejected by n1: older copy",
     ]
@@ -116,7 +120,7 @@ def test_quota_warning_is_shown_at_95_but_not_90_percent(
 ) -> None:
     quota = {"store_bytes": used, "quota_bytes": 1000, "quota_member": "n2"}
     warning = "The store uses 95% of its quota of 1,000 bytes: delete keys, or give n2 more memory\n"
-    assert run_at(reporting(LEADER | quota), "status").stderr == warning * is_shown
+    assert run_at(reporting(LEADER | quota), "status").stderr == f"{HEALTHY}\n{warning * is_shown}"
 
 
 @pytest.mark.parametrize(("found", "files"), [(0, []), (1, []), (1, ["wal.log"])])
@@ -130,8 +134,8 @@ def test_corruption_warning_is_shown_only_while_corrupt_files_remain(
 def test_cluster_warning_is_shown_once_preferring_text_from_leader(reporting: Reporting) -> None:
     leader = LEADER | {"warnings": {"new": "Now"}}
     follower = FOLLOWER | {"warnings": {"new": "Earlier"}}
-    assert run_at(reporting(leader, follower), "status").stderr == "Now\n"
-    assert run_at(reporting(follower), "status").stderr == "Earlier\n"
+    assert run_at(reporting(leader, follower), "status").stderr == f"{HEALTHY}\nNow\n"
+    assert run_at(reporting(follower), "status").stderr.endswith("\nEarlier\n")
 
 
 def test_bootstrapping_is_reported_as_lost_majority_only_if_cluster_already_exists(
@@ -139,9 +143,10 @@ def test_bootstrapping_is_reported_as_lost_majority_only_if_cluster_already_exis
 ) -> None:
     bootstrapping = BOOTSTRAPPING | {"node": "n1"}
     result = run_at(f"{reporting(bootstrapping)},{DEAD_URL}", "status")
-    assert (result.exit_code, "no leader: the cluster isn't created yet" in result.stderr) == (4, True)
-    result = run_at(reporting(bootstrapping, FOLLOWER | {"leader": None}), "status")
-    assert "a majority of the nodes is unreachable" in result.stderr
+    assert (result.exit_code, "No leader: the cluster isn't created yet" in result.stderr) == (4, True)
+    links = {"n1": {"connected": False}, "n3": {"connected": False}}
+    result = run_at(reporting(bootstrapping, FOLLOWER | {"leader": None, "links": links}), "status")
+    assert "only 1 of 3 voters can be reached" in result.stderr
 
 
 def test_json_output_contains_status_or_error_per_endpoint(reporting: Reporting) -> None:
@@ -220,7 +225,7 @@ def test_summary_says_that_writes_wait_if_the_majority_needs_a_catch_up(reportin
 def test_stuck_log_is_explained_by_catch_up(reporting: Reporting) -> None:
     warnings = build_catch_up_warnings({}, [NodeId("n3")])
     result = run_at(reporting(LEADER | {"log_stuck": True, "warnings": warnings}), "status")
-    assert "log is stuck. The majority needs a voter that is catching up: n3" in result.stderr
+    assert "time out.\nThe majority needs a voter that is catching up: n3" in result.stderr
 
 
 def test_members_notes_catch_up(start_node: StartNode, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 import raftkv
+from raftkv.protocol.diagnosis import NodeReport
 from tests.support.api.statuses import warnings_with
 
 PACKAGE = Path(raftkv.__file__).parent
@@ -41,7 +42,8 @@ READ_BY_STATUS = {
         "last_applied",
         "last_index",
         "revision",
-        "knows_members",
+        "cluster_id",
+        "learners",
         "catching_up",
     ),
 }
@@ -57,7 +59,8 @@ def test_status_command_reads_only_node_warnings_and_allowlisted_fields() -> Non
     files = ("status.py", "status_table.py", "cluster_observer.py")
     code = "".join((PACKAGE / "cli/admin" / name).read_text() for name in files)
     read = set(re.findall(r'(?:report\.get\(|report\[|\.get_reported_int\()"(\w+)"', code))
-    assert READ_BY_BOTH <= read <= READ_BY_BOTH | READ_BY_STATUS
+    assert {"leader", "term"} <= read <= READ_BY_BOTH | READ_BY_STATUS
+    assert set(NodeReport.__struct_fields__) >= READ_BY_BOTH
 
 
 def test_dashboard_health_reads_only_node_warnings_and_allowlisted_fields() -> None:

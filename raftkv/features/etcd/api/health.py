@@ -16,7 +16,8 @@ _MAX_WATCHES = 100
 async def check_health(call: EtcdCall, request: Message) -> Fields:
     if request.service:
         raise GrpcError(StatusCode.NOT_FOUND, "unknown service")
-    return {"status": "NOT_SERVING" if call.context.node_interface.stopping else "SERVING"}
+    node = call.context.node_interface
+    return {"status": "NOT_SERVING" if node.stopping or node.fence_reason else "SERVING"}
 
 
 @rpc_method("grpc.health.v1.Health.Watch", is_read=True, allows_anonymous=True, is_probe=True)
