@@ -249,6 +249,8 @@ class FollowerStatus(TypedDict):
     # The value of a ``ReplicationMode``.
     mode: str
     inflight_messages: int
+    # How many of the leader's entries the member lacks. None if it has neither replied nor reported.
+    lag_entries: int | None
 
 
 class LeaderStatus(TypedDict, total=False):

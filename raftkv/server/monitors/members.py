@@ -275,7 +275,7 @@ class MembershipMonitor:
             else:
                 report = {}
 
-            match_index = _estimate_match_index(progress, report)
+            match_index = estimate_match_index(progress, report)
             version = report.get("version")
             row: dict[str, Any] = {
                 "id": member,
@@ -317,7 +317,8 @@ def _was_ever_member(node: ConsensusNode) -> bool:
     return any(local_id in decode_membership(entry.data).members for entry in changes)
 
 
-def _estimate_match_index(progress: Progress | None, report: Mapping[str, Any]) -> int | None:
+def estimate_match_index(progress: Progress | None, report: Mapping[str, Any]) -> int | None:
+    """Return the last index of a member's log, or None if it is unknown."""
     if progress is not None and progress.match_index:
         return progress.match_index
     # Only a leader tracks progress, and its match_index is 0 until the member has replied.

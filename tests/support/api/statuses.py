@@ -49,12 +49,12 @@ LEADER_STATUS: dict[str, Any] = {
     "damage": {"found": 1, "files": [], "scrubs": 2, "scrubbed_bytes": 4096},
     "certificate_expires_s": 1.8e9,
     "reload_failed": {"certificates": False},
-    "waiting": {"commands": 4},
+    "waiting": {"commands": 4, "command_bytes": 100_000},
     "disk": {"waiting": 2},
     "log": {"entries": 7},
     "links": {"n2": {"connected": True}, "n3": {"connected": False}},
     "dropped_messages": {"n2": 0, "n3": 9},
-    "peers": {"n2": {"match_index": 12}, "n3": {"match_index": 5}},
+    "peers": {"n2": {"lag_entries": 0}, "n3": {"lag_entries": 7}},
 }
 _HEALTHY: HealthIndicators = {
     "node": NodeId("n1"),
