@@ -37,6 +37,7 @@ LEADER_STATUS: dict[str, Any] = {
         "missing": None,
         "lost": None,
     },
+    "node": "n1",
     "role": "leader",
     "leader": "n1",
     "term": 3,

@@ -63,6 +63,15 @@ def test_cluster_endpoint_reports_member_lag_and_quorum_state(node: RestNode, cl
     assert (alone["connected"], alone["failures_tolerated"], alone["has_quorum"]) == (1, 0, False)
 
 
+@pytest.mark.parametrize(("leader", "tolerated"), [("n1", 1), (None, 0)])
+def test_connected_voters_tolerate_a_failure_only_with_a_leader(
+    node: RestNode, client: Connection, leader: str | None, tolerated: int
+) -> None:
+    node.service.status_report = FOLLOWER_STATUS | {"leader": leader}
+    node.service.peer_views = [peer(name, connected=True, commit_index=20) for name in ("n1", "n3")]
+    assert client.request("GET", "/v1/cluster").json["failures_tolerated"] == tolerated
+
+
 def test_no_quorum_error_lists_unreachable_members_only_to_authenticated_users(loop: MemoryLoop) -> None:
     node = RestNode(loop, root_token=ROOT_TOKEN)
     root = [("Authorization", f"Bearer {ROOT_TOKEN}")]
