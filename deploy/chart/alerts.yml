@@ -126,6 +126,18 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} can't load its new {{ $labels.files }}. Its next restart will fail."
+      - alert: RaftkvClockOffset
+        expr: abs(raftkv_clock_offset_seconds) > 10
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: The clock of {{ $labels.instance }} differs from other voters' clocks by {{ $value | humanizeDuration }}.
+      - alert: RaftkvClockOffset
+        expr: abs(raftkv_clock_offset_seconds) > 10
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: The clock of {{ $labels.instance }} differs from other voters' clocks by {{ $value | humanizeDuration }}.
       - alert: RaftkvLeaderChanges
         expr: |
           max by (job) (increase(raftkv_leader_changes_total[15m]))

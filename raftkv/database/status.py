@@ -266,6 +266,8 @@ class ClockStatus(TypedDict, total=False):
     """
 
     wall_ms: int | None
+    # How far this node's own clock is ahead of the voters' clocks, or None if that is unknown.
+    clock_offset_ms: int | None
 
 
 class NodeStatus(DashboardStatus, ClockStatus, GroupStatus, LeaderStatus):

@@ -10,6 +10,7 @@ import asyncio
 from collections.abc import Iterator
 
 from raftkv.consensus.types import InvariantViolation
+from raftkv.server.monitors.clock_offset import MAX_OFFSET_MS
 from raftkv.sim.history.groups import HistoryGroupRegistry, HistorySimGroup
 from raftkv.sim.history.workload import LONG_LIVED_SELECTOR, HistoryWorkload
 from raftkv.sim.node.archive import ArchiveContentsSummary
@@ -158,7 +159,7 @@ class _RecoveryChecker:
             yield f"{server.name} doesn't say that history is lost"
 
     def _iter_health_problems(self, server: SimServer, *, is_archive_too_small: bool) -> Iterator[str]:
-        """Yield the server's health problems, except for warnings about history that really is missing."""
+        """Yield the server's health problems, except for warnings whose cause really persists."""
         allowed_warnings = []
         complete_servers = [
             member
@@ -170,6 +171,9 @@ class _RecoveryChecker:
         # Unlike a fault, a low ``--archive-bytes`` is permanent.
         if is_archive_too_small and server not in complete_servers:
             allowed_warnings += [f"{server.name}/history_cut_short", f"{server.name}/history_missing"]
+        # So is a clock jump.
+        if any(abs(server.clock_skew_ms - member.clock_skew_ms) > MAX_OFFSET_MS for member in self._members):
+            allowed_warnings.append(f"{server.name}/clock")
         for problem in find_health_problems(server, allowed_warnings):
             yield f"{server.name}: {problem}"
 

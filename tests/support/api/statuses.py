@@ -45,6 +45,7 @@ LEADER_STATUS: dict[str, Any] = {
     "last_applied": 8,
     "last_index": 12,
     "staleness_ms": 12,
+    "clock_offset_ms": 0,
     "alarm": None,
     "repairing": False,
     "damage": {"found": 1, "files": [], "scrubs": 2, "scrubbed_bytes": 4096},

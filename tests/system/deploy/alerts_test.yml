@@ -46,6 +46,20 @@ tests:
         exp_samples: [{labels: '{group="g2"}', value: 1}]
       - {expr: 'ALERTS{alertname="RaftkvGroupUnreachable"}', eval_time: 11m, exp_samples: []}
 
+  - name: one clock jumps back for ten minutes, one drifts ahead, and one is off for half a minute
+    interval: 15s
+    input_series:
+      - {series: 'raftkv_clock_offset_seconds{job="raftkv", instance="n1"}', values: "-60x40 0x80"}
+      - {series: 'raftkv_clock_offset_seconds{job="raftkv", instance="n2"}', values: "0+0.2x120"}
+      - {series: 'raftkv_clock_offset_seconds{job="raftkv", instance="n3"}', values: "0x17 60x2 0x100"}
+    promql_expr_test:
+      - expr: count by (instance) (ALERTS{alertname="RaftkvClockOffset", alertstate="firing"})
+        eval_time: 5m
+        exp_samples: [{labels: '{instance="n1"}', value: 1}]
+      - expr: count by (instance) (ALERTS{alertname="RaftkvClockOffset", alertstate="firing"})
+        eval_time: 15m
+        exp_samples: [{labels: '{instance="n2"}', value: 1}]
+
   - name: every problem at once
     interval: 15s
     input_series:
