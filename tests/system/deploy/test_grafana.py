@@ -27,8 +27,46 @@ def read_queries() -> dict[str, list[str]]:
     text = RULES.with_name("grafana.json").read_text()
     for name, value in (("$job", "raftkv"), ("$backup_job", "raftkv-backup"), ("$__rate_interval", "1m")):
         text = text.replace(name, value)
-    panels = json.loads(text)["panels"]
+    panels = [panel for panel in json.loads(text)["panels"] if panel["type"] != "row"]
     return {panel["title"]: [target["expr"] for target in panel["targets"]] for panel in panels}
+
+
+async def test_first_row_shows_leader_nodes_and_tolerated_failures_as_nodes_fail(tmp_path: Path) -> None:
+    (leader_query,), (up_query,), (tolerated_query,) = list(read_queries().values())[:3]
+    async with launch_cluster(tmp_path) as cluster:
+        prometheus = FakePrometheus(dict.fromkeys(cluster.nodes, "raftkv"))
+        leader = await cluster.leader()
+        first, second = cluster.others(leader)
+        cluster_id = (await cluster.require_status(leader))["cluster_id"]
+        cluster_labels = f'{{cluster_id="{cluster_id}"}}'
+        leader_labels = f'{{cluster_id="{cluster_id}",node="{leader.name}"}}'
+
+        async def until_leader_is_connected_to(count: int) -> None:
+            async def is_connected() -> bool:
+                return bool((await cluster.request("GET", leader, "/v1/cluster")).body["connected"] == count)
+
+            await until(is_connected, f"{count} members are connected")
+
+        async def expect(labels: str, *, has_leader: bool, tolerated: int) -> None:
+            await prometheus.scrape()
+            leader_sample = {"labels": leader_labels if has_leader else labels, "value": int(has_leader)}
+            prometheus.expect_query(leader_query, [leader_sample])
+            up = [
+                {"labels": f'{{instance="{node.port}"}}', "value": int(node.alive)} for node in cluster.nodes
+            ]
+            prometheus.expect_query(up_query, up)
+            prometheus.expect_query(tolerated_query, [{"labels": labels, "value": tolerated}])
+
+        await until_leader_is_connected_to(3)
+        await expect(cluster_labels, has_leader=True, tolerated=1)
+        first.kill()
+        await until_leader_is_connected_to(2)
+        await expect(cluster_labels, has_leader=True, tolerated=0)
+        leader.kill()
+        await expect(cluster_labels, has_leader=False, tolerated=0)
+        second.kill()
+        await expect("{}", has_leader=False, tolerated=0)
+    prometheus.check(tmp_path)
 
 
 async def test_panels_show_queues_schedules_quota_and_backup_but_no_long_polls(tmp_path: Path) -> None:
