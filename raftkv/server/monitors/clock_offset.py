@@ -52,12 +52,17 @@ class ClockOffsetMonitor:
         """How far the local clock is ahead, or None if that is unknown."""
         return None if self._offset is None else round(self._offset.ahead_ms)
 
+    @property
+    def is_clock_off(self) -> bool:
+        """Whether the offset is large, and has lasted too long for outdated reports to explain it."""
+        return self._large_offset_count >= _CONFIRMING_CHECKS
+
     def status_fields(self) -> dict[str, list[NodeId]]:
         """Return the fields of the status report for peers."""
         return {_CLOCKS_AHEAD_FIELD: self._clocks_ahead}
 
     def build_warnings(self) -> dict[str, str]:
-        if self._offset is None or abs(self._offset.ahead_ms) <= MAX_OFFSET_MS:
+        if self._offset is None or not self.is_clock_off:
             return {}
         return build_clock_warning(self._node_id, self._offset.ahead_ms, self._offset.peer)
 
@@ -70,7 +75,7 @@ class ClockOffsetMonitor:
             self._large_offset_count = 0
             return
         self._large_offset_count += 1
-        if self._large_offset_count < _CONFIRMING_CHECKS:
+        if not self.is_clock_off:
             self._offset = None
 
     def _measure_offsets(self, local_ms: float, peers: Sequence[PeerView]) -> dict[NodeId, float]:

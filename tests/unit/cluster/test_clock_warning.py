@@ -68,3 +68,19 @@ async def test_warning_names_wrong_clock_until_it_is_synchronized(
         await write()
         for node in cluster.nodes:
             assert set(await cluster.items(node, "k")) == keys
+
+
+@pytest.mark.parametrize(("duration_s", "line_count"), [(0.5, 0), (5, 1)])
+async def test_only_lasting_offset_is_logged(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, duration_s: float, line_count: int
+) -> None:
+    """A process that was paused sees a brief offset, while it reads outdated reports."""
+    errors_s: dict[str, float] = {}
+    set_clocks(monkeypatch, errors_s)
+    async with launch_cluster(tmp_path) as cluster:
+        await asyncio.sleep(1)
+        errors_s.update(n2=-60, n3=-60)
+        await asyncio.sleep(duration_s)
+        errors_s.clear()
+        await asyncio.sleep(3)
+        assert len(cluster.nodes[0].events("This node's clock differs")) == line_count
