@@ -79,6 +79,8 @@ class RecordingPeer:
         self.link_changes: list[tuple[str, str, bool]] = []
         self.acknowledged_index = 0  # the acknowledged index that is reported for every peer
         self.bulk_up: list[NodeId] = []
+        self.recovered_from = ""
+        self.replaced_at: list[NodeId] = []
         self.network = PeerNetwork(
             make_identity(name, cluster=cluster, incarnation_number=incarnation_number, **more),
             PeerCallbacks(
@@ -87,6 +89,8 @@ class RecordingPeer:
                 on_bulk_link_up=self.bulk_up.append,
                 on_link_change=lambda node, direction, up: self.link_changes.append((node, direction, up)),
                 get_acknowledged_index=lambda node: self.acknowledged_index,
+                is_recovered_from=lambda cluster_id: cluster_id == self.recovered_from,
+                on_cluster_replaced=self.replaced_at.append,
                 get_last_index=self.last_index,
             ),
             listen_address=("127.0.0.1", port),

@@ -143,6 +143,19 @@ async def test_peer_with_invalid_tls_setup_stays_disconnected_and_reason_is_logg
         assert not two.is_connected()
 
 
+@pytest.mark.parametrize("case", ["valid", *CASES])
+async def test_only_authenticated_peer_can_report_that_cluster_was_replaced(
+    log_lines: Lines, case: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    old = RecordingPeer("n1", {"n2": UNREACHABLE_ADDRESS}, certificates=certificates())
+    tls = certificates() if case == "valid" else make_invalid_certificates(case, monkeypatch)
+    recovered = RecordingPeer("n2", {}, cluster="c2", certificates=tls)
+    recovered.recovered_from = "c1"
+    async with running_peers(old, recovered):
+        await until(lambda: any(line.get("address") == recovered.address for line in log_lines))
+        assert set(old.replaced_at) == ({"n2"} if case == "valid" else set())
+
+
 async def test_listener_yields_to_event_loop_between_handshakes(monkeypatch: pytest.MonkeyPatch) -> None:
     """Many simultaneous connections must not delay heartbeats."""
     monkeypatch.setattr("raftkv.transport.tls.listener._HANDSHAKE_BUDGET_S", 0.0)
