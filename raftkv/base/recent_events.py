@@ -14,6 +14,7 @@ NodeEventKind = Literal[
     "follows",
     "transfer",
     "stepped_down",
+    "quorum_lost",
     "discarded",
     "link_down",
     "link_up",
@@ -30,7 +31,7 @@ class RecentEventLog:
     def __init__(self) -> None:
         self._events = deque[dict[str, Any]](maxlen=MAX_EVENTS)
         self._last_event_number = 0
-        self._connected_peers: Collection[str] = ()
+        self.connected_peers: Collection[str] = ()
 
     def add(self, kind: NodeEventKind, term: int = 0, peer: str | None = None, **details: object) -> None:
         """Record an event. ``term`` is the Raft term or Paxos ballot, or 0 for link events.
@@ -54,9 +55,9 @@ class RecentEventLog:
 
     def record_link_changes(self, connected_peers: Collection[str]) -> None:
         """Add an event for each peer that has connected or disconnected since the last call."""
-        for peer in sorted({*connected_peers} ^ {*self._connected_peers}):
+        for peer in sorted({*connected_peers} ^ {*self.connected_peers}):
             self.add("link_up" if peer in connected_peers else "link_down", peer=peer)
-        self._connected_peers = connected_peers
+        self.connected_peers = connected_peers
 
     def build_report(self, within_s: float) -> dict[str, Any]:
         """Return the events of the last ``within_s`` seconds, oldest first, and this node's current time.

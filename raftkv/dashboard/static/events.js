@@ -8,6 +8,8 @@ const MAX_REFERENCE_OFFSET_MS = 60_000;
 // A larger contradiction means that the clock was set back. Advancing would freeze all later timestamps.
 const MAX_ADVANCE_MS = 5000;
 
+export const isNewLeader = ({ kind }) => kind === "elected" || kind === "follows";
+
 export class EventLog {
   /** Events, oldest first: the fields from /v1/overview, plus `id`, `node` and `at` (Unix time in ms). */
   events = [];

@@ -154,3 +154,15 @@ def test_each_node_gets_own_line_for_discarded_entries(page: Page) -> None:
         "01.000 n1 discarded its uncommitted entries 14 to 16",
         "01.001 n2 discarded its uncommitted entry 14",
     ]
+
+
+def test_quorum_is_restored_once_and_only_for_nodes_that_lost_it(page: Page) -> None:
+    loss = (1000, "quorum_lost", 1, None)
+    respond(page, "n4", loss, (5000, "elected", 2, "n4"), (9000, "follows", 3, "n1"))
+    respond(page, "n5", loss, (5010, "follows", 2, "n4"))
+    assert respond(page, "n1", (5020, "follows", 2, "n4")) == [
+        "01.000 Quorum lost: n4, n5 can't reach a majority",
+        "05.000 n4 is elected leader of term 2Quorum restored for n4",
+        "05.010 n1, n5 follow n4 in term 2Quorum restored for n5",
+        "09.000 n4 follows n1 in term 3",
+    ]
