@@ -11,7 +11,10 @@ const MAX_ADVANCE_MS = 5000;
 export const isNewLeader = ({ kind }) => kind === "elected" || kind === "follows";
 
 export class EventLog {
-  /** Events, oldest first: the fields from /v1/overview, plus `id`, `node` and `at` (Unix time in ms). */
+  /**
+   * Events, oldest first: the fields from /v1/overview, plus `id`, `node`, and two Unix times in ms: `at` for
+   * display, and `browserAt` on the browser's clock.
+   */
   events = [];
   #seen = new Set();
   #monotonicClocks = new Map();
@@ -34,15 +37,24 @@ export class EventLog {
     const added = [...reported].filter(([id]) => !this.#seen.has(id));
     for (const [id, event] of added) {
       this.#seen.add(id);
-      const estimate = event.at_ms - clock.offset + reference.offset;
+      const browserAt = event.at_ms - clock.offset;
+      const estimate = browserAt + reference.offset;
       const clocksAgree = Math.abs(event.wall_ms - estimate) <= clock.error + reference.error;
       const at = clocksAgree ? event.wall_ms : estimate;
       // Earlier polls may have missed this event, so insert it by sequence number. The numbers reset when a
       // node restarts, so only events in the same report are compared.
       const next = this.events.findIndex((other) => reported.has(other.id) && other.number > event.number);
-      this.events.splice(next < 0 ? this.events.length : next, 0, { ...event, id, node, at });
+      this.events.splice(next < 0 ? this.events.length : next, 0, { ...event, id, node, at, browserAt });
     }
     if (added.length) this.events = sortCausally(this.events).slice(-MAX_EVENTS);
+  }
+
+  /** Return whether an event is an election whose winner has timed the previous leader's failure. */
+  isFailover({ term, failover }) {
+    if (!failover) return false;
+    // A winner that has missed a whole term didn't measure this failover.
+    const previousElection = this.events.findLast((event) => isNewLeader(event) && event.term < term);
+    return !previousElection || previousElection.peer === failover.previous_leader;
   }
 }
 

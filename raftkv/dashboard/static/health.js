@@ -2,7 +2,10 @@
 
 import { formatCount, h, notice } from "./dom.js";
 import { cluster } from "./model.js";
+import { formatMilliseconds } from "./times.js";
 
+// How long the banner mentions a failover.
+const RECENT_FAILOVER_MS = 60_000;
 // How long the playground's nodes may take to recover from a repaired fault before the banner gives advice.
 const RECOVERY_TIMEOUT_MS = 60_000;
 // The warnings that an injected fault can cause.
@@ -23,6 +26,7 @@ export function healthBanner() {
       h("p", {}, "The nodes are recovering on their own."),
     );
   details.push(...warnings.map(({ text }) => text));
+  if (tone !== "bad") details.push(describeRecentFailover());
   if (cluster.failover)
     details.push(
       `${cluster.failover.from}, which served this page, doesn't respond. The page now reads from ${cluster.failover.to}.`,
@@ -32,6 +36,16 @@ export function healthBanner() {
     h("strong", {}, cluster.group && `Group ${cluster.group}: `, isHealthy && "Healthy. ", title),
     details.filter(Boolean).map((text) => h("p", {}, text)),
   );
+}
+
+/** Say how the current leader took over, or return null unless that was a recent failover. */
+function describeRecentFailover() {
+  const { leader, eventLog } = cluster;
+  const election = eventLog.events.findLast(({ kind, term }) => kind === "elected" && term === leader?.term);
+  if (!election || !eventLog.isFailover(election)) return null;
+  if (Date.now() - election.browserAt > RECENT_FAILOVER_MS) return null;
+  const { previous_leader, since_last_contact_ms } = election.failover;
+  return `Failover: ${election.node} took over from ${previous_leader} in ${formatMilliseconds(since_last_contact_ms)}.`;
 }
 
 /**

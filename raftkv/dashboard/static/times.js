@@ -8,6 +8,8 @@ const UNITS = [
   ["min", 60],
 ];
 
+export const formatMilliseconds = (ms) => (ms < 1000 ? `${ms} ms` : `${formatNumber(ms / 1000, 1)} s`);
+
 export function formatDuration(seconds) {
   const [unit, size] = UNITS.find(([, size]) => seconds >= 2 * size) ?? ["s", 1];
   return `${formatNumber(Math.floor(seconds / size))} ${unit}`;

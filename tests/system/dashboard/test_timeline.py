@@ -166,3 +166,35 @@ def test_quorum_is_restored_once_and_only_for_nodes_that_lost_it(page: Page) -> 
         "05.010 n1, n5 follow n4 in term 2Quorum restored for n5",
         "09.000 n4 follows n1 in term 3",
     ]
+
+
+FAILOVER = {"previous_leader": "n1", "since_last_contact_ms": 45}
+
+
+def read_banner(page: Page, *, term: int = 2, at_ms: int = 10_000, spare_voters: int = 0) -> str:
+    """Return the banner's text at the true time ``at_ms``, while n2 is the leader of ``term``."""
+    leader = {"name": "n2", "term": term, "isUp": True, "votes": True, "unheard": []}
+    script = """async ([leader, now, spareVoters]) => {
+      const { cluster } = await import("/model.js");
+      const { healthBanner } = await import("/health.js");
+      Date.now = () => now;
+      Object.assign(cluster, { leader, nodes: [leader], working: [leader], spareVoters, spareWriters: 0 });
+      return healthBanner().textContent;
+    }"""
+    return str(page.evaluate(script, [leader, START_MS + at_ms, spare_voters]))
+
+
+@pytest.mark.parametrize("skew_ms", [0, -50_000, 50_000])
+def test_banner_shows_failover_until_one_minute_after_election(page: Page, skew_ms: int) -> None:
+    respond(page, "n2", (5000, "elected", 2, "n2"), failover=FAILOVER, skew_ms=skew_ms)
+    assert "n2 took over from n1 in 45 ms." in read_banner(page, at_ms=64_000)
+    assert "took over" not in read_banner(page, at_ms=66_000)
+
+
+def test_banner_drops_failover_during_outage_and_after_next_election(page: Page) -> None:
+    respond(page, "n2", (5000, "elected", 2, "n2"), failover=FAILOVER)
+    assert "took over" in read_banner(page)
+    assert "took over" not in read_banner(page, spare_voters=-1)
+    assert "took over" not in read_banner(page, term=4)
+    respond(page, "n2", (9000, "elected", 4, "n2"), failover=None)
+    assert "took over" not in read_banner(page, term=4)
