@@ -29,7 +29,7 @@ DEGRADED = "The cluster has no node to spare"
 # These rules leave only the cluster and its log, and make room for the caption.
 STYLE = """
 #health, header > *, .legend, .log-legend > :nth-child(n + 4), #view > section { display: none !important }
-#view > .columns ~ .columns { display: none }
+#view > .columns ~ .columns, section:has(.timeline) { display: none }
 .log-row { padding-block: 0.5rem }
 .log-entries { height: 2.2rem }
 header::before { content: attr(title); font-size: 22px; font-weight: bold }
