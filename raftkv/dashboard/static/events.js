@@ -50,8 +50,16 @@ export class EventLog {
   }
 
   /** Return whether an event is an election whose winner has timed the previous leader's failure. */
-  isFailover({ term, failover }) {
+  isFailover({ term, at, failover }) {
     if (!failover) return false;
+    // A winner that was paused has missed the outage, but the previous leader may have reported it.
+    const previousLeaderEvents = this.events.filter(
+      (event) => event.node === failover.previous_leader && event.at < at,
+    );
+    const lastChange = previousLeaderEvents.findLast(
+      (event) => isNewLeader(event) || event.kind === "quorum_lost",
+    );
+    if (lastChange?.kind === "quorum_lost") return false;
     // A winner that has missed a whole term didn't measure this failover.
     const previousElection = this.events.findLast((event) => isNewLeader(event) && event.term < term);
     return !previousElection || previousElection.peer === failover.previous_leader;

@@ -198,3 +198,20 @@ def test_banner_drops_failover_during_outage_and_after_next_election(page: Page)
     assert "took over" not in read_banner(page, term=4)
     respond(page, "n2", (9000, "elected", 4, "n2"), failover=None)
     assert "took over" not in read_banner(page, term=4)
+
+
+@pytest.mark.parametrize(
+    ("node", "lost_at_ms", "is_failover"),
+    [
+        pytest.param("n1", 1000, False, id="paused majority"),
+        pytest.param("n1", 8000, True, id="isolated leader"),
+        pytest.param("n3", 1000, True, id="isolated follower"),
+    ],
+)
+def test_election_after_leader_lost_quorum_is_not_a_failover(
+    page: Page, node: str, lost_at_ms: int, is_failover: bool
+) -> None:
+    respond(page, node, (lost_at_ms, "quorum_lost", 1, None))
+    lines = respond(page, "n2", (5000, "elected", 2, "n2"), failover=FAILOVER)
+    assert any("failover" in line for line in lines) == is_failover
+    assert ("took over" in read_banner(page)) == is_failover
