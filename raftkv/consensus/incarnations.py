@@ -29,6 +29,7 @@ def find_incarnation_conflict(
     directory has retained them (``prune_incarnations``). In the messages, "start N" is incarnation number N.
     """
     if claimed.directory_id != last_known.directory_id:
+        # NB: ``protocol/diagnosis.py`` looks for these words in the reports of all releases.
         return "another data directory is registered for it"
     if claimed.number < last_known.number:
         return f"older copy of its data directory: start {claimed.number}, but {last_known.number} is known"

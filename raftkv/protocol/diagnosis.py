@@ -24,6 +24,9 @@ from msgspec import UNSET, Struct, UnsetType
 FENCED_ROLE = "fenced"
 """The role of a node that has stopped serving, because ``raftkv recover`` has replaced its cluster."""
 
+_JOIN_OPTIONS = "--join URL --add-self"
+_CONFIRM_GROUP_ADVICE = "A restored or recovered group serves nothing until you run raftkv shards confirm."
+
 
 class Verdict(StrEnum):
     """What is most wrong with a cluster."""
@@ -194,8 +197,9 @@ def format_member_replacement_advice(node: str) -> str:
 def format_fencing_advice(nodes: str, recovered_nodes: str) -> str:
     """Return both ways out for ``nodes``, whose cluster was replaced by that of ``recovered_nodes``."""
     return (
-        f"{_format_rejoin_advice(nodes)} Or, if the recovery was a mistake, stop {recovered_nodes}, and "
-        f"restart {nodes}"
+        f"{_format_rejoin_advice(nodes)} Or, if the recovery was a mistake, stop {recovered_nodes} and all "
+        f"nodes that have joined it, and restart {nodes} and the other old members with their old data. That "
+        "loses the new cluster's writes"
     )
 
 
@@ -386,7 +390,7 @@ def _diagnose_too_few_voters(cluster: _ClusterView) -> Diagnosis:
     which = f"{missing_count} of " if missing_count < len(absent) else ""
     steps = [
         f"Start or reconnect {which}{_format_names(absent)}. A node that doesn't respond may still have its "
-        "data, and the cluster then resumes without losing a write.",
+        "data, and the cluster then resumes without losing a write. If a node exits, its log says why.",
         *_advise_on_links(cluster.find_broken_links(running)),
         *_advise_on_unqueried_members(cluster),
         "Only if their data is permanently lost, restore a backup or see raftkv recover --help. Both can "
@@ -400,11 +404,14 @@ def _diagnose_outdated_reporter(cluster: _ClusterView) -> Diagnosis:
     node = cluster.newest.node
     peers = _format_names(cluster.possibly_ahead)
     cause = f"No leader is known: {node} rejects the data of {peers}, which may be newer than its own."
-    steps = [
-        f"Run raftkv status with the --endpoints of all members. If they have a leader, {node} is outdated. "
-        f"{_format_outdated_member_advice(node)}",
-        "Otherwise, start each member with the data directory that it used last.",
-    ]
+    if any(data.is_copy for data in cluster.newest.rejected_peers.values()):
+        steps = [f"{_format_copy_warning(node)} {_format_outdated_member_advice(node)}"]
+    else:
+        steps = [
+            f"Run raftkv status with the --endpoints of all members. If they have a leader, {node} is "
+            f"outdated. {_format_outdated_member_advice(node)}",
+            "Otherwise, start each member with the data directory that it used last.",
+        ]
     return Diagnosis(Verdict.MEMBER_OUTDATED, cause, steps)
 
 
@@ -426,12 +433,14 @@ def _diagnose_lost_majority(cluster: _ClusterView) -> Diagnosis:
     )
     if unknown := cluster.members - cluster.responding - cluster.lost:
         steps.append(
-            f"No report from {_format_names(unknown)}, which may be ahead. If you can, start and query "
-            f"{_format_names(unknown)} first."
+            f"No report from {_format_names(unknown)}, which may be ahead. Before you choose, start them if "
+            "you can, and add them to --endpoints."
         )
     if others := cluster.members - cluster.lost - {best.node}:
         steps.append(f"Don't start {_format_names(others)} with the old data again: move it aside.")
     steps.append(f"Then start all other nodes with empty data directories and {_JOIN_OPTIONS}.")
+    if cluster.group_report.group:
+        steps.append(_CONFIRM_GROUP_ADVICE)
     return Diagnosis(Verdict.MAJORITY_LOST, cause, steps, survivor=best.node)
 
 
@@ -440,25 +449,35 @@ def _diagnose_lost_majority(cluster: _ClusterView) -> Diagnosis:
 
 def _diagnose_separate_clusters(clusters: Sequence[_ClusterView]) -> Diagnosis | None:
     """Return None if the clusters may be the groups of one sharded store."""
-    titles = " and ".join(cluster.title for cluster in clusters)
-    cause = f"{len(clusters)} separate clusters respond, which don't see each other's writes: {titles}."
-    steps = [
-        _advise_on_predecessor(old, new)
+    successions = [
+        (old, new)
         for old, new in permutations(clusters, 2)
         if old.newest.cluster_id in new.newest.previous_cluster_ids
     ]
-    if steps:
-        return Diagnosis(Verdict.TWO_CLUSTERS, cause, steps)
-    groups = [cluster.group_report for cluster in clusters if cluster.group_report.store_id is not UNSET]
-    store_ids = {report.store_id for report in groups}
-    if None not in store_ids and len(store_ids) <= 1 and len({item.group for item in groups}) == len(groups):
+    if successions:
+        # Any other cluster may be a healthy group of the same store.
+        clusters = [cluster for cluster in clusters if any(cluster in pair for pair in successions)]
+        steps = [_advise_on_predecessor(old, new) for old, new in successions]
+        if any(new.group_report.group for _, new in successions):
+            steps.append(_CONFIRM_GROUP_ADVICE)
+    elif _may_be_one_store(clusters):
         return None
-    steps = [
-        "The reports don't show that one has replaced another. If --endpoints lists a wrong node, correct "
-        "it, also for your clients.",
-        f"Otherwise, choose the cluster to keep. {_format_rejoin_advice('the other nodes', 'that cluster')}",
-    ]
+    else:
+        steps = [
+            "The reports don't show that one has replaced another. If --endpoints lists a wrong node, "
+            "correct it, also for your clients.",
+            f"Otherwise, choose one cluster. {_format_rejoin_advice('the other nodes', 'the chosen one')}",
+        ]
+    titles = " and ".join(cluster.title for cluster in clusters)
+    cause = f"{len(clusters)} separate clusters respond, which don't see each other's writes: {titles}."
     return Diagnosis(Verdict.TWO_CLUSTERS, cause, steps)
+
+
+def _may_be_one_store(clusters: Sequence[_ClusterView]) -> bool:
+    reports = [cluster.group_report for cluster in clusters if cluster.group_report.store_id is not UNSET]
+    store_ids = {report.store_id for report in reports}
+    group_names = {report.group for report in reports}
+    return None not in store_ids and len(store_ids) <= 1 and len(group_names) == len(reports)
 
 
 def _advise_on_predecessor(old: _ClusterView, new: _ClusterView) -> str:
@@ -466,7 +485,7 @@ def _advise_on_predecessor(old: _ClusterView, new: _ClusterView) -> str:
     if old.fenced:
         return (
             f"{new.title} has replaced {old.title}, so {_format_names(old.fenced)} stopped serving. "
-            f"{format_fencing_advice(old_nodes, _format_names(new.responding))}."
+            f"{format_fencing_advice(old_nodes, _format_names(new.members))}."
         )
     return (
         f"{new.title} was restored or recovered from {old.title}. If that was a rehearsal, leave it out of "
@@ -488,8 +507,6 @@ def _diagnose_groups(clusters: Sequence[_ClusterView]) -> Diagnosis:
 
 # -- advice that several verdicts share ----------------------------------------------------------------------
 
-_JOIN_OPTIONS = "--join URL --add-self"
-
 
 def _advise_replacement(cluster: _ClusterView, leader: NodeReport, node: str) -> str:
     if node in cluster.lost or node in cluster.possibly_ahead:
@@ -499,16 +516,18 @@ def _advise_replacement(cluster: _ClusterView, leader: NodeReport, node: str) ->
             f"{_format_outdated_member_advice(node)}"
         )
     reason = leader.rejected_by[node].removeprefix(format_data_dir_rejection_prefix(node, leader.node))
-    rejections = [report.rejected_peers.get(leader.node) for report in cluster.reports if report.node == node]
-    if any(data is not None and data.is_copy for data in rejections):
-        cause = (
-            f"{node} rejects the leader, which runs from a copy of its data directory ({reason}). Only "
-            f"{node} may have the writes since that copy: to keep them, see raftkv recover --help. "
-            "To drop them:"
-        )
-    else:
+    if reason.startswith("another data directory"):
         cause = f"{node} is outdated: it doesn't know the leader's data directory, and rejects it."
+    else:
+        cause = f"{node} rejects the leader ({reason}). {_format_copy_warning(node)}"
     return f"{cause} {_format_outdated_member_advice(node)}"
+
+
+def _format_copy_warning(node: str) -> str:
+    return (
+        f"If the others were started from copies of their directories, only {node} has the writes since "
+        "those copies: keep its data, and start the others with their latest. Or, to drop those writes:"
+    )
 
 
 def _format_outdated_member_advice(node: str) -> str:

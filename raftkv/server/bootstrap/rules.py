@@ -338,7 +338,8 @@ def format_rejection_advice(
             f"If the data of {node} is lost, replace the member: start this node with --id {new_id} and "
             f"{join_options}, and run: raftkv member replace {node} {new_id} {address} --endpoints {url} . "
             f"If it must keep its id, keep --cluster, and add --join {url} --add-self . "
-            "Both ways need a quorum of the others. If that is permanently lost, see raftkv recover --help"
+            "Both ways need a quorum of the others. Without one, see raftkv status, and if their data is "
+            "permanently lost, see raftkv recover --help"
         )
     else:
         text += (

@@ -62,9 +62,19 @@ class DataLossMonitor:
         if diagnosis.verdict is Verdict.MEMBER_OUTDATED:
             logger.error("This node may be outdated", **fields)
         elif diagnosis.verdict is Verdict.MAJORITY_LOST:
-            if diagnosis.survivor == self._node.node_id:
+            if peers_ahead := self._find_peers_last_seen_ahead():
+                fields["last_seen_ahead"] = ", ".join(peers_ahead)
+            elif diagnosis.survivor == self._node.node_id:
                 fields |= self._build_recovery_fields()
             logger.error("Too many members have lost their data to form a quorum", **fields)
+
+    def _find_peers_last_seen_ahead(self) -> list[str]:
+        """Return the survivors whose last report showed a better log, even if they have stopped since."""
+        log = self._node.log
+        peers = [peer for peer in self._network.get_peer_views() if peer.rejected_data is None]
+        reports = [parse_report(peer.status or {}) for peer in peers]
+        local_end = (log.last_term, log.last_index)
+        return [report.node for report in reports if report.log_end > local_end and not report.repairing]
 
     def _build_recovery_fields(self) -> dict[str, str]:
         local_id = self._node.node_id

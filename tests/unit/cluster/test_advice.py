@@ -105,6 +105,9 @@ def test_majority_has_lost_its_data(start_cluster: StartCluster) -> None:
     (survivor,) = operator.find_nodes("run raftkv recover on NODES.", advice)
     (other,) = operator.find_nodes("Don't start NODES with the old data", advice)
     assert "run" not in other.events(MAJORITY_LOST)[-1]
+    operator.kill(survivor)
+    operator.settle()
+    assert "run" not in other.events(MAJORITY_LOST)[-1]
 
     operator.kill(*operator.nodes)
     line = survivor.events(MAJORITY_LOST)[-1]
@@ -154,6 +157,35 @@ def test_outdated_member(start_cluster: StartCluster) -> None:
     operator.assert_healthy()
 
 
+def test_majority_runs_from_old_copies(start_cluster: StartCluster) -> None:
+    operator = start_cluster(3)
+    n1, n2, n3 = operator.nodes
+    operator.kill(n1, n2)
+    latest = {node: node.data_dir for node in (n1, n2)}
+    copies = {node: shutil.copytree(path, path.with_suffix(".copy")) for node, path in latest.items()}
+    operator.start(n1, n2)
+    operator.settle()
+    operator.write("after-the-copy")
+    operator.kill(n1, n2, n3)
+    for node, copy in copies.items():
+        node.data_dir = copy
+    operator.start(n1, n2)
+    operator.settle()
+    for _ in range(20):
+        operator.must_run("put longer log")
+    operator.start(n3)
+    operator.settle()
+    assert "only n3 has the writes" in operator.read_advice(Verdict.MEMBER_OUTDATED, 0, n1, n2)
+    assert "only n3 has the writes" in operator.read_advice(Verdict.MEMBER_OUTDATED, 4, n3)
+    assert not operator.find_nodes_that_log_recovery()
+
+    operator.kill(n1, n2)
+    for node, path in latest.items():
+        node.data_dir = path
+    operator.start(n1, n2)
+    operator.assert_healthy()
+
+
 def test_one_member_has_lost_its_data(start_cluster: StartCluster) -> None:
     operator = start_cluster(3)
     n1, _, n3 = operator.nodes
@@ -190,8 +222,8 @@ def test_replaced_majority_returns(start_cluster: StartCluster, is_mistake: bool
     operator.read_advice(Verdict.REPLACED, 4, *others)
 
     if is_mistake:
-        operator.kill(*operator.find_nodes("mistake, stop NODES, and", advice))
-        to_restart = operator.find_nodes("and restart NODES.", advice)
+        operator.kill(*operator.find_nodes("mistake, stop NODES and", advice))
+        to_restart = operator.find_nodes("and restart NODES and", advice)
         operator.kill(*to_restart)
         operator.start(*to_restart)
         operator.assert_serves()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -26,13 +27,21 @@ def test_fenced_nodes_serve_only_their_status(start_cluster: StartCluster) -> No
     n1, n2, n3 = operator.nodes
     operator.must_run("transfer n1")
     lease = operator.run("lease grant 1h").stdout.strip()
-    watch = operator.loop.start(operator.cluster.request("GET", n1, "/v1/watch?prefix=a"))
+    request = partial(operator.cluster.request, node=n1)
+    waiting = [
+        operator.loop.start(call)
+        for call in (
+            request("GET", path="/v1/watch?prefix=a"),
+            request("GET", path="/v1/kv/first?min_revision=1000&timeout=1m"),
+            request("POST", path="/v3/watch", json={"create_request": {"key": "YQ=="}}),
+        )
+    ]
     operator.kill(n3)
     operator.loop.skip(1)
-    assert not watch.done()
+    assert not any(call.done() for call in waiting)
     operator.recover(n3)
     operator.settle()
-    assert watch.done()
+    assert all(call.done() for call in waiting)
     for node in (n1, n2):
         for method, path, body in [
             ("PUT", "/v1/kv/a", {}),
@@ -40,6 +49,7 @@ def test_fenced_nodes_serve_only_their_status(start_cluster: StartCluster) -> No
             ("GET", "/v1/kv/first?consistency=stale", None),
             ("GET", "/v1/watch?prefix=a", None),
             ("GET", "/v1/cluster", None),
+            ("GET", "/v1/cluster/leader", None),
             ("GET", "/v1/cluster/members", None),
             ("POST", f"/v1/leases/{lease}/keepalive", None),
             ("POST", "/v3/kv/put", {"key": "YQ=="}),
@@ -48,7 +58,7 @@ def test_fenced_nodes_serve_only_their_status(start_cluster: StartCluster) -> No
             response = operator.request(method, node, path, json=body)
             assert response.status == 503, path
             assert b"data directory aside" in response.raw, path
-            assert f"mistake, stop n3, and restart {node.name}".encode() in response.raw, path
+            assert b"mistake, stop n3" in response.raw, path
         for path in ("/readyz", "/readyz/serializable_read"):
             response = operator.request("GET", node, path)
             assert (response.status, response.body["status"]) == (503, "fenced")
@@ -56,6 +66,7 @@ def test_fenced_nodes_serve_only_their_status(start_cluster: StartCluster) -> No
             assert operator.request("GET", node, path).status == 200
         status = operator.request("GET", node, "/v1/status").body
         assert (status["role"], status["leader"]) == ("fenced", None)
+        assert not any(link["connected"] for link in status["links"].values())
         assert len(node.events("This node is fenced")) == 1
         operator.loop.run(node.terminate())
 
@@ -135,7 +146,9 @@ def test_empty_nodes_skip_a_survivor_of_the_replaced_cluster(
 ) -> None:
     operator = start_cluster(5)
     n1, n2, n3, n4, n5 = operator.nodes
-    operator.kill(n1, n2, n3, n5)
+    operator.kill(*operator.nodes)
+    n4.options = ("--join", n5.url, "--add-self")
+    operator.start(n4)
     if have_joined_old_cluster:
         operator.start_empty(n1, n2, n3)
         operator.loop.skip(1)
@@ -144,7 +157,7 @@ def test_empty_nodes_skip_a_survivor_of_the_replaced_cluster(
     if not have_joined_old_cluster:
         operator.start_empty(n1, n2, n3)
     operator.wait_for_voters(n5, n1, n2, n3)
-    assert fetch_role(operator, n4) == "fenced"
+    assert len(n4.events("This node is fenced")) == 1
     assert not operator.find_nodes_that_log_recovery()
 
 
