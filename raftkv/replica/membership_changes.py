@@ -81,7 +81,7 @@ class _PendingChange:
 class PendingMembershipChanges:
     """The ``RequestTracker`` for membership changes.
 
-    ``next_attempt_id`` must be greater than any attempt id that this node has used before.
+    ``next_attempt_id`` must be far from any attempt id that this node has used before.
     """
 
     def __init__(

@@ -14,6 +14,7 @@ import pytest
 import raftkv
 from raftkv import AsyncClient, TimedOut
 from raftkv.config import Address, Config
+from raftkv.consensus.node import ConsensusNode
 from raftkv.consensus.types import NodeId
 from raftkv.launcher import reserve_ports
 from raftkv.server.driver import Driver
@@ -164,6 +165,22 @@ async def test_survivor_advises_recovery_only_if_majority_lost_its_data(tmp_path
         for node in cluster.nodes:
             assert (await cluster.get(node, "key")).status == 503
         assert b"no quorum. n1 can't reach n2, n3" in (await cluster.put(n1, "key", "other")).raw
+
+
+@pytest.mark.slow
+async def test_node_with_new_disk_reuses_no_read_id(tmp_path: Path) -> None:
+    """Otherwise, a late reply to its predecessor would release a linearizable read too early."""
+    original = ConsensusNode.request_read_index
+    with patch.object(ConsensusNode, "request_read_index", autospec=True, side_effect=original) as spy:
+        async with launch_cluster(tmp_path, size=3) as cluster:
+            n1, _, n3 = cluster.nodes
+            assert (await cluster.get(n3, "key")).status == 404
+            start_empty(n3, n1)
+            await until_voters(cluster, n3, "n1", "n2", "n3")
+            assert (await cluster.get(n3, "key")).status == 404
+    requests = {call.args for call in spy.call_args_list if call.args[0].node_id == "n3"}
+    assert len({node for node, _ in requests}) == 2
+    assert len({read_id for _, read_id in requests}) == len(requests)
 
 
 @pytest.mark.slow

@@ -309,7 +309,10 @@ def test_unreachable_read_index_is_discarded_when_barrier_times_out() -> None:
     harness.become_follower()
     for _ in range(30):
         harness.add_read_barrier(timeout_ms=50)
-        harness.receive(m.ReadIndexReply((5 << 32) + 1000, Index(MAX_NUMBER)))
+        reads = harness.replica._reads
+        harness.receive(m.ReadIndexReply(reads.inflight_group.first_read_id, Index(MAX_NUMBER)))
+        assert reads.granted
+        harness.receive(m.Heartbeat(Index(5), Index(5), 1))
         harness.advance(51)
     assert len(harness.results) == 30
     assert harness.replica._reads.granted == []

@@ -44,6 +44,20 @@ def test_grant_for_earlier_read_does_not_release_later_read(restarts: bool) -> N
     assert follower.get_result("new") is None
 
 
+def test_grant_for_a_higher_id_of_a_former_disk_releases_no_read() -> None:
+    cluster = ReplicaCluster()
+    cluster.elect()
+    follower = cluster.followers[0]
+    old_grant = send_read(follower, "old")
+    cluster.kill(follower)
+    follower.incarnation = -1
+    follower.start()
+    cluster.advance(200)
+    send_read(follower, "new")
+    deliver(cluster, old_grant)
+    assert "new" not in follower.results
+
+
 def test_grant_under_lease_does_not_release_read_that_needs_quorum() -> None:
     cluster = ReplicaCluster()
     cluster.elect()
