@@ -12,6 +12,7 @@ import { EventLog } from "./events.js";
 import { send, servingNodeUrl, session, verifyClusterId } from "./http.js";
 import { parseLog } from "./log.js";
 import { findSides } from "./partition.js";
+import { analyzeRejections } from "./rejections.js";
 
 const POLL_INTERVAL_MS = 500;
 const SILENCE_TIMEOUT_MS = 1500;
@@ -28,6 +29,8 @@ let sources, reports, previousCounters, redrawTimer;
  * - `working`: the leader, and the nodes that follow it and are connected to it.
  * - `spareVoters`: how many more voters may fail. Negative without a leader or quorum.
  * - `spareWriters`: the same, without the voters that are catching up or have a full disk.
+ * - `voterSets`: the voters' names and, during joint consensus, the old voters' names.
+ * - `rejections`: the members that were rejected for their data (see rejections.js).
  * - `sides`: the sides of a network partition (see partition.js), or [].
  * - `faults`: what the playground has injected, or null elsewhere: `states` ("killed" or "paused", by node
  *   name), `isCut(from, to)`, whether any fault `isActive`, and else when the last one was `repairedAt`.
@@ -45,6 +48,8 @@ export function connect(urls) {
   session.cluster = null;
   Object.assign(cluster, {
     nodes: [],
+    voterSets: [],
+    rejections: analyzeRejections([], []),
     sides: [],
     faults: null,
     leader: null,
@@ -181,7 +186,9 @@ async function checkGroups() {
 
 /** Recompute `cluster` from the latest reports. */
 function updateClusterState() {
-  const allReports = [...reports.values()].sort((a, b) => b.commit_index - a.commit_index);
+  const allReports = [...reports.values()].sort(
+    (a, b) => b.commit_index - a.commit_index || b.knows_members - a.knows_members,
+  );
   const liveReports = allReports.filter(
     (report) => !report.source.failure && cluster.lastResponseAt - report.at < 2 * SILENCE_TIMEOUT_MS,
   );
@@ -196,7 +203,11 @@ function updateClusterState() {
   for (const node of nodes) {
     node.votes = voters.includes(node.name) || outgoing.includes(node.name);
     node.log = findLatestLog(node);
-    node.state = !node.isUp ? "unreachable" : node.votes ? node.role : "learner";
+    node.state = !node.isUp ? "unreachable" : node.votes || node.role === "fenced" ? node.role : "learner";
+    // If peers reach the member, its URL just leads elsewhere from this browser, as with a tunnel.
+    node.isInOtherCluster =
+      !node.isUp &&
+      failures.some(({ code, url }) => code === "wrong_cluster" && sources.get(url).node === node.name);
   }
   const leader = nodes.filter((node) => node.state === "leader").sort((a, b) => b.term - a.term)[0];
   // NB: nodes respond at different times, so a follower's report may be ahead of the leader's.
@@ -235,6 +246,8 @@ function updateClusterState() {
   Object.assign(cluster, {
     nodes,
     leader,
+    voterSets,
+    rejections: analyzeRejections(liveReports, members.toSorted(), leader?.name),
     sides,
     working,
     spareVoters,
@@ -247,6 +260,8 @@ function updateClusterState() {
 
 /** Return the sides among the nodes that are up. The page can't know on which side the others are. */
 function findCurrentSides(nodes, voterSets) {
+  // A fenced node closes its links, although the network works.
+  if (nodes.some((node) => node.state === "fenced")) return [];
   const { faults } = cluster;
   const running = new Map(
     nodes.filter(({ name, isUp }) => isUp && !faults?.states[name]).map((node) => [node.name, node]),
@@ -288,6 +303,8 @@ function buildNodeState(name, liveReports) {
     };
   }
   const [indirectReport] = liveReports
+    // Nodes that have lost their data accept each other as members.
+    .filter((reporter) => reporter.knows_members !== false)
     .flatMap((reporter) =>
       reporter.peers
         .filter((peer) => peer.node === name)

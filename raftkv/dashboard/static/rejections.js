@@ -1,0 +1,38 @@
+// Finds the members that were rejected for their data directory, by the rules of protocol/diagnosis.py.
+
+const hasData = (report) => report.knows_members !== false || report.repairing;
+// 0.7.0 doesn't report `last_term`.
+const getLastTerm = (report) => report.last_term ?? report.term_starts?.at(-1)?.[1] ?? 0;
+const byNewestLog = (a, b) =>
+  getLastTerm(b) - getLastTerm(a) || b.last_index - a.last_index || (a.node < b.node ? -1 : 1);
+
+/** Return the peers that reject a node's data directory, as opposed to its cluster id. */
+export const findPeersRejectingData = (report) =>
+  Object.entries(report?.rejected_by ?? {})
+    .filter(([peer, reason]) => reason.startsWith(`${peer} rejects ${report.node}: `))
+    .map(([peer]) => peer);
+
+/**
+ * Return these node names:
+ * - `lost`: the members that run without their data.
+ * - `possiblyAhead`: the members whose data `reporter` rejects, although it may be newer than its own.
+ * - `survivor`: the best node to recover from, if any.
+ */
+export function analyzeRejections(reports, members, leaderName) {
+  const withData = reports.filter(hasData).sort(byNewestLog);
+  const newest = withData.find(({ node }) => node === leaderName) ?? withData[0];
+  const lost = [];
+  const possiblyAhead = [];
+  for (const name of members) {
+    // A member may run beside a rejected process that has its id.
+    if (!newest || name === newest.node || newest.links?.[name]?.connected) continue;
+    const data = newest.rejected_peers?.[name];
+    const emptyReport = reports.find((report) => report.node === name && !hasData(report));
+    if (data && data.last_index > (data.is_copy ? newest.last_index : 0)) possiblyAhead.push(name);
+    else if (data || findPeersRejectingData(emptyReport).length) lost.push(name);
+  }
+  const survivor = withData.find(
+    ({ node, repairing }) => members.includes(node) && !lost.includes(node) && !repairing,
+  );
+  return { lost, possiblyAhead, reporter: newest?.node, survivor: survivor?.node };
+}
