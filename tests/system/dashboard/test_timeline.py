@@ -179,6 +179,7 @@ def read_banner(page: Page, *, term: int = 2, at_ms: int = 10_000, spare_voters:
       const { healthBanner } = await import("/health.js");
       Date.now = () => now;
       Object.assign(cluster, { leader, nodes: [leader], working: [leader], spareVoters, spareWriters: 0 });
+      cluster.voterSets = [[leader.name]];
       return healthBanner().textContent;
     }"""
     return str(page.evaluate(script, [leader, START_MS + at_ms, spare_voters]))
