@@ -465,9 +465,9 @@ def test_dashboard_shows_same_warnings_as_status_command(
             [*PROGRAM, "status", "--endpoints", url], capture_output=True, text=True, check=True
         )
         assert "of its quota" in status.stderr
-        expect(page.locator("#health .notice.warn p")).to_have_text(
-            [f"{line}." for line in status.stderr.splitlines()]
-        )
+        summary, *warnings = status.stderr.splitlines()
+        assert summary.startswith("Leader n1")
+        expect(page.locator("#health .notice.warn p")).to_have_text([f"{line}." for line in warnings])
         check_access()
 
 
