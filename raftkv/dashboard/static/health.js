@@ -133,7 +133,7 @@ function assessReplacement() {
       "bad",
       `raftkv recover has replaced this cluster, so ${formatNames(fenced)} stopped serving.`,
       "Stop the old nodes, and move their data aside: it may hold writes that the new cluster lacks. Then join the new cluster.",
-      `Or, if the recovery was a mistake, stop ${foreign || "the recovered node"}, and restart the old nodes. ${SEE_STATUS}`,
+      `Or, if the recovery was a mistake, stop ${foreign || "the recovered node"} and all that have joined it, and restart the old nodes. That loses the new cluster's writes. ${SEE_STATUS}`,
     );
   if (!foreign) return null;
   return assessment(
@@ -156,7 +156,7 @@ function assessQuorum() {
       "member_outdated",
       "bad",
       `No leader is known: ${reporter} rejects the data of ${formatList(possiblyAhead)}, which may be newer than its own.`,
-      `If they have a leader, ${reporter} is outdated: replace it. ${SEE_STATUS}`,
+      `If they have a leader, ${reporter} is outdated: keep its data, and replace it. ${SEE_STATUS}`,
     );
   if (countMissingVoters(intact)) {
     const unknown = intact.filter((node) => !node.isUp || node.via);
@@ -219,7 +219,7 @@ function assessReplication() {
   const brokenLinks = findBrokenLinks(connected);
   const problems = [
     outdated.length &&
-      `Empty or outdated data on ${formatNames(outdated)}: use raftkv member replace. ${SEE_STATUS}`,
+      `Empty or outdated data on ${formatNames(outdated)}: keep any data, and use raftkv member replace. ${SEE_STATUS}`,
     sides.length && describePartition(sides),
     unreachable.length && [
       `Start or reconnect ${formatNames(unreachable)}.`,

@@ -312,7 +312,7 @@ def test_unreachable_read_index_is_discarded_when_barrier_times_out() -> None:
         reads = harness.replica._reads
         harness.receive(m.ReadIndexReply(reads.inflight_group.first_read_id, Index(MAX_NUMBER)))
         assert reads.granted
-        harness.receive(m.Heartbeat(Index(5), Index(5), 1))
+        harness.receive(m.Heartbeat(Index(0), Index(0), 1))
         harness.advance(51)
     assert len(harness.results) == 30
     assert harness.replica._reads.granted == []

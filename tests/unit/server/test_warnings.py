@@ -27,7 +27,7 @@ CONDITIONS: dict[str, dict[str, Any]] = {
 }
 
 # A warning that needs another field belongs in server/warnings.py. These fields are for the columns and the
-# line about the leader.
+# verdict.
 READ_BY_BOTH = {"warnings", "leader", "term", "log_stuck"}
 READ_BY_STATUS = {
     *(
@@ -47,7 +47,17 @@ READ_BY_STATUS = {
         "catching_up",
     ),
 }
-READ_BY_DASHBOARD = {"name", "isUp", "votes", "unheard", "disk_full", "catchUp"}
+READ_BY_DASHBOARD = {
+    "name",
+    "isUp",
+    "votes",
+    "unheard",
+    "disk_full",
+    "catchUp",
+    "state",
+    "via",
+    "isInOtherCluster",
+}
 
 
 @pytest.mark.parametrize("name", CONDITIONS)
