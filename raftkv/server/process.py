@@ -52,6 +52,9 @@ _THREAD_STACK_BYTES = 2 << 20
 
 def serve(config: Config) -> None:
     """Run a node until it is stopped. Raises ``FatalNodeError`` if it can't start or fails."""
+    # The imported modules live as long as the process, so no collection needs to scan them.
+    gc.freeze()
+    gc.enable()
     raise_open_file_limit()
     threading.stack_size(_THREAD_STACK_BYTES)
     sys.setswitchinterval(_GIL_SWITCH_INTERVAL_S)
@@ -144,7 +147,7 @@ async def _run_node(
     startup_state = startup.load_startup_state(config, files, identity)
     runtime = NodeRuntime(config, startup_state, OsEnvironment(config, secrets, lock))
     signals.on_stop = runtime.stop
-    # Exclude the program and the loaded data, which are mostly long-lived, from garbage collection.
+    # Exclude the loaded data, which is mostly long-lived, from garbage collection.
     gc.collect()
     gc.freeze()
     gc.set_threshold(*_GC_THRESHOLDS)

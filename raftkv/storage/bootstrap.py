@@ -17,6 +17,7 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import closing, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 
@@ -48,10 +49,13 @@ from raftkv.storage.identity import (
     write_identity,
 )
 from raftkv.storage.manifest import MANIFEST_NAME, try_read_manifest
+from raftkv.storage.record import RecordType
 from raftkv.storage.recovery import NO_HARD_STATE, WalRecoveryState
+from raftkv.storage.scan import SegmentScanner
 from raftkv.storage.segment import (
     CorruptionError,
     OwningNode,
+    decode_segment_header,
     parse_segment_names,
     require_consecutive_segments,
     translate_disk_errors,
@@ -68,6 +72,7 @@ _IGNORED_NAMES = frozenset({LOCK_NAME, "lost+found"})
 _PLACEHOLDER_CLUSTER_ID = "0" * 16
 # The incarnation number that creating the log uses. Only a higher number shows that a member has run.
 _LOG_CREATION_INCARNATION = 1
+_LOG_HEAD_BYTES = 64 << 10
 
 
 @dataclass(frozen=True, slots=True)
@@ -274,6 +279,7 @@ def has_empty_log(
     if (
         len(parse_segment_names(names)) != 1
         or SnapshotStore(files, directory, identity.file_header_ids).list_paths()
+        or _begins_with_entry(files, require_consecutive_segments(directory, names)[0])
     ):
         return False
     try:
@@ -287,6 +293,17 @@ def has_empty_log(
     if has_stored_entries or has_lost_entries:
         return False
     return allow_stored_term or log.hard_state == NO_HARD_STATE
+
+
+def _begins_with_entry(files: FileSystem, segment: Path) -> bool:
+    """Return whether one of the segment's first batches has an entry, which saves reading the whole log."""
+    # The caller then reads the whole log, and reports any error.
+    with suppress(OSError, FatalNodeError), closing(files.open(segment)) as file:
+        data = file.read(_LOG_HEAD_BYTES)
+        scanner = SegmentScanner(segment, data, decode_segment_header(data, segment), is_last=True)
+        records = (record for batch in scanner.read_batches() for record in batch.records)
+        return any(record.type == RecordType.ENTRY for record in records)
+    return False
 
 
 def reset_identity(files: FileSystem, directory: Path, identity: NodeIdentity) -> NodeIdentity:

@@ -59,6 +59,8 @@ from raftkv.storage.segment import (
 # The defects that mean that the file ends before the batch does.
 _TRUNCATION_DEFECTS = (RecordDefect.NO_COMMIT, RecordDefect.HEADER_TRUNCATED, RecordDefect.PAYLOAD_TRUNCATED)
 
+_ZERO_BLOCK = bytes(64 << 10)
+
 
 class RecordBatch(NamedTuple):
     """A complete batch. ``records`` doesn't include the COMMIT record."""
@@ -143,8 +145,10 @@ class SegmentScanner:
         has_complete_batch = self.next_batch_number != self.header.first_batch_number
         if not (is_at_batch_start and has_complete_batch):
             return False
-        remaining_bytes = len(self.data) - error.offset
-        return self.data.count(b"\0", error.offset) == remaining_bytes
+        # Comparing blocks is much faster than counting the zeros, of which there may be 16 MiB.
+        data = self.data
+        offsets = range(error.offset, len(data), len(_ZERO_BLOCK))
+        return all(data.startswith(_ZERO_BLOCK[: len(data) - offset], offset) for offset in offsets)
 
     def _is_torn_write(self, error: BadRecordError) -> bool:
         """Return whether ``error`` is due to a torn write, by the rules in the module docstring.
