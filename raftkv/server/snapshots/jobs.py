@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from raftkv.consensus.ready import Ready
+from raftkv.consensus.types import NodeId
 from raftkv.server.bootstrap.startup import StartupState
 from raftkv.server.environment import NodeContext, NodeEnvironment
 from raftkv.server.snapshots.coordinator import SnapshotCoordinator
@@ -30,6 +31,9 @@ class SnapshotSubsystem:
         """Start the snapshots and transfers that are due. Call this after each driver turn with changes."""
         self.coordinator.on_raft_ready(ready)
         self._sender.start_requested_transfers(ready)
+
+    def on_peer_connected(self, peer: NodeId) -> None:
+        self._sender.on_peer_connected(peer)
 
     def status(self) -> dict[str, Any]:
         """Return the state of all snapshot jobs as JSON types."""
