@@ -22,6 +22,8 @@ _PHYSICAL_MEMORY_SHARE = 0.75
 
 # Reserved for the interpreter, the libraries and some connections.
 _INTERPRETER_RESERVE_BYTES = 96 * _MIB
+# Enough to keep receiving a snapshot while its file is being synced.
+_MAX_SNAPSHOT_BUFFER_BYTES = 24 * _MIB
 # (name, rlimit, bytes to subtract). These limits also count memory that threads reserve without using it:
 # their stacks and, in the case of the address space limit, a 64 MiB heap per thread.
 _PROCESS_LIMITS = (
@@ -36,7 +38,7 @@ class MemoryBudget(NamedTuple):
     """The division of a node's memory among its main consumers, in bytes.
 
     The budgets allow for copies: a node that receives a snapshot holds the store and the history twice, and a
-    request is copied about three times on its way to the log. That leaves about a ninth of the memory
+    request is copied about three times on its way to the log. That leaves about a tenth of the memory
     for fragmentation and idempotency keys.
     """
 
@@ -45,6 +47,7 @@ class MemoryBudget(NamedTuple):
     log_bytes: float = inf
     buffer_bytes: float = inf  # for client requests and responses
     range_cache_bytes: float = MAX_CACHE_BYTES  # for the work that a listing's pages share
+    snapshot_buffer_bytes: float = _MAX_SNAPSHOT_BUFFER_BYTES  # for received chunks that await the disk
 
     @staticmethod
     def from_total(memory_bytes: int) -> MemoryBudget:
@@ -52,13 +55,14 @@ class MemoryBudget(NamedTuple):
         if not memory_bytes:
             return MemoryBudget()
         usable_bytes = _subtract_reserve(memory_bytes, _INTERPRETER_RESERVE_BYTES)
-        # With the copies, these add up to 2/4 + 2/24 + 1/6 + 3/24 + 1/96 = 85/96.
+        # With the copies, these add up to 2/4 + 2/24 + 1/6 + 3/24 + 1/96 + 1/96 = 86/96.
         return MemoryBudget(
             store_bytes=usable_bytes // 4,
             history_bytes=usable_bytes // 24,
             log_bytes=usable_bytes // 6,
             buffer_bytes=usable_bytes // 24,
             range_cache_bytes=min(usable_bytes // 96, MAX_CACHE_BYTES),
+            snapshot_buffer_bytes=min(usable_bytes // 96, _MAX_SNAPSHOT_BUFFER_BYTES),
         )
 
 

@@ -168,11 +168,11 @@ class SnapshotWriter:
         """The size of the file so far."""
         return self._encoder.size_bytes
 
-    def append(self, chunk: bytes) -> None:
-        """Append a chunk. This blocks on a sync every ``SYNC_INTERVAL_BYTES``."""
+    def append(self, *chunks: bytes) -> None:
+        """Append chunks in one write. This blocks on a sync every ``SYNC_INTERVAL_BYTES``."""
         file = self._require_open_file()
         with self._handle_disk_errors():
-            self._write_encoded(self._encoder.encode_chunk(chunk))
+            self._write_encoded(b"".join(map(self._encoder.encode_chunk, chunks)))
             if self.size_bytes - self._synced_bytes >= SYNC_INTERVAL_BYTES:
                 file.sync()
                 self._synced_bytes = self.size_bytes
