@@ -27,7 +27,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import NamedTuple, NoReturn, Protocol
 
-from raftkv.consensus.messages import Envelope, Heartbeat, RequestVoteReply
+from raftkv.consensus.messages import AckEpoch, Envelope, Heartbeat, RequestVoteReply
 from raftkv.consensus.node import ConsensusNode
 from raftkv.consensus.roles import Candidate, Leader
 from raftkv.consensus.types import Index, InvariantViolation, NodeId, Term
@@ -112,6 +112,11 @@ class ClusterTimeChecker:
             self._last_heartbeats[name] = max(self._last_heartbeats.get(name, _NO_HEARTBEAT), heartbeat)
         elif isinstance(message, RequestVoteReply) and message.granted and isinstance(node.role, Candidate):
             voter_heartbeat = self._last_heartbeats.get(envelope.sender, _NO_HEARTBEAT)
+            # Only Zab hears from a voter whose last entry is of a term that the candidate has missed. That
+            # entry's time takes precedence over earlier terms' heartbeats (``consensus/clock.py``, rule 3).
+            known_term = max(voter_heartbeat.term, node.log.last_term)
+            if isinstance(message, AckEpoch) and message.last_log_term > known_term:
+                voter_heartbeat = _ClusterTimestamp(message.last_log_term, message.time_ms)
             if envelope.term == node.current_term and voter_heartbeat.term < envelope.term:
                 candidacy = node.node_id, envelope.term
                 self._last_voter_heartbeats[candidacy] = max(
