@@ -157,6 +157,15 @@ async def test_sender_backs_off_exponentially_before_reporting_failed_transfers(
         assert all(took >= least for took, least in zip(took_s, (0.1, 0.2, 0.4), strict=False))
 
 
+async def test_new_connection_ends_only_one_backoff(tmp_path: Path) -> None:
+    async with leader(tmp_path) as (_, sender, wire, ended):
+        wire.failures = 10
+        sender.start_requested_transfers(ready_with_transfers(N2))
+        sender.on_peer_connected(N2)
+        await until(lambda: ended)
+        assert wire.attempts == 2
+
+
 async def test_corrupt_snapshot_is_quarantined_and_retry_sends_new_snapshot(tmp_path: Path) -> None:
     async with leader(tmp_path) as (node, sender, wire, ended):
         (path,) = node.directory.glob("*.snap")
