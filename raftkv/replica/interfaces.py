@@ -62,3 +62,6 @@ class PeerView:
 
     # Set while this node keeps rejecting the data directory of a process with the peer's id.
     rejected_data: RejectedData | None = None
+
+    # Whether the latest attempt to connect to the peer has failed.
+    has_connect_failed: bool = False

@@ -4,13 +4,16 @@ from __future__ import annotations
 
 import asyncio
 from pathlib import Path
+from typing import Any
 from unittest.mock import patch
 
+import aiohttp
 import pytest
 
 from raftkv.storage import startup
 from tests.support.cluster.members import start_new_node
-from tools.harness.cluster import launch_cluster
+from tests.support.cluster.operator import StartCluster
+from tools.harness.cluster import HarnessNode, launch_cluster
 from tools.harness.relays import running_with_relays
 
 pytestmark = pytest.mark.slow
@@ -19,16 +22,64 @@ each_algorithm = pytest.mark.parametrize("algorithm", ["raft", "paxos", "zab"])
 SLOW_TIMERS = ("--heartbeat=2s", "--election-timeout-min=10s", "--election-timeout-max=12s")
 
 
+def delay_handshakes(monkeypatch: pytest.MonkeyPatch, distant_node: HarnessNode) -> None:
+    connect = aiohttp.ClientSession.ws_connect
+
+    async def connect_slowly(session: aiohttp.ClientSession, url: Any, **options: Any) -> Any:
+        if f":{distant_node.peer_port}" in str(url):
+            await asyncio.sleep(0.1)
+        return await connect(session, url, **options)
+
+    monkeypatch.setattr(aiohttp.ClientSession, "ws_connect", connect_slowly)
+
+
 @each_algorithm
-@pytest.mark.parametrize("size", [3, 5])
-async def test_restarted_cluster_elects_before_the_timeout(tmp_path: Path, algorithm: str, size: int) -> None:
+async def test_restarted_majority_does_not_depose_a_distant_leader(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, algorithm: str
+) -> None:
+    async with launch_cluster(tmp_path, options=(*SLOW_TIMERS, f"--consensus={algorithm}")) as cluster:
+        await asyncio.sleep(1)
+        leader = await cluster.leader()
+        term = (await cluster.require_status(leader))["term"]
+        delay_handshakes(monkeypatch, leader)
+        followers = cluster.others(leader)
+        for node in followers:
+            node.kill()
+        await asyncio.sleep(0.5)
+        for node in followers:
+            node.start()
+        await asyncio.sleep(2)
+        assert (await cluster.require_status(leader))["term"] == term
+
+
+def test_restarted_majority_elects_nobody_before_a_distant_node_fences_it(
+    start_cluster: StartCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    operator = start_cluster(3)
+    n1, n2, n3 = operator.nodes
+    operator.settle()
+    term = operator.request("GET", n1, "/v1/status").body["term"]
+    operator.kill(n1, n2, n3)
+    operator.recover(n3)
+    delay_handshakes(monkeypatch, n3)
+    operator.start(n1, n2)
+    operator.settle()
+    status = operator.request("GET", n1, "/v1/status").body
+    assert (status["role"], status["term"]) == ("fenced", term)
+
+
+@each_algorithm
+@pytest.mark.parametrize(("size", "restarted"), [(3, 3), (5, 5), (5, 3)])
+async def test_restarted_cluster_elects_before_the_timeout(
+    tmp_path: Path, algorithm: str, size: int, restarted: int
+) -> None:
     async with launch_cluster(tmp_path, size, options=(*SLOW_TIMERS, f"--consensus={algorithm}")) as cluster:
         n1 = cluster.nodes[0]
         await asyncio.sleep(1)
         for node in cluster.nodes:
             node.kill()
         n1.options += ("--avoid-leadership",)
-        for node in cluster.nodes:
+        for node in cluster.nodes[:restarted]:
             node.start()
         assert await cluster.leader(deadline_s=5) is not n1
 
