@@ -243,34 +243,50 @@ output_option = click.option(
 )
 
 
-def connect(endpoints: Sequence[str], timeout_s: float, *, idempotent: bool = False) -> raftkv.Client:
+def _is_discovery_enabled() -> bool:
+    """Return the value of ``RAFTKV_DISCOVER``, or true if it is unset or empty."""
+    value = os.environ.get("RAFTKV_DISCOVER", "").strip()
+    try:
+        return bool(click.BOOL(value or "true"))
+    except click.BadParameter:
+        raise click.UsageError(f"RAFTKV_DISCOVER must be true or false, not {value!r}.") from None
+
+
+def connect(
+    endpoints: Sequence[str], timeout_s: float, *, idempotent: bool = False, long_running: bool = False
+) -> raftkv.Client:
     """Create a client, which the caller must close. Credentials and TLS files come from the environment.
 
     Unless ``idempotent`` is set, the client generates no idempotency keys, because nodes would retain a key
     for every CLI invocation. A write with an unknown outcome is then retried only if the user supplied a key.
 
-    The client doesn't discover the URLs of other members (``learn=False``). WebSockets are disabled, because
-    importing the library would slow down every command's startup, and even ``raftkv queue work`` spends far
-    more time starting subprocesses than making requests.
+    Only a ``long_running`` client discovers the other members, because it must outlive the listed nodes.
+
+    WebSockets are disabled, because importing the library would slow down every command's startup, and even
+    ``raftkv queue work`` spends far more time starting subprocesses than making requests.
     """
+    discover = long_running and _is_discovery_enabled()
     return raftkv.Client(
-        list(endpoints), timeout=timeout_s, idempotent=idempotent, learn=False, websocket=False
+        list(endpoints), timeout=timeout_s, idempotent=idempotent, learn=discover, websocket=False
     )
 
 
 def pass_client(
-    default_timeout: str, timeout_help: str, *, writes: bool
+    default_timeout: str, timeout_help: str, *, writes: bool, long_running: bool = False
 ) -> Callable[[Callable[..., None]], Callable[..., None]]:
     """Return a decorator that adds ``--endpoints``, ``--output`` and ``--timeout`` to a command.
 
     The command receives a ``client`` and the ``output`` format. Client errors become messages and exit codes.
-    See ``translate_client_errors`` for ``writes``.
+    See ``translate_client_errors`` for ``writes``, and ``connect`` for ``long_running``.
     """
 
     def decorate(command: Callable[..., None]) -> Callable[..., None]:
         @functools.wraps(command)
         def run(*, endpoints: tuple[str, ...], timeout_s: float, **kwargs: Any) -> None:
-            with translate_client_errors(endpoints, writes=writes), connect(endpoints, timeout_s) as client:
+            with (
+                translate_client_errors(endpoints, writes=writes),
+                connect(endpoints, timeout_s, long_running=long_running) as client,
+            ):
                 command(client=client, **kwargs)
 
         return endpoints_option(timeout_option(default_timeout, timeout_help)(output_option(run)))
@@ -280,6 +296,8 @@ def pass_client(
 
 pass_read_client = pass_client("5s", "Give up after this time.", writes=False)
 pass_write_client = pass_client("5s", "Give up after this time.", writes=True)
+pass_long_running_read_client = pass_client("5s", "Give up after this time.", writes=False, long_running=True)
+pass_long_running_write_client = pass_client("5s", "Give up after this time.", writes=True, long_running=True)
 
 
 class ProgramRunningCommand(click.Command):

@@ -17,7 +17,11 @@ from raftkv.base.text import format_size_over_limit
 from raftkv.cli.client_log import print_to_stderr, show_client_warnings, warn_on_stderr
 from raftkv.cli.coordination.supervision import SupervisionLimits, init_supervisor, supervision_options
 from raftkv.cli.data.changes import is_sync_message
-from raftkv.cli.options import ProgramRunningCommand, parse_duration_or_infinity, pass_read_client
+from raftkv.cli.options import (
+    ProgramRunningCommand,
+    parse_duration_or_infinity,
+    pass_long_running_read_client,
+)
 from raftkv.cli.output import CliError
 from raftkv.cli.prefixes import warn_about_wildcard
 from raftkv.client.encoding import to_directory_prefix
@@ -53,7 +57,7 @@ _MAX_DELAY_FACTOR = 10
     "it after ten times as long.",
 )
 @supervision_options
-@pass_read_client
+@pass_long_running_read_client
 def exec_command(
     *,
     command: tuple[str, ...],

@@ -10,7 +10,12 @@ import click
 
 from raftkv import Client, Event
 from raftkv.cli.client_log import show_client_warnings
-from raftkv.cli.options import limit_option, parse_raw_bytes, pass_read_client, point_in_time_option
+from raftkv.cli.options import (
+    limit_option,
+    parse_raw_bytes,
+    pass_long_running_read_client,
+    point_in_time_option,
+)
 from raftkv.cli.output import CliError, escape_bytes, is_stdout_terminal, print_json
 from raftkv.cli.prefixes import KeyPrefixCommand, prefix_option
 from raftkv.cli.signals import stop_quietly_on_interrupt
@@ -40,7 +45,7 @@ STREAM_OPTIONS: dict[str, Any] = {"on_moved": _report_failover}
 )
 @click.option("--prev", is_flag=True, help="With --output json: add the previous value.")
 @limit_option
-@pass_read_client
+@pass_long_running_read_client
 def watch(
     *,
     prefix: bytes,
