@@ -69,6 +69,26 @@ def get_sent_timeout_s(node: StubNode) -> float:
     return int(node.requests[0].query["timeout"].removesuffix("ms")) / 1000
 
 
+SLOW_OPERATIONS: dict[str, Call] = {
+    "password": lambda client: client.users.set("ada", password="long enough"),
+    "count_at_time": lambda client: client.page(prefix="", count=True, at="1h"),
+    "count_at_revision": lambda client: client.page(prefix="", count=True, revision=3),
+    "get_at_revision": lambda client: client.get("k", revision=3),
+    "diff_of_key": lambda client: client.history.diff(key="k", since=3),
+}
+
+
+@pytest.mark.parametrize("name", SLOW_OPERATIONS)
+async def test_slow_operation_gets_whole_timeout_but_fails_over_from_hung_node(name: str) -> None:
+    async with nodes(HANGS, make_problem(403, "permission_denied")) as (client, stubs):
+        call = asyncio.ensure_future(SLOW_OPERATIONS[name](client))
+        await advance(2100)
+        sent_timeouts_s = [get_sent_timeout_s(stub) for stub in stubs]
+        with pytest.raises(RaftkvError):
+            await call
+        assert min(sent_timeouts_s) > 7
+
+
 @with_results
 async def test_client_waits_for_slow_node_if_retry_response_lacks_results(call: Call) -> None:
     async with nodes(SlowResponse(RESULTS, 8), NOT_KEPT, NOT_KEPT) as (client, stubs):
