@@ -249,6 +249,11 @@ def follow_page(hosts: Hosts, steps: dict[int, Step]) -> None:
     restore(hosts, steps, expected | {"real": "data"})
     echo("The restored cluster's backup works, too")
 
+    hosts.follow(steps[13])
+    assert hosts.follow(steps[14]) == ["hello\n"]
+    hosts.expect_keys(expected | {"real": "data", "shop/greeting": "hello"})
+    echo("An application has connected with its own token")
+
 
 def main(arguments: Sequence[str] | None) -> int:
     parser = argparse.ArgumentParser("e2e systemd", description=__doc__)

@@ -14,7 +14,7 @@ from raftkv.errors import BadRequest
 CA_VARIABLE = "RAFTKV_CA"
 CERT_VARIABLE = "RAFTKV_CERT"
 KEY_VARIABLE = "RAFTKV_CERT_KEY"
-CA_HINT = ". To trust its CA, use --ca, or ca= in Python"
+CA_HINT = ". To trust its CA, set RAFTKV_CA to the CA's file, or use --ca, or ca= in Python"
 
 # OpenSSL's X509_V_ERR_CERT_NOT_YET_VALID and X509_V_ERR_CERT_HAS_EXPIRED.
 _CERT_DATE_ERROR_CODES = (9, 10)

@@ -136,6 +136,7 @@ def test_error_message_lists_untrusted_certificate_before_unreachable_endpoint(n
     ):
         client.get("a")
     assert caught.value.detail.startswith(f"{url(node)}: the node's certificate is rejected: ")
+    assert "set RAFTKV_CA" in caught.value.detail
     assert caught.value.detail.endswith(f"ca= in Python. No response from {dead} (connection refused)")
 
     options = ["--endpoints", f"{dead},{url(node)}", "--ca", other, "--timeout", f"{DEADLINE_S:g}s"]

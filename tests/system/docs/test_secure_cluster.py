@@ -2,11 +2,21 @@
 
 from __future__ import annotations
 
+import os
 import shlex
+import shutil
 import subprocess
+import sys
 from pathlib import Path
 
+import pytest
+
+from raftkv import Client, PermissionDenied
+from raftkv.launcher import NodeProcess, kill_all
+from tests.support.api.accounts import ROOT_TOKEN
 from tools.e2e.systemd import read_steps
+from tools.harness.certificates import node_files
+from tools.harness.waiting import DEADLINE_S, block_until
 
 
 def test_restore_step_can_be_repeated_after_it_has_failed(tmp_path: Path) -> None:
@@ -27,3 +37,45 @@ def test_restore_step_can_be_repeated_after_it_has_failed(tmp_path: Path) -> Non
     assert run_step("false", time_s=2) == "restore.snap\n"
     assert run_step("echo restored", time_s=3) == "restore.snap\nrestored\nstart\n"
     assert [path.name for path in tmp_path.glob("raftkv.old-*/*")] == ["old"]
+
+
+def test_application_connects_over_tls_with_its_own_token(
+    tmp_path: Path, request: pytest.FixtureRequest
+) -> None:
+    files = node_files()
+    etc = tmp_path / "etc"
+    etc.mkdir()
+    shutil.copy(files.ca, etc / "ca.crt")
+    (etc / "root.token").write_text(ROOT_TOKEN)
+    nodes = NodeProcess.plan_cluster(tmp_path, 3, options=("--root-token-file", str(etc / "root.token")))
+    request.addfinalizer(lambda: kill_all(nodes))
+    for node in nodes:
+        node.tls = files.certificate, files.key, files.ca
+        node.start()
+    endpoints = ",".join(node.url for node in nodes)
+    config = etc / "raftkv.toml"
+    config.write_text(f'endpoints = "{endpoints}"\nca = "{files.ca}"\ntoken-file = "{etc}/root.token"\n')
+    programs = str(Path(sys.executable).parent)
+    variables = {"PATH": f"{programs}:{os.environ['PATH']}", "RAFTKV_CONFIG": str(config)}
+
+    def run(script: str) -> subprocess.CompletedProcess[str]:
+        script = script.replace("/etc/raftkv", str(etc)).replace("/opt/raftkv/bin", programs)
+        for number, node in enumerate(nodes, 1):
+            script = script.replace(f"https://10.0.0.{number}:8001", node.url)
+        command = ["bash", "-ec", script]
+        return subprocess.run(
+            command, cwd=tmp_path, env=variables, capture_output=True, text=True, check=False
+        )
+
+    block_until(lambda: run("raftkv put ready yes").returncode == 0)
+    for number in (13, 14):
+        result = run(read_steps()[number].commands)
+        assert result.returncode == 0, result.stderr
+    assert result.stdout == "hello\n"
+    token = tmp_path / "shop.token"
+    assert token.stat().st_mode & 0o077 == 0
+    with (
+        Client(endpoints, ca=files.ca, token=token, timeout=DEADLINE_S) as client,
+        pytest.raises(PermissionDenied),
+    ):
+        client.get("ready")
