@@ -19,7 +19,6 @@ LONG_RUNNING = [
     "election campaign a -- true",
     "election observe a",
     "service register a host:80 -- true",
-    "service watch a",
     "cron a @hourly -- true",
     "queue work a -- true",
     "watch a",
