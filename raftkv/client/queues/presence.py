@@ -6,12 +6,14 @@ the worker holds a reference to one lease per queue:
 - While it has the queue's jobs, and shortly afterwards, that is their lease. A worker of one queue keeps it.
 - Otherwise, it is a *registration lease*, which never gets a job. So it needs no reconciliation, and its long
   TTL delays no redelivery.
+- While the worker is stuck, it holds neither.
 
 All of this happens in the background, and no failure reaches the worker.
 """
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from contextlib import suppress
 from math import inf
 
@@ -28,9 +30,12 @@ _FIRST_STEP_DELAY = _STEP_DELAY._replace(delay_s=0.25)
 class WorkerPresence:
     """Holds a registered lease of one queue until ``stop``, and replaces it if it is lost or retired."""
 
-    def __init__(self, job_pool: WorkerLeasePool, idle_pool: WorkerLeasePool) -> None:
+    def __init__(
+        self, job_pool: WorkerLeasePool, idle_pool: WorkerLeasePool, is_stuck: Callable[[], bool]
+    ) -> None:
         self._job_pool = job_pool
         self._idle_pool = idle_pool
+        self._is_stuck = is_stuck
         # More than one only until the newest is registered, so that the listing has no gap.
         self._leases: set[WorkerLease] = set()
         self._is_stopped = False
@@ -45,9 +50,20 @@ class WorkerPresence:
         for lease in self._leases.copy():
             lease.remove_reference(self)
 
+    async def _release_leases(self) -> None:
+        while self._leases:
+            lease = self._leases.pop()
+            lease.remove_reference(self)
+            await lease.revoke_if_unused()
+        # A claim may have registered a lease that this presence doesn't hold yet.
+        await self._job_pool.revoke_latest_if_unused()
+
     async def _hold_registered_lease(self) -> NextStepTiming | None:
         # ``RuntimeError`` means that the client is closed.
         with suppress(RaftkvError, RuntimeError):
+            if self._is_stuck():
+                await self._release_leases()
+                return _STEP_DELAY
             pool = self._job_pool if self._job_pool.is_active else self._idle_pool
             lease = await pool.acquire(self)
             # NB: Store the lease before checking. In a race, either this check sees the stop, or ``stop``

@@ -6,6 +6,7 @@ import secrets
 import weakref
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping
 from datetime import UTC, datetime
+from inspect import iscoroutinefunction
 from itertools import count
 from math import inf
 from typing import Any, Literal, overload
@@ -281,6 +282,7 @@ class AsyncQueue:
         grace: Duration | None = DEFAULT_GRACE_S,
         until_empty: bool = False,
         max_jobs: int | None = None,
+        on_stuck: Callable[[], object] | None = None,
     ) -> None:
         """Call a function for each job until shutdown, retrying after outages and rejections.
 
@@ -297,6 +299,9 @@ class AsyncQueue:
                 coroutine is cancelled and the job is released. None means no limit.
             until_empty: Whether to return as soon as no job is due.
             max_jobs: Return after this many deliveries. None means no limit.
+            on_stuck: Called without arguments, from any thread, whenever the worker is fully occupied by
+                functions that keep running after ``time_limit`` or ``grace``. A coroutine counts two seconds
+                after its time limit. Errors are logged. To end the process, call ``os._exit``.
 
         Raises:
             RaftkvError: The cluster rejected the worker at startup, for example for a missing permission.
@@ -312,6 +317,7 @@ class AsyncQueue:
                 grace=grace,
                 until_empty=until_empty,
                 max_jobs=max_jobs,
+                on_stuck=on_stuck,
             )
 
     @overload
@@ -622,9 +628,11 @@ async def run_queue_worker(
     max_jobs: int | None = None,
     on_stuck: Callable[[], object] | None = None,
 ) -> None:
-    """Run a worker for one or more queues. See ``AsyncClient.work``, and ``QueueWorker`` for ``on_stuck``."""
+    """Run a worker for one or more queues. See ``AsyncClient.work``."""
     if not functions:
         raise ValueError("a worker needs at least one queue, with its function")
+    if on_stuck is not None and (not callable(on_stuck) or iscoroutinefunction(on_stuck)):
+        raise TypeError(f"on_stuck must be a synchronous function, got {on_stuck!r}")
     handlers = []
     for queue, function in functions.items():
         check_callback_signature(function, "job", is_blocking=False)

@@ -6,6 +6,7 @@ A worker serves one or more queues, and runs one job at a time in each ``WorkerS
 
 from __future__ import annotations
 
+import asyncio
 import inspect
 import sys
 import threading
@@ -25,13 +26,18 @@ from raftkv.client.queues.presence import WorkerPresence
 from raftkv.client.queues.slot import WorkerSlot, open_slot
 from raftkv.client.queues.tracebacks import format_thread_stack
 from raftkv.client.recipes.base import logger
-from raftkv.client.recipes.lifecycle import ActivityStopped, StoppableActivity, TimeLimitExceeded
+from raftkv.client.recipes.lifecycle import (
+    ActivityStopped,
+    StoppableActivity,
+    TimeLimitExceeded,
+    is_user_function_failure,
+)
 from raftkv.client.runtime.interface import Notifier, Task, wait_for_task
 from raftkv.errors import JobLost, RaftkvError
 
 JobFunction = Callable[[AsyncJob], Awaitable[object]]
 
-# How long to wait for an interrupted blocking function to return.
+# How long to wait for an interrupted or cancelled function to return.
 _INTERRUPT_TIMEOUT_S = 2.0
 
 
@@ -54,9 +60,9 @@ class _JobFunctionOutcome(Enum):
 class QueueWorker:
     """Runs jobs until shutdown, until ``max_jobs`` is reached or, with ``until_empty``, until none is due.
 
-    ``on_stuck`` is called, from any thread, when all remaining slots are stuck in blocking functions that
-    have exceeded their time limit or the shutdown grace period. The worker first tries to fail or release
-    their jobs.
+    The worker is *stuck* while all remaining slots are in functions that have exceeded their time limit or,
+    if they block, the shutdown grace period. It calls ``on_stuck`` each time, from any thread, after trying
+    to fail or release the jobs of blocking functions.
     """
 
     def __init__(
@@ -87,8 +93,10 @@ class QueueWorker:
         self._running_jobs: set[ClaimedJob] = set()
         # Set after Ctrl-C, once no further blocking function may start.
         self._interruption: ActivityStopped | None = None
-        # Jobs whose blocking functions have timed out, but are still running.
-        self._stuck_jobs: set[ClaimedJob] = set()
+        # Jobs whose functions have timed out but are still running, with the kind of timeout.
+        self._stuck_jobs: dict[ClaimedJob, type[Exception]] = {}
+        # Decides which thread reports that the worker is stuck. Replaced when a stuck function returns.
+        self._stuck_report_permit = AtomicCounter(1)
         # Set if a function returned no awaitable. ``run`` raises it once all slots have finished.
         self._usage_error: TypeError | None = None
 
@@ -99,7 +107,9 @@ class QueueWorker:
             for source in self._handlers:
                 # A worker of one queue waits in claims, so it needs the lease for its jobs even when idle.
                 idle_pool = source.lease_pool if len(self._handlers) == 1 else source.registration_pool
-                self._presences.append(WorkerPresence(source.lease_pool, idle_pool))
+                self._presences.append(
+                    WorkerPresence(source.lease_pool, idle_pool, self._is_stuck_past_time_limit)
+                )
             with self._fetcher:
                 await self._run_slots(concurrency)
         finally:
@@ -180,13 +190,40 @@ class QueueWorker:
         for activity in self._slot_activities.copy():
             activity.stop()
 
+    def _is_stuck(self) -> bool:
+        return 0 < self._live_slot_count.value <= len(self._stuck_jobs)
+
+    def _is_stuck_past_time_limit(self) -> bool:
+        return self._is_stuck() and TimeLimitExceeded in self._stuck_jobs.copy().values()
+
+    def _add_stuck_job(self, job: ClaimedJob, reason: type[Exception]) -> None:
+        self._stuck_jobs[job] = reason
+        self._report_if_all_slots_stuck()
+
+    def _discard_stuck_job(self, job: ClaimedJob) -> None:
+        if self._stuck_jobs.pop(job, None) is not None:
+            self._stuck_report_permit = AtomicCounter(1)
+
     def _report_if_all_slots_stuck(self) -> None:
-        """Call ``on_stuck`` if slots remain, and all of them are stuck."""
+        """Log an error and call ``on_stuck``, once each time that the worker gets stuck."""
+        # NB: Read the permit before checking, or a race with a returning function could use up the next one.
+        permit = self._stuck_report_permit
+        if not (self._is_stuck() and permit.try_decrement()):
+            return
+        if self._is_stuck_past_time_limit():
+            logger.error(
+                "A queue worker is stuck, and takes no jobs until a function returns: %r still run after "
+                "their time limit. Restart the process, or exit in on_stuck under a supervisor",
+                list(self._stuck_jobs.copy()),
+            )
         if self._on_stuck is None:
             return
-        live_slots = self._live_slot_count.value
-        if live_slots > 0 and len(self._stuck_jobs) >= live_slots:
+        try:
             self._on_stuck()
+        except BaseException as error:
+            if not is_user_function_failure(error):
+                raise
+            logger.exception("on_stuck has failed. To end the process from there, call os._exit")
 
     async def _run_jobs(self, slot: WorkerSlot) -> None:
         permit = JobPermit(self._job_budget)
@@ -264,7 +301,18 @@ class QueueWorker:
             error = await activity.run_user_function(start_function, time_limit_s=handler.time_limit_s)
             return _JobFunctionOutcome.SUCCEEDED if error is None else error
 
-        outcome = await job.run_until_lost(call_function)
+        # A coroutine can suppress its cancellation, or hang in its cleanup.
+        stuck_timer = None
+        if handler.time_limit_s is not None:
+            stuck_timer = asyncio.get_running_loop().call_later(
+                handler.time_limit_s + _INTERRUPT_TIMEOUT_S, self._add_stuck_job, job, TimeLimitExceeded
+            )
+        try:
+            outcome = await job.run_until_lost(call_function)
+        finally:
+            if stuck_timer is not None:
+                stuck_timer.cancel()
+            self._discard_stuck_job(job)
         return _JobFunctionOutcome.JOB_LOST if outcome is None else outcome
 
     async def _call_blocking_function(
@@ -303,13 +351,12 @@ class QueueWorker:
                     return
             await job.abort_stuck_job(reason, format_thread_stack(thread_id))
             if not has_returned:
-                self._stuck_jobs.add(job)
-                self._report_if_all_slots_stuck()
+                self._add_stuck_job(job, type(reason))
 
         try:
             error = await activity.run_user_function(
                 call_function, time_limit_s=handler.time_limit_s, on_overdue=interrupt_or_abandon
             )
         finally:
-            self._stuck_jobs.discard(job)
+            self._discard_stuck_job(job)
         return _JobFunctionOutcome.SUCCEEDED if error is None else error

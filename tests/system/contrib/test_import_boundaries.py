@@ -25,12 +25,9 @@ EXCEPTIONS = {
         "_ack_and_prefetch",
         "_inner",
         "_claimed",
-        "_runner",
         "raftkv.client.queues.claimed_job.were_ack_writes_rejected",
-        "raftkv.client.queues.queue.run_queue_worker",
         "raftkv.client.queues.tracebacks.format_user_traceback",
         "raftkv.client.queues.worker_lease.get_worker_name",
-        "raftkv.client.sync.recipes.wrap_job_handler",
     },
 }
 
