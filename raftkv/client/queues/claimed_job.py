@@ -228,7 +228,9 @@ class ClaimedJob:
         txn_response = {**response, "succeeded": True, "detail": _RESULTS_DROPPED_DETAIL}
         return parse_txn_result(txn_response).results
 
-    async def release(self, delay: Duration, idempotency_key: str | None, timeout: Duration | None) -> None:
+    async def release(
+        self, delay: Duration | None, idempotency_key: str | None, timeout: Duration | None
+    ) -> None:
         """Requeue the job. If its ``delay`` is rejected, the attempt fails, so that the backoff applies."""
         delay_s = parse_delay_s(delay)
         fields = {"delay": delay_s} if delay_s else {}
@@ -631,7 +633,9 @@ def _is_worker_stop_request(error: BaseException) -> bool:
     return not is_user_function_failure(error)
 
 
-def parse_delay_s(delay: Duration) -> float:
+def parse_delay_s(delay: Duration | None) -> float:
+    if delay is None:
+        return 0.0
     if (delay_s := to_seconds(delay)) > MAX_DELAY_S:
         raise ValueError(f"a delay can be at most 100 years, got {delay!r}")
     return delay_s

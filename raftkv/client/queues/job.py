@@ -140,7 +140,11 @@ class AsyncJob:
         )
 
     async def release(
-        self, *, delay: Duration = 0, idempotency_key: str | None = None, timeout: Duration | None = None
+        self,
+        *,
+        delay: Duration | None = 0,
+        idempotency_key: str | None = None,
+        timeout: Duration | None = None,
     ) -> None:
         """Return the job to its queue position, for example to stop early. This attempt doesn't count.
 

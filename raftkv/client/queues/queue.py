@@ -130,7 +130,7 @@ class AsyncQueue:
         value: Data,
         *,
         id: str | None = None,
-        delay: Duration = 0,
+        delay: Duration | None = 0,
         at: datetime | None = None,
         priority: int = 0,
         writes: Iterable[Operation] = (),
@@ -144,7 +144,7 @@ class AsyncQueue:
         Args:
             value: The payload: bytes, text, or a dict or list that is stored as JSON.
             id: The job id, up to 200 characters. None generates an id.
-            delay: Seconds until the job is due.
+            delay: Seconds until the job is due. None means no delay.
             at: The due time, instead of ``delay``. A past time means now. A naive datetime is local time.
             priority: From -100 to 100. Among due jobs, higher priorities are delivered first.
             writes: Operations that are applied atomically with adding the job. In a sharded store, their keys
@@ -194,7 +194,7 @@ class AsyncQueue:
         self,
         values: Iterable[Data] | Mapping[str, Data],
         *,
-        delay: Duration = 0,
+        delay: Duration | None = 0,
         at: datetime | None = None,
         priority: int = 0,
         idempotency_key: str | None = None,
@@ -204,7 +204,7 @@ class AsyncQueue:
 
         Args:
             values: The jobs, or a mapping from ids to jobs. See ``put``.
-            delay: Seconds until the jobs are due.
+            delay: Seconds until the jobs are due. None means no delay.
             at: The due time, instead of ``delay``.
             priority: Their priority, from -100 to 100.
             idempotency_key: Calls with the same key are applied only once within an hour, in this queue.
@@ -664,7 +664,7 @@ class _CancellationTracker:
             self.was_cancelled = True
 
 
-def _build_delivery_options(delay: Duration, at: datetime | None, priority: int) -> dict[str, Any]:
+def _build_delivery_options(delay: Duration | None, at: datetime | None, priority: int) -> dict[str, Any]:
     """Return the request fields for priority and due time. Raises ``TypeError`` or ``ValueError``."""
     if not isinstance(priority, int) or isinstance(priority, bool):
         raise TypeError(f"a priority must be a whole number, got {priority!r}")
