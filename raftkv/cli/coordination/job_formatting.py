@@ -15,7 +15,13 @@ from urllib.parse import unquote
 
 from raftkv import DeadLetter, DeadLetterGroup, JobAttempt, JobInfo, JobStory
 from raftkv.base.text import format_duration
-from raftkv.cli.output import escape_bytes, format_columns
+from raftkv.cli.output import (
+    PREVIEW_CHARACTERS,
+    escape_bytes,
+    format_columns,
+    format_value_preview,
+    is_stdout_terminal,
+)
 from raftkv.client.encoding import encode_bytes_field
 
 JOB_COLUMNS = ("job", "state", "priority", "attempts", "time", "worker", "error", "value")
@@ -23,7 +29,6 @@ DEAD_LETTER_COLUMNS = ("dead letter", "time", "attempts", "error", "value")
 DEAD_LETTER_GROUP_COLUMNS = ("jobs", "task", "error type", "example")
 FINISHED_JOB_COLUMNS = ("job", "outcome", "enqueued", "ended", "attempts", "worker", "last error", "value")
 _ATTEMPT_COLUMNS = ("ATTEMPT", "DUE", "WAITED", "STARTED", "DURATION", "WORKER", "RESULT", "ERROR")
-_PREVIEW_CHARACTERS = 60
 _TASK_ID_PATTERN = re.compile(r"(?P<queue>.+)\.(?P<job_id>[0-9a-f]{24})", re.DOTALL)
 
 
@@ -55,7 +60,7 @@ def format_job_row(job: JobInfo) -> list[str]:
         time,
         _escape_text(job.worker),
         _escape_text(job.error),
-        _format_value_preview(job.value),
+        _format_job_value(job.value),
     ]
 
 
@@ -66,7 +71,7 @@ def format_dead_letter_row(letter: DeadLetter) -> list[str]:
         _format_time(letter.time),
         str(letter.attempts),
         _escape_text(letter.error),
-        _format_value_preview(letter.value),
+        _format_job_value(letter.value),
     ]
 
 
@@ -91,7 +96,7 @@ def format_finished_job_row(story: JobStory) -> list[str]:
         str(story.attempts[-1].number) if story.attempts else "",
         _escape_text(story.attempts[-1].worker) if story.attempts else "",
         _escape_text(errors[-1]) if errors else "",
-        _format_value_preview(story.value or b""),
+        _format_job_value(story.value or b""),
     ]
 
 
@@ -154,7 +159,7 @@ def _format_story_fields(story: JobStory) -> dict[str, str]:
 def _format_other_jobs(stories: Sequence[JobStory]) -> str:
     sections = []
     for story in stories:
-        fields = _format_story_fields(story) | {"value": _format_value_preview(story.value or b"")}
+        fields = _format_story_fields(story) | {"value": _format_job_value(story.value or b"")}
         sections += [
             f"Another job with this id:\n{format_columns(list(fields.items()))}",
             _format_attempts(story),
@@ -208,12 +213,12 @@ def _build_json_fields(fields: list[tuple[str, object]]) -> dict[str, object]:
     }
 
 
-def _format_value_preview(payload: bytes) -> str:
-    return _format_task_call(payload) or escape_bytes(payload[:_PREVIEW_CHARACTERS])
+def _format_job_value(payload: bytes) -> str:
+    return _format_task_call(payload) or format_value_preview(payload)
 
 
 def _format_task_call(payload: bytes) -> str:
-    """Format a task as ``name(arguments)``, truncating long arguments. Return "" if the job isn't a task."""
+    """Format a task as ``name(arguments)``, truncated on a terminal. Return "" if the job isn't a task."""
     try:
         value = json.loads(payload)
     except (ValueError, RecursionError):
@@ -223,8 +228,9 @@ def _format_task_call(payload: bytes) -> str:
             arguments = ", ".join(
                 [*map(repr, args), *(f"{name}={argument!r}" for name, argument in kwargs.items())]
             )
-            ellipsis = "..." if len(arguments) > _PREVIEW_CHARACTERS else ""
-            return _escape_text(f"{task}({arguments[:_PREVIEW_CHARACTERS]}{ellipsis})")
+            if is_stdout_terminal() and len(arguments) > PREVIEW_CHARACTERS:
+                arguments = f"{arguments[:PREVIEW_CHARACTERS]}..."
+            return _escape_text(f"{task}({arguments})")
     return ""
 
 
