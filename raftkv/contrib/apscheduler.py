@@ -17,6 +17,7 @@ from __future__ import annotations
 
 import logging
 import pickle
+import re
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
@@ -335,7 +336,7 @@ class RaftkvJobStore(BaseJobStore):  # type: ignore[misc]
 
     def _on_index_change(self, index: dict[str, raftkv.Item]) -> None:
         """Record the index entries, and wake the scheduler if a new one is due before its planned wakeup."""
-        entries = {(key, entry.mod_revision) for key, entry in index.items()}
+        entries = {(key, entry.mod_revision) for key, entry in index.items() if self._is_index_key(key)}
         added = entries - self._known_index_entries - self._ignored_index_entries
         self._known_index_entries = entries
         if added:
@@ -345,6 +346,9 @@ class RaftkvJobStore(BaseJobStore):  # type: ignore[misc]
             planned_wakeup = self._planned_wakeup_timestamp
             if planned_wakeup is not None and due_timestamp < planned_wakeup and self._scheduler.running:
                 self._scheduler.wakeup()
+
+    def _is_index_key(self, key: str) -> bool:
+        return re.match("[0-9]{18}/", key.removeprefix(self._index_prefix)) is not None
 
     def _parse_index_key(self, key: str) -> tuple[str, str]:
         due_timestamp, _, job_id = key.removeprefix(self._index_prefix).partition("/")
@@ -358,7 +362,8 @@ class RaftkvJobStore(BaseJobStore):  # type: ignore[misc]
                 start=start_key, end=self._index_prefix + _NEVER_DUE, limit=_MAX_BATCH_JOBS
             )
             for entry in page.items:
-                if (entry.key, entry.mod_revision) not in self._ignored_index_entries:
+                is_ignored = (entry.key, entry.mod_revision) in self._ignored_index_entries
+                if self._is_index_key(entry.key) and not is_ignored:
                     due_timestamp, job_id = self._parse_index_key(entry.key)
                     yield due_timestamp, job_id, entry
             if page.cursor is None:

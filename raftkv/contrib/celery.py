@@ -91,7 +91,10 @@ class RaftkvScheduler(Scheduler):  # type: ignore[misc]
             items = {item.key: item for item in self._client.scan(self._prefix)}
             items_by_directory = defaultdict(list)
             for key, item in items.items():
-                items_by_directory[key.rpartition("/")[0]].append(item)
+                directory, _, name = key.rpartition("/")
+                # A marker is named after its run number. Other keys may belong to the application.
+                if name.isdecimal():
+                    items_by_directory[directory].append(item)
             for entry in list(self.schedule.values()):
                 unsent_markers = items_by_directory[self._unsent_runs_directory(entry)]
                 self._take_over_unsent_runs(entry, unsent_markers)

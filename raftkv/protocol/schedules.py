@@ -9,6 +9,7 @@ scheduler obeys. Their values are JSON, too.
 
 from __future__ import annotations
 
+import re
 from typing import Literal, NotRequired, TypedDict
 
 STATE_KEY = "state"
@@ -90,6 +91,11 @@ class StoredRun(ScheduledRun, total=False):
 def build_run_key(number: int) -> str:
     """Return the key of a run record, without the schedule's prefix."""
     return f"{RUNS_PREFIX}{number:012}"
+
+
+def is_run_key(key: str) -> bool:
+    """Return whether a key, without the schedule's prefix, has the format of ``build_run_key``."""
+    return re.fullmatch(RUNS_PREFIX + "[0-9]{12}", key) is not None
 
 
 def report_run(record: ScheduledRun) -> ScheduledRun:

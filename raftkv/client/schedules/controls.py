@@ -102,8 +102,8 @@ class ScheduleControls:
                     self._report_change()
 
     async def _have_changed(self) -> bool:
-        page = await self._client.page(prefix=self._prefix + CONTROLS_PREFIX)
-        return self._parse(page.items) != self._by_key
+        items = [item async for item in self._client.scan(self._prefix + CONTROLS_PREFIX)]
+        return self._parse(items) != self._by_key
 
     def _report_change(self) -> None:
         self.may_have_changed = True

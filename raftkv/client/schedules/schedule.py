@@ -18,7 +18,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from datetime import datetime, timedelta
 from functools import partial
-from typing import Literal, get_args
+from typing import Any, Literal, get_args
 
 from raftkv.base.durations import Duration, to_seconds, to_timeout_s
 from raftkv.client.calls.restores import RestoreInfo
@@ -269,7 +269,7 @@ class ScheduleRunner:
         # The campaign already reports outages and rejections.
         with suppress(RaftkvError):
             page = await self._client.page(prefix=self._state_key, limit=1)
-            if page.items:
+            if page.items and page.items[0].key == self._state_key:
                 state: ScheduleState = page.items[0].json()
                 return state["cron"], state["timezone"]
         return None
@@ -457,14 +457,16 @@ class ScheduleRunner:
         now = await self._clock.fetch_time()
         items = {item.key: item async for item in self._client.scan(self._prefix)}
         self._controls.load(items.values())
-        stored_documents = {key: item.json() for key, item in items.items()}
-        state: ScheduleState = stored_documents.get(self._state_key, {"runs": 0})
+        # NB: Applications may keep their own keys below the prefix, so only known keys are parsed.
+        state_item = items.get(self._state_key)
+        stored_state: Any = {"runs": 0} if state_item is None else state_item.json()
+        state: ScheduleState = stored_state
         is_unchanged = self._cron.has_same_due_times(state.get("cron"), state.get("timezone"))
         handled_until = state["last"] if is_unchanged else max(now, state.get("last", 0))
         state = state | {"cron": self._cron.expression, "timezone": self._cron.timezone}
         self._mark_handled_until(state, max(handled_until, self._controls.resumed_at_s))
-        record: StoredRun | None = stored_documents.get(self._latest_record_key(state))
-        state_item = items.get(self._state_key)
+        record_item = items.get(self._latest_record_key(state)) if state["runs"] else None
+        record: StoredRun | None = None if record_item is None else record_item.json()
         self._state_revision = 0 if state_item is None else state_item.mod_revision
 
         # Check whether the cluster was restored from a backup since the state was last written.
@@ -475,7 +477,7 @@ class ScheduleRunner:
             # A resume may be later than the restore, so it says nothing about the restore's time.
             uncertain_until = self._estimate_old_cluster_stop_time(restore_info, handled_until=handled_until)
             record = await self._handle_cluster_restore(leadership, uncertain_until, state, record)
-        elif state != stored_documents.get(self._state_key):
+        elif state != stored_state:
             await self._write_as_leader(leadership, _build_json_put(self._state_key, state))
         if record is not None and record["status"] == "running":
             record["status"] = "interrupted"
@@ -537,7 +539,7 @@ class ScheduleRunner:
                     )
                 )
                 operations.append(_build_json_put(self._latest_record_key(state), record))
-                operations.append(self._build_prune_operation(state))
+                operations += self._build_prune_operations(state)
         if uncertain_times:
             self._warn_about_uncertain_runs(uncertain_times[0], uncertain_times[-1])
         self._warn_if_catch_up_may_repeat_run(max(uncertain_until, state["last"]))
@@ -607,7 +609,7 @@ class ScheduleRunner:
             "attempt": attempt,
             "used": attempt,
         }
-        deletes = [self._build_prune_operation(state)]
+        deletes = self._build_prune_operations(state)
         if is_manual:
             record |= {"manual": True, "is_final": True}
             deletes.append(Delete(self._trigger_key))
@@ -748,9 +750,10 @@ class ScheduleRunner:
     def _latest_record_key(self, state: ScheduleState) -> str:
         return self._build_record_key(state["runs"])
 
-    def _build_prune_operation(self, state: ScheduleState) -> Delete:
-        """Return the deletion that leaves at most ``RETAINED_RUNS`` records after one was added."""
-        return Delete(self._build_record_key(state["runs"] - RETAINED_RUNS))
+    def _build_prune_operations(self, state: ScheduleState) -> list[Delete]:
+        """Return the deletions that leave at most ``RETAINED_RUNS`` records after one was added."""
+        number = state["runs"] - RETAINED_RUNS
+        return [Delete(self._build_record_key(number))] if number > 0 else []
 
     def _build_record_key(self, number: int) -> str:
         return self._prefix + build_run_key(number)

@@ -40,7 +40,8 @@ export const schedulePage = (name, signal, outcome, actionButton) => [
     const cursor = [...schedulePrefix(name)].map(toHex).join("");
     const [page, records] = await Promise.all([
       read("/v1/schedules", { limit: 1, cursor }),
-      read("/v1/kv", { prefix: `${schedulePrefix(name)}runs/`, reverse: true, limit: RETAINED_RUNS }),
+      // Run numbers are padded with zeros. The limit allows for an application's keys among the records.
+      read("/v1/kv", { prefix: `${schedulePrefix(name)}runs/0`, reverse: true, limit: 5 * RETAINED_RUNS }),
     ]);
     const schedule = page.schedules.find((schedule) => getBytesField(schedule, "name") === name);
     if (!schedule) return mutedText("There is no such schedule.");
@@ -55,6 +56,7 @@ export const schedulePage = (name, signal, outcome, actionButton) => [
 
 /** Return an array with a record's run, as a node reports it, or an empty one if the record is invalid. */
 function parseRun(item, schedule) {
+  if (!/\}\/runs\/\d{12}$/.test(getBytesField(item, "key"))) return [];
   try {
     const run = { attempt: 1, ...JSON.parse(item.value) };
     if (run.status === "running" && !schedule.has_scheduler) run.status = "interrupted";

@@ -738,3 +738,14 @@ def test_job_too_large_to_claim_does_not_block_other_jobs(
     add_daily(one)
     one.step(START)
     assert runs == ["run"]
+
+
+def test_stray_key_in_index_is_ignored(
+    client: Client, pair: tuple[SteppedScheduler, SteppedScheduler]
+) -> None:
+    scheduler, _ = pair
+    scheduler.remove_all_jobs()
+    client.put("apscheduler/{default}/due/cursor", "page-7")
+    scheduler.add_job(work, "date", run_date=START, id="job")
+    assert scheduler.step(START) is None
+    assert runs == ["run"]

@@ -293,3 +293,10 @@ def test_impossible_crontab_is_logged_and_does_not_block_other_beat_entries(
     beats.tick(DAY, beats.start(beat_schedule=entries))
     assert len(beats.sent) == 1
     assert "next run of typo" in caplog.text
+
+
+def test_stray_key_among_unsent_runs_is_ignored(beats: BeatHarness) -> None:
+    beats.client.put(f"{PREFIX}unsent/report/notes", "page-7")
+    beats.tick(DAY, beats.start())
+    assert len(beats.sent) == 1
+    assert beats.client.get(f"{PREFIX}unsent/report/notes") is not None

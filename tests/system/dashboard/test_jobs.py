@@ -322,6 +322,7 @@ def test_schedule_page_shows_runs_and_repeats_failed_one(
     client.put("schedules/{a/b}/runs/000000000000", ["not a record"])
     client.put("schedules/{a/b}/runs/000000000001", run | {"status": "failed", "error": MARKUP, "attempt": 5})
     client.put("schedules/{a/b}/runs/000000000002", manual_run)
+    client.put("schedules/{a/b}/runs/000000000002.bak", manual_run)
     visit(page, client)
     expect(rows(page, "Schedules")).to_contain_text(re.compile("succeeded +scheduled run failed"))
     page.get_by_role("link", name="a/b").click()
