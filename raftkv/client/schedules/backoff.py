@@ -1,10 +1,11 @@
-"""The delay before a schedule retries a run.
+"""The delay before a schedule retries a run, and the delay that this causes for the next run.
 
 Retries hold up later runs, so the delay depends on the schedule's interval and on its next due time.
 """
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from datetime import datetime
 
 from raftkv.base.durations import Duration, to_seconds
@@ -18,6 +19,8 @@ _INTERVAL_SHARE = 1 / 60
 _MIN_DEFAULT_BACKOFF_S = 1.0
 _MAX_DEFAULT_BACKOFF_S = 60.0
 _MAX_DELAY_S = 3600.0
+# The longest backoff that can extend past the next due time.
+_MAX_SHORT_DELAY_S = 60.0
 
 
 def parse_backoff_s(backoff: Duration | None) -> float | None:
@@ -36,7 +39,7 @@ def compute_retry_wait_s(
     used_attempts = record["used"]
     if not used_attempts:
         return 0.0
-    short_delay_s = compute_backoff_s(used_attempts)
+    short_delay_s = compute_backoff_s(used_attempts, max_s=_MAX_SHORT_DELAY_S)
     ended = record.get("ended")
     # An interruption says nothing about the function, so there is no cause to wait out.
     if record["status"] != "failed" or ended is None:
@@ -51,3 +54,24 @@ def compute_retry_wait_s(
     max_delay_s = max(short_delay_s, next_due_at_s - ended_at_s)
     delay_s = min(compute_backoff_s(used_attempts, backoff_s, _MAX_DELAY_S), max_delay_s)
     return max(0.0, ended_at_s + delay_s - now)
+
+
+def compute_excused_delay_s(records: Iterable[StoredRun], due_at_s: float) -> float:
+    """Return the seconds since ``due_at_s`` that were spent on manual runs, retries and their backoff.
+
+    ``records`` are oldest first. An attempt whose scheduler died isn't excused, because its end is unknown.
+    """
+    intervals: list[tuple[float, float]] = []
+    previous_end_s = None
+    for record in records:
+        start_s = datetime.fromisoformat(record["started"]).timestamp()
+        ended = record.get("ended")
+        end_s = None if ended is None else datetime.fromisoformat(ended).timestamp()
+        is_retry = record.get("attempt", 1) > 1
+        if is_retry and previous_end_s is not None:
+            # The rest of a longer gap is an outage or a pause.
+            intervals.append((previous_end_s, min(start_s, previous_end_s + _MAX_SHORT_DELAY_S)))
+        if (is_retry or record.get("manual")) and end_s is not None:
+            intervals.append((start_s, end_s))
+        previous_end_s = end_s
+    return sum(max(0.0, end_s - max(start_s, due_at_s)) for start_s, end_s in intervals)

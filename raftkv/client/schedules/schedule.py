@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import json
 import time
+from collections import deque
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from datetime import datetime, timedelta
@@ -36,7 +37,7 @@ from raftkv.client.recipes.lifecycle import (
 )
 from raftkv.client.retry_state import RetryState
 from raftkv.client.runtime.interface import Runtime, expire_now
-from raftkv.client.schedules.backoff import compute_retry_wait_s, parse_backoff_s
+from raftkv.client.schedules.backoff import compute_excused_delay_s, compute_retry_wait_s, parse_backoff_s
 from raftkv.client.schedules.clock import REFRESH_INTERVAL_S, ClusterWallClock
 from raftkv.client.schedules.controls import Control, ControlsChanged, ScheduleControls
 from raftkv.client.schedules.cron import CronExpression, ScheduleExpression, parse_expression
@@ -234,6 +235,8 @@ class ScheduleRunner:
         self._last_claimed_due_at_s = 0.0
         # The ``mod_revision`` of the state that this process last read or wrote; 0 if there was none.
         self._state_revision = 0
+        # The latest run records, oldest first, including those of earlier leaders.
+        self._records: deque[StoredRun] = deque(maxlen=RETAINED_RUNS)
 
     async def run(self, activity: StoppableActivity, leadership: AsyncLeadership) -> None:
         """Campaign, and run the schedule whenever elected. Raises like ``campaign_until_stopped``."""
@@ -337,7 +340,7 @@ class ScheduleRunner:
             if is_paused:
                 # The resume would skip this time too, but a trigger can only repeat a stored due time.
                 await activity.wait_unless_stopped(partial(self._store_skip, leadership, state))
-            elif self._missed_policy == "skip" and self._is_too_late(due_at_s, record):
+            elif self._missed_policy == "skip" and self._is_too_late(due_at_s):
                 logger.warning(
                     "The schedule %r is skipping the run due at %s",
                     self._name,
@@ -390,14 +393,10 @@ class ScheduleRunner:
             self._cron.to_local_time(trigger.requested_at_s),
         )
 
-    def _is_too_late(self, due_at_s: float, previous: StoredRun | None) -> bool:
-        """Return whether ``missed="skip"`` skips a due time. Waiting for a manual run doesn't count."""
-        lateness_s = self._clock.now() - due_at_s
-        if previous is not None and previous.get("manual") and (ended := previous.get("ended")):
-            started_at_s = datetime.fromisoformat(previous["started"]).timestamp()
-            ended_at_s = datetime.fromisoformat(ended).timestamp()
-            lateness_s -= max(0.0, ended_at_s - max(started_at_s, due_at_s))
-        return lateness_s > _MAX_LATENESS_S
+    def _is_too_late(self, due_at_s: float) -> bool:
+        """Return whether ``missed="skip"`` skips a due time. Manual runs and retries don't count."""
+        excused_s = compute_excused_delay_s(self._records, due_at_s)
+        return self._clock.now() - due_at_s - excused_s > _MAX_LATENESS_S
 
     async def _store_skip(self, leadership: AsyncLeadership, state: ScheduleState) -> None:
         await self._write_unless_controls_changed(leadership, _build_json_put(self._state_key, state))
@@ -465,8 +464,12 @@ class ScheduleRunner:
         handled_until = state["last"] if is_unchanged else max(now, state.get("last", 0))
         state = state | {"cron": self._cron.expression, "timezone": self._cron.timezone}
         self._mark_handled_until(state, max(handled_until, self._controls.resumed_at_s))
-        record_item = items.get(self._latest_record_key(state)) if state["runs"] else None
-        record: StoredRun | None = None if record_item is None else record_item.json()
+        self._records.clear()
+        for number in range(state["runs"], max(0, state["runs"] - RETAINED_RUNS), -1):
+            if (record_item := items.get(self._build_record_key(number))) is None:
+                break
+            self._records.appendleft(record_item.json())
+        record = self._records[-1] if self._records else None
         self._state_revision = 0 if state_item is None else state_item.mod_revision
 
         # Check whether the cluster was restored from a backup since the state was last written.
@@ -620,6 +623,8 @@ class ScheduleRunner:
                 _build_json_put(record_key, record),
                 *deletes,
             )
+        # The result is added to the record in place.
+        self._records.append(record)
         if not is_manual:
             self._last_claimed_due_at_s = due_at_s
         claimed_run = Run(local_due, fencing_token, attempt, leadership, activity, manual=is_manual)

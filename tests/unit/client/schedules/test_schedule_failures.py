@@ -12,7 +12,7 @@ import pytest
 
 from raftkv import AsyncClient, BadRequest, LockHeld, NotFound, RaftkvError, check_schedule
 from raftkv.client.requests import Request
-from raftkv.client.schedules.backoff import compute_retry_wait_s
+from raftkv.client.schedules.backoff import compute_excused_delay_s, compute_retry_wait_s
 from raftkv.client.schedules.cron import parse_expression
 from tests.support.api.node import RestNode
 from tests.support.client.schedule_clock import EPOCH_S, mark_restored
@@ -90,6 +90,39 @@ async def test_takeover_does_not_restart_backoff(client: AsyncClient, report: Re
         report.fails = False
         await sleep_until(21)
     assert report.log == [(10, 10), (16, 10), (20, 10), (20, 20)]
+
+
+@pytest.mark.usefixtures("no_jitter")
+@pytest.mark.parametrize(("outage_s", "is_skipped"), [(None, False), (0, False), (3, True)])
+async def test_retries_skip_no_run_but_outage_does(
+    client: AsyncClient,
+    report: Report,
+    monkeypatch: pytest.MonkeyPatch,
+    outage_s: int | None,
+    is_skipped: bool,
+) -> None:
+    monkeypatch.setattr("raftkv.client.schedules.schedule._MAX_LATENESS_S", 1.5)
+    options = {"missed": "skip", "retry": True, "backoff": 100}
+    report.fails = True
+    async with report.scheduler(client, max_attempts=3, **options):
+        await sleep_until(11)
+        report.run_s = 3
+        # The retries run from 20 to 23, and from 25 to 28.
+        await sleep_until(29 if outage_s is None else 23.5)
+    if outage_s is not None:
+        await asyncio.sleep(outage_s)
+        async with report.scheduler(client, max_attempts=2, **options):
+            pass
+    assert report.log[:2] == [(10, 10), (20, 10)]
+    assert report.runs[-1].due == at(10 if is_skipped else 20)
+
+
+def test_first_attempt_and_outage_before_retry_are_not_excused() -> None:
+    records: Any = [
+        {"attempt": attempt, "started": at(start_s).isoformat(), "ended": at(start_s + 100).isoformat()}
+        for attempt, start_s in ((1, 0), (2, 5000))
+    ]
+    assert compute_excused_delay_s(records, EPOCH_S + 10) == 60 + 100
 
 
 @pytest.mark.parametrize("backoff", [-1, "soon", timedelta(hours=2)])
