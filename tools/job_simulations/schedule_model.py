@@ -1,6 +1,6 @@
 """Checks the promises of pause, resume and trigger against a schedule's changes, in commit order.
 
-The schedule is due every second, with ``missed="all"`` and retries.
+The schedule has retries. Only a pause may cost it a run, and its stray keys must stay unchanged.
 """
 
 from __future__ import annotations
@@ -18,12 +18,16 @@ from raftkv.state_machine.store.row import unpack_item
 
 NAME = "report"
 PREFIX = f"schedules/{{{NAME}}}/"
+# An application's keys below the prefix. Their value isn't JSON.
+STRAY_KEYS = tuple(PREFIX + key for key in ("cursor", "controls/notes", "runs/notes", "runs/-00000000099"))
+STRAY_VALUE = b"page-7"
 
 
 class ScheduleModel:
     """Follows one schedule's keys, and raises ``InvariantViolation`` if a change breaks a promise."""
 
-    def __init__(self, world: SimWorld) -> None:
+    def __init__(self, world: SimWorld, interval_s: int) -> None:
+        self._interval_s = interval_s
         self._probes = world.probes
         self.is_paused = False
         # For each stored trigger, the due time that it repeats, or None.
@@ -45,12 +49,16 @@ class ScheduleModel:
         return self._latest_record.get("status") == "running"
 
     def record_changes(self, changes: list[Change]) -> None:
+        stray_keys = {key.encode() for key in STRAY_KEYS}
+        for _, key, _, row in changes:
+            if key in stray_keys:
+                require(row is not None and unpack_item(row).value == STRAY_VALUE, f"{key!r} is changed")
         for _, revision_changes in groupby(changes, lambda change: change[0]):
             # Key without the prefix -> new value, or None if the key was deleted.
             documents = {
                 key.decode().removeprefix(PREFIX): None if row is None else json.loads(unpack_item(row).value)
                 for _, key, _, row in revision_changes
-                if key.startswith(PREFIX.encode())
+                if key.startswith(PREFIX.encode()) and key not in stray_keys
             }
             self._record_transaction(documents)
 
@@ -125,7 +133,7 @@ class ScheduleModel:
 
         require(due_s > self._resumed_at_s, f"{record} was due before the resume")
         if self._last_due_s and not self._was_paused_since_last_due:
-            require(due_s == self._last_due_s + 1, f"a scheduled run before {record} is lost")
+            require(due_s == self._last_due_s + self._interval_s, f"a scheduled run before {record} is lost")
         self._last_due_s = due_s
         self._was_paused_since_last_due = False
         self.scheduled_run_count += 1

@@ -2,6 +2,8 @@
 
 Meanwhile, nodes and schedulers fail, and the schedule's shard moves. After the faults, the schedule must obey
 one more pause, trigger and resume.
+
+In a second simulation, slow retries delay a schedule with ``missed="skip"``.
 """
 
 from __future__ import annotations
@@ -21,8 +23,9 @@ from raftkv.sim.history.plan import HistoryPlan
 from raftkv.sim.report import SimulationReport, run_and_report
 from raftkv.sim.world.internals import disable_coroutine_finalizers
 from raftkv.sim.world.sockets import SocketFaultRates
+from raftkv.state_machine.store.history import Change
 from tools.job_simulations.queue_clients import ProcessLoop
-from tools.job_simulations.schedule_model import NAME, PREFIX, ScheduleModel, require
+from tools.job_simulations.schedule_model import NAME, PREFIX, STRAY_KEYS, STRAY_VALUE, ScheduleModel, require
 from tools.shared_client.store import RealClientSimulation
 from tools.shared_client.workload import UNAVAILABLE
 
@@ -60,26 +63,41 @@ _REPEAT_OFFSETS_S = (-2, 0, 0, 0, 3)
 _REACTION_TIMEOUT_S = 90.0
 _POLL_S = 0.25
 
+# Shorter than the real limit, to save time. It allows for a takeover, but not for one slow retry.
+_MAX_LATENESS_S = 8.0
+_SLOW_RETRY_S = (9.0, 11.0)
+_SLOW_RETRY_ATTEMPTS = 3
+
 
 def simulate_schedule(seed: int) -> SimulationReport:
     """Run the simulation for one seed."""
     return run_and_report(_ScheduleSimulation(seed))
 
 
+def simulate_slow_retries(seed: int) -> SimulationReport:
+    """Run the simulation of slow retries for one seed. With an odd seed, a takeover follows them."""
+    with patch.object(schedule, "_MAX_LATENESS_S", _MAX_LATENESS_S):
+        return run_and_report(_SlowRetrySimulation(seed))
+
+
 class _ScheduleSimulation(RealClientSimulation):
     prefixes = (PREFIX,)
     actions = ("read", "write", "watch")
+    interval_s = 1
+    max_fault_kinds = 2
 
     def __init__(self, seed: int) -> None:
         random = Random(f"schedule of {seed}")
         plan = HistoryPlan(
             duration_ms=_FAULTS_S * 1000,
             archive_limits_bytes=(0,),
-            fault_rates=tuple((kind, 0.05) for kind in random.sample(_FAULTS, random.randint(0, 2))),
+            fault_rates=tuple(
+                (kind, 0.05) for kind in random.sample(_FAULTS, random.randint(0, self.max_fault_kinds))
+            ),
             adds_second_group=seed % 4 >= 2,
         )
         super().__init__(seed, plan)
-        self._schedule = ScheduleModel(self.world)
+        self._schedule = ScheduleModel(self.world, self.interval_s)
         self._set_change_observer(self._schedule.record_changes)
         self._token = ""
         # Includes the loops of dead schedulers, so that their coroutines aren't closed.
@@ -102,19 +120,28 @@ class _ScheduleSimulation(RealClientSimulation):
                 disable_coroutine_finalizers()
 
     async def run_scenario(self) -> None:
+        client = await self._start_schedule()
+        await self._operate_with_faults(client)
+        self._heal_groups()
+        await self._check_controls_without_faults(client)
+        runs = await self._retry_while_unavailable(partial(client.schedule_runs, NAME))
+        require(bool(runs), "no run is listed")
+        await client.close()
+
+    async def _start_schedule(self) -> AsyncClient:
+        """Store the stray keys, start the schedulers, and return a client once the first run has started."""
         model = self._schedule
         if self.plan.adds_second_group:
             await self.operators.add_second_group()
         if self.is_secured:
             self._token = str((await self._retry_while_unavailable(self._create_token)).token)
+        client = self._connect(self._token)
+        for key in STRAY_KEYS:
+            await self._retry_while_unavailable(partial(client.put, key, STRAY_VALUE))
         for name in _SCHEDULERS:
             self._start_scheduler(name)
         await self._wait_until(lambda: model.scheduled_run_count > 0, "the first run never starts")
-        client = self._connect(self._token)
-        await self._operate_with_faults(client)
-        self._heal_groups()
-        await self._check_controls_without_faults(client)
-        await client.close()
+        return client
 
     # -- the schedulers ------------------------------------------------------------------------------------
 
@@ -127,11 +154,14 @@ class _ScheduleSimulation(RealClientSimulation):
     async def _run_scheduler(self) -> None:
         try:
             async with self._connect(self._token) as client:
-                await client.schedule(
-                    NAME, "* * * * * *", self._work, missed="all", retry=True, max_attempts=2, ttl=_TTL_S
-                )
+                await self._run_schedule(client)
         except Exception as error:
             self.world.fail(error)
+
+    async def _run_schedule(self, client: AsyncClient) -> None:
+        await client.schedule(
+            NAME, "* * * * * *", self._work, missed="all", retry=True, max_attempts=2, ttl=_TTL_S
+        )
 
     async def _work(self, run: Run) -> None:
         await asyncio.sleep(self.world.random.choice(_WORK_S))
@@ -243,3 +273,49 @@ class _ScheduleSimulation(RealClientSimulation):
         while not condition():
             require(self._loop.time() < deadline, problem)
             await asyncio.sleep(_POLL_S)
+
+
+class _SlowRetrySimulation(_ScheduleSimulation):
+    """The backoff moves slow retries to the next due time. No node fails, so no run may be skipped."""
+
+    interval_s = 40
+    max_fault_kinds = 0
+
+    def __init__(self, seed: int) -> None:
+        super().__init__(seed)
+        self._is_takeover_pending = seed % 2 == 1
+        self._set_change_observer(self._record_changes)
+
+    async def run_scenario(self) -> None:
+        client = await self._start_schedule()
+        await self._wait_until(lambda: self._schedule.scheduled_run_count > 1, "no run follows the retries")
+        require(not self._is_takeover_pending, "no takeover follows the retries")
+        await client.close()
+
+    def _record_changes(self, changes: list[Change]) -> None:
+        self._schedule.record_changes(changes)
+        if self._is_takeover_pending and self._schedule.ended_attempt_count == _SLOW_RETRY_ATTEMPTS:
+            self._is_takeover_pending = False
+            self.world.call_later(0, self._restart_schedulers)
+
+    def _restart_schedulers(self) -> None:
+        for loop in list(self._scheduler_loops):
+            loop.kill()
+            self._start_scheduler(loop.name)
+
+    async def _run_schedule(self, client: AsyncClient) -> None:
+        await client.schedule(
+            NAME,
+            f"@every {self.interval_s}s",
+            self._work,
+            missed="skip",
+            retry=True,
+            max_attempts=_SLOW_RETRY_ATTEMPTS,
+            backoff=2 * self.interval_s,
+            ttl=_TTL_S,
+        )
+
+    async def _work(self, run: Run) -> None:
+        if run.attempt > 1:
+            await asyncio.sleep(self.world.random.uniform(*_SLOW_RETRY_S))
+        raise RuntimeError(f"a deliberate failure of the run due at {run.due}")
