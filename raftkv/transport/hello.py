@@ -76,9 +76,11 @@ class KnownPeerState:
     last_connected_incarnation: Incarnation | None = None
     # The highest committed log index that the sender has acknowledged to this process.
     acknowledged_index: int = 0
-    # A later incarnation that connected while the registered incarnation was still alive, and so must have
+    # A later incarnation that connected while an earlier one was still alive, and so must have
     # been started from a copy of the data directory.
     cloned_incarnation: Incarnation | None = None
+    # The incarnation that was connected until a later one connected.
+    superseded_incarnation: Incarnation | None = None
 
     def highest_incarnation_number(self, directory_id: str) -> int:
         """Return the highest known incarnation number for the data directory with this id, or 0 if none."""
@@ -247,6 +249,10 @@ def _find_data_dir_conflict(
     # The log decides which of two copies is the member, regardless of the order in which they connected.
     is_log_at_least_as_recent = registered_number >= last_connected.number
     if is_log_at_least_as_recent or _is_sender_registered(hello, registered):
+        return None
+
+    # The log has neither of them yet. If the earlier one is still alive, the later one is the copy.
+    if hello.current_incarnation == known_now.superseded_incarnation:
         return None
 
     # Otherwise, the sender must be ``last_connected``, or a later start from the same data.

@@ -322,6 +322,18 @@ async def test_peer_missing_acknowledged_entries_is_rejected() -> None:
         assert await try_hello(one, **later, last_index=110) is None
 
 
+async def test_clone_does_not_displace_a_process_that_is_not_registered_yet() -> None:
+    one = RecordingPeer("n1", {"n2": UNREACHABLE_ADDRESS})
+    clone = {"directory_id": "d1", "incarnation_number": 8, "recent_incarnations": {7: "g", 8: "h"}}
+    older_copy = {"directory_id": "d1", "incarnation_number": 7, "recent_incarnations": {7: "x"}}
+    async with running_peers(one):
+        assert await try_hello(one, **DIRECTORY_FIELDS) is None
+        assert await try_hello(one, **clone) is None, "it looks like a restart"
+        assert await try_hello(one, **older_copy) is CloseCode.DATA_DIR_CONFLICT
+        assert await try_hello(one, **DIRECTORY_FIELDS) is None
+        assert await try_hello(one, **clone) is CloseCode.DATA_DIR_CONFLICT
+
+
 async def test_connected_clone_is_rejected_once_other_incarnation_is_registered() -> None:
     one = RecordingPeer("n1", {})
     two = RecordingPeer(
