@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import json
+import re
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -45,10 +46,11 @@ def cluster() -> Iterator[LocalCluster]:
         yield cluster
 
 
-def run(*arguments: str | Path) -> str:
-    """Run a Python module and return its stdout. It must succeed and print nothing on stderr."""
+def run(*arguments: str | Path, stderr: str = "") -> str:
+    """Run a Python module and return its stdout. It must succeed, and match the regex ``stderr``."""
     result = subprocess.run([sys.executable, "-m", *arguments], capture_output=True, text=True, check=False)
-    assert (result.returncode, result.stderr) == (0, ""), result.stdout
+    assert result.returncode == 0, result
+    assert re.fullmatch(stderr, result.stderr), result
     return result.stdout
 
 
@@ -72,7 +74,7 @@ def test_cli_puts_and_gets_value_and_status_shows_leader(cluster: LocalCluster) 
     endpoints = ("--endpoints", cluster.endpoints)
     run("raftkv", "put", "color", "blue", *endpoints)
     assert run("raftkv", "get", "color", *endpoints).strip() == "blue"
-    assert "leader" in run("raftkv", "status", *endpoints)
+    assert "leader" in run("raftkv", "status", *endpoints, stderr=r"Leader n\d, term \d+\. 3 of 3 .*\n")
 
 
 def test_node_serves_metrics_openapi_document_and_etcd_gateway(cluster: LocalCluster) -> None:
