@@ -213,7 +213,7 @@ class QueueWorker:
         if self._is_stuck_past_time_limit():
             logger.error(
                 "A queue worker is stuck, and takes no jobs until a function returns: %r still run after "
-                "their time limit. Restart the process, or exit in on_stuck under a supervisor",
+                "their time limit. Send SIGKILL and restart it, or exit in on_stuck under a supervisor",
                 list(self._stuck_jobs.copy()),
             )
         if self._on_stuck is None:
