@@ -6,13 +6,13 @@ A worker serves one or more queues, and runs one job at a time in each ``WorkerS
 
 from __future__ import annotations
 
-import asyncio
 import inspect
 import sys
 import threading
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from enum import Enum, auto
+from functools import partial
 from math import inf
 from typing import NamedTuple
 
@@ -304,8 +304,9 @@ class QueueWorker:
         # A coroutine can suppress its cancellation, or hang in its cleanup.
         stuck_timer = None
         if handler.time_limit_s is not None:
-            stuck_timer = asyncio.get_running_loop().call_later(
-                handler.time_limit_s + _INTERRUPT_TIMEOUT_S, self._add_stuck_job, job, TimeLimitExceeded
+            stuck_timer = self._runtime.call_at(
+                self._runtime.time() + handler.time_limit_s + _INTERRUPT_TIMEOUT_S,
+                partial(self._add_stuck_job, job, TimeLimitExceeded),
             )
         try:
             outcome = await job.run_until_lost(call_function)
