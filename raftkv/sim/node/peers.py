@@ -242,6 +242,9 @@ class SimPeerTransport:
         # If this server's own disk was replaced too, its log may be too old to detect the loss.
         if node is None or self.server.has_replaced_disk or peer not in node.membership.members:
             return False
+        # Corruption may have cost it the entry that registers the peer. It can't lead until that is back.
+        if node.is_repairing_log:
+            return False
         # A non-voter needn't, unless its log registers its own data directory (docs/decisions/members.md).
         registered = node.membership.get_incarnation(node.node_id)
         is_registered = (
