@@ -280,6 +280,9 @@ class SimPeerTransport:
             return False
         listener_registry.on_link_up(LinkDirection.IN, dialer_hello)
         dialer_registry.on_link_up(LinkDirection.OUT, listener_hello)
+        # A simulated bulk link has no handshake of its own. Report it only for peers that have restarted.
+        if listener.server.process_number > 1:
+            self.server.loop.post_external_callback(self.callbacks.on_bulk_link_up, listener_name)
         return True
 
     def on_connection_lost(self, peer: NodeId) -> None:

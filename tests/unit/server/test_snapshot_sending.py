@@ -9,6 +9,7 @@ from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
+from unittest.mock import Mock, patch
 
 import pytest
 
@@ -155,6 +156,16 @@ async def test_sender_backs_off_exponentially_before_reporting_failed_transfers(
         assert wire.attempts == 4
         assert len(wire.arrived) == 1
         assert all(took >= least for took, least in zip(took_s, (0.1, 0.2, 0.4), strict=False))
+
+
+async def test_new_connection_repeats_a_query_that_hangs(tmp_path: Path) -> None:
+    async with leader(tmp_path) as (_, sender, wire, _):
+        lost_response = asyncio.Future[TransferStatus]()
+        with patch.object(wire, "query_snapshot_transfer", Mock(return_value=lost_response)) as query:
+            sender.start_requested_transfers(ready_with_transfers(N2))
+            await until(lambda: query.called)
+        sender.on_peer_connected(N2)
+        await until(lambda: wire.arrived)
 
 
 async def test_new_connection_ends_only_one_backoff(tmp_path: Path) -> None:
