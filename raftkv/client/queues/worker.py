@@ -341,16 +341,20 @@ class QueueWorker:
                 has_returned = True
                 self._function_returned_notifier.notify()
 
+        async def wait_for_return() -> bool:
+            notifier = self._function_returned_notifier
+            return await notifier.wait_until(lambda: has_returned, _INTERRUPT_TIMEOUT_S)
+
         async def interrupt_or_abandon(reason: Exception) -> None:
             """Called from another thread when the time limit or the shutdown grace period expires."""
             # Interrupting works only while the function runs a coroutine (``ClaimedJob.interruptible``).
-            if job.try_interrupt(reason):
-                has_returned_in_time = await self._function_returned_notifier.wait_until(
-                    lambda: has_returned, _INTERRUPT_TIMEOUT_S
-                )
-                if has_returned_in_time:
-                    return
+            is_interrupted = job.try_interrupt(reason)
+            if is_interrupted and await wait_for_return():
+                return
             await job.abort_stuck_job(reason, format_thread_stack(thread_id))
+            if isinstance(reason, TimeLimitExceeded) and not is_interrupted:
+                # A function that checks ``job.lost`` isn't stuck.
+                await wait_for_return()
             if not has_returned:
                 self._add_stuck_job(job, type(reason))
 

@@ -64,6 +64,18 @@ def test_error_in_on_stuck_is_logged_and_worker_continues(
     assert caplog.text.count("on_stuck has failed") == 2
 
 
+def test_function_that_returns_when_its_job_is_lost_is_not_stuck(client: Client) -> None:
+    stuck = threading.Event()
+
+    def clean_up_when_lost(job: Job) -> None:
+        block_until(lambda: job.lost)
+        stuck.wait(0.2)
+
+    client.queue("q").put("a")
+    client.queue("q").work(clean_up_when_lost, time_limit=0.05, max_jobs=1, on_stuck=stuck.set)
+    assert not stuck.is_set()
+
+
 def test_end_of_grace_period_calls_on_stuck_without_error_log(
     client: Client, caplog: pytest.LogCaptureFixture
 ) -> None:
