@@ -132,12 +132,6 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: The clock of {{ $labels.instance }} differs from other voters' clocks by {{ $value | humanizeDuration }}.
-      - alert: RaftkvClockOffset
-        expr: abs(raftkv_clock_offset_seconds) > 10
-        for: 1m
-        labels: {severity: warning}
-        annotations:
-          summary: The clock of {{ $labels.instance }} differs from other voters' clocks by {{ $value | humanizeDuration }}.
       - alert: RaftkvLeaderChanges
         expr: |
           max by (job) (increase(raftkv_leader_changes_total[15m]))

@@ -144,6 +144,12 @@ def backup_with_bugs(directory: Path, node: HarnessNode) -> Iterator[BackupTarge
             process.kill()
 
 
+def test_rules_pass_the_linter_of_promtool() -> None:
+    command = ["promtool", "check", "rules", "--lint-fatal", CASES.parents[3] / "deploy/alerts.yml"]
+    result = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert result.returncode == 0, result.stdout + result.stderr
+
+
 def test_alerts_fire_as_specified_for_synthetic_series() -> None:
     result = subprocess.run(["promtool", "test", "rules", CASES], capture_output=True, text=True, check=False)
     assert result.returncode == 0, result.stdout + result.stderr
