@@ -154,8 +154,9 @@ class RequestExecutor:
         if request.accepts_idempotency_key and request.idempotency_key is None:
             if self._idempotency_key_generator is not None:
                 return self._send_with_idempotency_key(request, timeout_s, self._idempotency_key_generator)
-            # Without an idempotency key, sending the write twice could apply it twice.
-            request = request._replace(repeatable=False)
+            # Without an idempotency key, sending the write twice could apply it twice. A node gets only a
+            # share of the timeout, so that another can be tried if the first has applied nothing.
+            request = request._replace(repeatable=False, gets_whole_timeout=False)
         # ``resend_window_s`` is infinite, because the client only tracks the expiry of generated keys.
         return send_with_retries(self.sender, request, timeout_s, inf)
 

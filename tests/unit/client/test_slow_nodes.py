@@ -8,7 +8,7 @@ from contextlib import AsyncExitStack, asynccontextmanager, suppress
 
 import pytest
 
-from raftkv import AsyncClient, Get, Outcome, Put, RaftkvError, ResultsNotKept, Unreachable
+from raftkv import AsyncClient, Get, Outcome, PermissionDenied, Put, RaftkvError, ResultsNotKept, Unreachable
 from raftkv.client.http.admission import INITIAL_CALL_LIMIT
 from raftkv.client.http.hedge_budget import MAX_UNANSWERED_HEDGES
 from raftkv.client.requests import Request
@@ -70,7 +70,6 @@ def get_sent_timeout_s(node: StubNode) -> float:
 
 
 SLOW_OPERATIONS: dict[str, Call] = {
-    "password": lambda client: client.users.set("ada", password="long enough"),
     "count_at_time": lambda client: client.page(prefix="", count=True, at="1h"),
     "count_at_revision": lambda client: client.page(prefix="", count=True, revision=3),
     "get_at_revision": lambda client: client.get("k", revision=3),
@@ -87,6 +86,14 @@ async def test_slow_operation_gets_whole_timeout_but_fails_over_from_hung_node(n
         with pytest.raises(RaftkvError):
             await call
         assert min(sent_timeouts_s) > 7
+
+
+async def test_password_gets_whole_timeout_and_no_hedge_that_could_undo_a_later_change() -> None:
+    async with nodes(SlowResponse(make_problem(403, "permission_denied"), 3), HANGS) as (client, stubs):
+        with pytest.raises(PermissionDenied):
+            await client.users.set("ada", password="long enough")
+        assert get_sent_timeout_s(stubs[0]) > 7
+        assert not stubs[1].requests
 
 
 @with_results
