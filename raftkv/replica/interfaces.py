@@ -63,5 +63,5 @@ class PeerView:
     # Set while this node keeps rejecting the data directory of a process with the peer's id.
     rejected_data: RejectedData | None = None
 
-    # Whether the latest attempt to connect to the peer has failed.
-    has_connect_failed: bool = False
+    # Whether a connection was refused, or a handshake rejected, since the peer's last link came up.
+    is_connection_refused: bool = False

@@ -29,5 +29,6 @@ async def campaign_if_no_peer_leads(config: Config, network: PeerTransport, driv
 
 def _may_lead(peer: PeerView) -> bool:
     if peer.status is None:
-        return not peer.has_connect_failed
+        # Other errors, such as those of DNS or a route, may hide a working leader.
+        return not peer.is_connection_refused
     return peer.status.get("role") == "leader"

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import socket
+from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 from unittest.mock import patch
@@ -33,9 +35,22 @@ def delay_handshakes(monkeypatch: pytest.MonkeyPatch, distant_node: HarnessNode)
     monkeypatch.setattr(aiohttp.ClientSession, "ws_connect", connect_slowly)
 
 
+def fail_handshakes(monkeypatch: pytest.MonkeyPatch, node: HarnessNode, errors: Iterable[OSError]) -> None:
+    connect = aiohttp.ClientSession.ws_connect
+    remaining_errors = iter(errors)
+
+    async def connect_or_fail(session: aiohttp.ClientSession, url: Any, **options: Any) -> Any:
+        if f":{node.peer_port}" in str(url) and (error := next(remaining_errors, None)):
+            raise error
+        return await connect(session, url, **options)
+
+    monkeypatch.setattr(aiohttp.ClientSession, "ws_connect", connect_or_fail)
+
+
 @each_algorithm
+@pytest.mark.parametrize("dns_failures", [0, 2])
 async def test_restarted_majority_does_not_depose_a_distant_leader(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, algorithm: str
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, algorithm: str, dns_failures: int
 ) -> None:
     async with launch_cluster(tmp_path, options=(*SLOW_TIMERS, f"--consensus={algorithm}")) as cluster:
         await asyncio.sleep(1)
@@ -46,6 +61,7 @@ async def test_restarted_majority_does_not_depose_a_distant_leader(
         for node in followers:
             node.kill()
         await asyncio.sleep(0.5)
+        fail_handshakes(monkeypatch, leader, [socket.gaierror(socket.EAI_AGAIN, "Try again")] * dns_failures)
         for node in followers:
             node.start()
         await asyncio.sleep(2)
