@@ -61,6 +61,11 @@ def test_health_check_reports_serving_until_shutdown_despite_auth_sharding_and_q
     assert list(health(rpc, "Check")) == [NOT_SERVING]
 
 
+def test_health_check_of_a_fenced_node_reports_not_serving(node: RestNode, rpc: GrpcClient) -> None:
+    node.service.fence_reason = "its cluster was replaced"
+    assert list(health(rpc, "Check")) == [NOT_SERVING]
+
+
 @pytest.mark.parametrize("node", [{"max_connections": 10}], indirect=True)
 def test_health_watches_are_limited_in_number_and_closed_on_shutdown(node: RestNode, rpc: GrpcClient) -> None:
     first = health(rpc, "Watch")

@@ -12,6 +12,7 @@ from raftkv.config import Address, Config
 from raftkv.consensus.types import NodeId
 from raftkv.database.consistency import Consistency
 from raftkv.protocol.diagnosis import Verdict
+from raftkv.protocol.ring import shard_of_key
 from tests.support.cluster.operator import Operator, StartCluster
 from tools.harness.cluster import HarnessNode
 
@@ -69,6 +70,36 @@ def test_fenced_nodes_serve_only_their_status(start_cluster: StartCluster) -> No
         assert not any(link["connected"] for link in status["links"].values())
         assert len(node.events("This node is fenced")) == 1
         operator.loop.run(node.terminate())
+
+
+def test_node_that_is_fenced_at_startup_tells_etcd_clients_why(start_cluster: StartCluster) -> None:
+    operator = start_cluster(3)
+    n1, _, n3 = operator.nodes
+    operator.kill(*operator.nodes)
+    operator.recover(n3)
+    operator.start(n1)
+    operator.settle()
+    assert b"data directory aside" in operator.request("POST", n1, "/v3/kv/put", json={"key": "YQ=="}).raw
+
+
+def test_fenced_group_of_a_sharded_store_forwards_nothing(
+    start_cluster: StartCluster, tmp_path: Path
+) -> None:
+    operator = start_cluster(3)
+    n1, _, n3 = operator.nodes
+    (tmp_path / "g2").mkdir()
+    (other_group,) = HarnessNode.plan_cluster(tmp_path / "g2", 1)
+    operator.nodes.append(other_group)
+    operator.start(other_group)
+    operator.settle()
+    operator.must_run(f"shards add g2 {other_group.url} --yes", n1)
+    operator.must_run(f"shards move {shard_of_key(b'first')} g2", n1)
+    operator.settle()
+    assert operator.request("GET", n1, "/v1/kv/first").raw == b"value"
+    operator.kill(n3)
+    operator.recover(n3)
+    operator.settle()
+    assert b"was replaced" in operator.request("GET", n1, "/v1/kv/first").raw
 
 
 def test_fenced_node_gives_no_quorum_to_a_member_that_is_not_fenced(start_cluster: StartCluster) -> None:
