@@ -5,7 +5,7 @@ dashboard has the same rules in JavaScript, and a test compares the verdicts.
 
 - Silence proves nothing: a node that doesn't respond may run, and may have its data.
 - A voter has lost its data only if a peer has seen it run without that data.
-- A recovery loses writes, so it is never advised while a rejected node may have newer data.
+- A recovery loses writes, so it is never advised while a rejected node has a longer log, or another history.
 
 A problem that one node can see alone, such as a slow disk or a wrong clock, is a warning in its report
 (``server/warnings.py``). ``tests/unit/cluster/test_advice.py`` follows each piece of advice.
@@ -198,8 +198,8 @@ def format_fencing_advice(nodes: str, recovered_nodes: str) -> str:
     """Return both ways out for ``nodes``, whose cluster was replaced by that of ``recovered_nodes``."""
     return (
         f"{_format_rejoin_advice(nodes)} Or, if the recovery was a mistake, stop {recovered_nodes} and all "
-        f"nodes that have joined it, and restart {nodes} and the other old members with their old data. That "
-        "loses the new cluster's writes"
+        f"nodes that have joined it, and restart {nodes} and the other old members, including the survivor, "
+        "with their data from before the recovery. Never start the new cluster again: its writes are lost"
     )
 
 
@@ -235,6 +235,10 @@ class _ClusterView:
                 self.possibly_ahead.add(peer)
             else:
                 self.lost.add(peer)
+        if self.leader is None:
+            # An outdated member rejects the newest data, so it helps with no quorum.
+            behind = {report.node for report in self.reports if report.log_end < self.newest.log_end}
+            self.lost |= behind & self.newest.peers_rejecting_data
         # A member may run beside a rejected process that has its id.
         self.lost = (self.lost & self.members) - self.newest.connected_peers - {self.newest.node}
 
@@ -386,7 +390,9 @@ def _diagnose_too_few_voters(cluster: _ClusterView) -> Diagnosis:
         f"{len(running) + missing_count} are needed."
     )
     if cluster.lost:
-        cause += f" Running without their data, and so without a vote: {_format_names(cluster.lost)}."
+        cause += (
+            f" Running with empty or outdated data, and so without a vote: {_format_names(cluster.lost)}."
+        )
     which = f"{missing_count} of " if missing_count < len(absent) else ""
     steps = [
         f"Start or reconnect {which}{_format_names(absent)}. A node that doesn't respond may still have its "
@@ -419,6 +425,11 @@ def _diagnose_lost_majority(cluster: _ClusterView) -> Diagnosis:
     lost = cluster.lost & cluster.voters
     cause = f"No leader: too many voters have lost their data to form a quorum: {_format_names(lost)}."
     steps = ["If that data still exists, such as on a volume that isn't mounted, start them with it."]
+    if copies := {peer for peer, data in cluster.newest.rejected_peers.items() if data.is_copy} & lost:
+        steps.append(
+            f"Older copies of that data, as on {_format_names(copies)}, may have elected a leader and taken "
+            "writes, which a recovery would lose: check with the --endpoints of those nodes."
+        )
     # ``raftkv recover`` refuses a node that is repairing its log.
     survivors = [report for report in cluster.reports if report.node in cluster.running]
     candidates = [report for report in survivors if not report.repairing]
@@ -437,7 +448,9 @@ def _diagnose_lost_majority(cluster: _ClusterView) -> Diagnosis:
             "you can, and add them to --endpoints."
         )
     if others := cluster.members - cluster.lost - {best.node}:
-        steps.append(f"Don't start {_format_names(others)} with the old data again: move it aside.")
+        steps.append(
+            f"After a recovery, don't start {_format_names(others)} with the old data: move it aside."
+        )
     steps.append(f"Then start all other nodes with empty data directories and {_JOIN_OPTIONS}.")
     if cluster.group_report.group:
         steps.append(_CONFIRM_GROUP_ADVICE)
@@ -485,7 +498,7 @@ def _advise_on_predecessor(old: _ClusterView, new: _ClusterView) -> str:
     if old.fenced:
         return (
             f"{new.title} has replaced {old.title}, so {_format_names(old.fenced)} stopped serving. "
-            f"{format_fencing_advice(old_nodes, _format_names(new.members))}."
+            f"{format_fencing_advice(old_nodes, _format_names(new.responding))}."
         )
     return (
         f"{new.title} was restored or recovered from {old.title}. If that was a rehearsal, leave it out of "

@@ -133,7 +133,7 @@ function assessReplacement() {
       "bad",
       `raftkv recover has replaced this cluster, so ${formatNames(fenced)} stopped serving.`,
       "Stop the old nodes, and move their data aside: it may hold writes that the new cluster lacks. Then join the new cluster.",
-      `Or, if the recovery was a mistake, stop ${foreign || "the recovered node"} and all that have joined it, and restart the old nodes. That loses the new cluster's writes. ${SEE_STATUS}`,
+      `Or, if the recovery was a mistake, stop ${foreign || "the recovered node"} and all that have joined it, and restart the old nodes with their data from before the recovery. That loses the new cluster's writes. ${SEE_STATUS}`,
     );
   if (!foreign) return null;
   return assessment(

@@ -3,8 +3,8 @@
 const hasData = (report) => report.knows_members !== false || report.repairing;
 // 0.7.0 doesn't report `last_term`.
 const getLastTerm = (report) => report.last_term ?? report.term_starts?.at(-1)?.[1] ?? 0;
-const byNewestLog = (a, b) =>
-  getLastTerm(b) - getLastTerm(a) || b.last_index - a.last_index || (a.node < b.node ? -1 : 1);
+const byLogEnd = (a, b) => getLastTerm(b) - getLastTerm(a) || b.last_index - a.last_index;
+const byNewestLog = (a, b) => byLogEnd(a, b) || (a.node < b.node ? -1 : 1);
 
 /** Return the peers that reject a node's data directory, as opposed to its cluster id. */
 export const findPeersRejectingData = (report) =>
@@ -28,8 +28,12 @@ export function analyzeRejections(reports, members, leaderName) {
     if (!newest || name === newest.node || newest.links?.[name]?.connected) continue;
     const data = newest.rejected_peers?.[name];
     const emptyReport = reports.find((report) => report.node === name && !hasData(report));
+    const report = withData.find(({ node }) => node === name);
+    // An outdated member rejects the newest data, so it helps with no quorum.
+    const isOutdated =
+      !leaderName && report && byLogEnd(report, newest) > 0 && findPeersRejectingData(newest).includes(name);
     if (data && data.last_index > (data.is_copy ? newest.last_index : 0)) possiblyAhead.push(name);
-    else if (data || findPeersRejectingData(emptyReport).length) lost.push(name);
+    else if (data || isOutdated || findPeersRejectingData(emptyReport).length) lost.push(name);
   }
   const survivor = withData.find(
     ({ node, repairing }) => members.includes(node) && !lost.includes(node) && !repairing,

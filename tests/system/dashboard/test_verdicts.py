@@ -159,6 +159,10 @@ def test_outdated_member(page: Page, start_cluster: StartCluster) -> None:
     assert "outdated data on n1:" in text
     assert not re.search("rejected by|network|links|recover", text)
     assert "n1 is outdated" in compare(page, fetch_reports(operator, n1), Verdict.MEMBER_OUTDATED)
+    operator.kill(*others[2:])
+    compare(page, fetch_reports(operator, *others, n1), Verdict.TOO_FEW_VOTERS)
+    operator.start_empty(*others[2:])
+    compare(page, fetch_reports(operator, *others, n1), Verdict.MAJORITY_LOST, "n2")
 
 
 def test_replaced_cluster(page: Page, start_cluster: StartCluster) -> None:

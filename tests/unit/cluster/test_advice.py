@@ -103,7 +103,7 @@ def test_majority_has_lost_its_data(start_cluster: StartCluster) -> None:
     advice = operator.read_advice(Verdict.MAJORITY_LOST, 4)
     assert "may be ahead" not in advice
     (survivor,) = operator.find_nodes("run raftkv recover on NODES.", advice)
-    (other,) = operator.find_nodes("Don't start NODES with the old data", advice)
+    (other,) = operator.find_nodes("don't start NODES with the old data", advice)
     assert "run" not in other.events(MAJORITY_LOST)[-1]
     operator.kill(survivor)
     operator.settle()
@@ -157,7 +157,32 @@ def test_outdated_member(start_cluster: StartCluster) -> None:
     operator.assert_healthy()
 
 
-def test_majority_runs_from_old_copies(start_cluster: StartCluster) -> None:
+def test_outdated_member_is_no_survivor_and_no_broken_link(start_cluster: StartCluster) -> None:
+    operator = start_cluster(5)
+    n1, n2, n3, n4, n5 = operator.nodes
+    operator.kill(n1)
+    operator.write("without-n1")
+    for node in (n2, n3):
+        operator.start_empty(node)
+        operator.wait_for_voters(node, *operator.cluster.others(node))
+    operator.kill(n4, n5)
+    operator.start(n1)
+    operator.settle()
+    assert "Broken links" not in operator.read_advice(Verdict.TOO_FEW_VOTERS, 4)
+
+    operator.start_empty(n4, n5)
+    operator.settle()
+    advice = operator.read_advice(Verdict.MAJORITY_LOST, 4)
+    (survivor,) = operator.find_nodes("run raftkv recover on NODES.", advice)
+    operator.kill(*operator.nodes)
+    operator.recover(survivor)
+    operator.start_empty(*operator.cluster.others(survivor))
+    operator.wait_for_voters(*operator.nodes)
+    operator.assert_healthy()
+
+
+@pytest.mark.parametrize("are_copies_longer", [True, False])
+def test_majority_runs_from_old_copies(start_cluster: StartCluster, are_copies_longer: bool) -> None:
     operator = start_cluster(3)
     n1, n2, n3 = operator.nodes
     operator.kill(n1, n2)
@@ -165,19 +190,25 @@ def test_majority_runs_from_old_copies(start_cluster: StartCluster) -> None:
     copies = {node: shutil.copytree(path, path.with_suffix(".copy")) for node, path in latest.items()}
     operator.start(n1, n2)
     operator.settle()
-    operator.write("after-the-copy")
+    for number in range(10):
+        operator.write(f"after-the-copy-{number}")
     operator.kill(n1, n2, n3)
     for node, copy in copies.items():
         node.data_dir = copy
     operator.start(n1, n2)
     operator.settle()
-    for _ in range(20):
-        operator.must_run("put longer log")
+    for _ in range(30 if are_copies_longer else 1):
+        operator.must_run("put on copies")
     operator.start(n3)
     operator.settle()
     assert "only n3 has the writes" in operator.read_advice(Verdict.MEMBER_OUTDATED, 0, n1, n2)
-    assert "only n3 has the writes" in operator.read_advice(Verdict.MEMBER_OUTDATED, 4, n3)
-    assert not operator.find_nodes_that_log_recovery()
+    if are_copies_longer:
+        assert "only n3 has the writes" in operator.read_advice(Verdict.MEMBER_OUTDATED, 4, n3)
+        assert not operator.find_nodes_that_log_recovery()
+    else:
+        warning = "as on n1, n2, may have elected a leader"
+        assert warning in operator.read_advice(Verdict.MAJORITY_LOST, 4, n3)
+        assert warning in n3.events(MAJORITY_LOST)[-1]["advice"]
 
     operator.kill(n1, n2)
     for node, path in latest.items():
@@ -214,6 +245,7 @@ def test_replaced_majority_returns(start_cluster: StartCluster, is_mistake: bool
     operator = start_cluster(5)
     *others, n5 = operator.nodes
     operator.kill(*operator.nodes)
+    dir_before_recovery = n5.data_dir
     operator.recover(n5)
     operator.start(*others)
     operator.settle()
@@ -225,8 +257,10 @@ def test_replaced_majority_returns(start_cluster: StartCluster, is_mistake: bool
         operator.kill(*operator.find_nodes("mistake, stop NODES and", advice))
         to_restart = operator.find_nodes("and restart NODES and", advice)
         operator.kill(*to_restart)
-        operator.start(*to_restart)
-        operator.assert_serves()
+        assert "including the survivor, with their data from before the recovery" in advice
+        n5.data_dir = dir_before_recovery
+        operator.start(*to_restart, n5)
+        operator.assert_healthy()
     else:
         operator.write("through-all-endpoints")
         operator.start_empty(*operator.find_nodes("start NODES with --join URL --add-self", advice))
