@@ -300,7 +300,7 @@ class AsyncQueue:
             until_empty: Whether to return as soon as no job is due.
             max_jobs: Return after this many deliveries. None means no limit.
             on_stuck: Called without arguments, from any thread, whenever the worker is fully occupied by
-                functions that keep running after ``grace``, or two seconds after ``time_limit``.
+                functions that still run two seconds after ``time_limit`` or, if they block, after ``grace``.
                 Errors are logged. To end the process, call ``os._exit``.
 
         Raises:

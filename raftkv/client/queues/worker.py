@@ -294,7 +294,12 @@ class QueueWorker:
 
         async def await_and_mark_finished(result: Awaitable[object]) -> None:
             # The slot may be cancelled before it learns that this task has ended.
-            await result
+            try:
+                await result
+            finally:
+                # If the function has blocked the event loop, the timer is due before the slot resumes.
+                if stuck_timer is not None:
+                    stuck_timer.cancel()
             job.is_finished = not is_task_cancelling(self._runtime.current_task())
 
         async def call_function() -> _JobFunctionOutcome | BaseException:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import suppress
+from unittest.mock import Mock
 
 import pytest
 
@@ -31,6 +32,16 @@ async def test_only_coroutines_that_ignore_cancellation_are_stuck(client: AsyncC
     await queue.put_many(["ignores", "obeys", "ignores"])
     await queue.work(hang, time_limit=1, max_jobs=3, on_stuck=on_stuck)
     assert events == ["ignores", "stuck", "obeys", "ignores", "stuck"]
+
+
+async def test_coroutine_that_blocks_the_loop_and_returns_is_not_stuck(client: AsyncClient) -> None:
+    async def block(job: AsyncJob) -> None:
+        asyncio.get_running_loop().world.now_ms += 4000
+
+    on_stuck = Mock()
+    await client.queue("q").put("slow")
+    await client.queue("q").work(block, time_limit=1, max_jobs=1, on_stuck=on_stuck)
+    on_stuck.assert_not_called()
 
 
 async def test_async_on_stuck_is_rejected(client: AsyncClient) -> None:
