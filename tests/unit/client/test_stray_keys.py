@@ -53,7 +53,7 @@ async def test_stray_key_does_not_prevent_new_partition_count(client: AsyncClien
             assert len(await anext(partitions.rounds())) == count
 
 
-@pytest.mark.parametrize("key", ["notes", "waiting/notes", "zone"])
+@pytest.mark.parametrize("key", ["notes", "waiting/notes", "waiting/2027", "zone"])
 async def test_stray_key_uses_no_permit(client: AsyncClient, key: str) -> None:
     await client.put("rate-limiters/{api}/60000ms/" + key, "page-7")
     limiter = client.rate_limiter("api", rate=1, per=60)
