@@ -29,6 +29,7 @@ DEAD_LETTER_COLUMNS = ("dead letter", "time", "attempts", "error", "value")
 DEAD_LETTER_GROUP_COLUMNS = ("jobs", "task", "error type", "example")
 FINISHED_JOB_COLUMNS = ("job", "outcome", "enqueued", "ended", "attempts", "worker", "last error", "value")
 _ATTEMPT_COLUMNS = ("ATTEMPT", "DUE", "WAITED", "STARTED", "DURATION", "WORKER", "RESULT", "ERROR")
+_TASK_METADATA_FIELDS = {"queue", "priority", "run_after", "enqueued_at"}
 _TASK_ID_PATTERN = re.compile(r"(?P<queue>.+)\.(?P<job_id>[0-9a-f]{24})", re.DOTALL)
 
 
@@ -224,7 +225,10 @@ def _format_task_call(payload: bytes) -> str:
     except (ValueError, RecursionError):
         return ""
     match value:
-        case {"task": str(task), "args": list(args), "kwargs": dict(kwargs)}:
+        case {"task": str(task), "args": list(args), "kwargs": dict(kwargs), **others}:
+            if not (is_stdout_terminal() or others.keys() <= _TASK_METADATA_FIELDS):
+                # The call would omit an application's own fields.
+                return ""
             arguments = ", ".join(
                 [*map(repr, args), *(f"{name}={argument!r}" for name, argument in kwargs.items())]
             )

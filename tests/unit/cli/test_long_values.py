@@ -12,7 +12,8 @@ from raftkv import DeadLetter
 from raftkv.cli.coordination.job_formatting import format_dead_letter_row
 from raftkv.cli.output import format_columns
 
-TASK = json.dumps({"task": "send", "args": ["x" * 100, "ada"], "kwargs": {}})
+TASK = json.dumps({"task": "send", "args": ["x" * 100, "ada"], "kwargs": {}, "priority": 0})
+OWN_TASK = json.dumps({"task": "send", "args": [], "kwargs": {}, "to": "ada"})
 
 
 @pytest.mark.parametrize(
@@ -23,8 +24,9 @@ TASK = json.dumps({"task": "send", "args": ["x" * 100, "ada"], "kwargs": {}})
         ("😀" * 61, True, "😀" * 59 + "…"),
         (TASK, True, f"send('{'x' * 59}...)"),
         (TASK, False, f"send('{'x' * 100}', 'ada')"),
+        (OWN_TASK, False, OWN_TASK),
     ],
-    ids=["long", "multibyte", "long multibyte", "task", "piped task"],
+    ids=["long", "multibyte", "long multibyte", "task", "piped task", "piped task with other fields"],
 )
 def test_value_is_truncated_only_on_terminal(
     monkeypatch: pytest.MonkeyPatch, value: str, is_terminal: bool, expected: str
