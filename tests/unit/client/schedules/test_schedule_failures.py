@@ -117,6 +117,22 @@ async def test_retries_skip_no_run_but_outage_does(
     assert report.runs[-1].due == at(10 if is_skipped else 20)
 
 
+@pytest.mark.usefixtures("no_jitter")
+async def test_new_leader_excuses_all_earlier_retries(
+    client: AsyncClient, report: Report, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("raftkv.client.schedules.schedule._MAX_LATENESS_S", 1.5)
+    options = {"missed": "skip", "retry": True, "backoff": 100}
+    report.fails = True
+    async with report.scheduler(client, max_attempts=4, **options):
+        await sleep_until(11)
+        report.run_s = 3
+        await sleep_until(28.5)
+    async with report.scheduler(client, max_attempts=3, **options):
+        pass
+    assert report.runs[-1].due == at(20)
+
+
 def test_first_attempt_and_outage_before_retry_are_not_excused() -> None:
     records: Any = [
         {"attempt": attempt, "started": at(start_s).isoformat(), "ended": at(start_s + 100).isoformat()}
