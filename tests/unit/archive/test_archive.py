@@ -31,6 +31,7 @@ from tests.support.scale import sample_cases
 from tests.support.server.in_memory import FakeIoThread
 from tests.support.state_machine.harness import copy_via_snapshot
 from tests.support.virtual_time import advance, deadline_after
+from tools.harness.waiting import DEADLINE_S
 
 
 @pytest.fixture
@@ -371,6 +372,38 @@ async def test_deleted_key_listing_waits_for_backfill(node: ArchivedMachine, tmp
     assert [record.key for record in (await late.archive.read_deletions(b"k", None, 9, NEVER)).records] == [
         b"k"
     ]
+    task.cancel()
+
+
+@pytest.mark.parametrize("trigger", ["read", "caught up"])
+async def test_backfill_waits_for_the_catch_up_or_a_read(
+    node: ArchivedMachine, tmp_path: Path, trigger: str
+) -> None:
+    node.run(Put(b"k", b"1"), Put(b"k", b"2"))
+    late = ArchivedMachine(tmp_path / "late", copy_via_snapshot(node.machine))
+    is_catching_up = True
+    has_checked = asyncio.Event()
+    has_sent = asyncio.Event()
+
+    def check() -> bool:
+        has_checked.set()
+        return is_catching_up
+
+    async def send(peer: NodeId, request: bytes) -> bytes:
+        has_sent.set()
+        return await backfill.handle_backfill_request(node.archive, request) or b""
+
+    await late.archive.flush()
+    loop = backfill.run_backfill_loop(late.archive, lambda: [NodeId("0")], send, is_catching_up=check)
+    task = asyncio.create_task(loop)
+    async with asyncio.timeout(DEADLINE_S):
+        await has_checked.wait()
+        assert not has_sent.is_set()
+        if trigger == "read":
+            assert await late.archive.revision_at(START_MS - 1, NEVER) == 0
+        else:
+            is_catching_up = False
+            await has_sent.wait()
     task.cancel()
 
 
