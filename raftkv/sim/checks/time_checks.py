@@ -8,7 +8,7 @@ The invariants of cluster time are explained in ``consensus/clock.py``:
 - Between two commits, cluster time never advances more than a real clock, even if the leader changes.
 - It advances by at most one election timeout until the leader next proves that it can commit: by committing
   an entry or, if it is idle, by having a quorum confirm a heartbeat.
-- A new leader continues from the latest cluster time known to itself or to a node that voted for it.
+- A new leader continues from the latest cluster time known to itself or to a voter that has replied to it.
 
 A *vote lease* keeps a voter from electing another leader for a while. Vote leases from a majority form the
 *leader lease*, during which the leader serves reads without contacting the voters.
@@ -27,7 +27,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import NamedTuple, NoReturn, Protocol
 
-from raftkv.consensus.messages import AckEpoch, Envelope, Heartbeat, RequestVoteReply
+from raftkv.consensus.messages import Envelope, Heartbeat, RequestVoteReply
 from raftkv.consensus.node import ConsensusNode
 from raftkv.consensus.roles import Candidate, Leader
 from raftkv.consensus.types import Index, InvariantViolation, NodeId, Term
@@ -89,8 +89,9 @@ class ClusterTimeChecker:
         # The latest heartbeat that each node has received since it started.
         self._last_heartbeats: dict[NodeId, _ClusterTimestamp] = {}
 
-        # The latest heartbeat received by any node that granted its vote, by (candidate, term).
-        self._last_voter_heartbeats: dict[tuple[NodeId, Term], _ClusterTimestamp] = {}
+        # For each node, the latest time of any voter that has replied to it since it started. A node
+        # remembers that time even if it loses the election.
+        self._last_voter_times: dict[NodeId, _ClusterTimestamp] = {}
 
         # Each leader as observed at its election, or when it last proved that it is able to commit.
         self._leader_baselines: dict[NodeId, _LeaderObservation] = {}
@@ -101,6 +102,7 @@ class ClusterTimeChecker:
 
     def on_node_started(self, name: NodeId) -> None:
         self._last_heartbeats.pop(name, None)
+        self._last_voter_times.pop(name, None)
         self._leader_baselines.pop(name, None)
 
     def on_message_received(self, node: ConsensusNode, envelope: Envelope) -> None:
@@ -110,17 +112,16 @@ class ClusterTimeChecker:
             name = node.node_id
             heartbeat = _ClusterTimestamp(envelope.term, message.time_ms)
             self._last_heartbeats[name] = max(self._last_heartbeats.get(name, _NO_HEARTBEAT), heartbeat)
-        elif isinstance(message, RequestVoteReply) and message.granted and isinstance(node.role, Candidate):
-            voter_heartbeat = self._last_heartbeats.get(envelope.sender, _NO_HEARTBEAT)
-            # Only Zab hears from a voter whose last entry is of a term that the candidate has missed. That
-            # entry's time takes precedence over earlier terms' heartbeats (``consensus/clock.py``, rule 3).
-            known_term = max(voter_heartbeat.term, node.log.last_term)
-            if isinstance(message, AckEpoch) and message.last_log_term > known_term:
-                voter_heartbeat = _ClusterTimestamp(message.last_log_term, message.time_ms)
-            if envelope.term == node.current_term and voter_heartbeat.term < envelope.term:
-                candidacy = node.node_id, envelope.term
-                self._last_voter_heartbeats[candidacy] = max(
-                    self._last_voter_heartbeats.get(candidacy, _NO_HEARTBEAT), voter_heartbeat
+        elif isinstance(message, RequestVoteReply) and isinstance(node.role, Candidate):
+            voter_time = self._last_heartbeats.get(envelope.sender, _NO_HEARTBEAT)
+            # A voter also knows times from its log, its own leadership and its own candidacies. Those of a
+            # later term take precedence over its heartbeats (``consensus/clock.py``, rule 3).
+            if message.time_term > voter_time.term:
+                voter_time = _ClusterTimestamp(message.time_term, message.time_ms)
+            if envelope.term == node.current_term and voter_time.term < envelope.term:
+                name = node.node_id
+                self._last_voter_times[name] = max(
+                    self._last_voter_times.get(name, _NO_HEARTBEAT), voter_time
                 )
 
     def check_and_record_leader_time(
@@ -169,10 +170,9 @@ class ClusterTimeChecker:
         # The term and time of the last entry before this term, which may be the last entry of a snapshot.
         previous_entry = node.log.snapshot_meta_at(Index(role.term_start_index - 1))
         name = node.node_id
-        term = node.current_term
         heartbeats = (
             self._last_heartbeats.get(name, _NO_HEARTBEAT),
-            self._last_voter_heartbeats.get((name, term), _NO_HEARTBEAT),
+            self._last_voter_times.get(name, _NO_HEARTBEAT),
         )
         entry_timestamp = _ClusterTimestamp(previous_entry.term, previous_entry.time_ms)
         latest_ms = max(*heartbeats, entry_timestamp).cluster_time_ms
