@@ -235,7 +235,7 @@ class ScheduleRunner:
         self._last_claimed_due_at_s = 0.0
         # The ``mod_revision`` of the state that this process last read or wrote; 0 if there was none.
         self._state_revision = 0
-        # The latest run records, oldest first, including those of earlier leaders.
+        # The records of runs that may have delayed the next, oldest first, also those of earlier leaders.
         self._records: deque[StoredRun] = deque(maxlen=RETAINED_RUNS)
 
     async def run(self, activity: StoppableActivity, leadership: AsyncLeadership) -> None:
@@ -623,6 +623,9 @@ class ScheduleRunner:
                 _build_json_put(record_key, record),
                 *deletes,
             )
+        if attempt == 1 and not is_manual:
+            # With ``missed="skip"``, later runs aren't due yet, so nothing before this one has delayed them.
+            self._records.clear()
         # The result is added to the record in place.
         self._records.append(record)
         if not is_manual:
