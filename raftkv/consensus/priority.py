@@ -22,7 +22,7 @@ from raftkv.consensus.types import NodeId, RaftTiming, Term
 # How long a resignation lowers the priority, and rules out another resignation.
 RESIGNATION_BACKOFF_MS = 300_000
 
-# How long a node yields, in maximum election timeouts. Each wait outlasts those above it.
+# How long a node delays its campaign, in maximum election timeouts. A lower priority means a longer delay.
 _AVOIDING_YIELD_TIMEOUTS = 1
 _RESIGNED_YIELD_TIMEOUTS = 3
 # In the election that replaces a leader that has resigned, that node has the best log, and the others may
@@ -63,7 +63,7 @@ class PriorityTracker:
         # Whether this node's latest campaign was for a leadership transfer.
         self.was_transfer_target = False
 
-    def get_local(self, now_ms: float) -> Priority:
+    def get_local_priority(self, now_ms: float) -> Priority:
         return Priority(now_ms < self._resigned_until_ms, self.avoids_leadership)
 
     def get_report(self, peer: NodeId) -> PriorityReport:
@@ -75,7 +75,7 @@ class PriorityTracker:
 
     def yield_until_ms(self, now_ms: float) -> float:
         """Return when this node may campaign. The first call in an election starts the wait."""
-        priority = self.get_local(now_ms)
+        priority = self.get_local_priority(now_ms)
         if priority == NORMAL_PRIORITY:
             return -inf
         if self._yield_until_ms is None:

@@ -129,7 +129,7 @@ class StepDownPolicy:
             return False
         timer.waited_ms += elapsed_ms
         is_overdue = timer.waited_ms >= compute_commit_timeout_ms(timing)
-        return is_overdue and not state.priorities.get_local(state.now_ms).has_resigned
+        return is_overdue and not state.priorities.get_local_priority(state.now_ms).has_resigned
 
     def _have_others_quorum(self, leader: Leader) -> bool:
         """Return whether the other voters could elect a leader and commit entries without this node."""
@@ -145,7 +145,7 @@ class StepDownPolicy:
         The target may be unable to win or to stay the leader, and each attempt interrupts the writes.
         """
         state = self._state
-        priority = state.priorities.get_local(state.now_ms)
+        priority = state.priorities.get_local_priority(state.now_ms)
         if state.priorities.was_transfer_target:
             # An operator may have named this node, after repairing its uplink.
             priority = priority._replace(has_resigned=False)

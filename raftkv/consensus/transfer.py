@@ -122,7 +122,7 @@ class LeaderTransferHandler:
             if priorities.get_report(peer).priority == NORMAL_PRIORITY and self._can_lead(leader, peer)
         ]
         is_voter = state.node_id in state.membership.voters
-        is_normal = priorities.get_local(state.now_ms) == NORMAL_PRIORITY
+        is_normal = priorities.get_local_priority(state.now_ms) == NORMAL_PRIORITY
         if is_voter and is_normal and state.health.is_healthy(state.now_ms):
             alternatives.append(state.node_id)
         if not alternatives:
