@@ -19,7 +19,7 @@ from tools.bench.common.document import describe_environment, write_section
 from tools.bench.common.etcd import find_etcd
 from tools.bench.common.harness import RunError, echo, make_parser, report_verdict, run_main
 from tools.bench.common.old_build import cached_build, run_step
-from tools.bench.workloads import catch_up, client, etcd_api, rest
+from tools.bench.workloads import catch_up, client, etcd_api, rest, small
 from tools.bench.workloads.store import ETCD, NEW, OLD, running_store
 from tools.bench.workloads.table import format_header
 
@@ -29,6 +29,7 @@ GROUPS = {
     "secured": (3, client.make_secured_rows),
     "rest": (3, rest.make_rows),
     "etcd": (3, etcd_api.make_rows),
+    "small": (3, small.make_rows),
     "catch-up": (3, catch_up.make_rows),
     "growth": (1, etcd_api.make_growth_rows),
 }
