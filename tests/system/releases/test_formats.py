@@ -28,10 +28,11 @@ from raftkv.settings import LiveSettings
 from raftkv.state_machine.store.row import unpack_item
 from raftkv.storage.cluster_conflict import check_no_conflict_marker
 from raftkv.storage.disk import OsFileSystem
+from raftkv.storage.identity import read_identity
 from raftkv.testing import LocalCluster
 from tests.support.releases import is_release_at_least, load_expected, parametrize_stores
 from tools.harness.embedded import make_configs
-from tools.harness.waiting import DEADLINE_S
+from tools.harness.waiting import DEADLINE_S, block_until
 from tools.harness.word_list import WordListMachine
 from tools.release_files import (
     DJANGO_RUN,
@@ -73,7 +74,7 @@ def check_store(client: Client, store: Path) -> None:
         assert (job.id, job.value) == ("job-2", b"waiting")
     if is_release_at_least(store, "0.2.0"):
         check_paused_queue(client)
-        check_schedulers(client)
+        check_schedulers(client, store)
         assert is_sync_message(client.get("synced/"))
     if is_release_at_least(store, "0.3.0"):
         check_failures_and_workers(client)
@@ -140,9 +141,11 @@ def check_paused_queue(client: Client) -> None:
     assert jobs == [("job-0", "dead", 5), ("job-1", "waiting", 10), ("job-2", "delayed", -10)]
 
 
-def check_schedulers(client: Client) -> None:
+def check_schedulers(client: Client, store: Path) -> None:
     with paused_apscheduler(client) as scheduler:
-        assert [(job.id, job.next_run_time.hour) for job in scheduler.get_jobs()] == [("nightly", 3)]
+        jobs = [(job.id, job.next_run_time.hour) for job in scheduler.get_jobs()]
+    moved = [("moved", 6)] if is_release_at_least(store, "0.8.0") else []
+    assert jobs == [*moved, ("nightly", 3)]
     beat = create_celery_beat(client)
     beat.tick()
     assert beat.schedule["report"].total_run_count > 0
@@ -306,6 +309,25 @@ def test_restored_node_of_each_release_names_replaced_cluster(store: Path, tmp_p
             "GET", f"{cluster.endpoints}/v1/kv/count", headers={CLUSTER_HEADER: replaced_id}
         )
     assert replaced_id in response.json()["previous_cluster_ids"]
+
+
+@parametrize_stores("raft", since="0.8.0")
+def test_moved_apscheduler_job_of_each_release_returns_to_its_declared_times(
+    store: Path, tmp_path: Path
+) -> None:
+    shutil.copytree(store / "n1", tmp_path / "n1")
+    with running(LocalCluster(1, directory=tmp_path)) as client, paused_apscheduler(client) as scheduler:
+        scheduler.resume()
+        block_until(lambda: scheduler.get_job("moved").next_run_time.hour == 0, "the job is due at midnight")
+
+
+@parametrize_stores("recovered", since="0.8.0")
+def test_recovered_node_of_each_release_knows_which_cluster_to_fence(store: Path, tmp_path: Path) -> None:
+    survivor = read_identity(OsFileSystem(), store.parent / "raft/n1")
+    shutil.copytree(store / "n1", tmp_path / "n1")
+    with running(LocalCluster(1, directory=tmp_path)) as client:
+        assert client.get("config/color").text == "blue"
+    assert read_identity(OsFileSystem(), tmp_path / "n1").recovered_from == survivor.cluster_id
 
 
 @parametrize_stores("conflict", since="0.4.0")
