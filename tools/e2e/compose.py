@@ -155,7 +155,7 @@ def lose_two_volumes(project: ComposeProject) -> None:
     project.remove_volumes("n2", "n3")
     advice = project.wait_for_log("n1", "Too many members have lost their data")
     for service in ("n2", "n3"):
-        project.wait_for_log(service, "their logs say how to recover")
+        project.wait_for_log(service, "raftkv status says what to do")
     for port in (8001, 8002, 8003):
         with project.client(port) as client, suppress(NoQuorum):
             client.get(KEYS[0], timeout=3)
