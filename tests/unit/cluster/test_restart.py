@@ -24,6 +24,12 @@ each_algorithm = pytest.mark.parametrize("algorithm", ["raft", "paxos", "zab"])
 SLOW_TIMERS = ("--heartbeat=2s", "--election-timeout-min=10s", "--election-timeout-max=12s")
 
 
+@pytest.fixture
+def always_campaign_early(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Skip the search for a leader. A cut relay doesn't refuse connections, so the node would wait."""
+    monkeypatch.setattr("raftkv.server.monitors.restart_election._may_lead", lambda peer: False)
+
+
 def delay_handshakes(monkeypatch: pytest.MonkeyPatch, distant_node: HarnessNode) -> None:
     connect = aiohttp.ClientSession.ws_connect
 
@@ -102,6 +108,7 @@ async def test_restarted_cluster_elects_before_the_timeout(
 
 @each_algorithm
 @pytest.mark.parametrize("options", [(), ("--avoid-leadership",)], ids=["plain", "avoiding"])
+@pytest.mark.usefixtures("always_campaign_early")
 async def test_restarted_minority_does_not_depose_the_leader(
     tmp_path: Path, algorithm: str, options: tuple[str, ...]
 ) -> None:
@@ -122,6 +129,7 @@ async def test_restarted_minority_does_not_depose_the_leader(
 
 @each_algorithm
 @pytest.mark.parametrize("options", [(), ("--avoid-leadership",)], ids=["plain", "avoiding"])
+@pytest.mark.usefixtures("always_campaign_early")
 async def test_restart_does_not_shorten_a_vote_lease(
     tmp_path: Path, algorithm: str, options: tuple[str, ...]
 ) -> None:
