@@ -167,6 +167,9 @@ class SimPeerTransport:
     def get_rejections(self) -> Mapping[NodeId, tuple[CloseCode, str]]:
         return dict(self.registry.rejections_by_peers)
 
+    def has_link_to_member(self, node: NodeId) -> bool:
+        return self.registry.has_link_to_member(node)
+
     def last_connected_with_directory_id(self, node: NodeId, directory: str) -> bool:
         return self.registry.last_connected_with_directory_id(node, directory)
 

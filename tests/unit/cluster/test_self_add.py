@@ -98,6 +98,23 @@ async def test_node_with_lost_disk_replaces_itself_once_quorum_returns(tmp_path:
         assert (await cluster.get(n1, "key")).raw == b"value"
 
 
+async def test_node_with_lost_disk_gets_no_snapshot_of_the_former_member(tmp_path: Path) -> None:
+    async with launch_cluster(tmp_path, options=("--snapshot-margin-bytes=0",)) as cluster:
+        leader = await cluster.leader()
+        member = cluster.others(leader)[0]
+        member.kill()
+        for value in ("old", "new"):
+            await asyncio.sleep(10)
+            await cluster.put(leader, "key", value)
+            await cluster.request("POST", leader, "/v1/snapshot")
+        await cluster.until_logged(leader, "Sending the snapshot failed")
+        start_empty(member, leader)
+        await cluster.until_logged(member, "Added this node to the cluster")
+        await until_voters(cluster, leader, "n1", "n2", "n3")
+        assert len(member.events("Snapshot installed")) == 1
+        assert (await cluster.get(member, "key", "?consistency=stale")).raw == b"new"
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("is_removal_response_lost", [False, True])
 async def test_learner_with_lost_disk_returns_as_learner(

@@ -48,6 +48,9 @@ class FakeSnapshotTransport:
         self.is_reachable = True
         self.longest_silence_s = 0.0
 
+    def has_link_to_member(self, node: NodeId) -> bool:
+        return self.is_reachable
+
     async def query_snapshot_transfer(self, peer: NodeId, transfer_id: str) -> TransferStatus:
         if not self.is_reachable:
             raise SnapshotTransferError("unreachable")
