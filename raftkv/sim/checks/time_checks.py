@@ -8,7 +8,7 @@ The invariants of cluster time are explained in ``consensus/clock.py``:
 - Between two commits, cluster time never advances more than a real clock, even if the leader changes.
 - It advances by at most one election timeout until the leader next proves that it can commit: by committing
   an entry or, if it is idle, by having a quorum confirm a heartbeat.
-- A new leader continues from the latest cluster time known to itself or to a voter that has replied to it.
+- A new leader continues from the latest cluster time known to itself or to a node that voted for it.
 
 A *vote lease* keeps a voter from electing another leader for a while. Vote leases from a majority form the
 *leader lease*, during which the leader serves reads without contacting the voters.
@@ -89,8 +89,8 @@ class ClusterTimeChecker:
         # The latest heartbeat that each node has received since it started.
         self._last_heartbeats: dict[NodeId, _ClusterTimestamp] = {}
 
-        # For each node, the latest time of any voter that has replied to it since it started. A node
-        # remembers that time even if it loses the election.
+        # For each node, the latest time of any node that has voted for it since it started. A node
+        # remembers that time even if it loses the election. A denied vote carries no time.
         self._last_voter_times: dict[NodeId, _ClusterTimestamp] = {}
 
         # Each leader as observed at its election, or when it last proved that it is able to commit.
@@ -112,7 +112,7 @@ class ClusterTimeChecker:
             name = node.node_id
             heartbeat = _ClusterTimestamp(envelope.term, message.time_ms)
             self._last_heartbeats[name] = max(self._last_heartbeats.get(name, _NO_HEARTBEAT), heartbeat)
-        elif isinstance(message, RequestVoteReply) and isinstance(node.role, Candidate):
+        elif isinstance(message, RequestVoteReply) and message.granted and isinstance(node.role, Candidate):
             voter_time = self._last_heartbeats.get(envelope.sender, _NO_HEARTBEAT)
             # A voter also knows times from its log, its own leadership and its own candidacies. Those of a
             # later term take precedence over its heartbeats (``consensus/clock.py``, rule 3).

@@ -25,3 +25,15 @@ def test_later_term_from_a_lost_election_overrides_a_heartbeat(start_ms: int, is
     node.current_term = 18
     with nullcontext() if is_allowed else pytest.raises(InvariantViolation, match="before 703 ms"):
         checker.check_and_record_leader_time(Mock(), node, Mock(term_start_index=2))
+
+
+@pytest.mark.parametrize("is_granted", [False, True])
+def test_heartbeat_of_a_voter_counts_only_if_it_grants_its_vote(is_granted: bool) -> None:
+    checker = ClusterTimeChecker(clock_drift=0)
+    voter = Mock(node_id="n2", current_term=6)
+    checker.on_message_received(voter, Mock(term=6, message=Heartbeat(Index(1), Index(1), 1, time_ms=645)))
+    node = Mock(node_id="n1", current_term=7, role=Mock(Candidate), cluster_time_ms=524)
+    node.log.snapshot_meta_at.return_value = SnapshotMeta(Index(1), Term(6), time_ms=524)
+    checker.on_message_received(node, Mock(sender="n2", term=7, message=RequestVoteReply(is_granted)))
+    with pytest.raises(InvariantViolation, match="before 645 ms") if is_granted else nullcontext():
+        checker.check_and_record_leader_time(Mock(), node, Mock(term_start_index=2))
