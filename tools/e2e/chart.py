@@ -415,7 +415,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         shell.substitutions = {
             "deploy/chart": shlex.quote(str(options.chart.resolve())),
             "registry.example.com/raftkv:0.8.0": options.image,
-            "registry.example.com/raftkv:0.7.1": options.new_image,
+            "registry.example.com/raftkv:0.8.1": options.new_image,
             "raftkv.default.svc": f"raftkv.{options.namespace}.svc",
         }
         if "install" in steps:
