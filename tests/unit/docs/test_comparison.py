@@ -6,7 +6,7 @@ import re
 
 from tools.harness.pages import extract_section, read_doc_page
 
-FIGURE = r"\**([\d,]+)"
+FIGURE = r"\**([\d,.]+)"
 
 
 def read_benchmark_row(row: str) -> list[str]:
@@ -33,4 +33,5 @@ def test_readme_etcd_comparison_matches_benchmarks_page() -> None:
         read_failover_medians("SIGSTOP"),
         read_benchmark_row("puts/s, 50 tasks (`AsyncClient`)"),
         read_benchmark_row("puts/s, one at a time"),
+        read_benchmark_row("follower restart with 100 keys, s"),
     ]
