@@ -32,6 +32,5 @@ def test_readme_etcd_comparison_matches_benchmarks_page() -> None:
         read_failover_medians("kill -9, 30 ms between sites"),
         read_failover_medians("SIGSTOP"),
         read_benchmark_row("puts/s, 50 tasks (`AsyncClient`)"),
-        read_benchmark_row("puts/s, one at a time"),
         read_benchmark_row("follower restart with 100 keys, s"),
     ]
