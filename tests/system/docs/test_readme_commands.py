@@ -171,13 +171,14 @@ def test_other_readme_commands_succeed_in_order_in_single_shell(tmp_path: Path) 
     commands = re.findall(r"`((?:(?:\.venv/bin/)?python|raftkv) [^`]+)`", README)
 
     # These run until Ctrl-C. Each replaces its shell, so that the test can interrupt it.
+    commands.remove(".venv/bin/python jobs.py")
     commands.remove("raftkv playground")
     playground = f"exec raftkv playground --no-open --port {reserve_ports(10)[0]}"
     assert f"`{ACTIVATE.strip()}`" in README
     with checkout_in(tmp_path) as checkout:
         checkout.start_cluster()
         assert "hello from Python\n" in checkout.paste(ACTIVATE, "\n".join(commands))
-        jobs = checkout.start(ACTIVATE, "exec python jobs.py")
+        jobs = checkout.start(ACTIVATE, "exec .venv/bin/python jobs.py")
         block_until(lambda: jobs.poll() is not None or "+00:00\n" in checkout.output())
         jobs.send_signal(signal.SIGINT)
         assert (jobs.wait(DEADLINE_S), checkout.output().splitlines()[0]) == (0, "welcome ada")
