@@ -194,8 +194,7 @@ class HistoryCheckingClient:
         jump went undetected, which can happen while there is no leader.
         """
         is_single_group = len(self._clusters.all_groups) == 1
-        were_all_jumps_detected = self._clusters.timestamps_unreliable_until_ms < since_ms
-        return is_single_group and were_all_jumps_detected
+        return is_single_group and self._clusters.were_clock_jumps_detected_since(since_ms)
 
     def _have_clocks_agreed_since(self, since_ms: float) -> bool:
         """Return whether all members' clocks show the same time, and none has jumped since ``since_ms``."""

@@ -182,3 +182,38 @@ def test_diff_from_before_group_removal_raises_revision_compacted_despite_clock_
 ) -> None:
     report = run_and_report(GroupRemoved(is_set_back_first=is_set_back_first))
     assert report.failure is None, report.trace
+
+
+class ClockSetBackDuringOutage(HistorySimulation):
+    """The only node is down while its clock is set back. It can't know how long it was down."""
+
+    def __init__(self) -> None:
+        super().__init__(0, plan=HistoryPlan(node_count=1, duration_ms=0.0))
+
+    async def run_scenario(self) -> None:
+        server = self.clusters.list_member_servers()[0]
+        key = LONG_LIVED_KEYS[0]
+        for _ in range(2):
+            await asyncio.sleep(3.0)
+            self.workload.submit_write(key, Put(key, self.workload.next_unique_value()))
+        await asyncio.sleep(0.5)
+        self.groups[0].faults.stop()  # Or the node would be restarted early.
+        server.kill()
+        self.groups[0].faults.history.set_clock_skew([server], -15_000.0)
+        await asyncio.sleep(6.0)
+        server.start()
+        await asyncio.sleep(0.2)
+        diff = await self.clients.fetch_and_check_diff(server, LONG_LIVED_SELECTOR, RelativeTime(2_000))
+        shown = diff.since.observed_versions[key]
+        assert shown == self.clusters.model.versions_by_key[key][1].revision_and_value
+
+        # Later, a relative time is exact again.
+        self.workload.submit_write(key, Put(key, self.workload.next_unique_value()))
+        await asyncio.sleep(10.0)
+        assert self.clusters.were_clock_jumps_detected_since(self.world.now_ms - 5_000)
+
+
+@pytest.mark.slow
+def test_relative_time_may_reach_too_far_back_before_the_first_write_after_an_outage() -> None:
+    report = run_and_report(ClockSetBackDuringOutage())
+    assert report.failure is None, report.trace
