@@ -133,10 +133,6 @@ class StatusReportForPeers(
     last_term: int
     # The cluster's current feature level.
     level: int
-    # Always true, and only sent for 0.7.0, which refuses to replace a job while a member omits it.
-    supports_job_successors: bool
-    # Always true, and only sent for 0.7.0, which derives plain idempotency keys while a member omits it.
-    derives_numbered_keys: bool
     warnings: dict[str, str]
 
 

@@ -83,7 +83,7 @@ class RejectedData(Struct, frozen=True):
 class NodeReport(Struct, frozen=True):
     """The fields of ``GET /v1/status`` that a diagnosis needs. See ``database/status.py``.
 
-    A bootstrapping node, a node of the last release and a report for peers each lack some.
+    The status of a bootstrapping node and the report for peers each lack some.
     """
 
     node: str = ""
@@ -99,7 +99,6 @@ class NodeReport(Struct, frozen=True):
     outgoing: Sequence[str] = ()
     last_index: int = 0
     last_term: int = 0
-    term_starts: Sequence[tuple[int, int]] = ()
     links: Mapping[str, PeerLink] = {}
     rejected_by: Mapping[str, str] = {}
     rejected_peers: Mapping[str, RejectedData] = {}
@@ -117,8 +116,7 @@ class NodeReport(Struct, frozen=True):
     @property
     def log_end(self) -> tuple[int, int]:
         """The term and index of the last entry, by which Raft compares logs (section 5.4.1)."""
-        # 0.7.0 doesn't report ``last_term``.
-        return max([self.last_term, *(term for _, term in self.term_starts)]), self.last_index
+        return self.last_term, self.last_index
 
     @property
     def connected_peers(self) -> set[str]:

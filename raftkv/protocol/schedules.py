@@ -25,8 +25,7 @@ RESUMED_KEY = f"{CONTROLS_PREFIX}resumed"
 # Exists while a manual run waits. The claim of that run deletes it.
 TRIGGERED_KEY = f"{CONTROLS_PREFIX}triggered"
 
-# Ends a scheduler's election value. It is only there for nodes of 0.7.0, which reject a pause or a trigger
-# while a scheduler lacks it.
+# Ends the election value of a scheduler of 0.8.0.
 OBEYS_CONTROLS_SUFFIX = b" (obeys controls)"
 
 # "enqueued" is only reported. Such a run is stored as "succeeded" with a ``task``, because schedulers

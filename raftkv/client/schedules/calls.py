@@ -64,7 +64,7 @@ class ScheduleInfo:
             the last run is in the future.
         paused_since: When the schedule was paused, in UTC, or None if it isn't paused.
         triggered_at: When the manual run that waits to start was triggered, in UTC, or None if none waits.
-        has_old_scheduler: Always False. It remains for programs that were written for 0.7.0.
+        has_old_scheduler: Always False. It remains for programs that were written for 0.8.0 or earlier.
         failed_due: The due time of the last finished scheduled run, if that failed or was interrupted. It
             stays until a run for that due time or a later one succeeds.
     """

@@ -43,7 +43,6 @@ from raftkv.client.schedules.controls import Control, ControlsChanged, ScheduleC
 from raftkv.client.schedules.cron import CronExpression, ScheduleExpression, parse_expression
 from raftkv.errors import RaftkvError
 from raftkv.protocol.schedules import (
-    OBEYS_CONTROLS_SUFFIX,
     RETAINED_RUNS,
     STATE_KEY,
     TRIGGERED_KEY,
@@ -228,7 +227,7 @@ class ScheduleRunner:
         self._time_limit_s = parse_time_limit_s(time_limit)
         self._prefix = build_recipe_prefix("schedules", name)
         self.election_name = f"{self._prefix}leader"
-        self.election_value = describe_current_process() + OBEYS_CONTROLS_SUFFIX
+        self.election_value = describe_current_process()
         self._controls = ScheduleControls(runtime, client, self._prefix)
         # The latest due time that this process has claimed. Unlike the stored state, it isn't rolled back
         # when the cluster is restored from a backup.

@@ -1,9 +1,7 @@
 // Finds the members that were rejected for their data directory, by the rules of protocol/diagnosis.py.
 
 const hasData = (report) => report.knows_members !== false || report.repairing;
-// 0.7.0 doesn't report `last_term`.
-const getLastTerm = (report) => report.last_term ?? report.term_starts?.at(-1)?.[1] ?? 0;
-const byLogEnd = (a, b) => getLastTerm(b) - getLastTerm(a) || b.last_index - a.last_index;
+const byLogEnd = (a, b) => b.last_term - a.last_term || b.last_index - a.last_index;
 const byNewestLog = (a, b) => byLogEnd(a, b) || (a.node < b.node ? -1 : 1);
 
 /** Return the peers that reject a node's data directory, as opposed to its cluster id. */

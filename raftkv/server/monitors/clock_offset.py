@@ -4,7 +4,7 @@ Each node judges only its own clock, and the leader's clock counts like any othe
 which must always choose a time, this uses only recent reports, and admits when it can't tell who is wrong.
 
 A delayed report makes its sender's clock seem behind, but never ahead. So a node believes that it is far
-ahead of a peer only if that peer sees it too. Peers of 0.7.0 don't say what they see.
+ahead of a peer only if that peer sees it too.
 """
 
 from __future__ import annotations
@@ -89,8 +89,8 @@ class ClockOffsetMonitor:
                 continue
             offset_ms = local_ms - (reported_ms + age_ms)
             clocks_ahead = report.get(_CLOCKS_AHEAD_FIELD)
-            is_denied = isinstance(clocks_ahead, list) and self._node_id not in clocks_ahead
-            if offset_ms > MAX_OFFSET_MS and is_denied:
+            is_confirmed = isinstance(clocks_ahead, list) and self._node_id in clocks_ahead
+            if offset_ms > MAX_OFFSET_MS and not is_confirmed:
                 continue
             offsets_ms[peer.node] = offset_ms
         return offsets_ms

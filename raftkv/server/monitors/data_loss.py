@@ -54,8 +54,7 @@ class DataLossMonitor:
             for peer in peers
             if peer.connected and peer.status
         ]
-        # 0.7.0 doesn't tell its peers where its log ends, so it counts as possibly ahead.
-        return diagnose([local_report, *(report for report in peer_reports if report.last_term)])
+        return diagnose([local_report, *peer_reports])
 
     def _log(self, diagnosis: Diagnosis) -> None:
         fields = {"cause": diagnosis.cause, "advice": " ".join(diagnosis.steps)}

@@ -321,7 +321,7 @@ def test_claim_with_waiter_is_rejected(client: Connection, path: str, field: str
 
 
 def test_claim_with_empty_waiter_is_accepted(client: Connection) -> None:
-    """A node of 0.7.0 adds the field when it forwards a batch to another group."""
+    """The OpenAPI document of 0.8.0 allows that."""
     claim = {"prefix": "q/", "lease": grant_lease(client), "waiter": ""}
     reply = post(client, "/v1/batch", {"ops": [{"put": {"key": "q/1", "value": ""}}, {"claim": claim}]})
     assert reply.json["results"][1]["claim"]["item"]["key"] == "q/1"

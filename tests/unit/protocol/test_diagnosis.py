@@ -22,9 +22,9 @@ def test_repairing_node_is_never_the_survivor() -> None:
     assert diagnose([repairing]).steps[-1] == "Otherwise, restore a backup."
 
 
-def test_last_term_of_an_old_release_comes_from_its_term_starts() -> None:
-    old = make_survivor("n5", last_index=5, term_starts=[(1, 1), (4, 3)])
-    assert diagnose([make_survivor("n4", last_index=9, last_term=2), old]).survivor == "n5"
+def test_survivor_is_the_node_with_the_latest_term_even_if_its_log_is_shorter() -> None:
+    later = make_survivor("n5", last_index=5, last_term=3)
+    assert diagnose([make_survivor("n4", last_index=9, last_term=2), later]).survivor == "n5"
 
 
 @pytest.mark.parametrize(

@@ -13,7 +13,7 @@ NODES = [NodeId(f"n{number}") for number in range(1, 6)]
 
 
 def make_peers(*ahead_s: int, age_ms: int = 100, **fields: object) -> list[PeerView]:
-    """Return n2, n3 and so on, with clocks so far ahead of n1's. Without ``fields``, they run 0.7.0."""
+    """Return n2, n3 and so on, with clocks so far ahead of n1's."""
     return [
         PeerView(node, "", True, None, {"clock_ms": NOW_MS + 1000 * seconds - age_ms, **fields}, age_ms)
         for node, seconds in zip(NODES[1:], ahead_s, strict=False)
@@ -42,8 +42,8 @@ def test_warning_names_both_clocks_without_majority(voter_count: int, ahead_s: l
 
 
 @pytest.mark.parametrize("voters", [NODES[:3], NODES[1:2]], ids=["voter", "learner"])
-def test_wrong_clock_is_found_beside_previous_release(voters: list[NodeId]) -> None:
-    assert "n1 is 90s ahead of most voters" in get_warning(voters, make_peers(-90, -90))
+def test_clock_that_is_ahead_of_all_others_is_found(voters: list[NodeId]) -> None:
+    assert "n1 is 90s ahead of most voters" in get_warning(voters, make_peers(-90, -90, clocks_ahead=["n1"]))
 
 
 def test_old_reports_are_ignored() -> None:
@@ -58,6 +58,6 @@ def test_delayed_reports_are_not_mistaken_for_fast_local_clock() -> None:
 def test_backlog_of_reports_after_each_pause_is_ignored() -> None:
     monitor = ClockOffsetMonitor(NODES[0])
     for ahead_s in [-60, -30, 0] * 10:
-        monitor.check(NOW_MS, NODES[:3], make_peers(ahead_s, ahead_s))
+        monitor.check(NOW_MS, NODES[:3], make_peers(ahead_s, ahead_s, clocks_ahead=["n1"]))
         assert not monitor.build_warnings()
         assert not monitor.offset_ms

@@ -332,15 +332,6 @@ async def test_run_that_is_missed_after_restore_and_resume_is_caught_up(
         assert report.log == [(22, 20)]
 
 
-async def test_scheduler_marks_its_election_entry_for_nodes_of_0_7_0(
-    client: AsyncClient, report: Report
-) -> None:
-    """Without the mark, they reject a pause or a trigger."""
-    async with report.scheduler(client):
-        leader = await client.leader(f"{PREFIX}leader")
-        assert leader.value.endswith(b" (obeys controls)")
-
-
 async def test_controls_need_read_and_write_permission_for_schedule(account: Account, report: Report) -> None:
     async with report.scheduler(account.admin), account.client() as user:
         controls = (user.pause_schedule, user.trigger_schedule, user.resume_schedule)
