@@ -7,13 +7,14 @@ With raftkv installed, run::
 The proposers P and Q want different values. A, B and C are the acceptors, and L is the learner. A row shows a
 message, and then the acceptors' state: ``2 tea@1`` has promised ballot 2, and accepted "tea" in ballot 1.
 
-The algorithm is in ``raftkv/consensus/synod.py`` (internal, not a stable API). This file is only the network:
-each scenario decides which acceptors a message reaches. Change that, and try to get two values chosen.
+The algorithm is in ``raftkv/consensus/variants/synod.py`` (internal, not a stable API). This file is only
+the network: each scenario decides which acceptors a message reaches. Change that, and try to get two values
+chosen.
 """
 
 from __future__ import annotations
 
-from raftkv.consensus.synod import AcceptedProposal, Acceptor, PaxosLearner, Proposer
+from raftkv.consensus.variants.synod import AcceptedProposal, Acceptor, PaxosLearner, Proposer
 
 
 def choose_one_value() -> None:

@@ -60,9 +60,6 @@ class PriorityTracker:
         # When this node stops yielding in the current election. None until it begins to yield.
         self._yield_until_ms: float | None = None
 
-        # Whether this node's latest campaign was for a leadership transfer.
-        self.was_transfer_target = False
-
     def get_local_priority(self, now_ms: float) -> Priority:
         return Priority(now_ms < self._resigned_until_ms, self.avoids_leadership)
 

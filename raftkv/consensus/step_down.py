@@ -146,7 +146,7 @@ class StepDownPolicy:
         """
         state = self._state
         priority = state.priorities.get_local_priority(state.now_ms)
-        if state.priorities.was_transfer_target:
+        if leader.was_transfer_target:
             # An operator may have named this node, after repairing its uplink.
             priority = priority._replace(has_resigned=False)
         elapsed_ms = state.now_ms - self._handed_over_at_ms

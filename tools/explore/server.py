@@ -12,7 +12,6 @@ from math import inf
 from typing import Any, Literal, NamedTuple, assert_never
 
 from raftkv.consensus import ConsensusNode, Envelope, Log
-from raftkv.consensus.election import RaftElection
 from raftkv.consensus.messages import (
     FollowerInfo,
     InstallSnapshot,
@@ -21,7 +20,6 @@ from raftkv.consensus.messages import (
     PreVote,
     PreVoteReply,
 )
-from raftkv.consensus.paxos import PaxosElection
 from raftkv.consensus.ready import ReadGrant
 from raftkv.consensus.roles import Leader, Looking, PreCandidate
 from raftkv.consensus.types import (
@@ -37,10 +35,8 @@ from raftkv.consensus.types import (
     StorageWriteId,
     Term,
 )
-from raftkv.consensus.zab import ZabElection
+from raftkv.consensus.variants import ELECTIONS
 from tools.explore.disk import Disk
-
-ELECTIONS = {"raft": RaftElection, "paxos": PaxosElection, "zab": ZabElection}
 
 EventKind = Literal[
     "receive",  # A message arrives. The argument is its ``Envelope``.

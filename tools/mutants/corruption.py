@@ -451,7 +451,7 @@ ALL = (
     Mutant("segments not preallocated", ((wal.Wal, "_resize_to_full_capacity", _skip_preallocation),)),
     Mutant(
         "corrupt node's vote ignores its lost entries",
-        (edit(RaftElection, "_is_candidate_log_acceptable", "self._state.log_end_before_repair", "(0, 0)"),),
+        (edit(RaftElection, "_lacks_our_lost_entries", "self._state.log_end_before_repair", "(0, 0)"),),
         scenario=lost_membership_change,
     ),
     Mutant(

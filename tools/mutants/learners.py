@@ -9,9 +9,9 @@ from collections.abc import Callable
 from typing import Any
 from unittest.mock import patch
 
-from raftkv.consensus import paxos_voter
 from raftkv.consensus.core import RaftState
 from raftkv.consensus.types import AddLearner, MembershipChange, PromoteLearner, RaftLimits
+from raftkv.consensus.variants import paxos_voter
 from raftkv.server.monitors.members import MembershipMonitor
 from raftkv.sim.node.server import SimServer
 from raftkv.sim.world.durable import DiskCopy

@@ -1,16 +1,16 @@
-"""Mutants of ``consensus/paxos.py`` and the code that it relies on, for ``table.py``."""
+"""Mutants of ``consensus/variants/paxos.py`` and the code that it relies on, for ``table.py``."""
 
 from __future__ import annotations
 
 from dataclasses import replace
 from typing import Any
 
-from raftkv.consensus import paxos_voter
 from raftkv.consensus.election import RaftElection
 from raftkv.consensus.messages import Promise
 from raftkv.consensus.node import ConsensusNode
-from raftkv.consensus.paxos import PaxosElection
 from raftkv.consensus.types import Entry, StorageWriteId
+from raftkv.consensus.variants import paxos_voter
+from raftkv.consensus.variants.paxos import PaxosElection
 from tools.mutants.mutant import edit
 
 Patch = tuple[Any, str, Any]

@@ -10,7 +10,7 @@ from raftkv.consensus.node import ConsensusNode
 from raftkv.consensus.replication import LogReplicator
 from raftkv.consensus.roles import Leader
 from raftkv.consensus.transfer import LeaderTransferHandler
-from raftkv.consensus.types import NodeId
+from raftkv.consensus.types import NodeId, Term
 from tools.mutants.mutant import edit
 
 Patch = tuple[Any, str, Any]
@@ -50,10 +50,10 @@ def vote_twice_for_transfer() -> Patch:
     """Let a node vote a second time in a term if the request belongs to a transfer."""
     original = RaftElection.on_request_vote
 
-    def on_request_vote(self: RaftElection, sender: NodeId, request: RequestVote) -> None:
+    def on_request_vote(self: RaftElection, sender: NodeId, term: Term, request: RequestVote) -> None:
         if request.transfer and not isinstance(self._state.role, Leader):
             self._state.voted_for = None
-        original(self, sender, request)
+        original(self, sender, term, request)
 
     return RaftElection, "on_request_vote", on_request_vote
 

@@ -13,8 +13,8 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
 
-from raftkv.consensus.synod import AcceptedProposal, Acceptor, PaxosLearner
 from raftkv.consensus.types import Entry, InvariantViolation, NodeId, Term
+from raftkv.consensus.variants.synod import AcceptedProposal, Acceptor, PaxosLearner
 from raftkv.sim.world.world import SimWorld
 
 

@@ -1,8 +1,8 @@
 """A fault that scrambles Zab's Fast Leader Election, to test the phases that follow it.
 
 The election nearly always chooses one node, and the right one, which hides mistakes in discovery. Safety must
-not depend on that choice (``consensus/zab.py``), so this fault forges the election's messages: several
-*contenders* get random ranks that beat every real log, and each is told that its peers support it.
+not depend on that choice (``consensus/variants/zab.py``), so this fault forges the election's messages:
+several *contenders* get random ranks that beat every real log, and each is told that its peers support it.
 """
 
 from __future__ import annotations

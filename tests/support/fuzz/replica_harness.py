@@ -11,7 +11,6 @@ from typing import Any
 from raftkv.consensus import ConsensusNode, Log
 from raftkv.consensus import messages as m
 from raftkv.consensus.election import RaftElection
-from raftkv.consensus.paxos import PaxosElection
 from raftkv.consensus.roles import Candidate, Leader, Looking
 from raftkv.consensus.types import (
     MAX_NUMBER,
@@ -24,6 +23,7 @@ from raftkv.consensus.types import (
     NodeId,
     Term,
 )
+from raftkv.consensus.variants.paxos import PaxosElection
 from raftkv.replica.replica import Replica, ReplicaLimits
 from raftkv.state_machine.commands.commands import BatchId, encode_batch
 from raftkv.state_machine.engine.machine import KvMachine
@@ -134,7 +134,7 @@ class ReplicaHarness:
         if isinstance(role, Looking):
             self.receive(m.Notification(role.round, role.vote))
             self.receive(m.FollowerInfo(role.round, self.node.current_term))
-            self.advance(role.election_due_at_ms - self.now_ms)
+            self.advance(self.node.tick_due_at_ms - self.now_ms)
         else:
             self.receive(m.PreVoteReply(Term(self.node.current_term + 1), True))
         assert isinstance(self.node.role, Candidate)

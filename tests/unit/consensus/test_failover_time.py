@@ -271,4 +271,4 @@ def test_process_pause_during_pre_vote_does_not_prolong_head_start() -> None:
     role = cluster.node("n3").role
     assert isinstance(role, PreCandidate)
     assert role.has_won
-    assert role.election_due_at_ms < cluster.now_ms + cluster.timing.election_timeout_max_ms
+    assert cluster.node("n3").tick_due_at_ms < cluster.now_ms + cluster.timing.election_timeout_max_ms

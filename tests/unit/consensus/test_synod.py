@@ -12,8 +12,8 @@ from typing import NamedTuple, TypeVar
 
 import pytest
 
-from raftkv.consensus import synod
-from raftkv.consensus.synod import AcceptedProposal, Acceptor, PaxosLearner, Proposer
+from raftkv.consensus.variants import synod
+from raftkv.consensus.variants.synod import AcceptedProposal, Acceptor, PaxosLearner, Proposer
 from tools.mutants.mutant import edit
 
 ACCEPTORS = ("a", "b", "c")

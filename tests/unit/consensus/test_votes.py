@@ -6,8 +6,8 @@ import pytest
 
 from raftkv.consensus import ConsensusNode, Envelope, Log
 from raftkv.consensus.messages import MAX_ARRAY_ITEMS, Prepare, RequestVote
-from raftkv.consensus.paxos_voter import find_missing_entries
 from raftkv.consensus.types import HardState, Index, LogEnd, Membership, NodeId, RaftLimits, Term
+from raftkv.consensus.variants.paxos_voter import find_missing_entries
 from raftkv.transport.wire.frames import MAX_FRAME_BYTES
 from tests.support.consensus.harness import entries
 from tests.support.consensus.single_node import NodeHarness, extract_votes

@@ -20,7 +20,6 @@ from hypothesis import strategies as st
 from raftkv.consensus import messages as m
 from raftkv.consensus.election import RaftElection
 from raftkv.consensus.membership import encode_membership
-from raftkv.consensus.paxos import PaxosElection
 from raftkv.consensus.types import (
     MAX_NUMBER,
     AddLearner,
@@ -37,7 +36,8 @@ from raftkv.consensus.types import (
     Term,
     UpdateAddress,
 )
-from raftkv.consensus.zab import ZabElection
+from raftkv.consensus.variants.paxos import PaxosElection
+from raftkv.consensus.variants.zab import ZabElection
 from raftkv.errors import Outcome, RaftkvError, TooManyRequests
 from tests.support.fuzz.replica_harness import LOCAL_NODE, ReplicaHarness, encode_put_batch, make_entry
 from tests.support.scale import examples

@@ -33,7 +33,7 @@ class MonitorHarness:
         )
         membership = Membership(Membership.from_voters(*voters).voters, incarnations=incarnations)
         self.node: Any = node or SimpleNamespace(
-            node_id=N1, membership=membership, join_index=5, leader=None, role=Follower(None, 0.0)
+            node_id=N1, membership=membership, join_index=5, leader=None, role=Follower(None)
         )
         self.rejecting: dict[NodeId, tuple[CloseCode, str]] = {}
         self.statuses: dict[NodeId, dict[str, Any]] = {}
@@ -143,7 +143,7 @@ async def test_peer_acknowledged_index_survives_step_down_and_resets_if_peer_dat
     process.node.role = Leader(progress, Index(1), 0.0, 0.0, LeaderClusterClock(0.0, 0.0))
     process.node.commit_index = Index(20)
     process.monitor.check()
-    process.node.role = Follower(None, 0.0)  # step down
+    process.node.role = Follower(None)  # step down
     assert (process.monitor.acknowledged_index(N2), process.monitor.acknowledged_index(N3)) == (20, 10)
     incarnations = ((N2, Incarnation("new disk", 1, "x")),)
     process.node.membership = Membership(process.node.membership.voters, incarnations=incarnations)

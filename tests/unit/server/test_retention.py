@@ -124,7 +124,7 @@ def test_log_is_retained_only_for_connected_members_making_progress() -> None:
     advancing.record_ack(Index(7))
     assert retention.refresh_retention_indexes(role, Index(0)) == {N2: 7}
     assert retention.refresh_retention_indexes(role, Index(8)) == {}, "only a snapshot can help"
-    assert retention.refresh_retention_indexes(Follower(None, 0.0), Index(0)) == {}
+    assert retention.refresh_retention_indexes(Follower(None), Index(0)) == {}
 
 
 def test_log_retention_ends_when_snapshot_is_installed_receiver_stalls_or_send_fails() -> None:

@@ -33,7 +33,7 @@ one more: a node doesn't join phase 0 while it is bound by a vote lease, because
 from __future__ import annotations
 
 from raftkv.consensus.core import RaftState
-from raftkv.consensus.election import ElectionAlgorithm, RaftElection
+from raftkv.consensus.election import RaftElection
 from raftkv.consensus.messages import (
     AckEpoch,
     FollowerInfo,
@@ -48,17 +48,19 @@ from raftkv.consensus.messages import (
 from raftkv.consensus.progress import ReplicationMode
 from raftkv.consensus.quorum import VoteResult
 from raftkv.consensus.roles import Follower, Leader, Looking
+from raftkv.consensus.timer import ElectionTimer, RestartReason
 from raftkv.consensus.types import Index, LogEnd, NodeId, Term
+from raftkv.consensus.variants.paxos_voter import PaxosAwareElection
 
 # How long a node waits for a better vote once a quorum agrees, in ``RaftTiming.fast_election_step_ms``.
 _FINALIZE_WAIT_STEPS = 5
 
 
-class ZabElection(RaftElection):
-    """Both sides of a Zab election. Raft and Paxos candidates are answered as in ``RaftElection``."""
+class ZabElection(PaxosAwareElection):
+    """Both sides of a Zab election. Raft and Paxos candidates are answered as usual."""
 
-    def __init__(self, state: RaftState) -> None:
-        super().__init__(state)
+    def __init__(self, state: RaftState, timer: ElectionTimer) -> None:
+        super().__init__(state, timer)
 
         # Numbers the attempts to elect a leader (ZooKeeper's ``logicalclock``). It isn't persisted.
         self._round = 0
@@ -81,13 +83,13 @@ class ZabElection(RaftElection):
 
     # -- phase 0: Fast Leader Election ---------------------------------------------------------------------
 
-    def tick(self) -> None:
-        """End the wait for a better vote, or else the round. Only called when the timer is due."""
+    def on_timeout(self) -> None:
+        """End the wait for a better vote, or else the round."""
         role = self._state.role
         if isinstance(role, Looking) and role.is_finalizing:
             self._start_discovery(role)
         else:
-            super().tick()
+            super().on_timeout()
 
     def _become_pre_candidate(self) -> None:
         """Start a new round instead of a PreVote. This forgets the votes for a node that has failed."""
@@ -109,9 +111,10 @@ class ZabElection(RaftElection):
         state = self._state
         self._round = round_number
         # A node that yields still takes part, but only votes for others.
-        is_nominee = self._can_lead and not self._should_yield()
+        is_nominee = self._can_lead and not self._timer.should_yield()
         vote = Vote(*self._log_end, leader=state.node_id if is_nominee else None)
-        state.role = Looking(round_number, self._random_election_deadline(), vote)
+        state.role = Looking(round_number, vote)
+        self._timer.restart(RestartReason.ZAB_ROUND_ADVANCED)
         return state.role
 
     def _announce_vote(self, role: Looking) -> None:
@@ -122,7 +125,6 @@ class ZabElection(RaftElection):
     def on_notification(self, sender: NodeId, notification: Notification) -> None:
         """Record ``sender``'s vote, and adopt it if it is better than ours."""
         state = self._state
-        self._maybe_shorten_campaign(sender)
         if not self._can_join_election(sender):
             return
         role = state.role
@@ -140,7 +142,7 @@ class ZabElection(RaftElection):
                 role.vote = vote
                 role.is_finalizing = False
                 role.has_decided = False
-                role.election_due_at_ms = self._random_election_deadline()
+                self._timer.restart(RestartReason.ZAB_ROUND_ADVANCED)
                 is_vote_new = True
         if is_vote_new:
             self._announce_vote(role)
@@ -157,10 +159,9 @@ class ZabElection(RaftElection):
         """Return False while an epoch is being established, or if this node couldn't accept one."""
         state = self._state
         return (
-            isinstance(state.role, Follower | Looking)
-            and not self._is_awaiting_other_candidate(sender)
+            self._timer.should_support(sender)
+            and isinstance(state.role, Follower | Looking)
             and not state.is_writing_hard_state
-            and not state.health.is_disk_stalled(state.now_ms)
         )
 
     def _finalize_if_agreed(self, role: Looking) -> None:
@@ -175,7 +176,7 @@ class ZabElection(RaftElection):
         is_behind = (vote.last_log_term, vote.last_log_index) > (state.log.last_term, state.log.last_index)
         if self._is_quorum(supporters) or (is_behind and vote.leader in supporters):
             role.is_finalizing = True
-            role.election_due_at_ms = state.now_ms + _FINALIZE_WAIT_STEPS * state.timing.fast_election_step_ms
+            self._timer.due_at_ms = state.now_ms + _FINALIZE_WAIT_STEPS * state.timing.fast_election_step_ms
 
     # -- phase 1: discovery --------------------------------------------------------------------------------
 
@@ -183,7 +184,7 @@ class ZabElection(RaftElection):
         state = self._state
         role.is_finalizing = False
         role.has_decided = True
-        role.election_due_at_ms = self._random_election_deadline()
+        self._timer.restart(RestartReason.ZAB_ROUND_ADVANCED)
         assert role.vote.leader is not None
         if role.vote.leader == state.node_id:
             self._maybe_propose_epoch(role)
@@ -267,7 +268,7 @@ class ZabElection(RaftElection):
 
 
 def on_election_message(
-    state: RaftState, election: ElectionAlgorithm, sender: NodeId, message: ZabElectionMessage
+    state: RaftState, election: RaftElection, sender: NodeId, message: ZabElectionMessage
 ) -> None:
     """Handle a Zab node's message, whichever algorithm this node campaigns with."""
     match election, message:
@@ -280,7 +281,7 @@ def on_election_message(
 
 
 def _echo_acceptable_vote(
-    state: RaftState, election: ElectionAlgorithm, sender: NodeId, notification: Notification
+    state: RaftState, election: RaftElection, sender: NodeId, notification: Notification
 ) -> None:
     """As a Raft or Paxos node, support a vote whose log would get our PreVote.
 

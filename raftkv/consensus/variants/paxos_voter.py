@@ -7,12 +7,38 @@ switch algorithms one node at a time. See ``paxos.py`` for the numbered rules an
 from __future__ import annotations
 
 from raftkv.consensus.core import RaftState
+from raftkv.consensus.election import RaftElection
 from raftkv.consensus.log import Log
-from raftkv.consensus.messages import PaxosPreVote, Prepare, Promise
+from raftkv.consensus.messages import PaxosPreVote, Prepare, PreVote, Promise, RequestVote
+from raftkv.consensus.roles import Follower
+from raftkv.consensus.timer import ElectionTimer
 from raftkv.consensus.types import Entry, Index, NodeId, RaftLimits, Term
 
 # How long a voter waits after a large ``Promise`` before it offers another, in maximum election timeouts.
 _LARGE_PROMISE_BACKOFF_TIMEOUTS = 10
+
+
+class PaxosAwareElection(RaftElection):
+    """Campaigns with Raft, and also answers Paxos candidates."""
+
+    def __init__(self, state: RaftState, timer: ElectionTimer) -> None:
+        super().__init__(state, timer)
+        withhold_large_promises(state)
+
+    def on_leader_contact(self, leader: NodeId) -> Follower:
+        withhold_large_promises(self._state)
+        return super().on_leader_contact(leader)
+
+    def _is_candidate_log_acceptable(self, sender: NodeId, request: PreVote | RequestVote) -> bool:
+        if isinstance(request, PaxosPreVote | Prepare):
+            return not self._lacks_our_lost_entries(request) and can_promise(self._state, sender, request)
+        return super()._is_candidate_log_acceptable(sender, request)
+
+    def _send_vote(self, candidate: NodeId, request: RequestVote) -> None:
+        if isinstance(request, Prepare):
+            send_promise(self._state, candidate, request)
+        else:
+            super()._send_vote(candidate, request)
 
 
 def can_promise(state: RaftState, candidate: NodeId, request: PaxosPreVote | Prepare) -> bool:

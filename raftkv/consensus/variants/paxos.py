@@ -59,13 +59,14 @@ progress may therefore contain entries that the log no longer has; see ``Storage
 from __future__ import annotations
 
 from raftkv.consensus.core import RaftState
-from raftkv.consensus.election import RaftElection
 from raftkv.consensus.messages import PaxosPreVote, Prepare, PreVote, Promise, RequestVote, RequestVoteReply
-from raftkv.consensus.roles import Candidate
+from raftkv.consensus.roles import Candidate, Follower
+from raftkv.consensus.timer import ElectionTimer
 from raftkv.consensus.types import Index, NodeId, Term
+from raftkv.consensus.variants.paxos_voter import PaxosAwareElection
 
 
-class PaxosElection(RaftElection):
+class PaxosElection(PaxosAwareElection):
     """The candidate's side of a Paxos election. The voter's side is in ``paxos_voter.py``.
 
     For example, with each log written as the terms of its entries::
@@ -77,6 +78,19 @@ class PaxosElection(RaftElection):
     The voter's log is better, and the common entry is at index 2. The vote therefore carries entries 3 and 4.
     The candidate replaces its own entry 3 with them, and then counts the vote.
     """
+
+    def __init__(self, state: RaftState, timer: ElectionTimer) -> None:
+        super().__init__(state, timer)
+        # The last term in which this node may have had a leader, or been the leader.
+        self._last_term_with_leader = state.current_term
+
+    def on_leader_contact(self, leader: NodeId) -> Follower:
+        self._last_term_with_leader = self._state.current_term
+        return super().on_leader_contact(leader)
+
+    def _become_leader(self) -> None:
+        self._last_term_with_leader = self._state.current_term
+        super()._become_leader()
 
     def _build_pre_vote(self) -> PreVote:
         log = self._state.log
