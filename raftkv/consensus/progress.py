@@ -233,3 +233,7 @@ class FollowerHealth:
     def is_reachable(self, now_ms: float, timing: RaftTiming) -> bool:
         """Return whether the follower sent a message within an election timeout and is still connected."""
         return not self.is_link_lost and now_ms - self.last_contact_at_ms <= timing.election_timeout_min_ms
+
+    def is_working(self, now_ms: float, timing: RaftTiming) -> bool:
+        """Return whether the follower is reachable, and its disk can persist votes and entries in time."""
+        return self.is_reachable(now_ms, timing) and not self.is_disk_slow

@@ -97,6 +97,10 @@ class LeadershipReport(TypedDict):
     avoids_leadership: bool
     # In the last five minutes, it has stepped down as the leader because its commits were overdue.
     has_resigned: bool
+    # Its disk or its log is nearly full, or its disk hangs.
+    unfit_to_lead: bool
+    # One of its recent writes has taken longer than ``--disk-timeout``.
+    recent_disk_timeout: bool
     # It is shutting down.
     stopping: bool
 

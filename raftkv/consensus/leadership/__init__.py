@@ -1,1 +1,7 @@
-"""Which node should lead, and how soon. Nothing here can affect safety, and the rules import none of it."""
+"""The policy for which node leads, and when. Safety doesn't depend on it, and no rule imports it.
+
+- ``priority.py`` ranks the voters, on one scale for all reasons not to lead.
+- ``fast_timer.py`` decides when a node campaigns, and ``campaign_delay.py`` when it lets others go first.
+- ``handover.py`` decides when a leader transfers leadership, and to whom.
+- ``resignation.py`` decides when a leader that can't commit steps down.
+"""

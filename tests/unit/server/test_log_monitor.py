@@ -83,7 +83,7 @@ def test_log_is_stuck_once_resignations_have_not_helped(size: int) -> None:
         for monitor in monitors:
             monitor.check(INTERVAL_S)
         reports.append(any(monitor.is_stuck for monitor in monitors))
-    assert leader.replica.node.priority.has_resigned
+    assert leader.replica.node.condition.has_resigned
     assert all(reports[-int(10 / INTERVAL_S) :])
     cluster.dropped_types = set()
     cluster.advance(500)
