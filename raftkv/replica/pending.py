@@ -64,9 +64,6 @@ class ReplicaLimits:
     # Time to wait for a reply before resending a request. Batches add up to 50% jitter.
     resend_ms: float = 300.0
 
-    # Worst-case bandwidth (1 Mbit/s), used to extend the resend timeout of large batches.
-    slowest_link_bytes_per_ms: float = 125.0
-
 
 @dataclass(slots=True)
 class Waiter:

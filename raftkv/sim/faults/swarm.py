@@ -357,8 +357,7 @@ def maybe_add_gray_failures(plan: SimulationPlan, random: Random) -> SimulationP
     slowest_bytes_per_ms = min_bandwidth_bytes_per_ms(limits, timing) / _SLOWEST_LINK_FACTOR
     return replace(
         plan,
-        limits=limits,
-        replica_limits=replace(plan.replica_limits, slowest_link_bytes_per_ms=slowest_bytes_per_ms),
+        limits=replace(limits, slowest_link_bytes_per_ms=slowest_bytes_per_ms),
         timing=replace(timing, disk_timeout_ms=disk_timeout_ms),
         fault_rates=(*plan.fault_rates, *((kind, per_second) for kind in kinds)),
         gray_failure=random.choice(GRAY_FAILURE_TRIALS),

@@ -5,7 +5,6 @@ from __future__ import annotations
 import pytest
 
 from raftkv.state_machine.commands.results import PutResult
-from tests.support.consensus.resignation import start_resignation_backoff
 from tests.support.replica.harness import ReplicaServer
 from tests.support.replica.slow_links import SlowLinkCluster
 from tests.support.scale import sample_case_rows
@@ -34,9 +33,6 @@ def write_repeatedly(cluster: SlowLinkCluster, server: ReplicaServer, value: byt
 def test_large_values_cause_no_election(mbit_per_s: float, size: int, asked: str) -> None:
     cluster = SlowLinkCluster(mbit_per_s)
     leader = cluster.elect()
-    if size == 4 * MIB:
-        # Each commit takes 7 s, so all writes time out. A leader that could resign would do so.
-        start_resignation_backoff(leader.replica.node)
     term = leader.replica.node.current_term
     server = leader if asked == "leader" else cluster.followers[0]
     done = write_repeatedly(cluster, server, b"x" * size, for_ms=30_000)
@@ -78,7 +74,6 @@ def test_batch_resent_during_congestion_is_appended_once() -> None:
     """The follower resends the batch, because it can't know how much other data is in flight."""
     cluster = SlowLinkCluster(10)
     leader = cluster.elect()
-    start_resignation_backoff(leader.replica.node)
     before = leader.replica.node.log.last_index
     for number in range(8):
         leader.put(b"large", b"x" * MIB, ticket=number, timeout_ms=60_000)

@@ -21,6 +21,7 @@ SEEDS = [
     [
         "throttled_leader_is_replaced",
         "entries_in_transit_do_not_delay_the_election",
+        pytest.param("leader_stays_if_all_links_carry_one_megabit", marks=pytest.mark.deep),
         pytest.param("each_node_resigns_once_if_all_links_are_slow", marks=pytest.mark.deep),
         "throttled_leader_stays_if_the_others_need_it",
         "resigned_node_ranks_below_nodes_that_avoid_leadership",
