@@ -130,6 +130,7 @@ PROBES = (
     "conflicting suffix cut",
     "connection lost with notice",  # at least one end learns of the loss
     "connection lost without notice",
+    "connection refused",  # by the host of a stopped node
     "copy from before a known start",  # a node's disk is replaced with a copy that predates a restart
     "copy from before an acknowledgement",  # ... or with a copy that lacks acknowledged entries
     "damage refused",  # a node doesn't start, because its data is corrupt

@@ -376,8 +376,7 @@ def maybe_add_throttled_uplinks(plan: SimulationPlan, random: Random) -> Simulat
 
 def maybe_add_avoided_leadership(plan: SimulationPlan, random: Random) -> SimulationPlan:
     """Run some or all servers with ``--avoid-leadership``."""
-    # The other trials count a handover as a failure.
-    if plan.gray_failure not in ("", THROTTLE_UPLINK) or not _flip_coin(random, probability=0.2):
+    if not _flip_coin(random, probability=0.2):
         return plan
     names = plan.server_names
     return replace(

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 
 from raftkv.consensus.types import NodeId
 from raftkv.sim.checks.reference import ReferenceModelChecker
+from raftkv.sim.checks.resignation_checks import ResignationChecker
 from raftkv.sim.checks.safety_checks import SafetyChecker
 from raftkv.sim.checks.time_checks import ClusterTimeChecker
 from raftkv.sim.world.network import SimNetwork
@@ -23,6 +24,7 @@ class SimClusterContext:
     network: SimNetwork
     safety_checker: SafetyChecker
     time_checker: ClusterTimeChecker
+    resignation_checker: ResignationChecker
     # Compares each node's state machine with a reference that applies the same log.
     reference_checker: ReferenceModelChecker
 

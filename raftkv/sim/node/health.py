@@ -17,8 +17,10 @@ def find_health_problems(server: SimServer, allowed_warnings: Collection[str] = 
         return ["it isn't serving clients"]
     service = server.node.service
     node = server.node.replica.node
-    # A node can't tell when the cause of its resignation has passed, so that warning outlasts most runs.
-    ignored_warnings = {*allowed_warnings, *build_resignation_warning(node.node_id)}
+    ignored_warnings = {*allowed_warnings}
+    if server.context.resignation_checker.had_reason_to_resign(node):
+        # A node can't tell when that reason has passed, so its warning outlasts most runs.
+        ignored_warnings.update(build_resignation_warning(node.node_id))
     problems = [
         text for name, text in service.status_for_peers()["warnings"].items() if name not in ignored_warnings
     ]

@@ -58,6 +58,7 @@ class PeerTransportServerProtocol(SimServerProtocol, Protocol):
 
     # The number of processes that the server has started, which identifies its current process.
     process_number: int
+    refuses_connections: bool
     peer_transport: SimPeerTransport | None
     consensus: ConsensusNode | None
     # Whether the server's disk was replaced with an empty disk or an older copy.
@@ -159,7 +160,7 @@ class SimPeerTransport:
         ] = {}
 
     async def start(self) -> None:
-        """Do nothing: there are no sockets to open."""
+        self._dial_stopped_peers()
 
     async def close(self) -> None:
         """Do nothing: there are no sockets to close."""
@@ -212,6 +213,22 @@ class SimPeerTransport:
                 network.send_stream_chunk(
                     (name, peer), connection_number, extra_delay_ms=0.0, on_arrival=receive
                 )
+        self._dial_stopped_peers()
+
+    def _dial_stopped_peers(self) -> None:
+        """Learn which hosts refuse connections. Other connections are only made when a message is sent."""
+        network = self._context.network
+        for peer in self._addresses:
+            if peer in self.server.servers and self.server.servers[peer].refuses_connections:
+                link = (peer, self.server.name)
+                if not network.links[self.server.name, peer].cut_count:
+                    on_refusal = partial(self.server.loop.post_external_callback, self._on_refusal, peer)
+                    network.send_stream_chunk(link, network.links[link].connection_number, 0.0, on_refusal)
+
+    def _on_refusal(self, peer: NodeId) -> None:
+        if self.server.servers[peer].refuses_connections:
+            self._context.world.probes["connection refused"] += 1
+            self.registry.on_connection_refused(peer)
 
     def get_peer_views(self) -> list[PeerView]:
         return self.registry.get_peer_views()

@@ -62,6 +62,9 @@ DRAIN_POLL_INTERVAL_S = 0.005
 # The Unix time on a correct wall clock at the start of a run.
 EPOCH_MS = 1_800_000_000_000
 
+# How often the host of a process that has exited refuses connections.
+_REFUSAL_PROBABILITY = 0.5
+
 ServiceCall = Callable[[NodeService, float], Awaitable[object]]
 """A function that makes a request to a node, given the node's service and a deadline."""
 
@@ -111,6 +114,8 @@ class SimServer:
         self.is_up = False
         self.is_listening = False
         self.is_stopping = False  # after SIGTERM
+        # Whether the host answers with a refusal while no process runs, instead of dropping the packets.
+        self.refuses_connections = False
         # The virtual time at which the last pause ended.
         self.resumed_at_ms = 0.0
 
@@ -161,6 +166,7 @@ class SimServer:
         self.process_number += 1
         self.is_up = True
         self.is_stopping = False
+        self.refuses_connections = False
         self.is_listening = False
         # Clamping gives a third of the clocks the maximum drift, the worst case for time-dependent code.
         drift_fraction = max(-1.0, min(world.random.uniform(-1.5, 1.5), 1.0))
@@ -353,6 +359,8 @@ class SimServer:
         self.node = self.consensus = self.peer_transport = self.bootstrap = None
         if torn_writes is None:
             self.files.on_process_death()
+            # A stopped container loses its address, and a firewall may drop the packets.
+            self.refuses_connections = self.context.world.random.random() < _REFUSAL_PROBABILITY
         else:
             self.files.lose_power(torn_writes)
         self.context.on_server_exit(self.name)
@@ -365,6 +373,18 @@ class SimServer:
             self.loop.post_external_callback(self.node.stop, "SIGTERM")
         elif self._main_task is not None:
             self.loop.post_external_callback(self._main_task.cancel)
+
+    @property
+    def is_impaired(self) -> bool:
+        """Whether a fault keeps this server from storing entries as fast as they arrive."""
+        return (
+            self.consensus is None
+            or self.consensus.is_replication_paused
+            or self.loop.is_paused
+            or self.fsync_gate.is_hanging
+            or self.extra_fsync_delay_ms > 0
+            or self.files.is_space_limited
+        )
 
     def pause(self) -> None:
         self.context.world.record_timeline_event(self.name, "is paused", state="paused")

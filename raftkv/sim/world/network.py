@@ -73,6 +73,9 @@ class LinkState:
     # When each connection finishes sending its backlog, keyed by ``Envelope.bulk``.
     busy_until_ms: dict[bool, float] = field(default_factory=dict)
 
+    # Until when frames arrive that were sent under an earlier bandwidth limit, and keep its delay.
+    slow_until_ms: float = 0.0
+
     # Until when nothing arrives on the main and bulk connections, and on the heartbeat connection.
     entries_stalled_until_ms: float = 0.0
     copies_stalled_until_ms: float = 0.0
@@ -263,6 +266,19 @@ class SimNetwork:
             case Propose():
                 self.world.probes["batch proposed to a follower"] += 1
 
+    def is_disturbed(self, link: Link) -> bool:
+        """Return whether ``link`` loses or delays frames for another reason than its current bandwidth."""
+        state = self.links[link]
+        now_ms = self.world.now_ms
+        is_full = state.frames_in_flight >= self.plan.max_frames_in_flight
+        has_random_faults = self.plan.loss_rate > 0 or self.plan.duplication_rate > 0
+        delayed_until_ms = max(state.clogged_until_ms, state.entries_stalled_until_ms, state.slow_until_ms)
+        return (
+            state.cut_count > 0
+            or (not self.is_reliable and (has_random_faults or is_full))
+            or now_ms < delayed_until_ms
+        )
+
     def node_links(self, node: NodeId) -> list[Link]:
         return [link for link in self.links if node in link]
 
@@ -294,7 +310,10 @@ class SimNetwork:
     def limit_bandwidth(self, links: Iterable[Link], bytes_per_ms: float) -> None:
         """Limit the bandwidth of each connection of ``links``. 0 means unlimited."""
         for link in links:
-            self.links[link].bytes_per_ms = bytes_per_ms
+            state = self.links[link]
+            if state.bytes_per_ms not in (0.0, bytes_per_ms):
+                state.slow_until_ms = state.last_arrival_at_ms
+            state.bytes_per_ms = bytes_per_ms
         self._is_bandwidth_limited = any(state.bytes_per_ms for state in self.links.values())
 
     def clog_links(self, links: Iterable[Link], until_ms: float) -> None:

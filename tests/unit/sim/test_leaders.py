@@ -2,12 +2,17 @@
 
 from __future__ import annotations
 
+from random import Random
+
 import pytest
 
 from raftkv.sim import simulate_seed
-from raftkv.sim.faults.swarm import THROTTLE_UPLINK
+from raftkv.sim.faults.swarm import GRAY_FAILURE_TRIALS, THROTTLE_UPLINK, draw_plan
 from raftkv.sim.run import Simulation
+from tests.support.consensus.resignation import start_resignation_backoff
+from tools.explore.rules import MUTANTS_BY_NAME
 from tools.mutants import leaders
+from tools.mutants.cluster import ScriptedCluster, checked_scenario
 
 SEEDS = [
     pytest.param(seed, id=algorithm, marks=pytest.mark.deep if algorithm == "mixed" else pytest.mark.slow)
@@ -50,3 +55,44 @@ def test_random_runs_replace_leader_with_throttled_uplink(consensus: str) -> Non
     reports = [simulate_seed(seed, consensus=consensus) for seed in seeds]
     assert [report.failure for report in reports] == [None] * len(seeds)
     assert any(report.probes["leader with a throttled uplink replaced"] for report in reports)
+
+
+@pytest.mark.slow
+def test_simulator_reports_the_resignations_of_0_8_0_as_needless() -> None:
+    with MUTANTS_BY_NAME["commit timeout ignores the data's size"].applied():
+        report = leaders.leader_stays_if_all_links_carry_one_megabit(0)
+    assert "needless election" in str(report.failure)
+
+
+@pytest.mark.slow
+def test_warning_about_resignation_is_a_health_problem_unless_there_was_a_reason() -> None:
+    @checked_scenario("raft")
+    def script(cluster: ScriptedCluster) -> None:
+        assert cluster.follower.consensus is not None
+        start_resignation_backoff(cluster.follower.consensus)
+        cluster.run_until_healthy(lambda: cluster.nodes, within_ms=1_000)
+
+    assert "has resigned" in str(script(0).failure)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("refuses_connections", [True, False])
+def test_restarted_nodes_campaign_early_only_if_the_third_refuses_connections(
+    refuses_connections: bool,
+) -> None:
+    @checked_scenario("raft")
+    def script(cluster: ScriptedCluster) -> None:
+        for server in cluster.nodes:
+            server.kill()
+        cluster.wait(100)
+        cluster.nodes[2].refuses_connections = refuses_connections
+        cluster.heal_servers(cluster.nodes[:2])
+        cluster.wait(cluster.plan.timing.election_timeout_min_ms - 10)
+        assert any(server.is_leader for server in cluster.nodes) is refuses_connections
+
+    assert script(0).failure is None
+
+
+def test_nodes_avoid_leadership_in_every_kind_of_trial() -> None:
+    plans = [draw_plan(seed, Random(seed)) for seed in range(500)]
+    assert {plan.gray_failure for plan in plans if plan.avoiding_leadership} >= set(GRAY_FAILURE_TRIALS)
