@@ -10,7 +10,6 @@ from __future__ import annotations
 from enum import Enum, auto
 
 from raftkv.consensus.core import RaftState
-from raftkv.consensus.messages import PreVote
 from raftkv.consensus.types import NodeId
 
 
@@ -78,8 +77,11 @@ class ElectionTimer:
         """After a won PreVote, return whether to wait until ``due_at_ms`` for another node's election."""
         return False
 
-    def on_pre_vote_answered(self, sender: NodeId, request: PreVote, *, granted: bool) -> None:
-        """Take note of another node's campaign."""
+    def on_pre_vote_granted(self, candidate: NodeId) -> None:
+        """Take note that this node supports another's campaign."""
+
+    def on_stale_candidate(self, candidate: NodeId) -> None:
+        """Take note that a node campaigns in vain, because its log is behind ours."""
 
     def on_peer_lost(self, peer: NodeId | None) -> None:
         """Take note of a broken connection to the leader or the awaited candidate. None: there is neither."""

@@ -1,6 +1,6 @@
 """How long a node *yields*: it delays its campaign, so that a voter with a higher priority can win first.
 
-The delay is short, and applies once per election, because the node may be the only one that can win.
+The delay is bounded, and applies once per election, because the node may be the only one that can win.
 """
 
 from __future__ import annotations
@@ -24,45 +24,45 @@ class CampaignDelay:
         self._state = state
         self._priorities = priorities
 
-        # None until the node begins to yield.
-        self._until_ms: float | None = None
+        # When the node began to yield, or None.
+        self._since_ms: float | None = None
+        self._has_just_resigned = False
 
-        # The leader or candidate whose broken connection has started this election.
-        self._lost_peer: NodeId | None = None
+        # The voters that are known not to win this election.
+        self._ruled_out: set[NodeId] = set()
 
     def on_leader_known(self) -> None:
-        self._until_ms = None
-        self._lost_peer = None
-
-    def on_peer_lost(self, peer: NodeId | None) -> None:
-        self._lost_peer = self._lost_peer or peer
+        self._since_ms = None
+        self._has_just_resigned = False
+        self._ruled_out.clear()
 
     def on_resigned(self) -> None:
-        self._start(_RESIGNATION_DELAY_TIMEOUTS)
+        self._since_ms = self._state.now_ms
+        self._has_just_resigned = True
+
+    def rule_out(self, voter: NodeId) -> None:
+        """Stop waiting for ``voter``, because it was the leader or a candidate and failed, or is behind."""
+        self._ruled_out.add(voter)
 
     def get_end_ms(self) -> float:
         """Return when this node may campaign. The first call in an election starts the delay."""
+        state = self._state
         priority = self._priorities.local_priority
         if priority is Priority.NORMAL:
             return -inf
-        if self._until_ms is not None:
-            return self._until_ms
+        if self._since_ms is None:
+            self._since_ms = state.now_ms
+            if isinstance(state.role, Follower) and state.role.leader is not None:
+                # It has fallen silent, or there would be no election.
+                self.rule_out(state.role.leader)
+
         # One election timeout for each higher priority lets the voters take their turns in order.
         higher_priorities = {other for other in self._find_rival_priorities() if other > priority}
-        return self._start(len(higher_priorities))
+        timeouts = _RESIGNATION_DELAY_TIMEOUTS if self._has_just_resigned else len(higher_priorities)
+        return self._since_ms + timeouts * state.timing.election_timeout_max_ms
 
     def _find_rival_priorities(self) -> set[Priority]:
-        """Return the priorities of the other voters that may win. Those that are just silent still may."""
-        state = self._state
-        # A follower that still names a leader is about to replace it, because it has fallen silent.
-        silent_leader = state.role.leader if isinstance(state.role, Follower) else None
-        reports = [
-            self._priorities.get_report(voter)
-            for voter in state.other_voters
-            if voter not in (silent_leader, self._lost_peer)
-        ]
+        """Return the priorities of the other voters that may win. One that is merely silent still may."""
+        rivals = [voter for voter in self._state.other_voters if voter not in self._ruled_out]
+        reports = map(self._priorities.get_report, rivals)
         return {report.condition.priority for report in reports if not report.is_down}
-
-    def _start(self, timeouts: int) -> float:
-        self._until_ms = self._state.now_ms + timeouts * self._state.timing.election_timeout_max_ms
-        return self._until_ms

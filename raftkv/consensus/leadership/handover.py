@@ -52,12 +52,13 @@ class HandoverPolicy:
 
         # The latest automatic handover. These outlast the term, which even a failed handover may end.
         self._handed_over_at_ms = -inf
+        self._priority_at_handover = Priority.NORMAL
         self._target_priority = Priority.NORMAL
         self._backoff_ms = 0.0
 
     @property
     def backoff_until_ms(self) -> float:
-        """The earliest time for the next automatic handover, unless the disk stalls."""
+        """The earliest time for the next automatic handover, unless this node has a new problem."""
         return self._handed_over_at_ms + self._backoff_ms
 
     # -- automatic handovers --------------------------------------------------------------------------------
@@ -77,7 +78,8 @@ class HandoverPolicy:
         if state.health.is_disk_stalled(state.now_ms):
             has_failed = self._handed_over_at_ms >= since_ms
             return has_failed or not self._try_hand_over(leader)
-        if state.now_ms >= self.backoff_until_ms:
+        # A new problem, such as a full log that blocks all writes, doesn't wait for an old one's backoff.
+        if self._priority < self._priority_at_handover or state.now_ms >= self.backoff_until_ms:
             self._try_hand_over(leader)
         return False
 
@@ -87,8 +89,8 @@ class HandoverPolicy:
             self._priority = priority
             self._priority_changed_at_ms = self._state.now_ms
         if priority > self._target_priority:
-            # The leadership has returned because this node now outranks the last target, and not because that
-            # one has failed. If the problem is here, it is the way back that must slow down.
+            # This node has recovered, and outranks its last target. So that handover hasn't failed. If our
+            # problem returns, we must leave at once, and the other node's backoff delays the next attempt.
             self._backoff_ms = 0.0
 
     def _has_working_quorum(self, leader: Leader) -> bool:
@@ -126,6 +128,7 @@ class HandoverPolicy:
         initial_backoff_ms = _INITIAL_BACKOFF_TIMEOUTS * state.timing.election_timeout_max_ms
         self._backoff_ms = min(max(initial_backoff_ms, 2 * self._backoff_ms), _MAX_BACKOFF_MS)
         self._handed_over_at_ms = state.now_ms
+        self._priority_at_handover = self._priority
         self._target_priority = target_priority
 
     def _rank_targets(self, leader: Leader) -> list[NodeId]:

@@ -110,12 +110,14 @@ class ZabElection(PaxosAwareElection):
     def _start_round(self, round_number: int) -> Looking:
         state = self._state
         self._round = round_number
-        # A node that yields still takes part, but only votes for others.
-        is_nominee = self._can_lead and not self._timer.should_yield()
-        vote = Vote(*self._log_end, leader=state.node_id if is_nominee else None)
-        state.role = Looking(round_number, vote)
+        state.role = Looking(round_number, self._build_own_vote())
         self._timer.restart(RestartReason.ZAB_ROUND_ADVANCED)
         return state.role
+
+    def _build_own_vote(self) -> Vote:
+        # A node that yields still takes part, but only votes for others.
+        is_nominee = self._can_lead and not self._timer.should_yield()
+        return Vote(*self._log_end, leader=self._state.node_id if is_nominee else None)
 
     def _announce_vote(self, role: Looking) -> None:
         # Nodes that our membership doesn't list need to know, too, if they take part.
@@ -127,14 +129,20 @@ class ZabElection(PaxosAwareElection):
         state = self._state
         if not self._can_join_election(sender):
             return
+        vote = notification.vote
+        if not state.log.is_candidate_up_to_date(vote.last_log_index, vote.last_log_term):
+            self._timer.on_stale_candidate(sender)
         role = state.role
         if not isinstance(role, Looking) or notification.round > self._round:
             role = self._start_round(max(notification.round, self._next_round))
             is_vote_new = True
+        elif role.vote.leader is None:
+            # This node may have stopped yielding.
+            role.vote = self._build_own_vote()
+            is_vote_new = role.vote.leader is not None
         else:
             is_vote_new = False
 
-        vote = notification.vote
         is_new_in_round = sender not in role.votes
         if notification.round == self._round:
             role.votes[sender] = vote

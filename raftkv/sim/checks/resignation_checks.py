@@ -20,6 +20,7 @@ from raftkv.sim.world.plan import SimulationPlan
 from raftkv.sim.world.world import SimWorld
 
 _MAX_COMMIT_WAIT_MS = 60_000
+_WARNING_DURATION_MS = 300_000
 # How often to look for faults while an entry waits. Shorter faults can't make a commit seconds late.
 _SAMPLE_INTERVAL_MS = 200.0
 
@@ -54,11 +55,13 @@ class ResignationChecker:
         self._network = network
         self._is_impaired = is_impaired
         self._leaderships: dict[NodeId, _Leadership] = {}
-        # Each node's latest process that had a reason to resign.
-        self._justified: dict[NodeId, ConsensusNode] = {}
+        # When each node last resigned with a reason.
+        self._resigned_at_ms: dict[NodeId, float] = {}
 
-    def had_reason_to_resign(self, node: ConsensusNode) -> bool:
-        return self._justified.get(node.node_id) is node
+    def may_warn_of_resignation(self, node: NodeId) -> bool:
+        """Return whether ``node`` has had a reason to resign within the last five minutes, on its clock."""
+        elapsed_ms = self._world.now_ms - self._resigned_at_ms.get(node, -inf)
+        return elapsed_ms * (1 - self._plan.clock_drift) <= _WARNING_DURATION_MS
 
     def check_turn(self, node: ConsensusNode) -> None:
         """Follow a leader's commits. Raise ``InvariantViolation`` if it has just resigned needlessly."""
@@ -111,4 +114,4 @@ class ResignationChecker:
             raise InvariantViolation(
                 f"needless election: {node.node_id} resigns after {waited_ms:.0f} ms, but nothing is wrong"
             )
-        self._justified[node.node_id] = node
+        self._resigned_at_ms[node.node_id] = now_ms

@@ -18,8 +18,8 @@ def find_health_problems(server: SimServer, allowed_warnings: Collection[str] = 
     service = server.node.service
     node = server.node.replica.node
     ignored_warnings = {*allowed_warnings}
-    if server.context.resignation_checker.had_reason_to_resign(node):
-        # A node can't tell when that reason has passed, so its warning outlasts most runs.
+    if server.context.resignation_checker.may_warn_of_resignation(node.node_id):
+        # A node can't tell when the reason for its resignation has passed, so the warning outlasts most runs.
         ignored_warnings.update(build_resignation_warning(node.node_id))
     problems = [
         text for name, text in service.status_for_peers()["warnings"].items() if name not in ignored_warnings

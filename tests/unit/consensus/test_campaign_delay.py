@@ -10,6 +10,7 @@ from raftkv.consensus.leadership.priority import NodeCondition, PeerReport
 from raftkv.consensus.messages import HeartbeatReply
 from raftkv.consensus.roles import Leader, PreCandidate
 from raftkv.consensus.types import NodeId
+from tests.support.consensus.harness import ConsensusCluster
 from tests.support.consensus.single_node import NodeHarness, make_append_entries
 
 LEADER = NodeId("n2")
@@ -123,3 +124,24 @@ def test_node_that_has_just_resigned_lets_even_lower_priorities_go_first() -> No
         node.time_out()
     assert node.node.condition.has_resigned
     assert measure_delay_ms(node) > 9 * TIMEOUT_MS
+
+
+@pytest.mark.parametrize("size", [3, 5])
+@pytest.mark.parametrize("algorithm", ["raft", "zab"])
+def test_node_does_not_wait_for_voters_that_lack_its_entries(algorithm: str, size: int) -> None:
+    names = [f"n{number}" for number in range(1, size + 1)]
+    cluster = ConsensusCluster(names, zab=names if algorithm == "zab" else (), avoiding=["n2"])
+    assert cluster.run(2_000, until=lambda: bool(cluster.leaders))
+    cluster.transfer_leadership(cluster.leaders[0], "n1")
+    cluster.run(1_000)
+    for name in names[2:]:
+        cluster.cut("n1", name)
+    cluster.propose("n1", b"write")
+    cluster.settle()
+    # Without the last voter, the others need n2's vote.
+    for name in ("n1", *names[4:]):
+        cluster.crash(name)
+    for name in names[1:4]:
+        cluster.node(name).set_peer_reports({NodeId("n5"): DOWN})
+        cluster.peer_lost(name, "n1")
+    assert cluster.run(100, until=lambda: cluster.leaders == ["n2"])
