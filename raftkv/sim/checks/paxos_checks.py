@@ -44,6 +44,15 @@ class PaxosChecker:
     def record_promise(self, acceptor_id: NodeId, ballot: Term) -> None:
         self._promised_ballots[acceptor_id] = max(ballot, self._promised_ballots.get(acceptor_id, ballot))
 
+    def discard_promises(self, acceptor_id: NodeId) -> None:
+        """Forget the promises of a removed node. A node that is added under its name is a new acceptor."""
+        self._promised_ballots.pop(acceptor_id, None)
+        self._acceptors = {
+            (index, name): acceptor
+            for (index, name), acceptor in self._acceptors.items()
+            if name != acceptor_id
+        }
+
     def record_ack(self, acceptor_id: NodeId, ballot: Term, match_index: int) -> None:
         """Record that the acceptor has persisted the log of ``ballot``'s leader up to ``match_index``."""
         # Only an entry of the leader's own term counts as accepted.

@@ -53,3 +53,13 @@ def test_checker_rejects_ack_in_older_term_after_promise_of_later_term(checks: P
     checks.record_promise(B, Term(5))
     with pytest.raises(InvariantViolation, match="b accepts 2 in 4 after 5"):
         checks.record_ack(B, Term(4), 2)
+
+
+def test_new_member_is_not_bound_by_promise_of_removed_member_with_its_name(checks: PaxosChecker) -> None:
+    """The removed member may have campaigned in a term that no other node has stored (seed 13401013)."""
+    checks.record_promise(B, Term(5))
+    checks.record_promise(C, Term(5))
+    checks.discard_promises(B)
+    checks.record_ack(B, Term(4), 2)
+    with pytest.raises(InvariantViolation, match="c accepts 2 in 4 after 5"):
+        checks.record_ack(C, Term(4), 2)
