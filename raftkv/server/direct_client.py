@@ -1,0 +1,18 @@
+"""The client with which a node calls the REST API of other nodes."""
+
+from __future__ import annotations
+
+from raftkv.client.async_client import AsyncClient
+from raftkv.client.http.loop_transport import PerLoopTransport
+from raftkv.client.runtime.event_loop import EventLoopRuntime
+
+
+class DirectClient(AsyncClient):
+    """An ``AsyncClient`` that ignores ``HTTP_PROXY`` and ``HTTPS_PROXY``, like all traffic between nodes.
+
+    Docker sets these variables in containers for access to the internet. Such a proxy can't reach the nodes,
+    and must not see their credentials.
+    """
+
+    def _create_runtime_and_transport(self) -> tuple[EventLoopRuntime, PerLoopTransport]:
+        return EventLoopRuntime(), PerLoopTransport(uses_proxies=False)
