@@ -49,6 +49,8 @@ _ZERO_FILL_BYTES = 128 << 10
 # Synced data is evicted from the page cache in multiples of this size.
 _EVICTION_STEP_BYTES = 1 << 20
 _MAX_PID_BYTES = 32
+# The size that is assumed for a file system that reports none: 1 PiB.
+_UNKNOWN_DISK_BYTES = 1 << 50
 _Callback = Callable[[], None]
 # A write, or the log index through which to remove segments.
 _WriteOrRemovalIndex = StorageWrite | Index
@@ -598,6 +600,9 @@ class OsFileSystem:
 
     def disk_usage(self, path: Path) -> DiskUsage:
         stat = os.statvfs(path)
+        if stat.f_blocks == 0:
+            # ramfs and some FUSE file systems report no size. Only a failed write shows that they are full.
+            return DiskUsage(_UNKNOWN_DISK_BYTES, _UNKNOWN_DISK_BYTES)
         return DiskUsage(stat.f_bavail * stat.f_frsize, stat.f_blocks * stat.f_frsize)
 
     def size_bytes(self, path: Path) -> int:

@@ -7,6 +7,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from raftkv.storage.datadir import lock_data_dir
 from raftkv.storage.disk import OsFileSystem
 from tools.harness.waiting import DEADLINE_S
@@ -42,3 +44,13 @@ def test_data_directory_lock_is_released_when_holder_is_killed(tmp_path: Path) -
     killed = subprocess.run([sys.executable, "-c", program, str(tmp_path)], check=False, timeout=DEADLINE_S)
     assert killed.returncode == -9
     lock_data_dir(OsFileSystem(), tmp_path).release()
+
+
+@pytest.mark.parametrize(("blocks", "is_full"), [(0, False), (1000, True)])
+def test_file_system_without_free_blocks_is_full_only_if_it_reports_a_size(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, blocks: int, is_full: bool
+) -> None:
+    monkeypatch.setattr(
+        "os.statvfs", lambda _: os.statvfs_result((4096, 4096, blocks, 0, 0, 0, 0, 0, 0, 255))
+    )
+    assert (OsFileSystem().disk_usage(tmp_path).free_bytes < 1 << 30) == is_full
