@@ -196,6 +196,34 @@ async def test_hot_key_history_is_evicted_before_history_of_quiet_keys(
     assert node.file.path.stat().st_size < 50_000
 
 
+async def test_hot_key_that_changes_during_eviction_does_not_cost_quiet_keys_their_history(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    node = ArchivedMachine(tmp_path / "archive", max_bytes=300_000)
+    before = node.run(Put(b"quiet", b"precious"))
+    node.run(Delete(b"quiet"), *[Put(b"busy", bytes(5000))] * 100)
+    await node.archive.flush()
+    run_in_thread = node.archive._run_in_thread
+    has_flushed = False
+
+    async def flush_after_first_count(work: Any) -> Any:
+        nonlocal has_flushed
+        result = await run_in_thread(work)
+        if work == node.file.find_hot_keys and not has_flushed:
+            has_flushed = True
+            node.run(*[Put(b"busy", bytes(5000))] * 100)
+            await node.archive.flush()
+        return result
+
+    monkeypatch.setattr(node.archive, "_run_in_thread", flush_after_first_count)
+    await node.archive.prune()
+    node.trim()
+    assert has_flushed
+    assert node.file.size_bytes <= 300_000
+    assert await node.values(before, b"quiet") == {b"quiet": b"precious"}
+    node.file.close()
+
+
 async def test_purge_erases_old_values_from_all_archive_files(node: ArchivedMachine) -> None:
     secret = b"hunter2" * 900
     node.run(Put(b"key", secret), Put(b"key", b"hunter2"), Put(b"key", b"new"), Put(b"other", b"1"))
