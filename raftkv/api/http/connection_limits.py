@@ -3,7 +3,8 @@
 At the connection limit, the longest-idle connections are evicted. If none is idle, new clients get a 503.
 
 A client that stops reading its response (a stall) ties up memory, so it is disconnected after a timeout. All
-connections are checked for stalls once a second, so requests need no timers for this.
+connections are checked for stalls once a second, so requests need no timers for this. The kernel buffers
+megabytes, so a slow reader's progress shows in TCP's acknowledgements long before it shows in our buffers.
 """
 
 from __future__ import annotations
@@ -21,6 +22,8 @@ from raftkv.api.http.budget import RequestMemoryBudget
 from raftkv.api.http.client_certificates import has_certificate
 from raftkv.api.http.limits import ApiLimits
 from raftkv.api.http.response import Headers, error_response
+from raftkv.api.http.tcp import get_acked_bytes
+from raftkv.api.http.waiting_connections import WaitingConnections
 from raftkv.base.logs import get_logger
 from raftkv.errors import Overloaded, RaftkvError
 from raftkv.protocol.cluster_id import CLUSTER_HEADER
@@ -36,12 +39,13 @@ _MIN_IDLE_S = 0.5
 # handshake immediately, unless the client has leaked the connection.
 _MIN_IDLE_IF_UNUSED_S = 0.02
 
-# The stall timeout while memory for clients (``RequestMemoryBudget``) is exhausted, or large reads wait
-# for it.
+# The stall timeout while memory for clients (``RequestMemoryBudget``) is exhausted, or while large reads wait
+# for memory that the client holds.
 LOW_MEMORY_STALL_TIMEOUT_S = 2.0
 
-# The transport's low-water mark: writing resumes when fewer bytes are buffered.
-_LOW_WATER_BYTES = 16 << 10
+# A node that relays a response to a slow client reads it in bursts, which are minutes apart. It enforces the
+# normal stall timeout on that client, so its own can be this many times as long.
+_RELAY_STALL_FACTOR = 20
 
 # Idle connections are closed in batches, because finding them takes longer than closing them.
 _CLOSE_BATCH_SIZE = 64
@@ -66,6 +70,8 @@ class ManagedConnection(Protocol):
     has_sent_nothing: bool
     # Whether the connection carries a watch or another long-running stream. Always False for gRPC.
     has_long_running_stream: bool
+    # Whether the client is a node that relays the response to its own client. Always False for gRPC.
+    is_relayed: bool
     # Whether the node requires a client certificate, and the client has presented none.
     lacks_certificate: bool
     # Unread response bytes that are currently charged to the byte budget.
@@ -74,6 +80,11 @@ class ManagedConnection(Protocol):
     @property
     def may_stall_indefinitely(self) -> bool:
         """Whether the connection has streams that must stay open even if the client stops reading."""
+        ...
+
+    @property
+    def has_memory_reservation(self) -> bool:
+        """Whether a response holds memory that other large reads may have to wait for."""
         ...
 
     @property
@@ -104,10 +115,11 @@ class ManagedConnection(Protocol):
 
 
 class _WriteStall(NamedTuple):
-    """When a connection's stall started, and how many bytes were unread at the latest check."""
+    """When a connection's stall started, and the byte counts at the latest check."""
 
     since_s: float
     unread_bytes: int
+    acked_bytes: int
 
 
 class ConnectionRegistry:
@@ -119,6 +131,7 @@ class ConnectionRegistry:
         self.keep_alive_s = limits.keep_alive_s
         self.accepts_websockets = limits.websocket
         self.budget = RequestMemoryBudget(limits.max_buffer_bytes)
+        self.waiting = WaitingConnections(limits.max_connections)
 
         # Maintained by ``OverloadRejectionProtocol``.
         self.lingering_rejection_count = 0
@@ -248,13 +261,14 @@ class ConnectionRegistry:
         for connection, transport in self._transports.items():
             unread_bytes = transport.get_write_buffer_size() + connection.unsent_body_bytes
             if unread_bytes:
+                stall = _WriteStall(now_s, unread_bytes, get_acked_bytes_if_blocked(transport))
                 previous = self._stalls.get(connection)
-                # The stall continues unless the unread data has shrunk.
-                if previous is not None and unread_bytes >= previous.unread_bytes:
-                    since_s = previous.since_s
-                else:
-                    since_s = now_s
-                stalls[connection] = _WriteStall(since_s, unread_bytes)
+                # The stall continues unless the unread data has shrunk, or the client has received more.
+                if previous is not None and (
+                    stall.unread_bytes >= previous.unread_bytes and stall.acked_bytes <= previous.acked_bytes
+                ):
+                    stall = stall._replace(since_s=previous.since_s)
+                stalls[connection] = stall
             if unread_bytes or connection.unread_bytes:
                 # Watches charge their events to the byte budget themselves.
                 self.set_unread_bytes(connection, 0 if connection.has_long_running_stream else unread_bytes)
@@ -273,7 +287,7 @@ class ConnectionRegistry:
         for connection, stall in stalls:
             if connection in exempt:
                 continue
-            if now_s - stall.since_s >= self._get_stall_timeout_s(connection, stall):
+            if now_s - stall.since_s >= self._get_stall_timeout_s(connection):
                 logger.info(
                     "Disconnected a client that didn't read its response",
                     unread_bytes=stall.unread_bytes,
@@ -282,16 +296,11 @@ class ConnectionRegistry:
                 reset_connection(self._transports[connection])
                 self.unregister(connection)
 
-    def _get_stall_timeout_s(self, connection: ManagedConnection, stall: _WriteStall) -> float:
-        limits = self._limits
-        timeout_s = (
-            limits.max_watch_stall_ms if connection.has_long_running_stream else limits.max_stall_ms
-        ) / 1000
-        # Above the low-water mark, the response may be blocked while it holds a memory reservation.
-        may_block_waiters = self.budget.has_waiters and stall.unread_bytes >= _LOW_WATER_BYTES
-        if self.budget.is_exhausted or may_block_waiters:
+    def _get_stall_timeout_s(self, connection: ManagedConnection) -> float:
+        timeout_s = self._limits.max_stall_ms / 1000
+        if self.budget.is_exhausted or (self.budget.has_waiters and connection.has_memory_reservation):
             return min(timeout_s, LOW_MEMORY_STALL_TIMEOUT_S)
-        return timeout_s
+        return timeout_s * _RELAY_STALL_FACTOR if connection.is_relayed else timeout_s
 
     def _select_stall_exempt_connections(self) -> set[ManagedConnection]:
         """Return the stalled connections that may stay open, because their etcd clients might not resume.
@@ -311,6 +320,14 @@ class ConnectionRegistry:
             if available_bytes >= 0:
                 exempt.add(connection)
         return exempt
+
+
+def get_acked_bytes_if_blocked(transport: asyncio.WriteTransport) -> int:
+    """Return the bytes that the client has acknowledged, or 0 if the socket accepts all that is written.
+
+    If HTTP/2's flow control holds a response back instead, acknowledgements are for other frames, like pings.
+    """
+    return get_acked_bytes(transport) if transport.get_write_buffer_size() else 0
 
 
 def reset_connection(transport: Any) -> None:

@@ -20,7 +20,6 @@ from raftkv.api.http.memory_reservation import RequestMemoryTracker
 from raftkv.api.http.response import AnyResponse, Headers
 from raftkv.database.large_requests import TimeSlicer
 from raftkv.errors import RaftkvError
-from raftkv.protocol.cluster_id import FORWARDED_HEADER
 from raftkv.protocol.packed_headers import (
     PREFER_HEADER,
     SOCKET_OFFER_HEADER,
@@ -72,9 +71,8 @@ class HttpExchange:
         # the proxy-safe form ``/v1/named/kv/-?name=KEY`` to ``/v1/kv/KEY``.
         self.path = audit_record.path
         self.connection = connection
-        self.memory_tracker = RequestMemoryTracker(
-            memory_budget, is_forwarded=FORWARDED_HEADER in aiohttp_request.headers
-        )
+        self.memory_tracker = RequestMemoryTracker(memory_budget, is_forwarded=connection.is_relayed)
+        connection.memory_tracker = self.memory_tracker
 
         # Always collected, but only logged if the audit log is enabled.
         self.audit_record = audit_record
@@ -91,6 +89,14 @@ class HttpExchange:
     def is_abandoned(self) -> bool:
         """Whether the request must stop waiting, because the client has gone or the node is stopping."""
         return self.connection.is_abandoned
+
+    def require_waiting_client(self) -> None:
+        """Raise ``ConnectionResetError`` if the client has given up on this request."""
+        # A WebSocket is polled once for all calls in a message.
+        if not self.is_websocket_message:
+            self.connection.poll_disconnect()
+        if self.is_abandoned:
+            raise ConnectionResetError("the client is gone")
 
     @property
     def forwarded_for(self) -> str:

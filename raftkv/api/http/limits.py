@@ -30,15 +30,12 @@ class ApiLimits:
     client_cert_auth: bool
     websocket: bool
 
-    # How long a client may go without reading any of its response.
+    # How long a client may go without reading any of a response, stream or download.
     max_stall_ms: float = 30_000.0
 
     # Maximum number of concurrent backup downloads. Must be less than the number of snapshots that the state
     # machine can hold at a time.
     max_backups: int = 2
-
-    # How long the client of a backup download may go without reading.
-    max_backup_stall_ms: float = 30_000.0
 
     # Maximum size of the old values that one backup retains because their keys changed during the download.
     max_backup_retained_bytes: int = 256 << 20
@@ -51,11 +48,8 @@ class ApiLimits:
     max_read_items: int = 2_000
     max_batch_operations: int = 10_000
 
-    # How long a watch client may go without reading.
-    max_watch_stall_ms: float = 10_000.0
-
-    # A node closes its watches once it has had no leader, or has lagged behind the leader, for this long.
-    # Watches with ``consistency=stale`` are exempt.
+    # A node ends its watches and waiting requests once it has had no leader, or has lagged behind the leader,
+    # for this long. Those with ``consistency=stale`` are exempt.
     max_watch_staleness_ms: float = 10_000.0
 
 

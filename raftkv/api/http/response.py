@@ -100,14 +100,11 @@ def build_key_not_found_error(
     return KeyNotFound(detail, extra={"revision": revision}, headers=headers)
 
 
-def build_item_headers(item: Item, etag_suffix: str = "") -> Headers:
-    """Return the ETag and metadata headers of an item, without its content type.
-
-    ``etag_suffix`` gives each response format its own ETag, so that a browser cache can't confuse them.
-    """
+def build_item_headers(item: Item, etag: str) -> Headers:
+    """Return the ETag and metadata headers of an item, without its content type."""
     _value, create_revision, mod_revision, version, _content_type, lease = item
     headers = {
-        "ETag": f'"{mod_revision}{etag_suffix}"',
+        "ETag": etag,
         "Vary": "Accept, Origin",
         "Raftkv-Create-Revision": str(create_revision),
         "Raftkv-Mod-Revision": str(mod_revision),
@@ -169,6 +166,8 @@ class ProblemDetails(Struct):
     mod_revision: NonNegativeInt | UnsetType = UNSET
     # After compaction: where the retained history starts.
     oldest: NonNegativeInt | UnsetType = UNSET
+    # After an interrupted long poll: the revision from which to resume it.
+    since: NonNegativeInt | UnsetType = UNSET
     holder: LockHolder | UnsetType | None = UNSET
     allow: str | UnsetType = UNSET
     members: list[str] | UnsetType = UNSET

@@ -1,4 +1,7 @@
-"""Parsing of conditional requests (RFC 9110 section 13). A key's ETag is its ``mod_revision`` in quotes.
+"""Parsing of conditional requests (RFC 9110 section 13).
+
+A key's ETag is its ``mod_revision`` and the store's id, like ``"42.9f3c"``, because every new cluster counts
+revisions from 1. A client may also write ``"42"``, which means that revision of whichever cluster responds.
 
 A proxy that compresses a response may weaken the ETag (``W/"42"``) or append the content coding
 (``"42-gzip"``). Such an ETag still identifies the revision, so it matches even in ``If-Match``
@@ -16,8 +19,8 @@ from raftkv.state_machine.commands.operations import Condition, ConditionKind
 
 # One ETag and the separators around it. Lists may have empty elements (RFC 9110 section 5.6.1).
 _ETAG_LIST_ELEMENT = re.compile(r'[ \t,]*(?:W/)?"([^"]*)"[ \t]*(?:,[ \t,]*|$)')
-# The text between an ETag's quotes. Captures the revision, and an optional suffix such as ``-json-gzip``.
-_ETAG_REVISION = re.compile(r"([1-9][0-9]{0,17})(-[-a-z]+)?")
+# The text between an ETag's quotes. The suffix may be ``-json-gzip``, for example.
+_ETAG_PARTS = re.compile(r"(?P<revision>[1-9][0-9]{0,17})(?:\.(?P<store>[0-9a-f]+))?(?P<suffix>-[-a-z]+)?")
 _CONTENT_CODINGS = frozenset({"br", "deflate", "gzip", "zstd"})
 # The syntax of the whole header, for the OpenAPI document only.
 _ETAG_LIST_PATTERN = '^[ \\t]*(\\*|[ \\t,]*(W/)?"[^"]*"[ \\t]*(,[ \\t,]*(W/)?"[^"]*"[ \\t]*)*)[ \\t]*$'
@@ -43,6 +46,20 @@ IF_REVISION = integer_param(
 IF_ABSENT = flag_param("if_absent", "Like `If-None-Match: *`")
 READ_CONDITION_PARAMS = (IF_MATCH, IF_NONE_MATCH)
 WRITE_CONDITION_PARAMS = (*READ_CONDITION_PARAMS, IF_REVISION, IF_ABSENT)
+
+
+def format_etag(request: Request, revision: int, suffix: str = "") -> str:
+    """Return the ETag of a key whose ``mod_revision`` is ``revision``.
+
+    ``suffix`` gives each response format its own ETag, so that a browser cache can't confuse them.
+    """
+    return f'"{revision}.{_get_store_id(request)}{suffix}"'
+
+
+def _get_store_id(request: Request) -> str:
+    """Return the cluster's id. All groups of a sharded store use that of the home cluster."""
+    identity = request.database.sharding.identity
+    return identity.store_id or identity.cluster_id
 
 
 def parse_read_condition(request: Request, etag_suffix: str) -> Condition | None:
@@ -77,18 +94,21 @@ def _parse_conditional_headers(request: Request, etag_suffix: str | None) -> lis
         if etags.strip() == "*":
             conditions.append(Condition(ConditionKind.EXISTS))
         else:
-            conditions.append(Condition(ConditionKind.REVISION_IN, _parse_etag_revisions(etags, "If-Match")))
+            revisions = _parse_etag_revisions(etags, "If-Match", _get_store_id(request))
+            conditions.append(Condition(ConditionKind.REVISION_IN, revisions))
     if (etags := request[IF_NONE_MATCH]) is not None:
         if etags.strip() == "*":
             conditions.append(Condition(ConditionKind.ABSENT))
         else:
-            revisions = _parse_etag_revisions(etags, "If-None-Match", etag_suffix)
+            revisions = _parse_etag_revisions(etags, "If-None-Match", _get_store_id(request), etag_suffix)
             conditions.append(Condition(ConditionKind.REVISION_NOT_IN, revisions))
     return conditions
 
 
-def _parse_etag_revisions(etags: str, header_name: str, etag_suffix: str | None = None) -> tuple[int, ...]:
-    """Return the revisions in a list of ETags, ignoring ETags that contain no revision.
+def _parse_etag_revisions(
+    etags: str, header_name: str, store_id: str, etag_suffix: str | None = None
+) -> tuple[int, ...]:
+    """Return the revisions in a list of ETags, ignoring ETags that contain no revision of ``store_id``.
 
     Unless ``etag_suffix`` is None, ETags with a different suffix are ignored too.
     """
@@ -99,15 +119,15 @@ def _parse_etag_revisions(etags: str, header_name: str, etag_suffix: str | None 
         etag_match = _ETAG_LIST_ELEMENT.match(etags, position)
         if etag_match is None:
             raise BadRequest(
-                f'{header_name} must be * or a list of quoted revisions like "42", got {etags!r}'
+                f'{header_name} must be * or a list of ETags or quoted revisions like "42", got {etags!r}'
             )
 
-        # ``_ETAG_REVISION`` doesn't match "0", because revision 0 in a condition would match an absent key.
-        if revision_match := _ETAG_REVISION.fullmatch(etag_match[1]):
-            revision = revision_match[1]
-            format_suffix = _strip_content_codings(revision_match[2] or "")
+        # ``_ETAG_PARTS`` doesn't match "0", because revision 0 in a condition would match an absent key.
+        parts = _ETAG_PARTS.fullmatch(etag_match[1])
+        if parts is not None and parts["store"] in (None, store_id):
+            format_suffix = _strip_content_codings(parts["suffix"] or "")
             if etag_suffix is None or format_suffix == etag_suffix:
-                revisions.append(int(revision))
+                revisions.append(int(parts["revision"]))
         position = etag_match.end()
     return tuple(revisions)
 

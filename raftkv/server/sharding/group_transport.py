@@ -215,6 +215,7 @@ class HttpGroupTransport:
                     untried_nodes.insert(0, node)
                 else:
                     node.record_failure(error)
+                _raise_if_retry_would_miss_changes(request, f"{node.url}: {error}")
                 if UPLOAD_ID_HEADER in request.headers:
                     # Detecting a stalled upload takes a whole timeout, which leaves none for the next node.
                     deadline = _now() + timeout_s
@@ -223,8 +224,7 @@ class HttpGroupTransport:
                     f"{node.url}: {error}. {UNKNOWN_OUTCOME_MESSAGE}", outcome=Outcome.UNKNOWN
                 )
             else:
-                # The write was applied despite the error, so it must not be retried.
-                if response.error is not None and response.error.outcome is Outcome.APPLIED:
+                if response.error is not None and _forbids_retry(request, response.error):
                     return response
                 if response.error is None or not _is_node_specific_error(response.error):
                     if unknown_outcome_error is not None and not _reveals_write_outcome(response):
@@ -235,8 +235,7 @@ class HttpGroupTransport:
                 attempt_error = response.error
 
             # This attempt has failed. Decide whether another node may be tried.
-            is_write = request.method not in ("GET", "HEAD")
-            if is_write and attempt_error.outcome is Outcome.UNKNOWN:
+            if not request.is_read and attempt_error.outcome is Outcome.UNKNOWN:
                 unknown_outcome_error = attempt_error
                 if not request.is_idempotent:
                     break
@@ -529,6 +528,18 @@ def _reveals_write_outcome(response: GroupHttpResponse) -> bool:
     """
     is_result_discarded = isinstance(response.error, IdempotencyKeyReleased)
     return response.status < 500 and response.status not in _RETRYABLE_STATUSES and not is_result_discarded
+
+
+def _forbids_retry(request: ForwardedRequest, error: RaftkvError) -> bool:
+    """Return whether a write was applied despite ``error``, or a long poll without ``since`` has waited."""
+    has_waited = "since" in error.extra
+    return error.outcome is Outcome.APPLIED or (request.waits_for_next_change and has_waited)
+
+
+def _raise_if_retry_would_miss_changes(request: ForwardedRequest, failure: str) -> None:
+    """Raise ``NoQuorum`` for a long poll without ``since``, which another node would begin anew."""
+    if request.waits_for_next_change:
+        raise NoQuorum(f"{failure}. The key may have changed meanwhile: read it again", retry_after_ms=100)
 
 
 def _is_node_specific_error(error: RaftkvError) -> bool:

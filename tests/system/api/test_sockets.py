@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import socket
 import struct
 import time
@@ -10,13 +11,17 @@ from collections.abc import Iterator
 from contextlib import closing
 from dataclasses import replace
 
+import ngh2
 import pytest
 import uvloop
 
+from tests.support.api.call_socket import RawCallSocket
 from tests.support.api.client import Connection, encode_http_request
 from tests.support.api.node import RestNode
+from tests.support.etcd.http2 import new_client, start_call
 from tests.support.loop_thread import LoopThread
 from tools.harness.api_limits import LIMITS
+from tools.harness.encoded import encode_put
 from tools.harness.waiting import DEADLINE_S
 
 PUT = encode_http_request("PUT", "/v1/kv/a", body=b"v")
@@ -93,3 +98,138 @@ def test_server_resets_connection_and_frees_response_memory_if_client_stops_read
         assert strict.budget.used_bytes == 0
         with pytest.raises(ConnectionResetError), stuck.makefile("rb") as rest:
             rest.read()
+
+
+# -- writes whose clients have hung up ---------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    "request_bytes",
+    [
+        PUT,
+        encode_http_request("DELETE", "/v1/kv/a"),
+        encode_http_request("POST", "/v1/locks/door", body=b'{"ttl": "1m"}'),
+        encode_http_request("POST", "/v3/kv/put", body=b'{"key": "YQ=="}'),
+    ],
+    ids=["put", "delete", "lock", "etcd"],
+)
+@pytest.mark.parametrize("has_hung_up", [True, False])
+def test_write_that_arrives_during_a_pause_is_dropped_only_if_its_client_has_hung_up(
+    node: RestNode, idle: Connection, request_bytes: bytes, has_hung_up: bool
+) -> None:
+    assert idle.request("POST", "/v3/kv/range", body=b'{"key": "YQ=="}').status == 200
+    command_count = len(node.service.commands)
+
+    # The event loop does nothing else during this call.
+    node.loop.call(lambda: (idle.send(request_bytes), has_hung_up and idle.close()))
+    if has_hung_up:
+        node.wait_for_no_connections()
+    else:
+        assert idle.read_response().status in (200, 201)
+    assert (len(node.service.commands) == command_count) == has_hung_up
+
+
+def test_write_is_dropped_if_client_hangs_up_right_after_the_rest_of_its_body(
+    node: RestNode, idle: Connection
+) -> None:
+    idle.send(PUT[:-1])
+    node.wait(lambda: not node.is_idle)
+    node.loop.call(lambda: (idle.send(PUT[-1:]), idle.close()))
+    node.wait_for_no_connections()
+    assert not node.service.commands
+
+
+def test_websocket_write_is_dropped_if_client_has_hung_up(node: RestNode) -> None:
+    websocket = RawCallSocket(node)
+    node.loop.call(lambda: (websocket.start_call("PUT", "/v1/kv/a", body=b"v"), websocket.close()))
+    node.wait_for_no_connections()
+    assert not node.service.commands
+
+
+def test_grpc_write_is_dropped_if_client_has_hung_up(node: RestNode) -> None:
+    http2 = new_client()
+    put_request = b"\x00\x00\x00\x00\x03\n\x01a"
+    with node.loop.connect(node.port) as connection:
+        http2.send_data(start_call(http2, "Put"), put_request, end_stream=True)
+        connection.sendall(http2.data_to_send())
+        node.wait(lambda: node.store.get_mod_revision(b"a") and node.is_idle)
+        command_count = len(node.service.commands)
+        http2.send_data(start_call(http2, "Put"), put_request, end_stream=True)
+        node.loop.call(
+            lambda: (connection.sendall(http2.data_to_send()), connection.shutdown(socket.SHUT_WR))
+        )
+        node.wait_for_no_connections()
+    node.wait(lambda: node.is_idle)
+    assert len(node.service.commands) == command_count
+
+
+# -- slow readers ------------------------------------------------------------------------------------------
+
+
+class SkippingLoop(asyncio.SelectorEventLoop):
+    """An event loop with real sockets, whose clock can be advanced."""
+
+    skipped_s = 0.0
+
+    def time(self) -> float:
+        return super().time() + self.skipped_s
+
+    async def skip(self, seconds: int) -> None:
+        for _ in range(seconds):
+            self.skipped_s += 1
+            for _ in range(5):
+                await asyncio.sleep(0)
+
+
+def start_grpc_watch() -> bytes:
+    """Return a watch of all keys from revision 1, by a client whose flow-control windows are large."""
+    http2 = ngh2.Connection(ngh2.Role.CLIENT)
+    http2.initiate_connection({ngh2.Setting.INITIAL_WINDOW_SIZE: 1 << 30})
+    http2.set_local_window_size(1 << 30)
+    watch_request = b"\n\x08\n\x01\x00\x12\x01\x00\x18\x01"
+    http2.send_data(start_call(http2, "Watch"), len(watch_request).to_bytes(5) + watch_request)
+    return http2.data_to_send()
+
+
+@pytest.mark.parametrize(
+    "request_bytes",
+    [
+        encode_http_request("GET", "/v1/watch?prefix=&from=1"),
+        encode_http_request("GET", "/v1/snapshot"),
+        encode_http_request("POST", "/v3/kv/range", body=b'{"key": "AA==", "range_end": "AA=="}'),
+        start_grpc_watch(),
+    ],
+    ids=["watch", "backup", "etcd-range", "grpc-watch"],
+)
+def test_slow_reader_is_disconnected_only_when_it_stops(request_bytes: bytes) -> None:
+    """In two minutes, the client reads far less than the kernel's send buffer holds."""
+    loop = SkippingLoop()
+    with (
+        closing(LoopThread(lambda: loop)) as thread,
+        closing(RestNode(thread)) as node,
+        socket.socket() as client,
+    ):
+        node.budget.max_paused_stream_bytes = 0
+        with Connection(node) as other:
+            assert other.request("POST", "/v3/kv/range", body=b'{"key": "YQ=="}').status == 200
+        for number in range(40):
+            node.run(node.service.propose(encode_put(b"%d" % number, os.urandom(256 << 10))))
+        node.wait_for_no_connections()
+        client.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 8 << 10)
+        client.connect(("127.0.0.1", node.port))
+        client.sendall(request_bytes)
+        client.settimeout(DEADLINE_S)
+        assert client.recv(1)
+        node.wait(lambda: node.connections[0].transport.get_write_buffer_size())
+        for _ in range(6):
+            # This is more than the receive buffer holds, so the node gets acknowledgements.
+            remaining_bytes = 32 << 10
+            while remaining_bytes:
+                data = client.recv(remaining_bytes)
+                assert data
+                remaining_bytes -= len(data)
+            node.run(loop.skip(20))
+            assert node.connections
+            assert not node.is_idle
+        node.run(loop.skip(70))
+        assert not node.connections

@@ -24,7 +24,7 @@ def _long_cli_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.fixture
 def node(request: pytest.FixtureRequest) -> Iterator[RestNode]:
     """An in-process node. Parametrize it indirectly to override its limits."""
-    timeouts = ("request_timeout_ms", "max_request_timeout_ms", "max_stall_ms", "max_watch_stall_ms")
+    timeouts = ("request_timeout_ms", "max_request_timeout_ms", "max_stall_ms")
     limits = dict.fromkeys(timeouts, 1000 * DEADLINE_S) | getattr(request, "param", {})
     with closing(LoopThread()) as thread, etcd_node(thread, **limits) as node:
         yield node

@@ -204,13 +204,15 @@ def limited(loop: MemoryLoop) -> Iterator[Callable[..., RestNode]]:
 def test_backup_is_aborted_when_client_stops_reading(
     limited: Callable[..., RestNode], log_lines: Lines
 ) -> None:
-    node = limited(max_backup_stall_ms=50.0)
+    node = limited(max_stall_ms=50.0)
     fill(node, LARGE_KEY_COUNT)
     with request_backup(node) as response:
         node.wait_for_no_connections()
         assert not node.store._open_snapshots
         assert_response_aborted(response)
-    assert interruption_reasons(log_lines) == ["the client read nothing for 50ms"]
+    assert [line["event"] for line in log_lines].count(
+        "Disconnected a client that didn't read its response"
+    ) == 1
 
 
 def test_backup_is_aborted_when_retained_old_values_exceed_limit(

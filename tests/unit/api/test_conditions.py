@@ -83,7 +83,7 @@ def test_conditional_delete_applies_if_condition_holds_and_otherwise_gets_412(
     ("headers", "query", "wanted"),
     [
         ([("If-Match", '"1", "7"')], "", "revision 1 or 7"),
-        ([("If-Match", '"x"')], "", "an entity tag that no revision has"),
+        ([("If-Match", '"x"')], "", "an ETag that this cluster hasn't issued"),
         ([("If-None-Match", '"2"')], "", "any revision but 2"),
         ([("If-None-Match", "*")], "", "it to be absent"),
         ([], "?if_revision=0", "revision none (absent)"),
@@ -135,7 +135,7 @@ def test_conditional_read_returns_200_304_or_412_according_to_etag(
     assert reply.status == status
     if status == 304:
         assert reply.body == b""
-        assert reply.headers["etag"] == '"2"'
+        assert reply.headers["etag"] == '"2.0123456789abcdef"'
         assert reply.headers["raftkv-revision"] == "3"
         assert "content-type" not in reply.headers
     assert client.request(method, ABSENT, headers).status == 404

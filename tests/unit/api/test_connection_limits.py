@@ -91,7 +91,8 @@ def test_evicted_connection_completing_its_request_gets_503_at_limit(
     small: RestNode, loop: MemoryLoop
 ) -> None:
     """Otherwise, repeating this sequence would grow the connection count without bound."""
-    waiting = encode_http_request("GET", "/v1/kv/a?wait=60s")
+    # The body never arrives, so this request keeps its connection busy.
+    waiting = encode_http_request("PUT", "/v1/kv/a", body=b"v")[:-1]
     slow = [Connection(small) for _ in range(MAX_CONNECTIONS)]
     for client in slow:
         client.send(waiting[:20])
@@ -103,7 +104,7 @@ def test_evicted_connection_completing_its_request_gets_503_at_limit(
     for client in slow:
         client.send(waiting[20:])
     loop.skip(1)
-    assert len(small.connections) == len(small.service.hub) == MAX_CONNECTIONS
+    assert [connection.idle_since_s for connection in small.connections] == [None] * MAX_CONNECTIONS
     for client in slow:
         reply = client.read_response()
         assert (reply.status, reply.json["outcome"]) == (503, "not_applied")

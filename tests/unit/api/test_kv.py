@@ -17,12 +17,12 @@ def test_put_returns_201_on_create_and_200_on_replace(client: Connection) -> Non
     assert created.json == {"key": "a", "revision": 1, "version": 1, "created": True}
     assert created.body.endswith(b"\n")
     assert created.headers["content-type"] == "application/json"
-    assert created.headers["etag"] == '"1"'
+    assert created.headers["etag"] == '"1.0123456789abcdef"'
     assert created.headers["raftkv-revision"] == "1"
     replaced = client.request("PUT", "/v1/kv/a", body=b"2")
     assert replaced.status == 200
     assert replaced.json == {"key": "a", "revision": 2, "version": 2, "created": False}
-    assert replaced.headers["etag"] == '"2"'
+    assert replaced.headers["etag"] == '"2.0123456789abcdef"'
 
 
 def test_get_returns_raw_value_with_metadata_headers(client: Connection) -> None:
@@ -35,7 +35,7 @@ def test_get_returns_raw_value_with_metadata_headers(client: Connection) -> None
     expected = {
         "content-type": "application/octet-stream",
         "x-content-type-options": "nosniff",
-        "etag": '"3"',
+        "etag": '"3.0123456789abcdef"',
         "raftkv-revision": "3",
         "raftkv-create-revision": "2",
         "raftkv-mod-revision": "3",
@@ -193,7 +193,7 @@ def test_get_returns_json_envelope_if_requested_by_format_or_accept(
     client.request("PUT", "/v1/kv/a", [("Content-Type", "text/plain")], "żółw".encode())
     reply = client.request("GET", f"/v1/kv/a{target}", [] if accept is None else [("Accept", accept)])
     assert reply.headers["content-type"] == "application/json"
-    assert reply.headers["etag"] == ('"1"' if target else '"1-json"')
+    assert reply.headers["etag"] == ('"1.0123456789abcdef"' if target else '"1.0123456789abcdef-json"')
     assert reply.json == {
         "key": "a",
         "value": "żółw",

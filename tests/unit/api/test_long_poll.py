@@ -59,7 +59,7 @@ def test_long_poll_returns_current_state_if_key_already_changed(
 def test_long_poll_returns_304_when_wait_expires_without_change(client: Connection) -> None:
     revision = put(client, "a")
     put(client, "b")
-    for query in (f"since={revision}&wait=1ms", "wait=1ms", "since=99&wait=1ms"):
+    for query in (f"since={revision}&wait=1ms", "wait=1ms", "since=2&wait=1ms"):
         reply = client.request("GET", f"/v1/kv/a?{query}")
         assert (reply.status, reply.body, reply.headers["raftkv-revision"]) == (304, b"", "2")
 

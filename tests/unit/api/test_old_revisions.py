@@ -38,7 +38,8 @@ def test_get_returns_value_at_past_revision_and_rejects_future_revision(client: 
     put(client, "k", value=b"2")
     client.request("DELETE", "/v1/kv/k")
     first = client.request("GET", "/v1/kv/k?revision=1")
-    assert (first.body, first.headers["etag"], first.headers["raftkv-revision"]) == (b"1", '"1"', "3")
+    assert (first.body, first.headers["raftkv-revision"]) == (b"1", "3")
+    assert first.headers["etag"] == '"1.0123456789abcdef"'
     assert client.request("GET", "/v1/kv/k?revision=2&format=json").json["value"] == "2"
     assert client.request("GET", "/v1/kv/k?revision=3").status == 404
     future = client.request("GET", "/v1/kv/k?revision=4")

@@ -1,235 +1,235 @@
-"""Tests for requests that wait for the cluster: pipelining, backpressure, errors and idle timeouts."""
+"""Tests for what all waiting requests share: their connection limit, and their end on a cut-off node."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import MutableMapping
+from collections.abc import Iterator, MutableMapping
+from contextlib import ExitStack, closing
 from dataclasses import replace
+from pathlib import Path
 from typing import Any
 
 import pytest
 
-from raftkv.api.http.connection import HttpConnection as ServerConnection
-from raftkv.errors import ShuttingDown
-from tests.support.api.barriers import HeldBarriers
+from raftkv.config import Address, Config
+from raftkv.consensus.types import NodeId
+from raftkv.errors import NoQuorum
+from raftkv.server.os_environment import _log_lowered_watch_limit, max_client_connections
+from tests.support.api.call_socket import RawCallSocket
 from tests.support.api.client import Connection, encode_http_request
+from tests.support.api.groups import KEY, GroupPair
 from tests.support.api.node import RestNode
-from tests.support.virtual_time import MemoryLoop, simulate_process_pause
-from tools.harness.api_limits import LIMITS
+from tests.support.api.watch_stream import RawWatchStream
+from tests.support.etcd.node import etcd_node
+from tests.support.virtual_time import MemoryLoop
 from tools.harness.encoded import encode_put
 
-
-def put_sample_keys(node: RestNode) -> None:
-    """Put a plain key, an empty value, a value with a content type, and a leased key."""
-    service = node.service
-    for command in (
-        encode_put(b"a/b;c=1", b"value"),
-        encode_put(b"empty", b""),
-        encode_put(b"text", b"hello\r\n", "text/plain; charset=utf-8"),
-        encode_put(b"leased", b"v", ttl_ms=60_000),
-    ):
-        node.run(service.propose(command))
-
-
-def test_large_body_is_fully_received_despite_flow_control(loop: MemoryLoop) -> None:
-    """aiohttp's stream reader pauses the connection, which must then be resumed."""
-    node = RestNode(loop, replace(LIMITS, max_value_bytes=4 << 20, max_request_bytes=5 << 20))
-    try:
-        with Connection(node) as client:
-            for _ in range(2):
-                assert client.request("PUT", "/v1/kv/a", (), b"x" * (4 << 20)).status in (200, 201)
-            assert len(client.request("GET", "/v1/kv/a").body) == 4 << 20
-    finally:
-        node.close()
-
-
-def test_put_over_storage_quota_returns_507(node: RestNode) -> None:
-    node.service.database.quota.limit_bytes = 10
-    with Connection(node) as client:
-        assert client.request("PUT", "/v1/kv/a", (), b"x" * 100).status == 507
+TTL = b'{"ttl": "1h"}'
+LONG_POLL = ("GET", "/v1/kv/a?wait=50s", None)
+QUEUE_POLL = ("GET", "/v1/queues/q?wait=50s", None)
+LOCK = ("POST", "/v1/locks/door?wait=50s", TTL)
+CAMPAIGN = ("POST", "/v1/elections/boss?wait=50s", TTL)
+TAKE = ("POST", "/v1/queues/q/take?wait=50s", TTL)
+WATCH = ("GET", "/v1/watch?key=a", None)
+ETCD_WATCH = ("POST", "/v3/watch", b'{"create_request": {"key": "YQ=="}}')
+Call = tuple[str, str, bytes | None]
 
 
 @pytest.fixture
-def held(node: RestNode, monkeypatch: pytest.MonkeyPatch) -> HeldBarriers:
-    put_sample_keys(node)
-    return HeldBarriers(node, monkeypatch)
+def node(loop: MemoryLoop) -> Iterator[RestNode]:
+    """A node with 10 connections, on which the lock and the leadership are taken."""
+    with etcd_node(loop, max_connections=10) as node:
+        with Connection(node) as client:
+            for path in ("/v1/locks/door", "/v1/elections/boss"):
+                assert client.request("POST", path, body=TTL).status == 200
+        yield node
 
 
-def test_pipelined_responses_do_not_overtake_waiting_request(node: RestNode, held: HeldBarriers) -> None:
-    with Connection(node) as client:
-        client.send(encode_http_request("GET", "/v1/kv/text"))
-        held.wait_for(1)
-        client.send(encode_http_request("GET", "/v1/kv/empty?consistency=stale") * 2)
-        client.send(encode_http_request("GET", "/livez"))
-        with Connection(node) as another:
-            # lets the pipelined requests arrive
-            assert another.request("GET", "/livez").status == 200
-        held.release(0)
-        assert [client.read_response().body for _ in range(3)] == [b"hello\r\n", b"", b""]
-        assert client.read_response().status == 200
+def start(node: RestNode, call: Call) -> Connection:
+    method, target, body = call
+    connection = Connection(node)
+    connection.send(encode_http_request(method, target, body=body))
+    assert isinstance(node.loop, MemoryLoop)
+    node.loop.skip(0.1)
+    return connection
+
+
+# -- the connection limit ----------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
-    ("ahead", "statuses"),
+    ("call", "limit", "status"),
     [
-        (encode_http_request("GET", "/livez", [("X-Note", "x" * 10_000)]) * 20, [200] * 20),
-        (
-            encode_http_request("GET", "/livez", [(f"X-{number}", "x" * 10_000) for number in range(20)]),
-            [200],
-        ),
-        (encode_http_request("PUT", "/nowhere", body=bytes(200_000)), [404]),
+        (WATCH, 8, 429),
+        (LONG_POLL, 8, 429),
+        (QUEUE_POLL, 8, 429),
+        (ETCD_WATCH, 8, 503),
+        (LOCK, 9, 429),
+        (TAKE, 9, 429),
     ],
-    ids=["requests", "headers", "body"],
 )
-def test_socket_reading_pauses_behind_waiting_request_and_resumes_after_response(
-    node: RestNode, held: HeldBarriers, ahead: bytes, statuses: list[int]
+def test_waiting_requests_leave_connections_for_writes_and_probes(
+    node: RestNode, loop: MemoryLoop, call: Call, limit: int, status: int
 ) -> None:
-    """aiohttp alone would read all of this, and much more."""
-    with Connection(node) as client:
-        client.send(encode_http_request("GET", "/v1/kv/text"))
-        held.wait_for(1)
-        client.send(ahead[:-1])
-        node.wait(lambda: not node.connections[0].transport.is_reading())
-        client.send(ahead[-1:])
-        held.release(0)
-        assert client.read_response().body == b"hello\r\n"
-        assert [client.read_response().status for _ in statuses] == statuses
-        assert client.request("GET", "/livez").status == 200
+    # The second round shows that the first has released its connections.
+    for _ in range(2):
+        with ExitStack() as connections:
+            for _ in range(limit):
+                connections.enter_context(start(node, call))
+            assert sum(connection.idle_since_s is None for connection in node.connections) == limit
+            with start(node, call) as rejected:
+                reply = rejected.read_response()
+                assert (reply.status, b"--max-connections" in reply.body) == (status, True)
+            loop.skip(0.1)
+            with Connection(node) as client:
+                assert client.request("GET", "/livez").status == 200
+                assert client.request("PUT", "/v1/kv/b", body=b"v").status in (200, 201)
+                assert client.request("POST", "/v1/locks/door", body=TTL).json["code"] == "lock_held"
+        node.wait_for_no_connections()
 
 
-def test_reading_stays_paused_while_pipelined_requests_wait(
-    node: RestNode, client: Connection, loop: MemoryLoop, held: HeldBarriers
+def test_watches_leave_a_connection_for_locks_and_its_further_waits_are_free(
+    node: RestNode, loop: MemoryLoop
 ) -> None:
-    client.send(encode_http_request("GET", "/v1/kv/text"))
-    held.wait_for(1)
-    client.send(encode_http_request("GET", "/v1/kv/text", [("X-Note", "x" * 10_000)]) * 20)
-    loop.skip(0.1)
-    held.release(0)
-    loop.skip(0.1)
-    assert not node.connections[0].transport.is_reading()
+    with ExitStack() as connections:
+        for _ in range(8):
+            connections.enter_context(start(node, WATCH))
+        websocket = connections.enter_context(RawCallSocket(node))
+        for number in websocket.start_calls(5, "POST", "/v1/locks/door?wait=1s", TTL):
+            assert websocket.read_call_response(number).json["code"] == "lock_held"
 
 
-@pytest.mark.parametrize("is_busy", [False, True])
+def test_forwarded_waits_count_on_the_node_that_holds_the_connection(groups: GroupPair) -> None:
+    groups.move("g2")
+    groups.home._server.connections.waiting._max_connections = 2
+    with closing(RawWatchStream(groups.home, f"?key={KEY}")) as stream:
+        assert stream.status == 200
+        for path in (f"/v1/watch?key={KEY}", f"/v1/kv/{KEY}?wait=1s"):
+            assert groups.request(groups.home, "GET", path).status == 429
+
+
 @pytest.mark.parametrize(
-    "first",
+    ("open_files", "options", "max_waiting"),
     [
-        encode_http_request("PUT", "/v1/kv/a", body=b"v"),
-        encode_http_request("POST", "/v3/kv/put", body=b'{"key": "YQ=="}'),
+        (1024, {}, 460),
+        (1024, {"max_connections": 5000}, 614),
+        (1024, {"max_connections": 100}, None),
+        (1024, {"max_watches": 400}, None),
+        (65_536, {}, None),
     ],
-    ids=["REST", "etcd"],
 )
-def test_read_ahead_stays_bounded_for_pipelined_requests_with_bodies(
-    node: RestNode, loop: MemoryLoop, monkeypatch: pytest.MonkeyPatch, first: bytes, is_busy: bool
-) -> None:
-    propose = node.service.propose
-    received = []
-    data_received = ServerConnection.data_received
-
-    async def slow(command: bytes, deadline: float) -> Any:
-        await asyncio.sleep(0.1)
-        return await propose(command, deadline)
-
-    async def serve_while_busy(connection: ServerConnection, *arguments: Any) -> Any:
-        response = await serve(connection, *arguments)
-        simulate_process_pause(20 * is_busy)
-        return response
-
-    serve = ServerConnection.serve_request
-    monkeypatch.setattr(node.service, "propose", slow)
-    monkeypatch.setattr(ServerConnection, "serve_request", serve_while_busy)
-    monkeypatch.setattr(
-        ServerConnection,
-        "data_received",
-        lambda connection, data: (received.append(len(data)), data_received(connection, data)),
-    )
-    loop.sockets.window_bytes = 200_000
-    large = encode_http_request("PUT", "/v1/kv/b", body=bytes(200_000))
-    transport, _ = loop.run(loop.create_connection(asyncio.Protocol, port=node.port))
-    loop.call(transport.write, first * 10 + encode_http_request("GET", "/v1/kv/c?wait=1m") + large * 15)
-    loop.skip(3)
-    assert len(node.service.commands) >= 10
-    assert sum(received) < 500_000
-    loop.call(transport.abort)
-
-
-def test_requests_sent_together_get_responses_in_order(node: RestNode, client: Connection) -> None:
-    put_sample_keys(node)
-    targets = ["text", "empty", "leased", "absent", "text"]
-    client.send(b"".join(encode_http_request("GET", f"/v1/kv/{target}") for target in targets))
-    assert [client.read_response().status for _ in targets] == [200, 200, 200, 404, 200]
-
-
-def test_later_read_uses_own_read_barrier_and_can_finish_before_earlier_read(
-    node: RestNode, held: HeldBarriers
-) -> None:
-    with Connection(node) as early, Connection(node) as late:
-        early.send(encode_http_request("GET", "/v1/kv/text"))
-        held.wait_for(1)
-        late.send(encode_http_request("GET", "/v1/kv/text"))
-        held.wait_for(2)
-        node.run(node.service.propose(encode_put(b"text", b"new")))
-        held.release(1)
-        assert late.read_response().body == b"new"
-        held.release(0)
-        assert early.read_response().body == b"new"
-
-
-def test_request_of_disconnected_client_finishes_without_warning(
-    node: RestNode,
-    held: HeldBarriers,
+def test_node_warns_only_if_the_limit_of_open_files_lowers_the_watch_limit(
+    monkeypatch: pytest.MonkeyPatch,
     log_lines: list[MutableMapping[str, Any]],
-    caplog: pytest.LogCaptureFixture,
+    open_files: int,
+    options: dict[str, Any],
+    max_waiting: int | None,
 ) -> None:
-    with Connection(node) as client:
-        client.send(encode_http_request("GET", "/v1/kv/text"))
-        held.wait_for(1)
-    held.release(0)
-    node.wait_for_no_connections()
-    metrics = node._server.request_metrics
-    node.wait(lambda: metrics.started_count == metrics.finished_count == 1)
-    assert [line for line in log_lines if line["log_level"] != "debug"] == []
-    assert caplog.records == [], "the event loop complains"
+    monkeypatch.setattr("resource.getrlimit", lambda _: (open_files, open_files))
+    address = Address("127.0.0.1", 8001)
+    config = Config(NodeId("n1"), Path("unused"), address, address, {NodeId("n1"): address}, **options)
+    _log_lowered_watch_limit(config, max_client_connections(config.max_connections))
+    assert [line["max_waiting"] for line in log_lines] == ([] if max_waiting is None else [max_waiting])
 
 
-@pytest.mark.parametrize(
-    ("error", "status", "code"),
-    [
-        (ShuttingDown("this node is stopping", retry_after_ms=1000), 503, "shutting_down"),
-        (RuntimeError("a mistake"), 500, "internal"),
-    ],
-    ids=str,
-)
-def test_synchronous_service_error_is_returned_and_connection_stays_usable(
-    node: RestNode, monkeypatch: pytest.MonkeyPatch, error: Exception, status: int, code: str
+# -- a node that is cut off --------------------------------------------------------------------------------
+
+
+def cut_off(node: RestNode, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let the node lose its leader now."""
+    cut_at_s = node.loop.call(lambda: asyncio.get_running_loop().time())
+    node.service.leader = None
+    monkeypatch.setattr(node.service, "barrier_error", NoQuorum("there is no leader"))
+    monkeypatch.setattr(
+        node.service, "staleness_ms", lambda: (asyncio.get_running_loop().time() - cut_at_s) * 1000
+    )
+
+
+@pytest.mark.parametrize("call", [LONG_POLL, QUEUE_POLL, LOCK, CAMPAIGN, TAKE])
+def test_wait_ends_with_503_ten_seconds_after_its_node_is_cut_off(
+    node: RestNode, loop: MemoryLoop, monkeypatch: pytest.MonkeyPatch, call: Call
 ) -> None:
-    def fail(*_: Any, **__: Any) -> Any:
-        raise error
-
-    monkeypatch.setattr(node.service, "read_barrier", fail)
-    with Connection(node) as client:
-        reply = client.request("GET", "/v1/kv/a")
-        assert (reply.status, reply.json["code"]) == (status, code)
-        assert client.request("GET", "/livez").status == 200
-
-
-def test_each_request_resets_idle_timeout(node: RestNode, loop: MemoryLoop) -> None:
-    with Connection(node) as client:
-        for _ in range(4):
-            assert client.request("GET", "/v1/kv/a").status == 404
-            node.wait(lambda: node.connections[0].idle_since_s is not None)
-            loop.skip(0.6 * LIMITS.keep_alive_s)
-        loop.skip(LIMITS.keep_alive_s)
-        assert client.is_closed()
+    with start(node, call) as client:
+        loop.skip(13)
+        cut_off(node, monkeypatch)
+        loop.skip(9.9)
+        assert not node.is_idle
+        loop.skip(0.2)
+        assert node.is_idle
+        error = client.read_response().json
+    assert (error["status"], error["outcome"]) == (503, "not_applied" if call[0] == "GET" else "unknown")
+    assert "no connection to a leader" in error["detail"]
 
 
-def test_idle_timeout_does_not_close_connection_with_waiting_request(
-    node: RestNode, loop: MemoryLoop, held: HeldBarriers
+@pytest.mark.parametrize(("call", "status"), [(LONG_POLL, 304), (QUEUE_POLL, 200), (LOCK, 409), (TAKE, 200)])
+def test_wait_outlasts_an_election(
+    node: RestNode, loop: MemoryLoop, monkeypatch: pytest.MonkeyPatch, call: Call, status: int
 ) -> None:
-    with Connection(node) as client:
-        client.send(encode_http_request("GET", "/v1/kv/text"))
-        held.wait_for(1)
-        loop.skip(2 * LIMITS.keep_alive_s)
-        with Connection(node) as another:
-            assert another.request("GET", "/livez").status == 200
-        held.release(0)
-        assert client.read_response().body == b"hello\r\n"
+    with start(node, call) as client:
+        loop.skip(5)
+        with monkeypatch.context() as election:
+            cut_off(node, election)
+            loop.skip(9)
+        loop.skip(35)
+        assert not node.is_idle
+        assert client.read_response().status == status
+
+
+def test_stale_long_poll_goes_on_at_a_cut_off_node(
+    node: RestNode, loop: MemoryLoop, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with start(node, ("GET", "/v1/kv/a?wait=50s&consistency=stale", None)) as client:
+        cut_off(node, monkeypatch)
+        loop.skip(49)
+        assert not node.is_idle
+        assert client.read_response().status == 304
+
+
+def test_short_long_poll_at_a_cut_off_node_says_where_to_resume_instead_of_304(
+    node: RestNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with start(node, ("GET", "/v1/kv/a?wait=2s", None)) as client:
+        cut_off(node, monkeypatch)
+        reply = client.read_response()
+    assert (reply.status, reply.json["since"]) == (503, node.store.revision)
+
+
+def test_long_poll_returns_a_change_that_its_node_only_learns_of_at_the_end(
+    node: RestNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def catch_up(deadline: float, *, by_lease: bool = False) -> None:
+        await node.service.propose(encode_put(b"a", b"missed"))
+
+    with start(node, ("GET", "/v1/kv/a?wait=2s", None)) as client:
+        monkeypatch.setattr(node.service, "read_barrier", catch_up)
+        assert client.read_response().body == b"missed"
+
+
+@pytest.mark.parametrize("failure", ["cut off", "killed"])
+@pytest.mark.parametrize("has_since", [True, False])
+def test_forwarded_long_poll_only_moves_to_another_node_if_it_misses_no_change(
+    groups: GroupPair, loop: MemoryLoop, monkeypatch: pytest.MonkeyPatch, failure: str, has_since: bool
+) -> None:
+    groups.move("g2")
+    revision = groups.request(groups.home, "PUT", f"/v1/kv/{KEY}", b"old").json["revision"]
+    with closing(RestNode(loop)) as twin:
+        # A second node of g2, which shares the first one's state but not its faults.
+        twin.restart(replace(groups.other.service))
+        transport = groups.home.service.other_groups
+        assert transport is not None
+        send = transport.send
+        monkeypatch.setattr(transport, "send", lambda urls, *rest: send([*urls, twin.url], *rest))
+        query = f"&since={revision}" if has_since else ""
+        poll = groups.send(groups.home, "GET", f"/v1/kv/{KEY}?wait=50s{query}")
+        loop.skip(1)
+        waiting, healthy = (twin, groups.other) if groups.other.is_idle else (groups.other, twin)
+        monkeypatch.setattr(waiting.service.hub, "poll_changes", lambda: None)
+        monkeypatch.setattr(waiting.service.hub, "wake_all_with_heartbeat", lambda: None)
+        healthy.run(healthy.service.propose(encode_put(KEY.encode(), b"new")))
+        if failure == "killed":
+            for connection in waiting.connections:
+                loop.call(connection.transport.abort)
+        else:
+            cut_off(waiting, monkeypatch)
+        reply = poll.read_response()
+    assert reply.status == (200 if has_since else 503)

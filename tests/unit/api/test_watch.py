@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Iterator, MutableMapping
+from contextlib import closing
 from dataclasses import replace
 from typing import Any
 from unittest.mock import Mock
@@ -18,6 +19,7 @@ from raftkv.consensus.types import NodeId
 from raftkv.state_machine.store.history import ChangeHistory
 from raftkv.state_machine.store.row import Item
 from tests.support.api.client import Connection, Headers
+from tests.support.api.groups import KEY, GroupPair
 from tests.support.api.node import RestNode
 from tests.support.api.watch_stream import RawWatchStream, compact
 from tests.support.virtual_time import MemoryLoop
@@ -164,7 +166,7 @@ def test_watch_resumes_within_revision_that_node_has_not_applied_yet(
     node: RestNode, loop: MemoryLoop, watch: Watch
 ) -> None:
     """This happens when a node that was further ahead crashes while sending the revision."""
-    stream = watch("?prefix=k", [("Last-Event-ID", "1.2")])
+    stream = watch("?prefix=k&consistency=stale", [("Last-Event-ID", "1.2")])
     assert stream.read_event() == {"event": "progress", "id": "1.2", "revision": 0}
     loop.call_soon(node.service.hub.wake_all_with_heartbeat)
     assert stream.read_event() == {"event": "progress", "id": "1.2", "revision": 0}
@@ -316,7 +318,7 @@ def test_watches_and_long_polls_over_max_watches_get_429(loop: MemoryLoop) -> No
 
 
 def test_watch_is_dropped_after_stall_timeout_when_client_stops_reading(loop: MemoryLoop) -> None:
-    node = RestNode(loop, replace(LIMITS, max_watch_stall_ms=10_000.0))
+    node = RestNode(loop)
     with Connection(node) as client:
         client.request("GET", "/v1/kv/none?wait=1ms")
         stream = RawWatchStream(node, "?prefix=")
@@ -324,12 +326,38 @@ def test_watch_is_dropped_after_stall_timeout_when_client_stops_reading(loop: Me
         value = "x" * 4096
         for number in range(200):
             put(client, f"k{number % 10}", value)
-        loop.skip(9)
+        loop.skip(29)
         assert len(node.service.hub) == 1
         loop.skip(3)
         assert not len(node.service.hub), "it was not cut off"
         stream.close()
     node.close()
+
+
+def test_node_that_relays_a_watch_may_pause_reading_for_much_longer(
+    groups: GroupPair, loop: MemoryLoop
+) -> None:
+    """It reads in bursts if its own client is slow, and disconnects that client itself if it stalls."""
+    groups.move("g2")
+    with closing(RawWatchStream(groups.other, f"?key={KEY}", groups.forwarding_headers())) as stream:
+        assert stream.status == 200
+        for _ in range(200):
+            groups.other.run(groups.other.service.propose(encode_put(KEY.encode(), b"x" * 4096)))
+        loop.skip(590)
+        assert len(groups.other.service.hub) == 1
+        loop.skip(30)
+        assert not len(groups.other.service.hub)
+
+
+def test_slow_watcher_is_not_disconnected_for_memory_that_it_does_not_hold(
+    node: RestNode, client: Connection, watch: Watch, loop: MemoryLoop, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    watch()
+    for _ in range(200):
+        put(client, "a", "x" * 4096)
+    monkeypatch.setattr(RequestMemoryBudget, "has_waiters", True)
+    loop.skip(20)
+    assert len(node.service.hub) == 1
 
 
 def test_internal_error_aborts_stream_and_is_logged(

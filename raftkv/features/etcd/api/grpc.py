@@ -19,7 +19,11 @@ from urllib.parse import quote
 
 import ngh2
 
-from raftkv.api.http.connection_limits import LOW_MEMORY_STALL_TIMEOUT_S, ConnectionRegistry
+from raftkv.api.http.connection_limits import (
+    LOW_MEMORY_STALL_TIMEOUT_S,
+    ConnectionRegistry,
+    get_acked_bytes_if_blocked,
+)
 from raftkv.database.auth.usage import UsageLimiter
 from raftkv.database.large_requests import TimeSlicer, spread_calls_over_loop_iterations
 from raftkv.errors import Outcome, Overloaded
@@ -78,9 +82,10 @@ class GrpcConnection(asyncio.Protocol):
     (``ConnectionRegistry.evict_idle_connections``).
     """
 
-    # Required by ``ManagedConnection``. These two are only ever true for HTTP/1.
+    # Required by ``ManagedConnection``. These are only ever true for HTTP/1.
     has_sent_nothing = False
     has_long_running_stream = False
+    is_relayed = False
     # Set by the registry if the node requires a client certificate, and the client has presented none.
     lacks_certificate = False
 
@@ -274,6 +279,10 @@ class GrpcConnection(asyncio.Protocol):
         return any(call.method.is_long_running for call in self.calls.values())
 
     @property
+    def has_memory_reservation(self) -> bool:
+        return any(call.memory.reserved_bytes for call in self.calls.values())
+
+    @property
     def unsent_body_bytes(self) -> int:
         try:
             return self.http2.queued_body_size()
@@ -446,12 +455,12 @@ class _GrpcCall(EtcdCall):
         long-running stream that the server has paused, such as a watch, may wait indefinitely.
         """
         http2 = self.connection.http2
-        limits = self.context.limits
+        transport = self.connection.transport
         budget = self.context.budget
-        stall_timeout_ms = limits.max_watch_stall_ms if self.method.is_long_running else limits.max_stall_ms
-        stall_timeout_s = stall_timeout_ms / 1000
+        stall_timeout_s = self.context.limits.max_stall_ms / 1000
         check_interval_s = min(stall_timeout_s, LOW_MEMORY_STALL_TIMEOUT_S)
         deadline = self.context.time() + stall_timeout_s
+        acked_bytes = 0
         while True:
             with suppress(TimeoutError):
                 async with asyncio.timeout(check_interval_s):
@@ -459,7 +468,12 @@ class _GrpcCall(EtcdCall):
                         await self.wait_until_woken()
                     return
 
-            # The client has read nothing for a whole interval. Decide whether to keep waiting.
+            # Nothing has left the queue for a whole interval, but the client may be reading what the kernel
+            # has buffered. Decide whether to keep waiting.
+            previous_acked_bytes = acked_bytes
+            acked_bytes = 0 if transport is None else get_acked_bytes_if_blocked(transport)
+            if acked_bytes > previous_acked_bytes > 0:
+                deadline = self.context.time() + stall_timeout_s
             holds_memory_that_others_need = budget.has_waiters and self.memory.reserved_bytes > 0
             blocks_other_calls = budget.is_exhausted or holds_memory_that_others_need
             if not self.is_paused and (blocks_other_calls or self.context.time() >= deadline):

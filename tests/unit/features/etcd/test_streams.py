@@ -216,7 +216,7 @@ def test_paused_watchers_beyond_paused_stream_memory_limit_are_closed(
         for _ in range(4):
             stack.enter_context(watching(node, gateway, over_grpc))
         put(node, 900_000)
-        loop.skip(20)
+        loop.skip(40)
         assert len(node.service.hub) == 2
 
 
