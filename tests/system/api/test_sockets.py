@@ -220,7 +220,7 @@ def test_slow_reader_is_disconnected_only_when_it_stops(request_bytes: bytes) ->
         client.sendall(request_bytes)
         client.settimeout(DEADLINE_S)
         assert client.recv(1)
-        node.wait(lambda: node.connections[0].transport.get_write_buffer_size())
+        node.wait(node.connections[0].transport.get_write_buffer_size)
         for _ in range(6):
             # This is more than the receive buffer holds, so the node gets acknowledgements.
             remaining_bytes = 32 << 10
