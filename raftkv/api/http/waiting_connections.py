@@ -13,7 +13,7 @@ from contextlib import contextmanager
 from raftkv.errors import TooManyRequests
 
 # The share of the connection limit up to which a request may wait. Writes have a higher one, so that watches
-# can't starve locks, workers and lease renewals.
+# can't starve locks and workers.
 _READ_SHARE = 0.8
 _WRITE_SHARE = 0.9
 

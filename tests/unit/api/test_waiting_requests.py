@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 from collections.abc import Iterator, MutableMapping
 from contextlib import ExitStack, closing
 from dataclasses import replace
@@ -85,6 +86,11 @@ def test_waiting_requests_leave_connections_for_writes_and_probes(
                 assert client.request("GET", "/livez").status == 200
                 assert client.request("PUT", "/v1/kv/b", body=b"v").status in (200, 201)
                 assert client.request("POST", "/v1/locks/door", body=TTL).json["code"] == "lock_held"
+                renewal = encode_http_request(
+                    "POST", "/v3/lease/keepalive", [("Connection", "close")], b'{"ID": 1}'
+                )
+                client.send(renewal)
+                assert client.read_lines()[0].split()[1] == b"200"
         node.wait_for_no_connections()
 
 
@@ -173,6 +179,25 @@ def test_wait_outlasts_an_election(
         loop.skip(35)
         assert not node.is_idle
         assert client.read_response().status == status
+
+
+@pytest.mark.parametrize("has_own_lease", [False, True])
+def test_lock_entry_of_an_ended_wait_is_removed_after_the_outage_unless_its_client_can_resume(
+    node: RestNode, loop: MemoryLoop, monkeypatch: pytest.MonkeyPatch, has_own_lease: bool
+) -> None:
+    """The client with its own lease may hold the lock through another node by then."""
+    with Connection(node) as client:
+        lease = client.request("POST", "/v1/leases", body=TTL).json["lease"]
+    body = json.dumps({"lease": lease}).encode() if has_own_lease else TTL
+    with start(node, ("POST", "/v1/locks/door?wait=50s", body)) as client, monkeypatch.context() as outage:
+        cut_off(node, outage)
+        if not has_own_lease:
+            outage.setattr(node.service, "propose_error", NoQuorum("there is no leader"))
+        assert client.read_response().status == 503
+        loop.skip(60)
+    loop.skip(2)
+    with Connection(node) as client:
+        assert client.request("GET", "/v1/locks/door").json["waiters"] == int(has_own_lease)
 
 
 def test_stale_long_poll_goes_on_at_a_cut_off_node(
