@@ -22,7 +22,7 @@ from raftkv.api.http.budget import RequestMemoryBudget
 from raftkv.api.http.client_certificates import has_certificate
 from raftkv.api.http.limits import ApiLimits
 from raftkv.api.http.response import Headers, error_response
-from raftkv.api.http.tcp import get_acked_bytes
+from raftkv.api.http.tcp import DisconnectMonitor, get_acked_bytes
 from raftkv.api.http.waiting_connections import WaitingConnections
 from raftkv.base.logs import get_logger
 from raftkv.errors import Overloaded, RaftkvError
@@ -68,6 +68,8 @@ class ManagedConnection(Protocol):
     """What ``ConnectionRegistry`` needs from an HTTP/1 (``connection.HttpConnection``) or gRPC connection."""
 
     has_sent_nothing: bool
+    # Set by the registry as soon as the kernel knows that the client has disconnected.
+    is_abandoned: bool
     # Whether the connection carries a watch or another long-running stream. Always False for gRPC.
     has_long_running_stream: bool
     # Whether the client is a node that relays the response to its own client. Always False for gRPC.
@@ -137,6 +139,7 @@ class ConnectionRegistry:
         self.lingering_rejection_count = 0
         self._limits = limits
         self._transports: dict[ManagedConnection, asyncio.WriteTransport] = {}
+        self._disconnect_monitor = DisconnectMonitor()
         self._stalls: dict[ManagedConnection, _WriteStall] = {}
         self._pending_cleanups: deque[Callable[[], None]] = deque()
         self._stall_check_timer: asyncio.TimerHandle | None = None
@@ -149,6 +152,7 @@ class ConnectionRegistry:
 
     def register(self, connection: ManagedConnection, transport: Any) -> None:
         self._transports[connection] = transport
+        self._disconnect_monitor.add(connection, transport)
         connection.lacks_certificate = self._limits.client_cert_auth and not has_certificate(transport)
         if self._stall_check_timer is None:
             self._stall_check_timer = asyncio.get_running_loop().call_later(
@@ -157,6 +161,7 @@ class ConnectionRegistry:
 
     def unregister(self, connection: ManagedConnection) -> None:
         self._transports.pop(connection, None)
+        self._disconnect_monitor.remove(connection)
         self._stalls.pop(connection, None)
         self.set_unread_bytes(connection, 0)
 

@@ -90,14 +90,6 @@ class HttpExchange:
         """Whether the request must stop waiting, because the client has gone or the node is stopping."""
         return self.connection.is_abandoned
 
-    def require_waiting_client(self) -> None:
-        """Raise ``ConnectionResetError`` if the client has given up on this request."""
-        # A WebSocket is polled once for all calls in a message.
-        if not self.is_websocket_message:
-            self.connection.poll_disconnect()
-        if self.is_abandoned:
-            raise ConnectionResetError("the client is gone")
-
     @property
     def forwarded_for(self) -> str:
         """The comma-separated addresses in all ``X-Forwarded-For`` headers, unverified."""

@@ -53,13 +53,7 @@ def format_etag(request: Request, revision: int, suffix: str = "") -> str:
 
     ``suffix`` gives each response format its own ETag, so that a browser cache can't confuse them.
     """
-    return f'"{revision}.{_get_store_id(request)}{suffix}"'
-
-
-def _get_store_id(request: Request) -> str:
-    """Return the cluster's id. All groups of a sharded store use that of the home cluster."""
-    identity = request.database.sharding.identity
-    return identity.store_id or identity.cluster_id
+    return f'"{revision}.{request.database.sharding.store_id}{suffix}"'
 
 
 def parse_read_condition(request: Request, etag_suffix: str) -> Condition | None:
@@ -94,13 +88,15 @@ def _parse_conditional_headers(request: Request, etag_suffix: str | None) -> lis
         if etags.strip() == "*":
             conditions.append(Condition(ConditionKind.EXISTS))
         else:
-            revisions = _parse_etag_revisions(etags, "If-Match", _get_store_id(request))
+            revisions = _parse_etag_revisions(etags, "If-Match", request.database.sharding.store_id)
             conditions.append(Condition(ConditionKind.REVISION_IN, revisions))
     if (etags := request[IF_NONE_MATCH]) is not None:
         if etags.strip() == "*":
             conditions.append(Condition(ConditionKind.ABSENT))
         else:
-            revisions = _parse_etag_revisions(etags, "If-None-Match", _get_store_id(request), etag_suffix)
+            revisions = _parse_etag_revisions(
+                etags, "If-None-Match", request.database.sharding.store_id, etag_suffix
+            )
             conditions.append(Condition(ConditionKind.REVISION_NOT_IN, revisions))
     return conditions
 

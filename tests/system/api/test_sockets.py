@@ -129,6 +129,21 @@ def test_write_that_arrives_during_a_pause_is_dropped_only_if_its_client_has_hun
     assert (len(node.service.commands) == command_count) == has_hung_up
 
 
+def test_write_on_a_connection_that_was_opened_and_closed_during_a_pause_is_dropped(node: RestNode) -> None:
+    def send_and_hang_up() -> None:
+        with Connection(node) as client:
+            client.send(PUT)
+
+    node.loop.call(send_and_hang_up)
+    node.wait(lambda: node._server.request_metrics.finished_count)
+    node.wait_for_no_connections()
+    assert not node.service.commands
+    # This connection gets the same file descriptor.
+    with Connection(node) as client:
+        client.send(PUT)
+        assert client.read_response().status == 201
+
+
 def test_write_is_dropped_if_client_hangs_up_right_after_the_rest_of_its_body(
     node: RestNode, idle: Connection
 ) -> None:

@@ -88,6 +88,8 @@ class GrpcConnection(asyncio.Protocol):
     is_relayed = False
     # Set by the registry if the node requires a client certificate, and the client has presented none.
     lacks_certificate = False
+    # Set once the client is known to have disconnected.
+    is_abandoned = False
 
     def __init__(self, server: EtcdServer, registry: ConnectionRegistry, client_address: str) -> None:
         self.client_address = client_address
@@ -118,6 +120,7 @@ class GrpcConnection(asyncio.Protocol):
 
     def connection_lost(self, exc: Exception | None) -> None:
         self.transport = None
+        self.is_abandoned = True
         self._connection_registry.unregister(self)
         if self.usage_limiter is not None:
             self.usage_limiter.on_disconnect(self)
