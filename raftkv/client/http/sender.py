@@ -84,7 +84,9 @@ class RequestSender:
         self.credentials = credentials
         self.cluster_id_tracker = ClusterIdPin()
         self.availability = AvailabilityTracker()
-        self.discovery = EndpointDiscovery(runtime, endpoints, self.send_http_request, enabled=discover)
+        self.discovery = EndpointDiscovery(
+            runtime, endpoints, self.send_http_request, self._fetch_cluster_id, enabled=discover
+        )
         self.limits = ClientSemaphores(runtime, self.discovery.group_name_for)
         self.hedge_budget = HedgeBudget(runtime.time, self.discovery.group_name_for)
         get_tls_context = TlsContextLoader(tls).get_context
@@ -242,6 +244,23 @@ class RequestSender:
             raise
         self.endpoints.record_response(endpoint)
         return BufferedResponse(endpoint, status, unpack_headers(headers), body)
+
+    async def _fetch_cluster_id(self, endpoint: str, timeout_s: float) -> str | None:
+        """Implement ``address_checks.FetchClusterId``. This changes nothing in the client's view."""
+        # ``/livez`` comes first, because a secured node counts the other as a failed authentication.
+        for path in ("/livez", _PROBE_REQUEST.path):
+            # A request that isn't repeatable gets a new connection.
+            request = Request("GET", path, headers={"Connection": "close"}, repeatable=False)
+            try:
+                allowed_endpoints.check_allowed(endpoint)
+                _, headers, _ = await self._session.fetch(request, endpoint, timeout_s)
+                return headers.get(_CLUSTER_HEADER)
+            except NonNodeResponseError:
+                # A proxy may forward only the API.
+                continue
+            except (RequestNotSent, NoResponse):
+                break
+        return None
 
     def _prepare_request(self, request: Request, endpoint: str) -> Request:
         """Check that the endpoint is allowed, and return the request with the client's headers added."""

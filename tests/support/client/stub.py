@@ -70,8 +70,8 @@ class RecordedRequest:
 class StubNode:
     """A node that responds with the steps of ``script`` in order, and then repeats the last step.
 
-    ``/v1/cluster`` and ``/v1/shards`` bypass the script. If ``cluster`` is set, the stub rejects requests for
-    other clusters, as real nodes do.
+    ``/v1/cluster``, ``/v1/shards`` and the check of a discovered address bypass the script. If ``cluster`` is
+    set, the stub rejects requests for other clusters, as real nodes do.
     """
 
     script: list[ScriptStep] = field(default_factory=list)
@@ -82,6 +82,7 @@ class StubNode:
     lists_shards: bool = True  # if false, the script handles /v1/shards
     requests: list[RecordedRequest] = field(default_factory=list)
     discovery_paths: list[str] = field(default_factory=list)  # paths of the discovery requests
+    address_checks: list[Mapping[str, str]] = field(default_factory=list)  # the headers of each check
     _runner: web.ServerRunner | None = None
     url: str = ""
     cluster: str = ""
@@ -105,12 +106,15 @@ class StubNode:
             await runner.cleanup()
 
     async def _handle(self, request: web.BaseRequest) -> web.StreamResponse:
+        if request.path == "/livez" and "Prefer" not in request.headers:
+            self.address_checks.append(dict(request.headers))
+            return self._build_response(StubResponse({"status": "ok"}, is_from_node=self.is_node))
         if request.path == "/v1/cluster" or (request.path == "/v1/shards" and self.lists_shards):
             self.discovery_paths.append(request.path)
             members = {"members": [{"url": url} for url in self.members], "leader_url": self.leader or None}
             return web.Response(
                 body=msgspec.json.encode(members if request.path == "/v1/cluster" else self.shards),
-                headers={"Raftkv-Cluster": ""} if self.is_node else {},
+                headers={"Raftkv-Cluster": self.cluster} if self.is_node else {},
             )
         if request.headers.get("Raftkv-Cluster", self.cluster) != self.cluster:
             details = {"cluster_id": self.cluster, "previous_cluster_ids": self.previous_cluster_ids}

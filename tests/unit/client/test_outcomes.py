@@ -139,14 +139,15 @@ async def test_retry_after_non_node_response_sends_connection_close() -> None:
 
 async def test_members_are_not_discovered_from_non_node_server() -> None:
     async with (
-        StubNode([make_proxy_response(200)], members=[UNREACHABLE_URL], is_node=False) as other,
-        StubNode([PUT]) as node,
+        StubNode() as member,
+        StubNode() as stranger,
+        StubNode([make_proxy_response(200)], members=[stranger.url], is_node=False) as other,
+        StubNode([PUT], members=[member.url]) as node,
         AsyncClient([other.url, node.url]) as client,
     ):
-        node.members = ["http://127.0.0.1:2"]
         await client.put("k", "v")
         await until(lambda: len(client.endpoints) == 3)
-        assert client.endpoints[2] == node.members[0]
+        assert client.endpoints[2] == member.url
 
 
 async def test_health_check_fails_for_non_node_server() -> None:
