@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import re
 import shlex
+import shutil
 import signal
 import socket
 import subprocess
@@ -209,3 +210,17 @@ def test_local_exits_1_and_lists_ports_in_use(tmp_path: Path) -> None:
         result = CliRunner().invoke(main, ["local", "--port", str(first), "--data-dir", f"{tmp_path}/data"])
     assert (result.exit_code, f"ports in use: {first + 1}, {first + 2}." in result.stderr) == (1, True)
     assert not (tmp_path / "data").exists()
+
+
+@pytest.mark.parametrize("lost", [pytest.param("n1", marks=pytest.mark.deep), "n3"])
+def test_node_that_has_lost_its_directory_rejoins(tmp_path: Path, lost: str) -> None:
+    with running_local_cluster(tmp_path) as local:
+        local.read_banner()
+        assert run_at(f"http://127.0.0.1:{local.first_port}", "put", "hello", "world").exit_code == 0
+    shutil.rmtree(tmp_path / "raftkv-data" / lost)
+    with running_local_cluster(tmp_path, "--nodes", "2") as local:
+        assert "use --nodes 3" in local.finish()[1]
+    with running_local_cluster(tmp_path) as local:
+        local.read_banner()
+        url = f"http://127.0.0.1:{local.first_port + int(lost[1]) - 1}"
+        assert run_at(url, "get", "hello").stdout.strip() == "world"
