@@ -20,6 +20,7 @@ from raftkv.backup.source import open_backup
 from raftkv.base.platforms import require_unix
 from raftkv.config import Address, Config, parse_cluster_members
 from raftkv.consensus.types import NodeId
+from raftkv.server.bootstrap.rules import build_promotion_warnings
 from raftkv.state_machine.engine.restore import choose_unused_revision, convert_for_new_cluster
 from raftkv.state_machine.store.row import MAX_REVISION
 from raftkv.storage.backup import BackupSummary, read_backup_chunks
@@ -62,7 +63,7 @@ def restore(
 
     Returns:
         The ``checksum`` of the node's data (None in a dry run), which must be the same on all members, the
-        first ``revision``, and a description of the ``backup``.
+        first ``revision``, a description of the ``backup``, and a list of ``warnings``.
 
     Raises:
         BackupError: The backup is corrupt, the directory isn't empty, or an argument is invalid.
@@ -99,6 +100,7 @@ def restore(
         "revision": first_revision,
         "dry_run": dry_run,
         "backup": backup.describe() | verified.describe(),
+        "warnings": build_promotion_warnings(verified.summary.membership, config.cluster),
     }
 
 

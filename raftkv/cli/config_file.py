@@ -8,7 +8,8 @@ For example::
 
 A command uses a top-level key only if the option is *ambient* for it, that is, allowlisted in
 ``ambient_options``. The command's own table, such as ``[status]`` or ``[wal.dump]``, takes precedence.
-``restore`` prepares a node for ``serve``, so it also reads that node's identity from ``[serve]``.
+``restore`` prepares a node for ``serve``, so it also reads that node's identity from ``[serve]``, and
+``recover`` reads its peer credentials there.
 Unknown keys are errors, so that typos don't go unnoticed.
 """
 
@@ -45,8 +46,11 @@ _SOURCES_BY_PRECEDENCE = (
 # A config file may give these options in seconds without a unit, so that files from 0.3.0 still start a node.
 _NODE_RETENTION_OPTIONS = ("history_retention", "archive_retention")
 
-# The keys of [serve] that ``restore`` reads, too. Like ``serve``, it prefers them to top-level keys.
-_NODE_IDENTITY_KEYS = ("id", "cluster", "data_dir")
+# The keys of [serve] that other commands read, too. Like ``serve``, they prefer them to top-level keys.
+_SERVE_KEYS_BY_COMMAND = {
+    "restore": ("id", "cluster", "data_dir"),
+    "recover": ("tls_cert", "tls_key", "tls_ca"),
+}
 
 
 class CommandLineOnlyOption(click.Option):
@@ -158,7 +162,7 @@ class _ConfigFileReader:
             _normalize_key(key): value for key, value in document.items() if key not in tables
         }
         defaults = self._build_command_defaults(
-            self._root_ctx.command, dotted_name="", table=_with_restore_defaults(tables)
+            self._root_ctx.command, dotted_name="", table=_with_defaults_from_serve(tables)
         )
         if unknown_keys := self._top_level_values.keys() - self._known_keys:
             raise self._make_usage_error(f"no command has the option {min(unknown_keys)!r}")
@@ -277,12 +281,14 @@ class _ConfigFileReader:
         return click.UsageError(f"{self._path}: {message}", self._root_ctx)
 
 
-def _with_restore_defaults(tables: dict[str, dict[str, Any]]) -> dict[str, dict[str, Any]]:
-    """Return ``tables``, with the node's identity from [serve] wherever [restore] lacks it."""
+def _with_defaults_from_serve(tables: dict[str, dict[str, Any]]) -> dict[str, dict[str, Any]]:
+    """Return ``tables``, with the values of [serve] as defaults for the commands that read them."""
     serve = {_normalize_key(key): value for key, value in tables.get("serve", {}).items()}
-    restore = {_normalize_key(key): value for key, value in tables.get("restore", {}).items()}
-    identity = {key: serve[key] for key in _NODE_IDENTITY_KEYS if key in serve}
-    return tables | {"restore": identity | restore}
+    merged = dict(tables)
+    for command, keys in _SERVE_KEYS_BY_COMMAND.items():
+        own_values = {_normalize_key(key): value for key, value in tables.get(command, {}).items()}
+        merged[command] = {key: serve[key] for key in keys if key in serve} | own_values
+    return merged
 
 
 def _normalize_key(key: str) -> str:

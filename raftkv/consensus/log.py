@@ -18,7 +18,15 @@ from __future__ import annotations
 from bisect import bisect_right
 from collections.abc import Iterable, Sequence
 
-from raftkv.consensus.types import NO_SNAPSHOT, Entry, Index, InvariantViolation, SnapshotMeta, Term
+from raftkv.consensus.types import (
+    NO_SNAPSHOT,
+    CommittedEntryConflict,
+    Entry,
+    Index,
+    InvariantViolation,
+    SnapshotMeta,
+    Term,
+)
 
 _NO_BYTE_LIMIT = 1 << 62
 
@@ -85,6 +93,16 @@ class Log:
         """
         return self.term_at(index) == term
 
+    def check_leader_entry(self, index: Index, term: Term, commit_index: Index) -> None:
+        """Raise ``CommittedEntryConflict`` if the leader's entry shows that it lacks a committed entry."""
+        if index > commit_index:
+            return
+        own_term = self.term_at(index)
+        # The term of a compacted entry is unknown, but it isn't above the boundary's.
+        is_conflict = term > self.boundary.term if own_term is None else term != own_term
+        if is_conflict:
+            raise _make_conflict_error(index, term)
+
     def slice(
         self, start: Index, max_bytes: int = _NO_BYTE_LIMIT, stop: Index | None = None
     ) -> tuple[Entry, ...]:
@@ -128,17 +146,15 @@ class Log:
 
         The logs must match at the entry before ``entries``. The log is truncated only at the first entry
         whose term differs (section 5.3), so that a delayed or duplicated message can't remove entries that a
-        later message added. Raises InvariantViolation if the conflict is at or below ``commit_index``.
+        later message added. Raises ``CommittedEntryConflict`` for a conflict at or below ``commit_index``.
         """
         for offset, entry in enumerate(entries):
             existing_term = self.term_at(entry.index)
             if existing_term == entry.term:
+                self._check_same_entry(entry, commit_index)
                 continue
             if existing_term is not None:
-                if entry.index <= commit_index:
-                    raise InvariantViolation(
-                        f"a leader of term {entry.term} sent another entry for committed index {entry.index}"
-                    )
+                self.check_leader_entry(entry.index, entry.term, commit_index)
                 del self._entries[entry.index - self.boundary.index - 1 :]
                 self.last_index = Index(entry.index - 1)
                 self.truncation_count += 1
@@ -147,6 +163,12 @@ class Log:
                 self.append(new_entry)
             return new_entries
         return ()
+
+    def _check_same_entry(self, entry: Entry, commit_index: Index) -> None:
+        """Compare ``entry`` with our committed one of its term. Rolled-back voters may repeat a term."""
+        position = entry.index - self.boundary.index - 1
+        if position >= 0 and entry.index <= commit_index and self._entries[position] != entry:
+            raise _make_conflict_error(entry.index, entry.term)
 
     def compact(self, index: Index) -> None:
         """Remove the entries up to and including ``index``, which must be in the log."""
@@ -197,3 +219,7 @@ class Log:
         The later last term wins. If the terms are equal, the longer log wins (section 5.4.1).
         """
         return (last_term, last_index) >= (self.last_term, self.last_index)
+
+
+def _make_conflict_error(index: Index, term: Term) -> CommittedEntryConflict:
+    return CommittedEntryConflict(f"a leader of term {term} sent another entry for committed index {index}")

@@ -281,6 +281,8 @@ class NodeStatus(DashboardStatus, ClockStatus, GroupStatus, LeaderStatus):
     previous_cluster_ids: list[str]
     url: str
     peer_address: str
+    # If the node is fenced, the peer address of the recovered node.
+    fenced_by: str | None
     leader_url: str | None
     learners: Sequence[NodeId]
     keys: int

@@ -13,6 +13,7 @@ A problem that one node can see alone, such as a slow disk or a wrong clock, is 
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from enum import StrEnum
 from itertools import permutations
@@ -24,8 +25,15 @@ from msgspec import UNSET, Struct, UnsetType
 FENCED_ROLE = "fenced"
 """The role of a node that has stopped serving, because ``raftkv recover`` has replaced its cluster."""
 
+NOT_IN_STORE_WARNING = "not_in_store"
+"""The name of the warning of a group that serves nothing, such as one that waits for ``shards confirm``."""
+
 _JOIN_OPTIONS = "--join URL --add-self"
 _CONFIRM_GROUP_ADVICE = "A restored or recovered group serves nothing until you run raftkv shards confirm."
+_LAST_RESORT_ADVICE = (
+    "Only if their data is permanently lost, restore a backup or see raftkv recover --help. Both can lose "
+    "acknowledged writes."
+)
 
 
 class Verdict(StrEnum):
@@ -34,7 +42,9 @@ class Verdict(StrEnum):
     HEALTHY = "healthy"
     NO_RESPONSE = "no_response"
     TWO_CLUSTERS = "two_clusters"
+    CLONED = "cloned"
     REPLACED = "replaced"
+    NOT_IN_STORE = "not_in_store"
     NOT_BOOTSTRAPPED = "not_bootstrapped"
     NO_MEMBER_RESPONDS = "no_member_responds"
     MAJORITY_LOST = "majority_lost"
@@ -55,7 +65,7 @@ class Diagnosis(Struct, frozen=True):
     verdict: Verdict
     cause: str
     steps: Sequence[str] = ()
-    # Whether there is one store, which has a leader and whose log isn't stuck.
+    # Whether there is one store, which has a leader and serves requests.
     is_available: bool = False
     # With ``MAJORITY_LOST``, the node to recover from, or "" if none is known.
     survivor: str = ""
@@ -92,6 +102,8 @@ class NodeReport(Struct, frozen=True):
     leader: str | None = None
     cluster_id: str = ""
     previous_cluster_ids: Sequence[str] = ()
+    peer_address: str = ""
+    fenced_by: str | None = None
     store_id: str | UnsetType | None = UNSET
     group: str | None = None
     knows_members: bool = True
@@ -147,14 +159,19 @@ def diagnose(reports: Sequence[NodeReport], silent: Collection[str] = ()) -> Dia
     ``silent`` has the id, or else the URL, of each node that was queried and returned no report.
     """
     if not reports:
-        steps = ["Start the cluster, or check --endpoints."]
+        steps = [
+            "Start the cluster, or check --endpoints.",
+            f"If the nodes don't come up, their logs say why. Keep all disks. {_LAST_RESORT_ADVICE}",
+        ]
         return Diagnosis(Verdict.NO_RESPONSE, "No node returned its status.", steps)
     clusters = [
         _ClusterView([report for report in reports if report.cluster_id in (cluster_id, "")], silent)
         for cluster_id in sorted({report.cluster_id for report in reports if report.has_data})
     ]
     if not clusters:
-        return _diagnose_nodes_without_data(reports)
+        return _diagnose_nodes_without_data(reports, silent)
+    if (clones := _diagnose_clones(reports)) is not None:
+        return clones
     if len(clusters) == 1:
         return _diagnose_cluster(clusters[0])
     return _diagnose_separate_clusters(clusters) or _diagnose_groups(clusters)
@@ -176,6 +193,8 @@ def merge_warnings(reports: Sequence[NodeReport]) -> list[str]:
         # The diagnosis explains a member that rejects the leader. These warnings would blame the others.
         outdated_suffixes = tuple(f"/rejected_by/{peer}" for peer in leader.peers_rejecting_data)
         warnings = {name: text for name, text in warnings.items() if not name.endswith(outdated_suffixes)}
+    # The diagnosis has this text.
+    warnings.pop(NOT_IN_STORE_WARNING, None)
     return list(warnings.values())
 
 
@@ -210,6 +229,7 @@ class _ClusterView:
     def __init__(self, reports: Sequence[NodeReport], silent: Collection[str]) -> None:
         self.reports = sorted((report for report in reports if report.has_data), key=lambda item: item.node)
         self.responding = {report.node for report in self.reports}
+        self.bootstrapping = {report.node for report in reports if report.role == "bootstrapping"}
         self.fenced = {report.node for report in self.reports if report.role == FENCED_ROLE}
         self.leader = find_leader(self.reports)
 
@@ -269,23 +289,42 @@ class _ClusterView:
 # -- one cluster ---------------------------------------------------------------------------------------------
 
 
-def _diagnose_nodes_without_data(reports: Sequence[NodeReport]) -> Diagnosis:
-    if all(report.role == "bootstrapping" for report in reports):
-        steps = ["All initial members must run and reach each other."]
-        return Diagnosis(Verdict.NOT_BOOTSTRAPPED, "No leader: the cluster isn't created yet.", steps)
+def _diagnose_nodes_without_data(reports: Sequence[NodeReport], silent: Collection[str]) -> Diagnosis:
     # A node that has just been added knows the leader before it has the data.
     if leader := next((report.leader for report in reports if report.leader), None):
         return _diagnose_unqueried_leader(leader, reports)
+    keep_data = "the members that don't respond may have the only data, so keep all disks."
+    if all(report.role == "bootstrapping" for report in reports):
+        steps = ["All initial members must run and reach each other."]
+        if silent:
+            steps.append(f"If the cluster has run before, {keep_data} {_LAST_RESORT_ADVICE}")
+        return Diagnosis(Verdict.NOT_BOOTSTRAPPED, "No leader: the cluster isn't created yet.", steps)
     cause = "No leader: the nodes that responded don't have the cluster's data."
-    return Diagnosis(Verdict.NO_MEMBER_RESPONDS, cause, ["Start a member, or query one with --endpoints."])
+    steps = [
+        f"Start a member, or query one with --endpoints: {keep_data} If a node exits, its log says why.",
+        _LAST_RESORT_ADVICE,
+    ]
+    return Diagnosis(Verdict.NO_MEMBER_RESPONDS, cause, steps)
 
 
 def _diagnose_cluster(cluster: _ClusterView) -> Diagnosis:
+    diagnosis = _diagnose_consensus(cluster)
+    # The leader decides, because a follower may lag behind the group's confirmation.
+    reason = cluster.newest.warnings.get(NOT_IN_STORE_WARNING)
+    if reason is None:
+        return diagnosis
+    verdict = Verdict.NOT_IN_STORE if diagnosis.is_available else diagnosis.verdict
+    return Diagnosis(verdict, diagnosis.cause, [*diagnosis.steps, f"{reason}."], survivor=diagnosis.survivor)
+
+
+def _diagnose_consensus(cluster: _ClusterView) -> Diagnosis:
     if cluster.fenced:
         cause = (
             f"raftkv recover has replaced this cluster, so {_format_names(cluster.fenced)} stopped serving."
         )
-        advice = format_fencing_advice(_format_names(cluster.responding), "the recovered node")
+        addresses = {report.fenced_by for report in cluster.reports if report.fenced_by}
+        recovered_node = f"the node at {_format_names(addresses)}" if addresses else "the recovered node"
+        advice = format_fencing_advice(_format_names(cluster.responding), recovered_node)
         return Diagnosis(Verdict.REPLACED, cause, [f"{advice}."])
     if cluster.leader is not None:
         return _diagnose_with_leader(cluster, cluster.leader)
@@ -311,6 +350,11 @@ def _diagnose_with_leader(cluster: _ClusterView, leader: NodeReport) -> Diagnosi
         Verdict.MEMBER_DOWN: _advise_on_absent_members(cluster.members - running - outdated),
     }
     steps = [step for verdict_steps in steps_by_verdict.values() for step in verdict_steps]
+    # Such a node has asked ``--join`` only once, perhaps before this cluster was up.
+    steps += [
+        f"{node} waits to create another cluster. To add it to this one, restart it with {_JOIN_OPTIONS}."
+        for node in sorted(cluster.bootstrapping - cluster.members)
+    ]
     count = f"{len(connected)} of {len(cluster.members)} nodes"
     cause = f"Leader {leader.node}, term {leader.term}. "
     cause += f"{count} up." if connected == running else f"It reaches {count}."
@@ -338,6 +382,8 @@ def _diagnose_with_leader(cluster: _ClusterView, leader: NodeReport) -> Diagnosi
         # With broken links, the followers may be unable to elect another leader.
         noun = "follower" if steps_by_verdict[Verdict.LINKS_BROKEN] else "node"
         cause += _describe_tolerance(spare_count, noun if connected == cluster.members else f"more {noun}")
+        if connected == cluster.members and not cluster.count_spare_voters(cluster.voters):
+            steps.append(_advise_on_growth(cluster))
     return Diagnosis(verdict, cause, steps, is_available=not leader.log_stuck)
 
 
@@ -345,6 +391,13 @@ def _describe_tolerance(spare_count: int, noun: str) -> str:
     if not spare_count:
         return " The cluster has no node to spare."
     return f" The cluster tolerates the loss of {spare_count} {noun}{'s' if spare_count > 1 else ''}."
+
+
+def _advise_on_growth(cluster: _ClusterView) -> str:
+    promotion = (
+        ", or promote a learner with raftkv member promote" if cluster.members - cluster.voters else ""
+    )
+    return f"To tolerate a failure, grow to three voters: run each new node with {_JOIN_OPTIONS}{promotion}."
 
 
 def _diagnose_unqueried_leader(leader: str, reports: Sequence[NodeReport]) -> Diagnosis:
@@ -369,14 +422,25 @@ def _diagnose_failed_election(cluster: _ClusterView) -> Diagnosis:
     cause = f"No leader, although {len(running)} of {len(cluster.voters)} voters are running."
     steps = _advise_on_links(cluster.find_broken_links(running))
     verdict = Verdict.LINKS_BROKEN if steps else Verdict.NO_LEADER
-    if not steps:
+    # Such a voter can't lead, and only votes for a node that has the entries which it has lost.
+    repairing = {report.node for report in cluster.reports if report.repairing} & running
+    needs_repairing_voter = cluster.count_spare_voters(running - repairing) < 0
+    if needs_repairing_voter:
+        steps.append(
+            f"An election needs a node with the entries that corruption has cost {_format_names(repairing)}. "
+            "If this lasts, none is running. Keep all disks, and start any members that are stopped."
+        )
+    elif not steps:
         steps.append("An election may be in progress. If this lasts, see the nodes' warnings and logs.")
     if absent := cluster.voters - running - cluster.lost:
         steps.append(
             f"No node that responded has a link to {_format_names(absent)}: start or reconnect "
             f"{_format_names(absent)}."
         )
-    return Diagnosis(verdict, cause, [*steps, *_advise_on_unqueried_members(cluster)])
+    steps += _advise_on_unqueried_members(cluster)
+    if needs_repairing_voter:
+        steps.append(_LAST_RESORT_ADVICE)
+    return Diagnosis(verdict, cause, steps)
 
 
 def _diagnose_too_few_voters(cluster: _ClusterView) -> Diagnosis:
@@ -397,8 +461,7 @@ def _diagnose_too_few_voters(cluster: _ClusterView) -> Diagnosis:
         "data, and the cluster then resumes without losing a write. If a node exits, its log says why.",
         *_advise_on_links(cluster.find_broken_links(running)),
         *_advise_on_unqueried_members(cluster),
-        "Only if their data is permanently lost, restore a backup or see raftkv recover --help. Both can "
-        "lose acknowledged writes.",
+        _LAST_RESORT_ADVICE,
     ]
     return Diagnosis(Verdict.TOO_FEW_VOTERS, cause, steps)
 
@@ -456,6 +519,29 @@ def _diagnose_lost_majority(cluster: _ClusterView) -> Diagnosis:
 
 
 # -- several clusters ----------------------------------------------------------------------------------------
+
+
+def _diagnose_clones(reports: Sequence[NodeReport]) -> Diagnosis | None:
+    """Return None unless a member responds twice, or a term has two leaders, as after cloning disks."""
+    addresses: dict[tuple[str, str], set[str]] = defaultdict(set)
+    leaders: dict[tuple[str, int], set[str]] = defaultdict(set)
+    for report in reports:
+        if report.peer_address:
+            addresses[report.cluster_id, report.node].add(report.peer_address)
+        if report.role == "leader":
+            leaders[report.cluster_id, report.term].add(report.node)
+    facts = [
+        *(f"{node} runs at {_format_names(each)}" for (_, node), each in addresses.items() if len(each) > 1),
+        *(f"{_format_names(each)} lead term {term}" for (_, term), each in leaders.items() if len(each) > 1),
+    ]
+    if not facts:
+        return None
+    cause = f"Some nodes respond twice, and may not see each other's writes: {'; '.join(sorted(facts))}."
+    steps = [
+        "Stop those that run on a copied or empty disk, and keep their data. Clients can't tell them from "
+        "the members. For a second cluster with the same keys, restore a backup instead."
+    ]
+    return Diagnosis(Verdict.CLONED, cause, steps)
 
 
 def _diagnose_separate_clusters(clusters: Sequence[_ClusterView]) -> Diagnosis | None:
@@ -563,7 +649,8 @@ def _advise_on_links(links: set[str]) -> list[str]:
 
 def _advise_on_absent_members(nodes: set[str]) -> list[str]:
     return [
-        f"Start or reconnect {node}. If it won't return, run: raftkv member remove {node}"
+        f"Start or reconnect {node}. Its log may name the cause. If it won't return, run: "
+        f"raftkv member remove {node}"
         for node in sorted(nodes)
     ]
 

@@ -88,6 +88,10 @@ class PeerTransport(Transport, Protocol):
         """Return the close code and reason of each node that rejects this node's cluster id or data."""
         ...
 
+    def forget_rejections(self) -> None:
+        """Forget who has rejected this node so far."""
+        ...
+
     def last_connected_with_directory_id(self, node: NodeId, directory: str) -> bool:
         """Return whether ``node`` had the data directory id ``directory`` in its latest connection."""
         ...

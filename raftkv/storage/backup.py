@@ -13,7 +13,7 @@ from pathlib import Path
 
 from raftkv.base.exit_codes import EXIT_CORRUPT
 from raftkv.consensus.membership import decode_membership
-from raftkv.consensus.types import SnapshotMeta
+from raftkv.consensus.types import NO_MEMBERS, Membership, SnapshotMeta
 from raftkv.errors import FatalNodeError
 from raftkv.state_machine.engine.snapshot import UnknownSnapshotVersion
 from raftkv.storage.files import ReadableFile
@@ -54,6 +54,8 @@ class BackupSummary:
     source: OwningNode
     # The ids of the source cluster, and of the clusters that it was restored from or replaced.
     cluster_ids: tuple[str, ...]
+    # The members at that time, if the backup has recorded them.
+    membership: Membership
     # The last Raft log entry that the backup covers.
     meta: SnapshotMeta
     size_bytes: int
@@ -85,9 +87,11 @@ def check_backup(path: Path, file: ReadableFile, feed: Callable[[bytes], None]) 
                     raise CorruptBackupError(path, offset, str(error)) from error
                 offset = reader.offset
             # A snapshot's ``extra`` field holds the encoded cluster membership, if any.
-            recorded_cluster_ids = decode_membership(reader.extra).cluster_ids if reader.extra else ()
-            cluster_ids = recorded_cluster_ids or (reader.owner.cluster_id,)
-            return BackupSummary(reader.owner, cluster_ids, reader.meta, reader.offset, hashing_file.digest)
+            membership = decode_membership(reader.extra) if reader.extra else NO_MEMBERS
+            cluster_ids = membership.cluster_ids or (reader.owner.cluster_id,)
+            return BackupSummary(
+                reader.owner, cluster_ids, membership, reader.meta, reader.offset, hashing_file.digest
+            )
     except CorruptSnapshotError as error:
         # One wrong byte in the magic number may be a bit flip; more than one indicates a different format.
         magic_byte_pairs = zip(hashing_file.first_bytes, MAGIC, strict=False)

@@ -76,8 +76,9 @@ class PeerCallbacks:
     - ``on_other_cluster_hello`` receives each hello from another cluster that is addressed to this node's id,
       before the hello is rejected. With TLS, the sender has a verified node certificate.
     - ``is_recovered_from`` returns whether ``raftkv recover`` made this node from the cluster with that id.
-    - ``on_cluster_replaced`` receives a member, each time that the node at its address says that it was
-      recovered from this node's cluster. With TLS, that node's certificate was verified for the address.
+    - ``on_cluster_replaced`` receives a member and its address in the membership, each time that the node
+      there says that it was recovered from this node's cluster. With TLS, that node's certificate was
+      verified for the address.
     - ``get_acknowledged_index`` returns the highest committed log index that a node has acknowledged to this
       process. A node whose log ends before that index is rejected.
     - ``get_snapshot_offset`` returns how many chunks this node has of the transfer with the given id.
@@ -94,7 +95,7 @@ class PeerCallbacks:
     on_link_change: Callable[[NodeId, str, bool], None] = lambda node, direction, up: None
     on_other_cluster_hello: Callable[[Hello], None] = lambda hello: None
     is_recovered_from: Callable[[str], bool] = lambda cluster_id: False
-    on_cluster_replaced: Callable[[NodeId], None] = lambda member: None
+    on_cluster_replaced: Callable[[NodeId, str], None] = lambda member, address: None
     get_acknowledged_index: Callable[[NodeId], int] = lambda node: 0
     get_snapshot_offset: Callable[[str], int] = lambda transfer_id: 0
     get_last_index: Callable[[], int] = lambda: 0

@@ -49,6 +49,14 @@ Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 _BodyHandler = Callable[[bytes], Awaitable[bytes | None]]
 
 
+class UnexpectedStatus(ValueError):
+    """A peer port has responded with an HTTP status other than 200."""
+
+    def __init__(self, status: int) -> None:
+        super().__init__(f"returned HTTP {status}")
+        self.status = status
+
+
 @web.middleware
 async def _log_handler_errors(request: web.Request, handler: Handler) -> web.StreamResponse:
     """Log exceptions raised by handlers, except those that a client can cause."""
@@ -228,7 +236,7 @@ async def send_bootstrap_request(
         ) as response,
     ):
         if response.status != 200:
-            raise ValueError(f"returned HTTP {response.status}")
+            raise UnexpectedStatus(response.status)
         return await read_response_body(response, MAX_REQUEST_BYTES)
 
 

@@ -15,6 +15,7 @@ import pytest
 # When urllib3 is imported, it binds a socket to detect IPv6. That must not be blamed on a test.
 import urllib3  # noqa: F401
 
+from raftkv.backup.old_voters import VoterSurvey
 from raftkv.database import large_requests
 from raftkv.server.snapshots import backup
 from raftkv.server.snapshots.throttle import EventLoopThrottle
@@ -129,3 +130,9 @@ def module_loop() -> Iterator[MemoryLoop]:
     loop = MemoryLoop()
     yield loop
     loop.finish()
+
+
+@pytest.fixture
+def old_voters_are_down(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let ``raftkv recover`` run without a network."""
+    monkeypatch.setattr("raftkv.backup.recovery.survey_voters", lambda *_: VoterSurvey({}, {}, False))

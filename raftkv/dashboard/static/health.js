@@ -223,7 +223,9 @@ function assessReplication() {
     sides.length && describePartition(sides),
     unreachable.length && [
       `Start or reconnect ${formatNames(unreachable)}.`,
-      spareVoters >= 0 && !cluster.faults && " If a node won't return, use raftkv member remove.",
+      spareVoters >= 0 &&
+        !cluster.faults &&
+        " Its log may name the cause. If a node won't return, use raftkv member remove.",
     ],
     !sides.length &&
       partitioned.length &&

@@ -12,8 +12,8 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from raftkv.base.exit_codes import EXIT_CONFIG, EXIT_CORRUPT
-from raftkv.consensus.membership import decode_membership
-from raftkv.consensus.types import NO_SNAPSHOT, Entry, EntryKind, SnapshotMeta, Term
+from raftkv.consensus.membership import MembershipHistory, decode_membership
+from raftkv.consensus.types import NO_MEMBERS, NO_SNAPSHOT, Entry, EntryKind, Membership, SnapshotMeta, Term
 from raftkv.errors import FatalNodeError
 from raftkv.server.bootstrap.startup import load_snapshot_into_machine
 from raftkv.state_machine.engine.custom_machine import CustomStateUnsupported, KvOnlyMachine
@@ -35,6 +35,9 @@ class SurvivingNodeState:
 
     # The ids of the node's cluster and its predecessors (``consensus/lineage.py``).
     cluster_ids: tuple[str, ...]
+
+    # The latest membership in the node's log.
+    membership: Membership
 
     # The state machine, with every entry applied.
     machine: KvMachine
@@ -87,6 +90,7 @@ def _replay_data_dir(files: FileSystem, directory: Path, allow_shortened_log: bo
     choice = choose_snapshot(snapshots, recovery)
     machine = KvOnlyMachine()
     last_applied = NO_SNAPSHOT
+    membership = NO_MEMBERS
     cluster_ids: tuple[str, ...] = (owner.cluster_id,)
     if choice.snapshot is not None:
         last_applied = choice.snapshot
@@ -97,9 +101,25 @@ def _replay_data_dir(files: FileSystem, directory: Path, allow_shortened_log: bo
         if entry.kind is EntryKind.BATCH:
             machine.apply(entry.time_ms, entry.data)
         elif entry.kind is EntryKind.CONFIG:
-            cluster_ids = decode_membership(entry.data).cluster_ids or cluster_ids
+            membership = decode_membership(entry.data)
+            cluster_ids = membership.cluster_ids or cluster_ids
     current_term = max(log.hard_state.current_term, last_applied.term)
-    return SurvivingNodeState(owner, cluster_ids, machine, last_applied, current_term)
+    return SurvivingNodeState(owner, cluster_ids, membership, machine, last_applied, current_term)
+
+
+def read_membership(files: FileSystem, directory: Path) -> Membership:
+    """Return the latest membership in a locked data directory. Raises ``FatalNodeError`` or ValueError."""
+    identity = read_identity(files, directory)
+    if identity is None or not identity.cluster_id:
+        return NO_MEMBERS
+    recovery = recover_wal(files, directory, identity.file_header_ids)
+    snapshots = SnapshotStore(files, directory, identity.file_header_ids)
+    snapshot = choose_snapshot(snapshots, recovery).snapshot
+    if snapshot is None:
+        return MembershipHistory(NO_MEMBERS, NO_SNAPSHOT.index, recovery.log.entries).current
+    with snapshots.open(snapshot) as reader:
+        membership = decode_membership(reader.extra)
+    return MembershipHistory(membership, snapshot.index, recovery.log.entries).current
 
 
 def _entries_after_snapshot(log: RecoveredLog, snapshot: SnapshotMeta) -> Sequence[Entry]:

@@ -37,7 +37,7 @@ from raftkv.storage.bootstrap import (
     load_or_create_identity,
     reset_identity,
 )
-from raftkv.storage.cluster_conflict import check_no_conflict_marker
+from raftkv.storage.conflict_markers import check_no_conflict_marker
 from raftkv.storage.files import FileSystem
 from raftkv.storage.identity import NodeIdentity, generate_hex_id, write_identity
 from raftkv.storage.segment import OwningNode

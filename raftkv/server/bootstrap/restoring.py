@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import asyncio
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import AbstractAsyncContextManager, suppress
 from pathlib import Path
 from zlib import crc32
@@ -27,6 +27,7 @@ from raftkv.consensus.lineage import MAX_REPLACED_IDS
 from raftkv.errors import FatalNodeError
 from raftkv.server.bootstrap import joining
 from raftkv.server.bootstrap.discovery import ClusterDiscovery
+from raftkv.server.bootstrap.force_new_cluster import read_membership
 from raftkv.server.bootstrap.initial_members import (
     BootstrapParticipant,
     ClusterExistsError,
@@ -38,6 +39,7 @@ from raftkv.server.bootstrap.rules import (
     InitialMemberMessage,
     RestorePoint,
     build_local_member_info,
+    build_promotion_warnings,
     decode_bootstrap_message,
     encode_bootstrap_message,
 )
@@ -150,7 +152,13 @@ async def restore_in_subprocess(config: Config, directory: Path, restore_time: s
             str(error), EXIT_UNUSABLE if is_disk_full else EXIT_NO_BACKUP
         ) from None
     result = msgspec.json.decode(output)
+    _log_promotion_warnings(result["warnings"], source="the backup")
     return str(result["backup"].get("moment", ""))
+
+
+def _log_promotion_warnings(warnings: Iterable[str], source: str) -> None:
+    for warning in warnings:
+        logger.warning("The restore changes a member's role", reason=warning, according_to=source)
 
 
 async def write_restore_receipt(config: Config) -> None:
@@ -238,6 +246,12 @@ class _StartupRestorer:
         config = self._config
         files = self._files
         old_cluster_ids = read_cluster_id_history(files, config.data_dir, MAX_REPLACED_IDS)
+        # A learner may be newer than the backup. The old data may be corrupt, which mustn't stop a restore.
+        with suppress(FatalNodeError, ValueError):
+            old_membership = await joining.run_in_thread_shielded(
+                lambda: read_membership(files, config.data_dir)
+            )
+            _log_promotion_warnings(build_promotion_warnings(old_membership, config.cluster), "the old data")
         restore_point = self._read_staged_restore_point()
         if restore_point is None:
             restore_point = await self._restore_to_staging(await self._choose_restore_time())

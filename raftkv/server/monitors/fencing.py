@@ -26,11 +26,11 @@ logger = get_logger(__name__)
 _RETRY_DELAY_S = 1.0
 
 
-def format_fence_reason(node: NodeId, recovered_member: NodeId) -> str:
-    """Return the error of ``node``, which has found the new cluster at the address of that member."""
+def format_fence_reason(node: NodeId, member: NodeId, address: str) -> str:
+    """Return the error of ``node``, which has found the new cluster at the ``address`` of that member."""
     return (
-        f"{node} has stopped serving, because its cluster was replaced by the one recovered at "
-        f"{recovered_member}. {format_fencing_advice(node, recovered_member)}"
+        f"{node} has stopped serving, because its cluster was replaced by the one recovered at {address}, "
+        f"the address of {member}. {format_fencing_advice(node, f'the node at {address}')}"
     )
 
 

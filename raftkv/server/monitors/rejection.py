@@ -99,6 +99,7 @@ class NodeRejectionMonitor:
         # The event loop time since which peers have reported a membership without this node, or None.
         self._removal_first_reported_at_s: float | None = None
         self._has_triggered_stop = False
+        self._was_added = self._node.join_index is not None
 
     def acknowledged_index(self, peer: NodeId) -> int:
         """Return the highest committed index that ``peer`` is known to have acknowledged, or 0 if none.
@@ -119,6 +120,11 @@ class NodeRejectionMonitor:
     def check(self) -> None:
         """Check whether this node is rejected or removed. Called several times a second."""
         self._record_acknowledgements()
+        is_added = self._node.join_index is not None
+        if is_added and not self._was_added:
+            # Peers reject a node with a former member's id until it has replaced that member.
+            self._network.forget_rejections()
+        self._was_added = is_added
         if not self._has_triggered_stop:
             self._has_triggered_stop = self._stop_if_rejected() or self._stop_if_removed()
 
@@ -140,6 +146,9 @@ class NodeRejectionMonitor:
 
     def _stop_if_rejected(self) -> bool:
         """Stop this node if a majority of the voters rejects its data. Return whether it is stopping."""
+        # A node that is catching up may not have reached the entry that added it.
+        if not self._was_added:
+            return False
         local_id = self._node.node_id
         voters = self._node.membership.voters
         reasons = {

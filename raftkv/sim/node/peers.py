@@ -168,6 +168,9 @@ class SimPeerTransport:
     def get_rejections(self) -> Mapping[NodeId, tuple[CloseCode, str]]:
         return dict(self.registry.rejections_by_peers)
 
+    def forget_rejections(self) -> None:
+        self.registry.forget_rejections()
+
     def has_link_to_member(self, node: NodeId) -> bool:
         return self.registry.has_link_to_member(node)
 

@@ -35,7 +35,8 @@ class Hello(Struct, frozen=True):
     - ``incarnation_number``: the number of the sender's current incarnation, which increases with each start.
     - ``client_url``: the URL that the sender advertises to clients.
     - ``peer_address``: the address at which the sender listens for peers, or "" if it advertises none.
-    - ``has_address_changed``: whether the sender's address differs from the one in its list of members.
+    - ``has_address_changed``: whether the sender's address differs from the one in its list of members. Only
+      0.8.0 and earlier read it.
     - ``directory_id``: the id of the sender's data directory, or "" if it reports none.
     - ``recent_incarnations``: the sender's recent incarnations in that directory, as (number, random id)
       pairs.

@@ -9,7 +9,8 @@ from pathlib import Path
 from typing import NoReturn
 
 from raftkv.config import Address, Config
-from raftkv.consensus.types import NodeId
+from raftkv.consensus.membership import encode_membership
+from raftkv.consensus.types import Membership, NodeId
 from raftkv.server.bootstrap import joining, startup
 from raftkv.server.bootstrap.discovery import open_http_discovery
 from raftkv.state_machine.engine.machine import KvMachine
@@ -22,10 +23,10 @@ CLUSTER = "n1=127.0.0.1:9001,n2=127.0.0.1:9002,n3=127.0.0.1:9003"
 SAMPLE_KEY_COUNT = 3_000
 
 
-def encode_backup(machine: KvMachine) -> bytes:
+def encode_backup(machine: KvMachine, membership: Membership | None = None) -> bytes:
     """Return a backup of ``machine``."""
     encoder = SnapshotEncoder(OWNER, BACKUP_META)
-    parts = [encoder.encode_header(b"")]
+    parts = [encoder.encode_header(encode_membership(membership) if membership else b"")]
     parts += [encoder.encode_chunk(chunk) for chunk in machine.export() if chunk]
     return b"".join([*parts, encoder.encode_trailer()])
 

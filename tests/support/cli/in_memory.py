@@ -36,7 +36,7 @@ class _InMemoryRuntime(EventLoopRuntime):
 
 
 def patch_blocking_client(loop: MemoryLoop, patch: pytest.MonkeyPatch) -> None:
-    """Make ``Client``, ``time.sleep`` and ``time.monotonic`` use ``loop``. CLI threads run inline."""
+    """Make ``Client``, ``asyncio.run`` and the ``time`` module use ``loop``. CLI threads run inline."""
 
     def create_runner(runner: Any) -> None:
         runner.runtime = _InMemoryRuntime()
@@ -50,6 +50,7 @@ def patch_blocking_client(loop: MemoryLoop, patch: pytest.MonkeyPatch) -> None:
     patch.setattr(time, "monotonic", loop.time)
     patch.setattr(time, "clock_gettime", lambda clock: loop.time())
     patch.setattr(time, "sleep", loop.skip)
+    patch.setattr(asyncio, "run", loop.run)
     patch.setattr(signal, "signal", lambda number, handler: signal.getsignal(number))
     patch.setattr("raftkv.cli.coordination.supervision.start_orphan_reaper", lambda: None)
 

@@ -6,7 +6,7 @@ import re
 import shlex
 import shutil
 import signal
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import AsyncExitStack
 from pathlib import Path
 from typing import Any
@@ -92,14 +92,22 @@ class Operator:
             node.options = ("--add-self",) if add_self else ()
         self.start(*nodes)
 
-    def recover(self, node: HarnessNode) -> None:
-        """Start a new cluster from the data of a stopped node, at the same addresses."""
-        new_dir = node.data_dir.with_name(f"{node.data_dir.name}-recovered")
-        self.must_run(
-            f"recover --data-dir {node.data_dir} --new-data-dir {new_dir} --id {node.name} "
-            f"--cluster {node.name}={node.peer_address} --force-new-cluster"
+    def run_recover(self, node: HarnessNode, options: str = "--force-new-cluster") -> Result:
+        """Run ``raftkv recover`` on the data of a stopped node, for a new node at the same addresses."""
+        return self.run(
+            f"recover --data-dir {node.data_dir} --new-data-dir {node.data_dir}-recovered --id {node.name} "
+            f"--cluster {node.name}={node.peer_address} {options}"
         )
-        node.data_dir = new_dir
+
+    def recover(self, node: HarnessNode, *, unreachable: Sequence[HarnessNode] = ()) -> None:
+        """Recover from a stopped node, and start it. The ``unreachable`` nodes don't answer the command."""
+        for other in unreachable:
+            other.pause()
+        result = self.run_recover(node)
+        assert result.exit_code == 0, result.output
+        for other in unreachable:
+            other.resume()
+        node.data_dir = Path(f"{node.data_dir}-recovered")
         node.start()
         self.loop.run(self.cluster.leader(among=[node]))
 

@@ -90,7 +90,7 @@ class RecordingPeer:
                 on_link_change=lambda node, direction, up: self.link_changes.append((node, direction, up)),
                 get_acknowledged_index=lambda node: self.acknowledged_index,
                 is_recovered_from=lambda cluster_id: cluster_id == self.recovered_from,
-                on_cluster_replaced=self.replaced_at.append,
+                on_cluster_replaced=lambda member, address: self.replaced_at.append(member),
                 get_last_index=self.last_index,
             ),
             listen_address=("127.0.0.1", port),

@@ -13,8 +13,10 @@ import pytest
 
 from raftkv.launcher import reserve_ports
 from tests.support.cluster.members import add_member, start_new_node, until_voters
+from tools.harness import certificates
 from tools.harness.cluster import HarnessNode, ProcessCluster, launch_cluster
 from tools.harness.load import WriteLoad, WriteOutcomes
+from tools.harness.waiting import until
 
 BUMP_REVISION = 1_000_000
 OPTIONS = ("--snapshot-bytes", "20000", "--snapshot-margin-bytes", "1000")
@@ -121,3 +123,28 @@ async def test_recover_rejects_data_directory_of_running_node(tmp_path: Path) ->
         assert code == 1
         assert "in use by process" in error
         assert not new.data_dir.exists()
+
+
+@pytest.mark.deep
+async def test_recover_asks_a_secured_cluster_with_the_nodes_credentials(tmp_path: Path) -> None:
+    files = certificates.node_files()
+    tls = ("--tls-cert", str(files.certificate), "--tls-key", str(files.key), "--tls-ca", str(files.ca))
+    async with launch_cluster(tmp_path, options=tls, start=False) as cluster:
+        for node in cluster.nodes:
+            node.start()
+        await until(lambda: all(node.events("New leader") for node in cluster.nodes))
+        survivor = cluster.nodes[2]
+        await survivor.terminate()
+        new = new_node(cluster, "n3")
+        code, _, error = await recover(survivor, new, "--force-new-cluster", *tls)
+        assert (code, "stop them first" in error) == (1, True)
+
+        config = tmp_path / "raftkv.toml"
+        config.write_text(
+            f'[serve]\ntls-cert = "{files.certificate}"\ntls-key = "{files.key}"\ntls-ca = "{files.ca}"'
+        )
+        code, _, error = await recover(survivor, new, "--force-new-cluster", "--config", str(config))
+        assert (code, "stop them first" in error) == (1, True)
+
+        code, output, _ = await recover(survivor, new, "--force-new-cluster")
+        assert (code, "can't be asked" in output["warning"]) == (0, True)

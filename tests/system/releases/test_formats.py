@@ -26,7 +26,7 @@ from raftkv.launcher import PROGRAM
 from raftkv.protocol.cluster_id import CLUSTER_HEADER
 from raftkv.settings import LiveSettings
 from raftkv.state_machine.store.row import unpack_item
-from raftkv.storage.cluster_conflict import check_no_conflict_marker
+from raftkv.storage.conflict_markers import check_no_conflict_marker
 from raftkv.storage.disk import OsFileSystem
 from raftkv.storage.identity import read_identity
 from raftkv.testing import LocalCluster

@@ -191,6 +191,7 @@ def test_restore_uses_first_group_unless_group_option_selects_another(file: Path
     assert not (tmp_path / "g3").exists()
 
 
+@pytest.mark.usefixtures("old_voters_are_down")
 def test_restore_and_recover_print_shards_confirm_command(file: Path, tmp_path: Path) -> None:
     restored = run_restore(file, tmp_path / "old", cluster="n1=127.0.0.1:9001")
     load_restored_state(tmp_path / "old")

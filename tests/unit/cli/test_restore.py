@@ -11,7 +11,7 @@ import msgpack
 import pytest
 
 from raftkv.consensus.membership import decode_membership
-from raftkv.consensus.types import Index
+from raftkv.consensus.types import Index, Learner, Membership, NodeId
 from raftkv.state_machine.engine.snapshot import VERSION as MACHINE_VERSION
 from raftkv.storage.snapshot import SnapshotEncoder
 from tests.support.api.node import BACKUP_META, OWNER
@@ -201,6 +201,7 @@ def test_restore_exceeds_32_bit_revisions_without_warning(file: Path, tmp_path: 
     assert load_restored_state(tmp_path / "n1").machine.store.revision >= 1 << 31
 
 
+@pytest.mark.usefixtures("old_voters_are_down")
 def test_recover_warns_if_revision_exceeds_32_bits(file: Path, tmp_path: Path) -> None:
     run_restore(file, tmp_path / "old", "--bump-revision", 7)
     load_restored_state(tmp_path / "old")
@@ -208,6 +209,22 @@ def test_recover_warns_if_revision_exceeds_32_bits(file: Path, tmp_path: Path) -
     command = ("recover", "--data-dir", tmp_path / "old", *new)
     assert "32 bits" in run_cli(*command).output
     assert "32 bits" not in run_cli(*command, "--bump-revision", 1_000_000_000).output
+
+
+@pytest.mark.parametrize(
+    ("learner", "warns"),
+    [
+        (Learner(NodeId("n3")), True),
+        (Learner(NodeId("n3"), promote=True), False),
+        (Learner(NodeId("n4")), False),
+    ],
+)
+def test_restore_warns_if_it_makes_a_learner_a_voter(tmp_path: Path, learner: Learner, warns: bool) -> None:
+    membership = Membership((NodeId("n1"), NodeId("n2")), learners=(learner,))
+    path = tmp_path / "today.snap"
+    path.write_bytes(encode_backup(make_sample_machine(1), membership))
+    result = run_restore(path, tmp_path / "n1", "--dry-run")
+    assert (result.exit_code, "leave it out of --cluster" in result.stderr) == (0, warns)
 
 
 def write_node_config(directory: Path, extra: str = 'data-dir = "serve"') -> Path:

@@ -72,7 +72,8 @@ def test_piped_output_names_unreachable_node_and_warns_that_no_more_nodes_may_fa
     assert result.stdout.splitlines()[-1].split()[:2] == [name, "unreachable"]
     assert result.stderr.endswith(
         "2 of 3 nodes up. The cluster has no node to spare.\n"
-        "Start or reconnect n3. If it won't return, run: raftkv member remove n3\n"
+        "Start or reconnect n3. Its log may name the cause. "
+        "If it won't return, run: raftkv member remove n3\n"
     )
 
 

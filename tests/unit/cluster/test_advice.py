@@ -251,7 +251,7 @@ def test_replaced_majority_returns(start_cluster: StartCluster, is_mistake: bool
     operator.settle()
     advice = operator.read_advice(Verdict.TWO_CLUSTERS, 4)
     assert re.search(r"\(n5\) has replaced \w+ \(n1, n2, n3, n4\)", advice)
-    operator.read_advice(Verdict.REPLACED, 4, *others)
+    assert f"stop the node at {n5.peer_address}" in operator.read_advice(Verdict.REPLACED, 4, *others)
 
     if is_mistake:
         operator.kill(*operator.find_nodes("mistake, stop NODES and", advice))
@@ -281,3 +281,14 @@ def test_unrelated_clusters(start_cluster: StartCluster, tmp_path: Path) -> None
 
     operator.must_run(f"shards add g2 {stranger.url} --yes", *operator.cluster.others(stranger))
     assert "Group g2: Leader n1" in operator.read_advice(Verdict.HEALTHY, 0)
+
+
+def test_empty_node_adds_itself_although_the_first_join_url_is_cut_off(start_cluster: StartCluster) -> None:
+    operator = start_cluster(5, has_relays=True)
+    n1, *others = operator.nodes
+    for node in others:
+        operator.network.disconnect(n1, node)
+    operator.settle()
+    operator.start_empty(others[-1])
+    operator.loop.skip(30)
+    assert others[-1].events("Added this node to the cluster")

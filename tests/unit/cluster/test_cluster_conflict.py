@@ -10,7 +10,7 @@ import pytest
 
 from raftkv import backup
 from raftkv.backup.recovery import recover
-from raftkv.storage.cluster_conflict import CONFLICT_MARKER_NAME
+from raftkv.storage.conflict_markers import ConflictMarker
 from raftkv.transport.hello import LINK_PATH, CloseCode
 from raftkv.transport.wire.control_frames import encode_hello
 from tests.support.backup.files import encode_backup, make_sample_machine
@@ -69,9 +69,9 @@ async def test_node_keeps_data_but_does_not_start_until_conflict_marker_is_delet
         assert len(n1.events("Node started")) == 1
         first_error, second_error = n1.messages()
         assert first_error == second_error
-        assert f"delete {n1.data_dir / CONFLICT_MARKER_NAME}" in first_error
+        assert f"delete {n1.data_dir / ConflictMarker.CLUSTER}" in first_error
 
-        (n1.data_dir / CONFLICT_MARKER_NAME).unlink()
+        (n1.data_dir / ConflictMarker.CLUSTER).unlink()
         n1.start()
         assert await survives_foreign_hello(cluster, n1)
         assert (await cluster.get(n1, "key")).raw == b"new"
@@ -80,7 +80,7 @@ async def test_node_keeps_data_but_does_not_start_until_conflict_marker_is_delet
 async def test_node_stops_even_if_conflict_marker_cannot_be_written(tmp_path: Path) -> None:
     async with launch_cluster(tmp_path, size=1) as cluster:
         (n1,) = cluster.nodes
-        (n1.data_dir / CONFLICT_MARKER_NAME).mkdir()
+        (n1.data_dir / ConflictMarker.CLUSTER).mkdir()
         assert not await survives_foreign_hello(cluster, n1)
         assert await n1.wait_for_exit() == 65
         assert "Writing that file failed" in n1.messages()[-1]

@@ -40,9 +40,11 @@ def test_fenced_nodes_serve_only_their_status(start_cluster: StartCluster) -> No
     operator.kill(n3)
     operator.loop.skip(1)
     assert not any(call.done() for call in waiting)
-    operator.recover(n3)
+    operator.recover(n3, unreachable=[n2])
     operator.settle()
     assert all(call.done() for call in waiting)
+    # The harness can't parse etcd's stream of JSON objects, so its request ends with an error.
+    waiting[-1].exception()
     for node in (n1, n2):
         for method, path, body in [
             ("PUT", "/v1/kv/a", {}),
@@ -59,7 +61,7 @@ def test_fenced_nodes_serve_only_their_status(start_cluster: StartCluster) -> No
             response = operator.request(method, node, path, json=body)
             assert response.status == 503, path
             assert b"data directory aside" in response.raw, path
-            assert b"mistake, stop n3" in response.raw, path
+            assert f"mistake, stop the node at {n3.peer_address}".encode() in response.raw, path
         for path in ("/readyz", "/readyz/serializable_read"):
             response = operator.request("GET", node, path)
             assert (response.status, response.body["status"]) == (503, "fenced")
@@ -97,7 +99,7 @@ def test_fenced_group_of_a_sharded_store_forwards_nothing(
     operator.settle()
     assert operator.request("GET", n1, "/v1/kv/first").raw == b"value"
     operator.kill(n3)
-    operator.recover(n3)
+    operator.recover(n3, unreachable=[n1])
     operator.settle()
     assert b"was replaced" in operator.request("GET", n1, "/v1/kv/first").raw
 
@@ -128,14 +130,14 @@ def test_fenced_node_gives_no_quorum_to_a_member_that_is_not_fenced(start_cluste
 
 def test_fenced_embedded_node_refuses_stale_reads(start_cluster: StartCluster) -> None:
     operator = start_cluster(3)
-    n1, _, n3 = operator.nodes
+    n1, n2, n3 = operator.nodes
     loop = operator.loop
     operator.kill(n1, n3)
     addresses = (Address(n1.host, port) for port in (n1.port, n1.peer_port))
     node = raftkv.Node(Config(NodeId("n1"), n1.data_dir, *addresses, join=(n3.url,)))
     loop.run(node.start())
     loop.run(node.barrier())
-    operator.recover(n3)
+    operator.recover(n3, unreachable=[n2])
     operator.settle()
     assert loop.call(node.status)["role"] == "fenced"
     with pytest.raises(raftkv.ShuttingDown, match="was replaced"):

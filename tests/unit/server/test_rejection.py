@@ -49,6 +49,9 @@ class MonitorHarness:
     def get_rejections(self) -> dict[NodeId, tuple[CloseCode, str]]:
         return self.rejecting
 
+    def forget_rejections(self) -> None:
+        self.rejecting = {}
+
     def get_peer_views(self) -> list[PeerView]:
         return [PeerView(node, "a:1", True, None, status, 0.0) for node, status in self.statuses.items()]
 
@@ -68,6 +71,20 @@ async def test_node_stops_only_when_majority_rejects_its_data_directory() -> Non
     (failure,) = process.failures
     assert failure.exit_code == 65
     assert "raftkv member replace n1" in str(failure)
+
+
+async def test_only_rejections_since_the_node_was_added_stop_it() -> None:
+    process = MonitorHarness("n1", "n2", "n3")
+    # The log is at an old membership, which lists the former member with this node's id.
+    process.node.join_index = None
+    process.rejecting = {N2: WRONG_DATA, N3: WRONG_DATA}
+    await process.check_for(5)
+    process.node.join_index = 9
+    await process.check_for(5)
+    assert (process.failures, process.monitor.rejected_by) == ([], {})
+    process.rejecting = {N2: WRONG_DATA, N3: WRONG_DATA}
+    await process.check_for(1)
+    assert len(process.failures) == 1
 
 
 async def test_wrong_cluster_and_non_member_rejections_do_not_count_toward_stopping_node() -> None:

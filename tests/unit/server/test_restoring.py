@@ -18,7 +18,7 @@ from raftkv import Node, backup
 from raftkv.config import Config
 from raftkv.errors import FatalNodeError
 from raftkv.server.bootstrap import restoring
-from raftkv.storage.cluster_conflict import write_conflict_marker
+from raftkv.storage.conflict_markers import ConflictMarker, write_conflict_marker
 from raftkv.storage.disk import OsFileSystem
 from raftkv.storage.identity import NodeIdentity, read_identity, write_identity
 from raftkv.storage.staging import STAGING_NAME, discard_staged_data, maybe_install_staged_data
@@ -224,11 +224,26 @@ async def test_restored_node_keeps_its_data_and_exits_instead_of_joining_cluster
 async def test_restore_lets_node_start_despite_earlier_cluster_conflict_marker(members: Members) -> None:
     (config,) = members.configs = make_configs(members.configs[0].data_dir.parent, 1)
     await members.restart(0)
-    write_conflict_marker(OsFileSystem(), config.data_dir, "cluster c2")
+    write_conflict_marker(OsFileSystem(), config.data_dir, ConflictMarker.CLUSTER, "cluster c2")
     await members.restart(0, restore_from="backup")
     await members.until_ready(0)
     await members.restart(0)
     assert await members.keys(0) == ["k000000"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("stays_learner", [True, False])
+async def test_restore_warns_about_a_learner_that_is_newer_than_the_backup(
+    members: Members, caplog: pytest.LogCaptureFixture, stays_learner: bool
+) -> None:
+    await members.restart(0, 1, 2)
+    address = str(members.configs[0].cluster[members.configs[2].node_id])
+    async with members.nodes[0].client(learn=False) as client:
+        await client.remove_member("n3")
+        await client.add_member("n3", address, promote=not stays_learner)
+    await members.restart(0, restore_from="backup")
+    await members.until_ready(0)
+    assert ("The restore changes a member's role" in caplog.text) == stays_learner
 
 
 async def test_partly_deleted_staging_data_is_restored_again(members: Members) -> None:

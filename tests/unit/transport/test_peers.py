@@ -10,8 +10,9 @@ import pytest
 
 from raftkv.consensus.types import Incarnation, NodeId
 from raftkv.transport.hello import CloseCode
+from raftkv.transport.limits import LinkLimits
 from raftkv.transport.link import OutgoingLink
-from raftkv.transport.peers import MAX_NON_MEMBERS
+from raftkv.transport.peers import MAX_NON_MEMBERS, PeerRoute
 from raftkv.transport.wire.control_frames import encode_hello
 from tests.support.logs import capture_logs
 from tests.support.transport.nodes import (
@@ -25,6 +26,7 @@ from tests.support.transport.nodes import (
     receive_close,
     running_peers,
 )
+from tests.support.virtual_time import MemoryLoop
 from tools.harness.waiting import DEADLINE_S, until
 
 N1 = NodeId("n1")
@@ -194,15 +196,47 @@ async def test_moved_peer_is_connected_at_its_advertised_address() -> None:
         assert one.network.get_peer_views()[0].address == UNREACHABLE_ADDRESS
 
 
-async def test_advertised_address_is_ignored_if_peer_has_not_moved() -> None:
-    """Each node has its own address list, because there may be a proxy between the nodes."""
+async def test_announced_address_is_tried_after_the_listed_one() -> None:
+    """n2's own membership has its address. n1's is outdated, or lists a proxy between the nodes."""
     one = RecordingPeer("n1", {"n2": UNREACHABLE_ADDRESS})
     two = make_advertising_peer("n2", {"n1": UNREACHABLE_ADDRESS})
     async with running_peers(one, two):
         one.network.set_peers({N2: UNREACHABLE_ADDRESS})
         two.network.set_peers({N1: one.address}, own_address=two.address)
-        await until(lambda: ("n2", "in", True) in one.link_changes)
-        assert one.network._registry.get_candidate_addresses(N2) == (UNREACHABLE_ADDRESS,)
+        await until(lambda: one.is_connected() and two.is_connected())
+        assert one.network._registry.get_candidate_addresses(N2) == (UNREACHABLE_ADDRESS, two.address)
+
+
+@pytest.mark.parametrize("is_recovered", [False, True])
+@pytest.mark.parametrize("source", ["membership", "hint", "announcement"])
+async def test_rejection_counts_by_the_source_of_the_address(source: str, is_recovered: bool) -> None:
+    stranger = RecordingPeer("n2", {}, cluster="c2")
+    stranger.recovered_from = "c1" if is_recovered else ""
+    async with running_peers(stranger):
+        one = RecordingPeer(
+            "n1",
+            {"n2": stranger.address if source == "membership" else UNREACHABLE_ADDRESS},
+            hints={"n2": stranger.address} if source == "hint" else {},
+        )
+        async with running_peers(one):
+            if source == "announcement":
+                async with raw_link(one) as socket:
+                    await perform_handshake(socket, peer_address=stranger.address)
+            await until(lambda: PeerRoute(stranger.address) in one.network._outgoing_links[N2]._last_failures)
+            assert bool(one.replaced_at) == (is_recovered and source == "membership")
+            counts = source == "membership" or (source == "hint" and not is_recovered)
+            assert bool(one.network.get_rejections()) == counts
+
+
+async def test_refusal_at_the_announced_address_does_not_count(loop: MemoryLoop) -> None:
+    proxy = await loop.create_server(asyncio.Protocol, "127.0.0.1", 0)
+    one = RecordingPeer("n1", {"n2": f"127.0.0.1:{proxy.sockets[0].getsockname()[1]}"}, limits=LinkLimits())
+    async with running_peers(one), raw_link(one) as socket:
+        await perform_handshake(socket, peer_address=UNREACHABLE_ADDRESS)
+        link = one.network._outgoing_links[N2]
+        await until(lambda: PeerRoute(UNREACHABLE_ADDRESS) in link._last_failures)
+        assert not one.network.get_peer_views()[0].is_connection_refused
+    proxy.close()
 
 
 async def test_address_hint_is_used_to_connect_to_peer() -> None:

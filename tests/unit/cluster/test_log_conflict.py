@@ -1,0 +1,69 @@
+"""Tests that a node keeps the committed entries that a rolled-back majority lacks."""
+
+from __future__ import annotations
+
+import shutil
+
+import pytest
+
+from raftkv.protocol.diagnosis import Verdict
+from raftkv.storage.conflict_markers import ConflictMarker
+from tests.support.cluster.operator import Operator, StartCluster
+
+pytestmark = pytest.mark.slow
+
+
+def roll_back_majority(start_cluster: StartCluster, *, takes_snapshot: bool = False) -> Operator:
+    """Restart n1 and n2 from older copies, and wait until the follower n3 has exited."""
+    operator = start_cluster(3)
+    n1, n2, n3 = operator.nodes
+    operator.must_run("transfer n1")
+    operator.settle()
+    copies = {node: shutil.copytree(node.data_dir, node.data_dir.with_suffix(".copy")) for node in (n1, n2)}
+    for number in range(5):
+        operator.write(f"after-the-copy-{number}")
+    if takes_snapshot:
+        operator.must_run("snapshot take", n3)
+    n3.pause()
+    operator.kill(n1, n2)
+    for node, copy in copies.items():
+        node.data_dir = copy
+    operator.start(n1, n2)
+    operator.settle()
+    n3.resume()
+    operator.settle()
+    assert n3.exit_status == 65
+    return operator
+
+
+@pytest.mark.parametrize("takes_snapshot", [False, True])
+def test_node_stays_stopped_and_a_recovery_keeps_its_writes(
+    start_cluster: StartCluster, takes_snapshot: bool
+) -> None:
+    operator = roll_back_majority(start_cluster, takes_snapshot=takes_snapshot)
+    n1, n2, n3 = operator.nodes
+    operator.start(n3)
+    operator.settle()
+    assert n3.exit_status == 65
+    error = n3.log_tail(1)
+    for advice in ("older copies", "raftkv recover", "member replace", f"{n3.data_dir / ConflictMarker.LOG}"):
+        assert advice in error
+    assert "n3. Its log may name the cause" in operator.read_advice(Verdict.MEMBER_DOWN, 0)
+
+    operator.kill(n1, n2)
+    operator.recover(n3)
+    operator.start_empty(n1, n2)
+    operator.wait_for_voters(*operator.nodes)
+    operator.assert_healthy()
+
+
+def test_node_starts_again_once_the_copies_and_the_marker_are_gone(start_cluster: StartCluster) -> None:
+    operator = roll_back_majority(start_cluster)
+    n1, n2, n3 = operator.nodes
+    operator.kill(n1, n2)
+    for node in (n1, n2):
+        node.data_dir = node.data_dir.with_suffix("")
+    (n3.data_dir / ConflictMarker.LOG).unlink()
+    operator.start(n1, n2, n3)
+    operator.settle()
+    operator.assert_healthy()
