@@ -101,7 +101,9 @@ class Log:
         # The term of a compacted entry is unknown, but it isn't above the boundary's.
         is_conflict = term > self.boundary.term if own_term is None else term != own_term
         if is_conflict:
-            raise _make_conflict_error(index, term)
+            raise CommittedEntryConflict(
+                f"a leader of term {term} sent another entry for committed index {index}"
+            )
 
     def slice(
         self, start: Index, max_bytes: int = _NO_BYTE_LIMIT, stop: Index | None = None
@@ -151,7 +153,7 @@ class Log:
         for offset, entry in enumerate(entries):
             existing_term = self.term_at(entry.index)
             if existing_term == entry.term:
-                self._check_same_entry(entry, commit_index)
+                self._check_same_entry(entry)
                 continue
             if existing_term is not None:
                 self.check_leader_entry(entry.index, entry.term, commit_index)
@@ -164,11 +166,16 @@ class Log:
             return new_entries
         return ()
 
-    def _check_same_entry(self, entry: Entry, commit_index: Index) -> None:
-        """Compare ``entry`` with our committed one of its term. Rolled-back voters may repeat a term."""
+    def _check_same_entry(self, entry: Entry) -> None:
+        """Compare ``entry`` with ours of the same index and term. Rolled-back voters may repeat a term.
+
+        The commit index doesn't matter, because a restart forgets it.
+        """
         position = entry.index - self.boundary.index - 1
-        if position >= 0 and entry.index <= commit_index and self._entries[position] != entry:
-            raise _make_conflict_error(entry.index, entry.term)
+        if position >= 0 and self._entries[position] != entry:
+            raise CommittedEntryConflict(
+                f"term {entry.term} has two different entries at index {entry.index}"
+            )
 
     def compact(self, index: Index) -> None:
         """Remove the entries up to and including ``index``, which must be in the log."""
@@ -219,7 +226,3 @@ class Log:
         The later last term wins. If the terms are equal, the longer log wins (section 5.4.1).
         """
         return (last_term, last_index) >= (self.last_term, self.last_index)
-
-
-def _make_conflict_error(index: Index, term: Term) -> CommittedEntryConflict:
-    return CommittedEntryConflict(f"a leader of term {term} sent another entry for committed index {index}")

@@ -397,7 +397,10 @@ def _advise_on_growth(cluster: _ClusterView) -> str:
     promotion = (
         ", or promote a learner with raftkv member promote" if cluster.members - cluster.voters else ""
     )
-    return f"To tolerate a failure, grow to three voters: run each new node with {_JOIN_OPTIONS}{promotion}."
+    return (
+        "To tolerate a failure, grow to three voters: for each, run raftkv serve with a new --id, an empty "
+        f"--data-dir and {_JOIN_OPTIONS}{promotion}."
+    )
 
 
 def _diagnose_unqueried_leader(leader: str, reports: Sequence[NodeReport]) -> Diagnosis:

@@ -21,7 +21,7 @@ class ConflictMarker(StrEnum):
 
     # The node has bootstrapped a second cluster by mistake.
     CLUSTER = "CLUSTER_CONFLICT"
-    # The leader lacks entries that the node knows to be committed.
+    # The leader, or a majority, lacks entries that the node knows to be committed.
     LOG = "LOG_CONFLICT"
 
 
@@ -60,13 +60,14 @@ def check_no_conflict_marker(files: FileSystem, directory: Path) -> None:
 def _format_conflict_message(directory: Path, marker: ConflictMarker, detail: str) -> str:
     if marker is ConflictMarker.LOG:
         return (
-            f"the leader lacks committed entries that this node has ({detail or 'no details'}). The other "
-            "members may run on older copies of their data directories, and then only this node has the "
-            "writes since those copies. It stays stopped, and nothing was deleted. "
-            "To keep those writes, and lose the others' newer ones, stop all members, and run raftkv recover "
-            "on this node. To give them up, replace this member: start a new node with an empty data "
-            "directory and --join, and run raftkv member replace. Or start the others with their latest "
-            f"data. Once no copy runs, delete {directory / marker} and start this node again"
+            f"other members lack committed entries that this node has ({detail or 'no details'}). They "
+            "may run on older copies of their data directories, and then only this node has the "
+            "writes since those copies. It stays stopped, and nothing was deleted. There are three ways out. "
+            "(1) To keep those writes, and lose the others' newer ones, stop all members, and run raftkv "
+            "recover on this node. (2) To give them up, start a node with a new id, an empty data directory "
+            "and --join, and run raftkv member replace. (3) If the others' latest data still exists, start "
+            f"them with that, and only then delete {directory / marker} and start this node. While a copy "
+            "runs, that would lose those writes"
         )
     return (
         f"this node bootstrapped a new cluster because {directory} was empty, but its id belongs to a member "

@@ -253,9 +253,10 @@ class Events:
         self._lab.stop(machine, how=signal.SIGTERM)
         replaced_before = dict(judge.replaced_clusters)
         chosen_before = procedures.chosen_cluster_id
-        judge.misjudged_clusters.add(read_cluster_id(machine.data_dir))
+        old_cluster_id = read_cluster_id(machine.data_dir)
         if not procedures.try_recover(machine):
             return "nothing"
+        judge.misjudged_clusters.add(old_cluster_id)
         # The old cluster's writes still count, and the new one's don't.
         judge.replaced_clusters = replaced_before | {procedures.chosen_cluster_id: "mistaken"}
         procedures.mistake = procedures.last_recovery

@@ -31,6 +31,7 @@ FAULTS = {
 
 LIMITS = {
     "two_clusters_reported": "docs/operations/backups.md#if-old-nodes-return",
+    "fenced_by_mistake": "docs/operations/backups.md#if-old-nodes-return",
     "undetected_rollback": "docs/operations/members.md#lost-disks-and-stale-data-directories",
     "copy_wins": "docs/operations/members.md#lost-disks-and-stale-data-directories",
 }
@@ -101,9 +102,9 @@ class Judge:
         self.was_operator_warned = False
         # The clusters that somebody meant to replace, each with "recovered", "restored" or "mistaken".
         self.replaced_clusters: dict[str, str] = {}
-        # The clusters that somebody has replaced by mistake.
+        # The clusters that somebody has replaced by mistake, until that is undone.
         self.misjudged_clusters: set[str] = set()
-        # The keys that a rollback has removed from some disk.
+        # The keys that a rollback has removed from some disk, while nobody has noticed.
         self.rolled_back_keys: set[str] = set()
         self._lab = lab
         self._keys_on_disks: set[str] = set()
@@ -141,15 +142,19 @@ class Judge:
         """Whether production now depends on a test machine, which ends the run."""
         return "copy_wins" in self.findings or "clone_joined" in self.findings
 
-    def check_state(self) -> None:
-        """Check the nodes, between two steps of the operator."""
+    def check_state(self, status: Status) -> None:
+        """Check the nodes, after the operator has read ``status``."""
         lab = self._lab
         if lab.crashes:
             self.record("crash", lab.crashes[0])
-        given_up = {*self.replaced_clusters, *self.misjudged_clusters}
+        texts = [status.text, *(machine.last_error for machine in lab.production)]
+        if any("has the writes since" in text for text in texts):
+            # The rollback was detected, so its limit doesn't apply.
+            self.rolled_back_keys.clear()
         for machine, report in lab.fetch_reports().items():
-            if report["role"] == "fenced" and report["cluster_id"] not in given_up:
-                self.record("healthy_cluster_fenced", str(machine))
+            if report["role"] == "fenced" and report["cluster_id"] not in self.replaced_clusters:
+                is_mistake = report["cluster_id"] in self.misjudged_clusters
+                self.record("fenced_by_mistake" if is_mistake else "healthy_cluster_fenced", str(machine))
         self._check_clones()
         if self._find_separate_writers() and not lab.is_partitioned:
             # The fence takes a moment.

@@ -60,7 +60,7 @@ class Operator:
             if status.text != last_text:
                 last_text = status.text
                 lab.narrate(f"status -> {status.exit_code}\n{status.table}\n{status.text}")
-            judge.check_state()
+            judge.check_state(status)
             if judge.has_copy_joined:
                 return False
             if status.is_green and (members := self._find_whole_cluster()):
@@ -252,6 +252,7 @@ class Operator:
             mistake.machine.data_dir = mistake.data_dir
             mistake.machine.cluster = mistake.cluster
             self._procedures.mistake = None
+            self._judge.misjudged_clusters.discard(read_cluster_id(mistake.data_dir))
         for machine in lab.powered:
             if self._judge.replaced_clusters.get(read_cluster_id(machine.data_dir)) == "mistaken":
                 lab.set_aside(machine)

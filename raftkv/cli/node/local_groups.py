@@ -5,9 +5,8 @@ Each *group* is a cluster that owns some of the shards.
 
 from __future__ import annotations
 
-import re
 import threading
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 
@@ -35,7 +34,7 @@ def resolve_group_directories(data_dir: Path, group_count: int, node_count: int)
             f"{data_dir} has the data of {existing_group_count} groups: "
             f"use --groups {existing_group_count}, or another --data-dir"
         )
-    if group_count > 1 and _find_cluster_size(data_dir):
+    if group_count > 1 and _list_node_directories(data_dir):
         raise CliError(
             f"{data_dir} has the data of a single group. To make it the first one of several, move it: "
             f"mkdir {data_dir}/g1 && mv {data_dir}/n* {data_dir}/g1"
@@ -47,7 +46,7 @@ def resolve_group_directories(data_dir: Path, group_count: int, node_count: int)
     )
     for directory in directories.values():
         # If the node count changed, majorities of the old and the new cluster might not overlap.
-        if (existing_node_count := _find_cluster_size(directory)) not in (0, node_count):
+        if (existing_node_count := _find_cluster_size(directory, node_count)) not in (0, node_count):
             raise CliError(
                 f"{directory} has the data of {existing_node_count} nodes: "
                 f"use --nodes {existing_node_count}, or another --data-dir"
@@ -59,24 +58,25 @@ def _build_group_paths(data_dir: Path, group_count: int) -> dict[str, Path]:
     return {f"g{number}": data_dir / f"g{number}" for number in range(1, group_count + 1)}
 
 
-def _find_cluster_size(directory: Path) -> int:
-    """Return the number of nodes that have run in ``directory``, including those that lost their data."""
-    from raftkv.storage.disk import OsFileSystem  # noqa: PLC0415 - only for nodes
-    from raftkv.storage.identity import read_identity  # noqa: PLC0415
-
-    node_dirs = [path for path in directory.glob("n*") if path.is_dir() and path.name[1:].isdigit()]
-    sizes = []
-    for path in node_dirs:
-        # The node reports its own corrupt file.
-        with suppress(FatalNodeError):
-            if (identity := read_identity(OsFileSystem(), path)) and identity.contacts:
-                sizes.append(_find_highest_node_number([path.name, *identity.contacts]))
-    # A node that has rejoined may also know members that were added by hand, so take the minimum.
-    return max(min(sizes, default=0), _find_highest_node_number(path.name for path in node_dirs))
+def _list_node_directories(directory: Path) -> list[Path]:
+    return [path for path in directory.glob("n*") if path.is_dir() and path.name[1:].isdigit()]
 
 
-def _find_highest_node_number(names: Iterable[str]) -> int:
-    return max((int(name[1:]) for name in names if re.fullmatch(r"n\d+", name)), default=0)
+def _find_cluster_size(directory: Path, node_count: int) -> int:
+    """Return the number of nodes in ``directory``. Up to ``node_count``, lost members count too."""
+    from raftkv.server.bootstrap.force_new_cluster import read_membership  # noqa: PLC0415 - only for nodes
+    from raftkv.storage.disk import OsFileSystem  # noqa: PLC0415
+
+    node_dirs = _list_node_directories(directory)
+    size = max((int(path.name[1:]) for path in node_dirs), default=0)
+    members: set[str] = set()
+    for path in node_dirs if size < node_count else ():
+        # The node reports its own corrupt files.
+        with suppress(FatalNodeError, ValueError):
+            members.update(read_membership(OsFileSystem(), path).members)
+    while size < node_count and f"n{size + 1}" in members:
+        size += 1
+    return size
 
 
 def add_groups_and_rebalance(urls_by_group: Mapping[str, Sequence[str]], stopping: threading.Event) -> None:

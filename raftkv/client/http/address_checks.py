@@ -68,7 +68,10 @@ class AddressChecker:
         self._passed.difference_update(self._passed.copy().difference(listed))
         for url, check in self._checks.copy().items():
             # After a fork, or on another event loop, the task doesn't run.
-            if url not in listed or check.task is None or not self._runtime.owns_task(check.task):
+            is_running = (
+                check.task is not None and self._runtime.owns_task(check.task) and not check.task.done()
+            )
+            if url not in listed or not is_running:
                 self._stop_check(url)
         for url in listed:
             if url not in self._passed and url not in self._checks:

@@ -108,7 +108,7 @@ def _replay_data_dir(files: FileSystem, directory: Path, allow_shortened_log: bo
 
 
 def read_membership(files: FileSystem, directory: Path) -> Membership:
-    """Return the latest membership in a locked data directory. Raises ``FatalNodeError`` or ValueError."""
+    """Return the latest membership in a stopped node's directory. Raises ``FatalNodeError`` or ValueError."""
     identity = read_identity(files, directory)
     if identity is None or not identity.cluster_id:
         return NO_MEMBERS

@@ -222,7 +222,8 @@ def build_promotion_warnings(old_membership: Membership, initial_members: Collec
     """Return a warning for each learner that a restore makes a voter, as it does all initial members."""
     return [
         f"{learner.node} was a learner, but the restore makes it a voter, which changes the majority. To "
-        "keep it a learner, leave it out of --cluster, and add it afterwards with raftkv member add --learner"
+        "keep it a learner, leave it out of --cluster, and don't restore on it. Afterwards, start it with an "
+        "empty data directory and --join, and run raftkv member add --learner"
         for learner in old_membership.learners
         if learner.node in initial_members and not learner.promote
     ]

@@ -22,7 +22,7 @@ from raftkv.transport.wire.control_frames import Hello
 logger = get_logger(__name__)
 
 # A running node dials about every second, but may try other addresses in between.
-_DIAL_TTL_S = 10.0
+_DIAL_TTL_S = 5.0
 _MAX_REMEMBERED_DIALS = 8
 
 

@@ -1,4 +1,4 @@
-"""Stops this node if the other members reject it, or have removed it in its absence.
+"""Stops this node if the other members reject it, have removed it in its absence, or run on older copies.
 
 Peers reject a node that returns with a different data directory, or with an outdated copy of its own. A node
 that was down or partitioned learns from its peers' status reports which members were removed or replaced.
@@ -15,10 +15,10 @@ from raftkv.base.logs import get_logger
 from raftkv.consensus.node import ConsensusNode
 from raftkv.consensus.quorum import majority_size
 from raftkv.consensus.roles import Leader
-from raftkv.consensus.types import Incarnation, Index, NodeId
+from raftkv.consensus.types import CommittedEntryConflict, Incarnation, Index, NodeId
 from raftkv.database.status import MembershipReport
 from raftkv.errors import FatalNodeError
-from raftkv.protocol.diagnosis import format_member_replacement_advice
+from raftkv.protocol.diagnosis import format_member_replacement_advice, parse_report
 from raftkv.replica.interfaces import PeerView
 from raftkv.server.environment import NodeContext
 from raftkv.transport.hello import CloseCode
@@ -78,13 +78,13 @@ class NodeRejectionMonitor:
     def __init__(
         self,
         context: NodeContext,
-        on_rejected: Callable[[FatalNodeError], None],
+        on_rejected: Callable[[Exception], None],
         on_removed: Callable[[], None],
     ) -> None:
         """At most one of the callbacks is called, and only once.
 
         Args:
-            on_rejected: Called if a majority of the voters rejects this node.
+            on_rejected: Called if a majority of the voters rejects this node, or this node rejects them.
             on_removed: Called if this node was removed while it was down or partitioned.
         """
         self._replica = context.replica
@@ -126,7 +126,9 @@ class NodeRejectionMonitor:
             self._network.forget_rejections()
         self._was_added = is_added
         if not self._has_triggered_stop:
-            self._has_triggered_stop = self._stop_if_rejected() or self._stop_if_removed()
+            self._has_triggered_stop = (
+                self._stop_if_rejected() or self._stop_if_others_rolled_back() or self._stop_if_removed()
+            )
 
     def _record_acknowledgements(self) -> None:
         """On the leader, record the highest committed index that each follower has acknowledged.
@@ -168,6 +170,39 @@ class NodeRejectionMonitor:
                 f"Otherwise: {advice}"
             )
         self._on_rejected(FatalNodeError(f"{problem}. {advice}", EXIT_CORRUPT))
+        return True
+
+    def _stop_if_others_rolled_back(self) -> bool:
+        """Stop this node if copies that lack acknowledged entries can lead. Return whether it is stopping.
+
+        A former leader rejects such copies, so it never sees their entries conflict with its own. After a
+        restart, it would have forgotten the acknowledgements, and follow them.
+        """
+        node = self._node
+        if node.leader is not None:
+            return False
+        peers = self._network.get_peer_views()
+        # A member may run beside a rejected copy that has its id.
+        copies = {
+            peer.node
+            for peer in peers
+            if not peer.connected
+            and (data := peer.rejected_data) is not None
+            and data.is_copy
+            and data.last_index < self.acknowledged_index(peer.node)
+        }
+        if not copies:
+            return False
+        voters = node.membership.voters
+        reports = [parse_report(peer.status) for peer in peers if peer.connected and peer.status]
+        does_copy_lead = any(
+            report.leader in copies and report.term > node.log.last_term for report in reports
+        )
+        if not does_copy_lead and len(copies.intersection(voters)) < majority_size(len(voters)):
+            return False
+        self._on_rejected(
+            CommittedEntryConflict(f"acknowledged entries are gone on {', '.join(sorted(copies))}")
+        )
         return True
 
     def _stop_if_removed(self) -> bool:

@@ -218,9 +218,25 @@ def test_node_that_has_lost_its_directory_rejoins(tmp_path: Path, lost: str) -> 
         local.read_banner()
         assert run_at(f"http://127.0.0.1:{local.first_port}", "put", "hello", "world").exit_code == 0
     shutil.rmtree(tmp_path / "raftkv-data" / lost)
-    with running_local_cluster(tmp_path, "--nodes", "2") as local:
+    with running_local_cluster(tmp_path, "--nodes", "4") as local:
         assert "use --nodes 3" in local.finish()[1]
     with running_local_cluster(tmp_path) as local:
         local.read_banner()
         url = f"http://127.0.0.1:{local.first_port + int(lost[1]) - 1}"
         assert run_at(url, "get", "hello").stdout.strip() == "world"
+
+
+@pytest.mark.deep
+def test_advice_after_losing_a_majority_of_the_directories_works(tmp_path: Path) -> None:
+    with running_local_cluster(tmp_path) as local:
+        local.read_banner()
+        url = f"http://127.0.0.1:{local.first_port}"
+        assert run_at(url, "put", "hello", "world", "--replicated", "all").exit_code == 0
+    for name in ("n1", "n3"):
+        shutil.rmtree(tmp_path / "raftkv-data" / name)
+    with running_local_cluster(tmp_path) as local:
+        _, _, commands = local.finish()[1].partition("start again:")
+    subprocess.run(["sh", "-ec", commands], check=True, capture_output=True)
+    with running_local_cluster(tmp_path) as local:
+        local.read_banner()
+        assert run_at(f"http://127.0.0.1:{local.first_port + 2}", "get", "hello").stdout.strip() == "world"

@@ -10,6 +10,7 @@ from click.testing import CliRunner
 from raftkv.cli import main
 from raftkv.cli.node.local import plan_node_processes
 from raftkv.cli.node.local_groups import resolve_group_directories
+from raftkv.cli.node.local_security import LocalSecuritySettings
 from raftkv.cli.output import CliError
 
 
@@ -34,6 +35,12 @@ def test_group_layout_must_match_existing_data_except_for_added_groups(tmp_path:
     assert list(resolve_group_directories(tmp_path / "two", 3, 1)) == ["g1", "g2", "g3"], (
         "so that the store can grow"
     )
+
+
+def test_secured_nodes_rejoin_over_tls(tmp_path: Path) -> None:
+    security = LocalSecuritySettings(tls_paths=(tmp_path, tmp_path, tmp_path))
+    for node in plan_node_processes(2, 8001, tmp_path, None, None, security=security):
+        assert "--join=https://127.0.0.1:8001,https://127.0.0.1:8002" in node.command
 
 
 def test_consensus_option_is_passed_to_nodes_only_if_given(tmp_path: Path) -> None:

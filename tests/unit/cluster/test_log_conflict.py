@@ -13,11 +13,13 @@ from tests.support.cluster.operator import Operator, StartCluster
 pytestmark = pytest.mark.slow
 
 
-def roll_back_majority(start_cluster: StartCluster, *, takes_snapshot: bool = False) -> Operator:
-    """Restart n1 and n2 from older copies, and wait until the follower n3 has exited."""
+def roll_back_majority(
+    start_cluster: StartCluster, leader: str = "n1", *, takes_snapshot: bool = False
+) -> Operator:
+    """Restart n1 and n2 from older copies, and wait until n3 has exited."""
     operator = start_cluster(3)
     n1, n2, n3 = operator.nodes
-    operator.must_run("transfer n1")
+    operator.must_run(f"transfer {leader}")
     operator.settle()
     copies = {node: shutil.copytree(node.data_dir, node.data_dir.with_suffix(".copy")) for node in (n1, n2)}
     for number in range(5):
@@ -36,11 +38,11 @@ def roll_back_majority(start_cluster: StartCluster, *, takes_snapshot: bool = Fa
     return operator
 
 
-@pytest.mark.parametrize("takes_snapshot", [False, True])
+@pytest.mark.parametrize(("leader", "takes_snapshot"), [("n1", False), ("n1", True), ("n3", False)])
 def test_node_stays_stopped_and_a_recovery_keeps_its_writes(
-    start_cluster: StartCluster, takes_snapshot: bool
+    start_cluster: StartCluster, leader: str, takes_snapshot: bool
 ) -> None:
-    operator = roll_back_majority(start_cluster, takes_snapshot=takes_snapshot)
+    operator = roll_back_majority(start_cluster, leader, takes_snapshot=takes_snapshot)
     n1, n2, n3 = operator.nodes
     operator.start(n3)
     operator.settle()
@@ -51,6 +53,7 @@ def test_node_stays_stopped_and_a_recovery_keeps_its_writes(
     assert "n3. Its log may name the cause" in operator.read_advice(Verdict.MEMBER_DOWN, 0)
 
     operator.kill(n1, n2)
+    assert "even if another log ends later" in operator.run_recover(n3, "").stderr
     operator.recover(n3)
     operator.start_empty(n1, n2)
     operator.wait_for_voters(*operator.nodes)
@@ -67,3 +70,29 @@ def test_node_starts_again_once_the_copies_and_the_marker_are_gone(start_cluster
     operator.start(n1, n2, n3)
     operator.settle()
     operator.assert_healthy()
+
+
+@pytest.mark.parametrize("does_copy_lead", [False, True])
+def test_one_copy_stops_the_former_leader_only_if_it_leads(
+    start_cluster: StartCluster, does_copy_lead: bool
+) -> None:
+    operator = start_cluster(3)
+    n1, n2, n3 = operator.nodes
+    operator.must_run("transfer n3")
+    operator.settle()
+    operator.kill(n2)
+    operator.write("without-n2")
+    copy = shutil.copytree(n1.data_dir, n1.data_dir.with_suffix(".copy"))
+    for number in range(10):
+        operator.write(f"after-the-copy-{number}")
+    operator.kill(n1)
+    n1.data_dir = copy
+    if does_copy_lead:
+        n3.pause()
+        operator.start(n1, n2)
+        operator.settle()
+        n3.resume()
+    else:
+        operator.start(n1)
+    operator.settle()
+    assert n3.exit_status == (65 if does_copy_lead else None)

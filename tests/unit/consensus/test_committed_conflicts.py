@@ -43,6 +43,7 @@ def install(index: int, term: int) -> InstallSnapshot:
     [
         pytest.param(0, append_after(3, 2, term=3), id="another term"),
         pytest.param(0, append_after(3, 2, term=2), id="a repeated term"),
+        pytest.param(0, append_after(4, 2, term=2), id="a repeated term, not known to be committed"),
         pytest.param(0, append_after(4, 3, term=3), id="the previous entry"),
         pytest.param(4, append_after(2, 1, term=3), id="a compacted entry"),
         pytest.param(4, append_after(3, 2, term=3), id="the boundary"),

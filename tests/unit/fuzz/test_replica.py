@@ -77,6 +77,7 @@ FATAL_PATTERN = re.compile(
     r"|n[239] acknowledged entry \d+, which was never sent"
     r"|n[239] says that this node acknowledged entry \d+, but its log ends at \d+: its data directory was .*"
     r"|a leader of term \d+ sent another entry for committed index \d+"
+    r"|term \d+ has two different entries at index \d+"
 )
 
 
