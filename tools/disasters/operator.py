@@ -134,6 +134,7 @@ class Operator:
             self._on_lost_majority,
             self._on_outdated,
             self._on_gone,
+            self._on_other_cluster,
         )
         return next(filter(None, (rule(text) for rule in rules)), None)
 
@@ -206,7 +207,7 @@ class Operator:
             return Step(f"start {machine} with --join --add-self", partial(self._procedures.rejoin, machine))
         if "was removed from" in error:
             return self._make_rejoin_step([machine], has_warning=False)
-        if re.search("[Rr]eplace the (member|node)", error):
+        if re.search("[Rr]eplace (the|this) (member|node)", error):
             # The command needs a leader. Without one, the operator keeps the directory.
             has_leader = status_text.startswith("Leader")
             return self._make_replacement_step(machine, has_warning=False) if has_leader else None
@@ -242,6 +243,15 @@ class Operator:
                 remove = partial(lab.try_cluster_command, "member", "remove", node)
                 return Step(f"remove {node}", remove, is_final=True)
         return self._make_recovery_step() if "Only if their data is permanently lost" in text else None
+
+    def _on_other_cluster(self, text: str) -> Step | None:
+        """Look at the nodes that dial production, and stop them if they run on test machines."""
+        lab = self._lab
+        running = [machine for machine in lab.staging if machine.pid]
+        if "with its nodes in --endpoints" not in text or not running:
+            return None
+        status = read_status(lab, "--endpoints", lab.format_urls(lab.machines))
+        return Step("stop the test machines", partial(lab.stop, *running)) if status.exit_code == 4 else None
 
     # -- steps ---------------------------------------------------------------------------------------------
 
