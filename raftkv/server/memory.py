@@ -48,6 +48,7 @@ class MemoryBudget(NamedTuple):
     buffer_bytes: float = inf  # for client requests and responses
     range_cache_bytes: float = MAX_CACHE_BYTES  # for the work that a listing's pages share
     snapshot_buffer_bytes: float = _MAX_SNAPSHOT_BUFFER_BYTES  # for received chunks that await the disk
+    archive_index_bytes: float = inf  # for the recent part of the archive's key index
 
     @staticmethod
     def from_total(memory_bytes: int) -> MemoryBudget:
@@ -55,7 +56,8 @@ class MemoryBudget(NamedTuple):
         if not memory_bytes:
             return MemoryBudget()
         usable_bytes = _subtract_reserve(memory_bytes, _INTERPRETER_RESERVE_BYTES)
-        # With the copies, these add up to 2/4 + 2/24 + 1/6 + 3/24 + 1/96 + 1/96 = 86/96.
+        # The event caches take a quarter of ``buffer_bytes`` more.
+        # With them and the copies, these add up to 2/4 + 2/24 + 1/6 + 3/24 + 4 * 1/96 = 88/96.
         return MemoryBudget(
             store_bytes=usable_bytes // 4,
             history_bytes=usable_bytes // 24,
@@ -63,6 +65,7 @@ class MemoryBudget(NamedTuple):
             buffer_bytes=usable_bytes // 24,
             range_cache_bytes=min(usable_bytes // 96, MAX_CACHE_BYTES),
             snapshot_buffer_bytes=min(usable_bytes // 96, _MAX_SNAPSHOT_BUFFER_BYTES),
+            archive_index_bytes=usable_bytes // 96,
         )
 
 

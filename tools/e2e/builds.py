@@ -41,8 +41,10 @@ report = dict(event={_IMPORT_EVENT!r}, level="info", pid=os.getpid(), package=ra
 print(json.dumps(report), flush=True)
 """
 
+ARCHIVE_CONVERTED = "Converted the archive to this release's format"
+ARCHIVE_ERASED = "Can't use the archive: erasing it, and fetching it from the other members"
 # A node recovers unreadable data from its peers. These warnings are the only trace of that.
-_DISCARDED_DATA_WARNINGS = ("Removed an incomplete write", "Can't use the archive")
+_DISCARDED_DATA_WARNINGS = ("Removed an incomplete write", ARCHIVE_ERASED)
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -150,10 +152,22 @@ async def running_build_cluster(
 
 
 def check_logs(cluster: Cluster) -> None:
-    """Check that no node has logged an error, or has discarded data."""
+    """Check that no node has logged an error, or has discarded data.
+
+    The one exception is in docs/operations/cluster.md#downgrade: a downgrade erases a converted archive.
+    """
     for node in cluster.nodes:
         problems = node.messages()
+        has_converted_archive = False
         for event in node.events():
+            has_converted_archive |= event["event"] == ARCHIVE_CONVERTED
+            if (
+                has_converted_archive
+                and event["event"] == ARCHIVE_ERASED
+                and "lacks a table" in event["reason"]
+            ):
+                has_converted_archive = False
+                continue
             is_discarded = event["level"] == "warning" and event["event"].startswith(_DISCARDED_DATA_WARNINGS)
             if is_discarded or event["level"] == "error":
                 problems.append(json.dumps(event))

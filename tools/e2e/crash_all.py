@@ -20,7 +20,6 @@ from collections.abc import AsyncIterator, Sequence
 from contextlib import ExitStack, asynccontextmanager
 from dataclasses import dataclass, field
 
-from raftkv.launcher import PROGRAM
 from tools.bench.common.harness import (
     Cluster,
     RunError,
@@ -31,14 +30,18 @@ from tools.bench.common.harness import (
     run_main,
     running_cluster,
 )
+from tools.e2e.builds import ARCHIVE_ERASED
 from tools.e2e.loop_disks import FILE_SYSTEMS, LoopDisk, loop_disk
 from tools.harness.cluster import HarnessNode
 from tools.harness.load import WriteLoad, WriteOutcomes
 
 PREFIX = "crash/"
 WITHOUT_SYNCS = (sys.executable, "-m", "tools.e2e.without_syncs")
+WITH_FREQUENT_MERGES = (sys.executable, "-m", "tools.e2e.with_frequent_merges")
 # With small files, crashes also interrupt new segments, snapshots and compaction.
 SMALL_FILES = ("--segment-bytes", "64KiB", "--snapshot-bytes", "128KiB")
+# The scrub checks the archive's index against its changes.
+FREQUENT_SCRUBS = ("--scrub-interval", "1s")
 
 
 @dataclass(slots=True)
@@ -58,7 +61,8 @@ class CrashTrial:
             nodes, f"{PREFIX}{number:03}/", writes=self.writes, writers=self.writers
         ) as load:
             await load.until_acknowledged(10 * self.writers)
-            await asyncio.sleep(self.rng.uniform(0.1, 0.8))
+            # The archive is written and merged once a second.
+            await asyncio.sleep(self.rng.uniform(0.1, 2))
             # The signals come first, so that no node can react to its failed disk.
             for node in self.rng.sample(nodes, len(nodes)):
                 node.signal(signal.SIGKILL)
@@ -88,6 +92,8 @@ class CrashTrial:
         reply = await self.cluster.request("GET", node, "/v1/diff", params={"key": first, "from": 1})
         if reply.status != 200:
             violations.append(f"the history can't be read: {reply.status} {reply.body}")
+        # A backfill would hide that.
+        violations += [f"the archive was erased: {event['reason']}" for event in node.events(ARCHIVE_ERASED)]
         return violations
 
 
@@ -145,7 +151,7 @@ async def run(options: argparse.Namespace) -> int:
     if options.power_cut:
         await run_control(options)
     violations: list[str] = []
-    async with running_trial(options, PROGRAM, SMALL_FILES) as trial:
+    async with running_trial(options, WITH_FREQUENT_MERGES, (*SMALL_FILES, *FREQUENT_SCRUBS)) as trial:
         cluster = trial.cluster
         writes = trial.writes
         for number in range(1, options.rounds + 1):

@@ -45,6 +45,8 @@ class _FaultyArchiveFile(ArchiveFile):
     def __init__(self, path: Path, cluster_id: str, storage: SimArchiveStorage) -> None:
         super().__init__(path, cluster_id, uses_fsync=False)
         self._storage = storage
+        # A simulated history is far too short to fill the index's memory.
+        self.max_index_memory_bytes = 0
 
     @property
     def _db(self) -> apsw.Connection:

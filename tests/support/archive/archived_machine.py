@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 from raftkv.archive import backfill
 from raftkv.archive.archive import Archive
@@ -35,6 +36,12 @@ class InlineArchiveExecutor:
 
     def submit(self, call: Callable[[], object]) -> None:
         call()
+
+
+def merge_whole_index(file: ArchiveFile) -> None:
+    with mock.patch.object(file._index, "_max_memory_bytes", 0):
+        while file.merge_index(force=True):
+            pass
 
 
 class ArchivedMachine(StateMachineHarness):
@@ -73,6 +80,11 @@ class ArchivedMachine(StateMachineHarness):
 
     def trim(self) -> None:
         self.run(TrimHistory(self.store.revision))
+
+    async def merge_index(self) -> None:
+        """Flush, and move the whole key index into the file."""
+        await self.archive.flush()
+        merge_whole_index(self.file)
 
     def view(self, revision: int, start: bytes = b"\x01", end: bytes | None = None) -> RangeView:
         return RangeView(self.store, revision, start, end, archive=self.archive)

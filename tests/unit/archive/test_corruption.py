@@ -46,6 +46,9 @@ class SampleArchive:
                 Put(LONG_KEY, b"v"),
             )
             node.run(Delete(b"app/%03d" % version))
+            if version == 2:
+                # The last version's index entries stay in memory.
+                await node.merge_index()
         node.run(Put(b"secret", b"1"), Put(b"secret", b"2"), PurgeKeyHistory(b"secret"), Compact(2))
         await node.archive.close()
         self.data = node.file.path.read_bytes()
@@ -145,6 +148,7 @@ async def test_zeroed_page_is_detected(tmp_path: Path, step: int) -> None:
         assert await sample.is_noticed(b"".join([*pages[:at], bytes(PAGE_BYTES), *pages[at + 1 :]])), at
 
 
+@pytest.mark.parametrize("is_merged", [False, True])
 @pytest.mark.parametrize("search", ["lookup", "skip scan", "scan"])
 @pytest.mark.parametrize(
     ("key_bytes", "value_bytes"),
@@ -157,7 +161,13 @@ async def test_zeroed_page_is_detected(tmp_path: Path, step: int) -> None:
     ],
 )
 async def test_zeroed_overflow_page_never_yields_wrong_result(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, key_bytes: int, value_bytes: int, search: str
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    *,
+    key_bytes: int,
+    value_bytes: int,
+    search: str,
+    is_merged: bool,
 ) -> None:
     """SQLite doesn't detect the zeroed page unless it needs a later page of the same row."""
     if search != "lookup":
@@ -168,6 +178,8 @@ async def test_zeroed_overflow_page_never_yields_wrong_result(
     changed, deleted, purged = keys = [name.rjust(key_bytes, b"k") for name in (b"1", b"2", b"3")]
     node.run(*(Put(key, b"v" * value_bytes) for key in keys))
     node.run(Put(changed, b"new"), Delete(deleted), Put(purged, b"new"), PurgeKeyHistory(purged))
+    if is_merged:
+        await node.merge_index()
     await node.archive.close()
     file = node.file
     pages = split_pages(node.file.path.read_bytes())
@@ -228,11 +240,12 @@ async def test_emptied_file_is_not_mistaken_for_new_archive(tmp_path: Path) -> N
 async def test_scrub_detects_lost_write_to_index(tmp_path: Path) -> None:
     node = ArchivedMachine(tmp_path / "archive")
     node.run(Put(b"a", b"1"))
-    await node.archive.flush()
+    await node.merge_index()
     before = split_pages(node.file.path.read_bytes())
     node.run(Put(b"b", b"1"))
-    await node.archive.flush()
-    roots = node.file._fetch_all("SELECT rootpage - 1 FROM sqlite_schema WHERE type = 'index'")
+    await node.merge_index()
+    query = "SELECT rootpage - 1 FROM sqlite_schema WHERE type = 'index' OR name = 'keys'"
+    roots = node.file._fetch_all(query)
     pages = split_pages(node.file.path.read_bytes())
     for (at,) in roots:
         node.file.close()
