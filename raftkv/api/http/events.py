@@ -2,11 +2,14 @@
 
 A cached event is encoded once per format, however many clients receive it. Large writes share the encoded
 bytes all the way to the sockets, while small ones are copied.
+
+Watches of the same keys are woken together, so most of them pull the same changes. The first to send them
+also caches the whole *delivery*, and the others needn't visit each change.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Hashable
+from collections.abc import Callable, Hashable, Sequence
 from typing import Generic, TypeVar
 
 import msgspec
@@ -19,6 +22,8 @@ SSE = "text/event-stream"
 
 _MAX_CACHED_EVENTS = 4_096
 _MAX_CACHED_BYTES = 8 << 20
+# The share of ``--max-buffer-bytes`` that each API's cache may add. ``server/memory.py`` allows for it.
+_BUFFER_SHARE = 1 / 8
 
 T = TypeVar("T")
 
@@ -62,16 +67,31 @@ class StreamEvent:
         return self._encoded_sse
 
 
-class StreamEventCache(Generic[T]):
-    """A FIFO cache of a node's most recent events, bounded by count and total size."""
+class EncodedDelivery(StreamEvent):
+    """Consecutive events in one media type, which streams write and count as one."""
 
-    def __init__(self) -> None:
+    __slots__ = ()
+
+    def __init__(self, events: Sequence[StreamEvent], media_type: str) -> None:
+        super().__init__(events[-1].name, events[-1].id, events[-1].data)
+        self._encoded_ndjson = self._encoded_sse = b"".join([event.encode(media_type) for event in events])
+
+
+class StreamEventCache(Generic[T]):
+    """A FIFO cache of a node's most recent events and deliveries, bounded by count and total size."""
+
+    def __init__(self, max_buffer_bytes: int) -> None:
+        self._budget_bytes = _BUFFER_SHARE * max_buffer_bytes
         # Each event is stored with its size in bytes.
         self._events: dict[Hashable, tuple[T, int]] = {}
         self._size_bytes = 0
 
     def __contains__(self, key: Hashable) -> bool:
         return key in self._events
+
+    def get(self, key: Hashable) -> T | None:
+        cached = self._events.get(key)
+        return None if cached is None else cached[0]
 
     def get_or_create(self, key: Hashable, create: Callable[[], T], size: int | Callable[[T], int]) -> T:
         """Return the cached event for ``key``, or call ``create`` and cache the result.
@@ -88,8 +108,9 @@ class StreamEventCache(Generic[T]):
         self._size_bytes += size_bytes
 
         # Never evict the newest event, however large it is, because other watches are about to need it.
+        max_bytes = min(_MAX_CACHED_BYTES, self._budget_bytes)
         while len(self._events) > 1 and (
-            len(self._events) > _MAX_CACHED_EVENTS or self._size_bytes > _MAX_CACHED_BYTES
+            len(self._events) > _MAX_CACHED_EVENTS or self._size_bytes > max_bytes
         ):
             oldest_key = next(iter(self._events))
             _, evicted_bytes = self._events.pop(oldest_key)

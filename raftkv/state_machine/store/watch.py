@@ -10,6 +10,10 @@ For example, a watcher of key ``a`` is up to date when revision 12 writes ``a``:
 2. The hub calls the watcher's ``wake`` callback.
 3. ``Watcher.pull`` returns the changes after 11, and the watcher shares the hub's position again.
 
+Waking a watcher costs far more than one more change in its pull. So a large group of watchers of the same
+keys *rests* after it was woken, for as long as that took, and then pulls all new changes at once. That leaves
+half of the time for other requests. A rest only delays wake-ups: positions are exact, and a pull isn't held.
+
 A watcher that is far behind skips most changes to other keys (``ChangeHistory.search``).
 
 Each step works in small batches, so that other tasks can run in between. The module is sans-I/O: the caller
@@ -21,6 +25,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
+from functools import partial
 from itertools import islice
 from typing import Final, NamedTuple
 
@@ -40,13 +45,21 @@ _CHANGES_SCANNED_PER_PULL = 2_000
 # Once a pull has collected this many bytes of keys and rows, it stops at the end of the current revision.
 _MAX_PULL_BYTES = 64 << 10
 _MAX_WATCHERS_WOKEN_PER_CALL = 32
+_MAX_REST_S = 1.0
 
 # For speed, a ``Change`` is a plain tuple: (revision, key, old row, new row).
 _REVISION: Final = 0
 _KEY: Final = 1
 
-# An insertion-ordered set.
-_WatcherSet = dict["Watcher", None]
+
+class _WatcherSet(dict["Watcher", None]):
+    """An insertion-ordered set."""
+
+    __slots__ = ("is_resting",)
+
+    def __init__(self) -> None:
+        # True from a wake-up of many of these watchers until the end of their rest.
+        self.is_resting = False
 
 
 class WatchPullResult(NamedTuple):
@@ -126,7 +139,7 @@ class Watcher:
         self.end = end
         self.wake = wake
         # All watchers of the same key, prefix or range. Set by the hub.
-        self.group: _WatcherSet = {}
+        self.group = _WatcherSet()
         self._hub = hub
         self._initial_backdated_change_count = hub.store.backdated_change_count
         # None while the watcher is up to date, and so shares the hub's position.
@@ -250,12 +263,23 @@ class _KeySubscription:
 class WatchHub:
     """The registry of a store's watchers. Call ``poll_changes`` whenever the store may have changed.
 
-    ``call_soon`` must schedule a callback to run after other tasks have had a chance to run.
+    ``call_soon`` must schedule a callback to run after other tasks have had a chance to run, and
+    ``call_later`` after a number of seconds on ``clock``. With the defaults, a rest takes no time.
     """
 
-    def __init__(self, store: Store, call_soon: Callable[[Callable[[], None]], object]) -> None:
+    def __init__(
+        self,
+        store: Store,
+        call_soon: Callable[[Callable[[], None]], object],
+        call_later: Callable[[float, Callable[[], None]], object] = lambda delay_s, callback: callback(),
+        clock: Callable[[], float] = lambda: 0.0,
+    ) -> None:
         self.store = store
         self._call_soon = call_soon
+        self._call_later = call_later
+        self._clock = clock
+        # A group rests after this many of its watchers were woken together.
+        self.min_watchers_to_rest = 50
         # The revision up to which changes have been polled.
         self.revision = store.revision
         self._subscription = _KeySubscription()
@@ -271,11 +295,12 @@ class WatchHub:
         self.limit_exempt_watcher_count = 0
         self.is_closed = False
         self.on_new_watcher: Callable[[], None] = lambda: None
-        self._watchers: _WatcherSet = {}
+        self._watchers = _WatcherSet()
         self._key_groups: dict[bytes, _WatcherSet] = {}
         self._prefix_groups_by_length: dict[int, dict[bytes, _WatcherSet]] = {}
         self._range_groups: dict[tuple[bytes, bytes | None], _WatcherSet] = {}
-        self._wake_queue: deque[Watcher] = deque()
+        # The watchers of a large group are followed by the callback that starts its rest.
+        self._wake_queue: deque[Watcher | Callable[[], None]] = deque()
         # Whether ``_process_wake_queue`` is scheduled or running.
         self._is_waking = False
 
@@ -290,13 +315,15 @@ class WatchHub:
         ``wake`` is called when there may be changes to pull, on a heartbeat (``wake_all_with_heartbeat``),
         and when the hub closes. It isn't called again until after a ``pull``, ``seek`` or ``skip_to_latest``.
         """
-        return self._add_watcher(self._key_groups.setdefault(key, {}), key, key + b"\0", after, wake)
+        return self._add_watcher(
+            self._key_groups.setdefault(key, _WatcherSet()), key, key + b"\0", after, wake
+        )
 
     def watch_prefix(
         self, prefix: bytes, end: bytes | None, after: int | None, wake: Callable[[], None]
     ) -> Watcher:
         """Watch all keys with ``prefix``, like ``watch_key``. ``end`` must be ``prefix_end(prefix)``."""
-        group = self._prefix_groups_by_length.setdefault(len(prefix), {}).setdefault(prefix, {})
+        group = self._prefix_groups_by_length.setdefault(len(prefix), {}).setdefault(prefix, _WatcherSet())
         return self._add_watcher(group, prefix, end, after, wake)
 
     def watch_range(
@@ -306,7 +333,9 @@ class WatchHub:
 
         Each distinct range adds a binary search to every poll that examines changes.
         """
-        return self._add_watcher(self._range_groups.setdefault((start, end), {}), start, end, after, wake)
+        return self._add_watcher(
+            self._range_groups.setdefault((start, end), _WatcherSet()), start, end, after, wake
+        )
 
     def _add_watcher(
         self,
@@ -417,14 +446,14 @@ class WatchHub:
             changes = self.changes_since(previous_revision)
         except CompactedError:
             # The history no longer shows which keys changed, so wake every watcher.
-            self._wake_group(self._watchers, previous_revision + 1, revision)
+            self._wake_all(previous_revision + 1, revision)
             return
         lookups_per_change = 1 + len(self._prefix_groups_by_length)
         max_examined = min(_MAX_CHANGES_PER_POLL, max(1, _MAX_LOOKUPS_PER_POLL // lookups_per_change))
         examined = list(islice(changes, max_examined + 1))
         # If there are too many changes to examine, as after installing a snapshot, wake every watcher.
         if len(examined) > max_examined:
-            self._wake_group(self._watchers, examined[0][_REVISION], revision)
+            self._wake_all(examined[0][_REVISION], revision)
             return
         self._wake_key_and_prefix_groups(examined)
         if self._range_groups:
@@ -464,9 +493,29 @@ class WatchHub:
 
     def _wake_group(self, group: _WatcherSet, first_revision: int, last_revision: int) -> None:
         """Schedule wake-ups for a group whose keys may have changed in this inclusive range of revisions."""
-        for watcher in group:
+        due = [watcher for watcher in group if watcher.mark_changed(first_revision, last_revision)]
+        if not group.is_resting:
+            self._wake_and_maybe_rest(group, due)
+
+    def _wake_all(self, first_revision: int, last_revision: int) -> None:
+        """Like ``_wake_group``, for all watchers. This ignores rests, because their changes may expire."""
+        for watcher in self._watchers:
             if watcher.mark_changed(first_revision, last_revision):
                 self._schedule_wake(watcher)
+
+    def _wake_and_maybe_rest(self, group: _WatcherSet, due: list[Watcher]) -> None:
+        group.is_resting = len(due) >= self.min_watchers_to_rest
+        for watcher in due:
+            self._schedule_wake(watcher)
+        if group.is_resting:
+            self._enqueue(partial(self._start_rest, group, self._clock()))
+
+    def _start_rest(self, group: _WatcherSet, woken_at_s: float) -> None:
+        self._call_later(min(self._clock() - woken_at_s, _MAX_REST_S), partial(self._end_rest, group))
+
+    def _end_rest(self, group: _WatcherSet) -> None:
+        due = [watcher for watcher in group if watcher.position < self.revision and not watcher.is_woken]
+        self._wake_and_maybe_rest(group, due)
 
     def wake_all_with_heartbeat(self) -> None:
         """Wake all watchers, so that each reports its progress, or notices that it can't continue."""
@@ -485,18 +534,24 @@ class WatchHub:
         if watcher.is_in_wake_queue or watcher.is_woken:
             return
         watcher.is_in_wake_queue = True
-        self._wake_queue.append(watcher)
+        self._enqueue(watcher)
+
+    def _enqueue(self, item: Watcher | Callable[[], None]) -> None:
+        self._wake_queue.append(item)
         if not self._is_waking:
             self._is_waking = True
             self._call_soon(self._process_wake_queue)
 
     def _process_wake_queue(self) -> None:
         for _ in range(min(_MAX_WATCHERS_WOKEN_PER_CALL, len(self._wake_queue))):
-            watcher = self._wake_queue.popleft()
-            watcher.is_in_wake_queue = False
-            if watcher in self._watchers:
-                watcher.is_woken = True
-                watcher.wake()
+            item = self._wake_queue.popleft()
+            if not isinstance(item, Watcher):
+                item()
+                continue
+            item.is_in_wake_queue = False
+            if item in self._watchers:
+                item.is_woken = True
+                item.wake()
         self._is_waking = bool(self._wake_queue)
         if self._is_waking:
             self._call_soon(self._process_wake_queue)

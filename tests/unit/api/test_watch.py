@@ -7,14 +7,15 @@ from collections.abc import Callable, Iterator, MutableMapping
 from contextlib import closing
 from dataclasses import replace
 from typing import Any
-from unittest.mock import Mock
+from unittest.mock import Mock, patch
 
 import pytest
 
 from raftkv.api.http.budget import RequestMemoryBudget
 from raftkv.api.http.documents import KeyValueItem
-from raftkv.api.http.events import NDJSON, SSE, StreamEvent
+from raftkv.api.http.events import NDJSON, SSE, StreamEvent, StreamEventCache
 from raftkv.api.http.streams import ProgressEvent, _EventStreamWriter
+from raftkv.api.rest.watch import WatchStreamSource
 from raftkv.consensus.types import NodeId
 from raftkv.state_machine.store.history import ChangeHistory
 from raftkv.state_machine.store.row import Item
@@ -436,6 +437,56 @@ def test_event_is_encoded_once_for_all_watchers_with_same_options(
     for stream in streams:
         assert stream.read_event()["value"] == "1"
     assert encoded_keys == [b"a"] * 2
+
+
+def test_watchers_of_same_keys_share_a_delivery_only_if_all_options_match(
+    node: RestNode, loop: MemoryLoop, watch: Watch
+) -> None:
+    plain = [watch("?prefix=k") for _ in range(5)]
+    with_prev = watch("?prefix=k&prev=true")
+    ndjson = watch("?prefix=k", [("Accept", NDJSON)])
+    # Each of these gets two events of the same revision.
+    narrower = [watch(query) for query in ("?start=k1&end=k3", "?start=k2&end=k4") * 2]
+    resumed = watch("?prefix=k&consistency=stale", [("Last-Event-ID", "1.2")])
+    for stream in (*plain, with_prev, ndjson, *narrower, resumed):
+        stream.read_chunk()
+    iter_events = WatchStreamSource._iter_events_after
+    with patch.object(WatchStreamSource, "_iter_events_after", autospec=True, side_effect=iter_events) as spy:
+        transact(node, loop, "k1", "k2", "k3")
+        for stream in plain:
+            assert [("prev" in event, event["key"]) for event in stream.read_events()] == [
+                (False, key) for key in ("k1", "k2", "k3")
+            ]
+    assert sum(bool(call.args[2]) for call in spy.call_args_list) <= 6
+    assert all("prev" in event for event in with_prev.read_events())
+    assert [json.loads(line)["key"] for line in ndjson.read_chunk().splitlines()] == ["k1", "k2", "k3"]
+    keys = [[event["key"] for event in stream.read_events()] for stream in (*narrower, resumed)]
+    assert keys == [*[["k1", "k2"], ["k2", "k3"]] * 2, ["k3"]]
+
+
+def test_heartbeat_does_not_overtake_changes_that_a_rest_holds_back(
+    node: RestNode, client: Connection, loop: MemoryLoop, watch: Watch
+) -> None:
+    node.service.make_watchers_rest_forever()
+    stream = watch("?key=a")
+    stream.read_event()
+    put(client, "a")
+    assert stream.read_event()["id"] == "1"
+    put(client, "a")
+    put(client, "b")
+
+    async def send_heartbeat() -> None:
+        node.service.hub.wake_all_with_heartbeat()
+
+    loop.run(send_heartbeat())
+    assert summarize_events([stream.read_event()]) == [("put", "2", "a")]
+
+
+def test_event_cache_stays_within_its_share_of_the_buffer_memory() -> None:
+    cache = StreamEventCache[bytes](max_buffer_bytes=8_000)
+    for number in range(10):
+        cache.get_or_create(number, lambda: bytes(300), size=len)
+    assert [number for number in range(10) if number in cache] == [7, 8, 9]
 
 
 def test_shared_event_is_charged_once_per_format_and_fully_refunded() -> None:

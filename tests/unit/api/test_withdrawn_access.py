@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterator
-from contextlib import closing
+from contextlib import ExitStack, closing
 from http.client import IncompleteRead
 from math import inf
 from pathlib import Path
@@ -350,6 +350,26 @@ def test_watch_stream_survives_an_expired_login_and_the_loss_of_one_permission(s
         call(secured, "PUT /v1/kv/k", b"v")
         change = stream.next()
         assert (change.watch_id, len(change.events)) == (kept, 1)
+
+
+def test_watcher_that_has_lost_its_permission_gets_no_delivery_that_others_share(secured: RestNode) -> None:
+    ada = User(secured)
+    with ExitStack() as stack:
+        *others, lost = streams = [
+            GrpcClientStream(
+                stack.enter_context(secured.loop.connect(secured.port)),
+                "Watch",
+                {"create_request": {"key": b"x"}},
+                token=token,
+            )
+            for token in (ROOT_TOKEN, ROOT_TOKEN, ada.token)
+        ]
+        assert all(stream.next().created for stream in streams)
+        ada.set_role("watcher")
+        call(secured, "PUT /v1/kv/x", b"v")
+        assert all(stream.next().events for stream in others)
+        message = lost.next()
+        assert (message.canceled, list(message.events)) == (True, [])
 
 
 def test_watch_stream_that_has_lost_a_permission_still_ends_with_a_retryable_error(

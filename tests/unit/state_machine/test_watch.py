@@ -54,7 +54,9 @@ class HubAgainstList(RuleBasedStateMachine):
         self.store = Store()
         self.store.history = ChangeHistory(0)
         self.soon: list[Callable[[], None]] = []
-        self.hub = WatchHub(self.store, self.soon.append)
+        self.rests: list[Callable[[], None]] = []
+        self.hub = WatchHub(self.store, self.soon.append, lambda delay_s, end: self.rests.append(end))
+        self.hub.min_watchers_to_rest = 1
         self.made: list[dict[bytes, bytes | None]] = []
         self.events: list[Event] = []
         self.seers: list[TrackedWatcher] = []
@@ -137,6 +139,11 @@ class HubAgainstList(RuleBasedStateMachine):
         for work in soon:
             work()
 
+    @precondition(lambda self: self.rests)
+    @rule()
+    def end_a_rest(self) -> None:
+        self.rests.pop(0)()
+
     @rule()
     def beat(self) -> None:
         self.hub.wake_all_with_heartbeat()
@@ -176,7 +183,9 @@ class HubAgainstList(RuleBasedStateMachine):
     def teardown(self) -> None:
         """Drain the woken watchers, and check that no watcher has missed an event."""
         self.hub.poll_changes()
-        while self.soon or any(tracked.is_awake for tracked in self.seers):
+        while self.soon or self.rests or any(tracked.is_awake for tracked in self.seers):
+            if self.rests:
+                self.end_a_rest()
             self.others_had_their_turns()
             for tracked in [candidate for candidate in self.seers if candidate.is_awake]:
                 self._pull(tracked)
@@ -212,7 +221,7 @@ class CountingHub(WatchHub):
 
     touched = 0
 
-    def _wake_group(self, group: dict[Watcher, None], first: int, last: int) -> None:
+    def _wake_group(self, group: watch._WatcherSet, first: int, last: int) -> None:
         self.touched += len(group)
         super()._wake_group(group, first, last)
 
@@ -312,3 +321,78 @@ def test_revision_with_many_changes_is_scanned_incrementally_but_delivered_in_on
     assert not interrupted.are_next_changes_compacted
     assert pulls(interrupted)[-1] == keys
     assert hub.cached_searcher is None
+
+
+class WatchedPrefix:
+    """Watchers of the prefix ``p``, on a clock that only their deliveries advance."""
+
+    def __init__(self, watcher_count: int, delivery_s: float) -> None:
+        self.store = Store()
+        self.store.history = ChangeHistory(0)
+        self.now_s = 0.0
+        self.soon: list[Callable[[], None]] = []
+        self.rests: list[tuple[float, Callable[[], None]]] = []
+        self.hub = WatchHub(
+            self.store, self.soon.append, lambda *rest: self.rests.append(rest), self.get_time
+        )
+        self._cost_s = delivery_s / watcher_count
+        # The revisions of each delivery, for each watcher.
+        self.deliveries = [self.add_watcher(b"p") for _ in range(watcher_count)]
+
+    def get_time(self) -> float:
+        return self.now_s
+
+    def add_watcher(self, prefix: bytes) -> list[list[int]]:
+        deliveries = []
+
+        def deliver() -> None:
+            self.now_s += self._cost_s
+            deliveries.append([change[0] for change in watcher.pull().changes])
+
+        watcher = self.hub.watch_prefix(prefix, prefix_end(prefix), None, deliver)
+        return deliveries
+
+    def _run_callbacks(self) -> None:
+        while self.soon:
+            self.soon.pop(0)()
+
+    def write(self, key: bytes = b"p") -> None:
+        commit_changes(self.store, {key: b"v"})
+        self.hub.poll_changes()
+        self._run_callbacks()
+
+    def end_rest(self) -> float:
+        ((delay_s, end),) = self.rests
+        self.rests.clear()
+        end()
+        self._run_callbacks()
+        return delay_s
+
+
+@pytest.mark.parametrize(("delivery_s", "rest_s"), [(0.2, 0.2), (5, 1)])
+def test_large_group_rests_as_long_as_its_delivery_took_then_gets_all_changes_at_once(
+    delivery_s: float, rest_s: float
+) -> None:
+    group = WatchedPrefix(50, delivery_s)
+    for _ in range(3):
+        group.write()
+    assert group.deliveries == [[[1]]] * 50
+    assert group.end_rest() == pytest.approx(rest_s)
+    assert group.deliveries == [[[1], [2, 3]]] * 50
+
+    # After a rest without changes, the next one is a first change again.
+    group.end_rest()
+    group.write()
+    assert group.deliveries == [[[1], [2, 3], [4]]] * 50
+
+
+def test_small_group_is_not_delayed_even_beside_a_resting_one() -> None:
+    small = WatchedPrefix(49, delivery_s=5)
+    small.write()
+    assert not small.rests
+
+    large = WatchedPrefix(50, delivery_s=5)
+    deliveries = large.add_watcher(b"p/")
+    for _ in range(3):
+        large.write(b"p/1")
+    assert deliveries == [[1], [2], [3]]

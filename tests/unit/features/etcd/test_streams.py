@@ -12,7 +12,7 @@ from contextlib import ExitStack, contextmanager
 from functools import partial
 from pathlib import Path
 from typing import Any
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, patch
 
 import pytest
 
@@ -23,6 +23,7 @@ from raftkv.database.auth.etcd_logins import MAX_TOKEN_IDLE_MS
 from raftkv.database.database import NodeDatabase
 from raftkv.database.watching import Watch
 from raftkv.errors import NoQuorum, TooManyRequests
+from raftkv.features.etcd.api import watch
 from raftkv.state_machine.commands.operations import Put
 from tests.support.api.client import Connection, open_streaming_response
 from tests.support.api.node import FakeService, RestNode
@@ -537,3 +538,53 @@ def test_login_throttling_also_rejects_cached_correct_password(
     assert ("token" in log_in(password="right"), rest_status()) == (False, 429)
     loop.skip(60)
     assert ("token" in log_in(password="right"), rest_status()) == (True, 404)
+
+
+# -- many watchers -----------------------------------------------------------------------------------------
+
+
+def test_watches_of_same_keys_share_a_message_only_if_all_options_match(
+    node: RestNode, gateway: GatewayClient, call: Call
+) -> None:
+    put(node)
+    options = [{"watch_id": 1}, {"watch_id": 2}, {"prev_kv": True}, {"filters": ["NOPUT"]}]
+    streams = [call("Watch", {"create_request": {"key": b"k", **option}}) for option in options]
+    assert all(stream.next().created for stream in streams)
+    first, second, with_previous, without_puts = streams
+    with (
+        watching(node, gateway, over_grpc=False) as json_revisions,
+        patch.object(watch, "_encode_events", wraps=watch._encode_events) as encode,
+    ):
+        revision = put(node)
+        messages = [stream.next() for stream in (first, second, with_previous)]
+        assert json_revisions() == [revision]
+    assert encode.call_count == 3
+    assert [(message.watch_id, message.events[0].HasField("prev_kv")) for message in messages] == [
+        (1, False),
+        (2, False),
+        (0, True),
+    ]
+    assert messages[0].events == messages[1].events
+    gateway.call("kv/deleterange", key=b"k")
+    assert [event.kv.mod_revision for event in without_puts.next().events] == [revision + 1]
+
+
+@pytest.mark.parametrize("is_requested", [True, False])
+def test_progress_notification_does_not_overtake_changes_that_a_rest_holds_back(
+    node: RestNode, call: Call, is_requested: bool
+) -> None:
+    node.service.make_watchers_rest_forever()
+    stream = call("Watch", {"create_request": {"key": b"k", "progress_notify": True}})
+    assert stream.next().created
+    put(node)
+    assert stream.next().events
+    held_back = [put(node), put(node)]
+
+    async def send_heartbeat() -> None:
+        node.service.hub.wake_all_with_heartbeat()
+
+    if is_requested:
+        stream.send({"progress_request": {}})
+    else:
+        node.run(send_heartbeat())
+    assert [event.kv.mod_revision for event in stream.next().events] == held_back
