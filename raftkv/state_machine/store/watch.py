@@ -546,7 +546,8 @@ class WatchHub:
         for _ in range(min(_MAX_WATCHERS_WOKEN_PER_CALL, len(self._wake_queue))):
             item = self._wake_queue.popleft()
             if not isinstance(item, Watcher):
-                item()
+                # The last watchers have yet to deliver their changes.
+                self._call_soon(item)
                 continue
             item.is_in_wake_queue = False
             if item in self._watchers:
