@@ -19,7 +19,7 @@ from tools.bench.common.document import describe_environment, write_section
 from tools.bench.common.etcd import find_etcd
 from tools.bench.common.harness import RunError, echo, make_parser, report_verdict, run_main
 from tools.bench.common.old_build import cached_build, run_step
-from tools.bench.workloads import catch_up, client, etcd_api, rest, small
+from tools.bench.workloads import busy, catch_up, client, etcd_api, rest, small
 from tools.bench.workloads.store import ETCD, NEW, OLD, running_store
 from tools.bench.workloads.table import format_header
 
@@ -32,6 +32,7 @@ GROUPS = {
     "small": (3, small.make_rows),
     "catch-up": (3, catch_up.make_rows),
     "growth": (1, etcd_api.make_growth_rows),
+    "busy": (1, busy.make_rows),
 }
 
 
@@ -45,12 +46,13 @@ async def run_group(group: str, programs: Mapping[str, Path], options: argparse.
     if not any(row.with_etcd for row in rows):
         programs = {name: program for name, program in programs.items() if name != ETCD}
     lines = [format_header(programs)]
+    node_options = busy.NODE_OPTIONS if group == "busy" else ()
     failed = []
     echo(f"\n{group}\n\n{lines[0]}")
     async with AsyncExitStack() as stack:
         stores = [
             await stack.enter_async_context(
-                running_store(name, program, size, options, is_secured=group == "secured")
+                running_store(name, program, size, options, node_options, is_secured=group == "secured")
             )
             for name, program in programs.items()
         ]

@@ -53,7 +53,13 @@ class StoreUnderTest:
 
 @asynccontextmanager
 async def running_store(
-    name: str, program: Path, size: int, options: argparse.Namespace, *, is_secured: bool
+    name: str,
+    program: Path,
+    size: int,
+    options: argparse.Namespace,
+    raftkv_options: Sequence[str],
+    *,
+    is_secured: bool,
 ) -> AsyncIterator[StoreUnderTest]:
     def prepare(nodes: Sequence[HarnessNode]) -> None:
         for node in nodes:
@@ -64,8 +70,7 @@ async def running_store(
         quota = f"--quota-backend-bytes={QUOTA_BYTES}"
         running = running_etcd_cluster(options.directory, [Host()] * size, [quota])
     else:
-        running = running_cluster(
-            options.directory, size, prepare, ("--quota-bytes", str(QUOTA_BYTES)), is_secured=is_secured
-        )
+        node_options = ("--quota-bytes", str(QUOTA_BYTES), *raftkv_options)
+        running = running_cluster(options.directory, size, prepare, node_options, is_secured=is_secured)
     async with running as cluster:
         yield StoreUnderTest(name, program, cluster, await cluster.leader(), options)
