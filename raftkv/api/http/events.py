@@ -56,7 +56,10 @@ class StreamEvent:
         if media_type == NDJSON:
             if not self._encoded_ndjson:
                 metadata = {"event": self.name} | ({} if self.id is None else {"id": self.id})
-                self._encoded_ndjson = msgspec.json.encode(metadata | to_jsonable(self.data)) + b"\n"
+                fields = to_jsonable(self.data)
+                if isinstance(fields, ApiDocument):
+                    fields = msgspec.to_builtins(fields)
+                self._encoded_ndjson = msgspec.json.encode(metadata | fields) + b"\n"
             return self._encoded_ndjson
         if not self._encoded_sse:
             prefix = f"event: {self.name}\n" if self.id is None else f"id: {self.id}\nevent: {self.name}\n"

@@ -40,9 +40,10 @@ def compact(state: MachineState, command: Compact | TrimHistory) -> Result:
             f"the store is at revision {current_revision} only",
             current_revision,
         )
-    history.compact(command.revision)
     if isinstance(command, Compact):
+        state.store.before_compaction()
         state.timeline.compacted_revision = max(state.timeline.compacted_revision, command.revision)
+    history.compact(command.revision)
     return CompactResult(history.compacted_revision, current_revision)
 
 
@@ -50,6 +51,7 @@ def purge_key_history(
     state: MachineState, key: bytes, prefix: bytes, listener: HistoryListener | None
 ) -> Result:
     """Discard all in-memory history, and have the listener erase the keys' old versions from disk."""
+    state.store.before_compaction()
     state.store.history.compact(state.store.revision)
     # Each purge gets its own revision, so that readers of the history can detect it by a change of
     # ``purged_revision``.

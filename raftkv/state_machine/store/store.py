@@ -88,6 +88,8 @@ class Store:
         self.lock_order = LockQueueIndex()
         # Called with new changes, always for complete revisions.
         self.on_changes: Callable[[list[Change]], None] = lambda changes: None
+        # Called before a client's compaction or purge discards history. It must not change the store.
+        self.before_compaction: Callable[[], None] = lambda: None
 
     def __len__(self) -> int:
         return len(self._rows)

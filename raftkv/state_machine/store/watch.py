@@ -13,6 +13,7 @@ For example, a watcher of key ``a`` is up to date when revision 12 writes ``a``:
 Waking a watcher costs far more than one more change in its pull. So a large group of watchers of the same
 keys *rests* after it was woken, for as long as that took, and then pulls all new changes at once. That leaves
 half of the time for other requests. A rest only delays wake-ups: positions are exact, and a pull isn't held.
+If the history is compacted meanwhile, the hub first sets the group's changes aside.
 
 A watcher that is far behind skips most changes to other keys (``ChangeHistory.search``).
 
@@ -60,6 +61,13 @@ class _WatcherSet(dict["Watcher", None]):
     def __init__(self) -> None:
         # True from a wake-up of many of these watchers until the end of their rest.
         self.is_resting = False
+
+
+class _SavedPull(NamedTuple):
+    """A watcher's next changes, up to and including ``end_revision``."""
+
+    changes: list[Change]
+    end_revision: int
 
 
 class WatchPullResult(NamedTuple):
@@ -123,6 +131,7 @@ class Watcher:
         "group",
         "is_in_wake_queue",
         "is_woken",
+        "saved_pull",
         "start",
         "wake",
     )  # fmt: skip
@@ -145,6 +154,8 @@ class Watcher:
         # None while the watcher is up to date, and so shares the hub's position.
         self._own_position = position
         self._large_revision_search: _SearchProgress | None = None
+        # Set by the hub, if a compaction would discard changes that a rest has delayed.
+        self.saved_pull: _SavedPull | None = None
         self.is_in_wake_queue = False
         # Whether the watcher has been woken but hasn't pulled yet.
         self.is_woken = False
@@ -158,11 +169,14 @@ class Watcher:
         return self._hub.revision if self._own_position is None else self._own_position
 
     @property
+    def has_pull_in_progress(self) -> bool:
+        """Whether the next changes have been taken from the history, so that it may discard them."""
+        return self._large_revision_search is not None or self.saved_pull is not None
+
+    @property
     def are_next_changes_compacted(self) -> bool:
         """Whether the changes that the watcher needs next are no longer in memory."""
-        return (
-            self._large_revision_search is None and self.position < self._hub.store.history.compacted_revision
-        )
+        return not self.has_pull_in_progress and self.position < self._hub.store.history.compacted_revision
 
     def mark_changed(self, first_revision: int, last_revision: int) -> bool:
         """Record that the watched keys may have changed in this inclusive range of revisions.
@@ -185,6 +199,12 @@ class Watcher:
             raise CompactedError(self._hub.revision)
         if self._own_position is None:
             return WatchPullResult([], has_more=False)
+        if (saved := self.saved_pull) is not None:
+            after = self._own_position
+            self._own_position = max(after, min(until, saved.end_revision))
+            self.saved_pull = saved if until < saved.end_revision else None
+            due = [change for change in saved.changes if after < change[_REVISION] <= until]
+            return WatchPullResult(due, has_more=True)
         if self._large_revision_search is not None:
             matches = self._continue_large_revision_search(self._large_revision_search, until)
             return WatchPullResult(matches, has_more=True)
@@ -242,11 +262,13 @@ class Watcher:
         self.is_woken = False
         self._own_position = revision
         self._large_revision_search = None
+        self.saved_pull = None
 
     def skip_to_latest(self) -> None:
         """Skip all changes that the watcher hasn't pulled yet."""
         self._hub.poll_changes()
         self.is_woken = False
+        self.saved_pull = None
         self._own_position = None
         self._large_revision_search = None
 
@@ -276,6 +298,7 @@ class WatchHub:
     ) -> None:
         self.store = store
         self._call_soon = call_soon
+        store.before_compaction = self._save_delayed_changes
         self._call_later = call_later
         self._clock = clock
         # A group rests after this many of its watchers were woken together.
@@ -516,6 +539,21 @@ class WatchHub:
     def _end_rest(self, group: _WatcherSet) -> None:
         due = [watcher for watcher in group if watcher.position < self.revision and not watcher.is_woken]
         self._wake_and_maybe_rest(group, due)
+
+    def _save_delayed_changes(self) -> None:
+        """Give the watchers of resting groups their next pull, so that a compaction doesn't cancel them."""
+        self.poll_changes()
+        pulls: dict[tuple[int, int], _SavedPull] = {}
+        for watcher in self._watchers:
+            position = watcher.position
+            is_delayed = watcher.group.is_resting and not watcher.is_woken and position < self.revision
+            if not is_delayed or watcher.has_pull_in_progress or watcher.are_next_changes_compacted:
+                continue
+            key = (id(watcher.group), position)
+            if key not in pulls:
+                stand_in = Watcher(self, watcher.start, watcher.end, position, wake=lambda: None)
+                pulls[key] = _SavedPull(stand_in.pull().changes, stand_in.position)
+            watcher.saved_pull = pulls[key]
 
     def wake_all_with_heartbeat(self) -> None:
         """Wake all watchers, so that each reports its progress, or notices that it can't continue."""

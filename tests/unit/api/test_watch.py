@@ -14,9 +14,10 @@ import pytest
 from raftkv.api.http.budget import RequestMemoryBudget
 from raftkv.api.http.documents import KeyValueItem
 from raftkv.api.http.events import NDJSON, SSE, StreamEvent, StreamEventCache
-from raftkv.api.http.streams import ProgressEvent, _EventStreamWriter
+from raftkv.api.http.streams import CompactedEvent, ProgressEvent, _EventStreamWriter
 from raftkv.api.rest.watch import WatchStreamSource
 from raftkv.consensus.types import NodeId
+from raftkv.state_machine.commands.commands import Command, Compact, PurgeKeyHistory, encode
 from raftkv.state_machine.store.history import ChangeHistory
 from raftkv.state_machine.store.row import Item
 from tests.support.api.client import Connection, Headers
@@ -480,6 +481,28 @@ def test_heartbeat_does_not_overtake_changes_that_a_rest_holds_back(
 
     loop.run(send_heartbeat())
     assert summarize_events([stream.read_event()]) == [("put", "2", "a")]
+
+
+@pytest.mark.parametrize("command", [Compact(3), PurgeKeyHistory(b"a")])
+def test_compaction_does_not_cancel_a_watch_whose_changes_a_rest_holds_back(
+    node: RestNode, client: Connection, loop: MemoryLoop, watch: Watch, command: Command
+) -> None:
+    node.service.make_watchers_rest_forever()
+    stream = watch("?key=a")
+    stream.read_event()
+    put(client, "a")
+    assert stream.read_event()["id"] == "1"
+    put(client, "a")
+    client.request("DELETE", "/v1/kv/a")
+    loop.run(node.service.propose(encode(command)))
+    loop.call_soon(node.service.hub.wake_all_with_heartbeat)
+    assert summarize_events(stream.read_events())[:2] == [("put", "2", "a"), ("delete", "3", "a")]
+    assert watch("?key=a&from=2").status == 410
+
+
+def test_compacted_event_can_be_sent_as_ndjson() -> None:
+    line = StreamEvent("compacted", None, CompactedEvent(2, "too old")).encode(NDJSON)
+    assert json.loads(line) == {"event": "compacted", "oldest": 2, "end": "too old"}
 
 
 def test_event_cache_stays_within_its_share_of_the_buffer_memory() -> None:

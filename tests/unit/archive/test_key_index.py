@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
 import random
 import shutil
 from collections.abc import Iterator
 from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import apsw
 import pytest
@@ -25,6 +27,7 @@ from raftkv.state_machine.commands.operations import Put
 from raftkv.state_machine.store.row import pack_row
 from tests.support.archive.archived_machine import DAY_MS, NEVER, ArchivedMachine, merge_whole_index
 from tests.support.scale import sample_cases
+from tests.support.virtual_time import advance
 
 LONG_KEY = b"long" * 1500
 KEYS = [*(b"%c/%d" % (folder, number) for folder in b"abc" for number in range(5)), b"zero\0", LONG_KEY]
@@ -284,6 +287,24 @@ async def test_stale_entries_do_not_make_eviction_take_more_history(tmp_path: Pa
         oldest_revisions.append(node.file.state.current_span.after_revision)
         node.file.close()
     assert oldest_revisions[1] < 1.15 * oldest_revisions[0]
+
+
+async def test_merge_waits_for_disk_space_and_backs_off_after_a_failure(tmp_path: Path) -> None:
+    node = ArchivedMachine(tmp_path / "archive")
+    await node.archive.flush()
+    node.archive.free_disk_bytes = 0
+    with mock.patch.object(node.file, "merge_index", side_effect=apsw.FullError) as merge_index:
+        task = asyncio.create_task(node.archive.run_index_loop())
+        await advance(10_000)
+        assert not merge_index.called
+        node.archive.free_disk_bytes = NEVER
+        await advance(30_000)
+        assert merge_index.call_count == 1
+        await node.archive.flush()
+        await advance(60_000)
+        assert merge_index.call_count == 2
+    task.cancel()
+    node.file.close()
 
 
 # -- files of releases up to 0.8.0 -------------------------------------------------------------------------

@@ -81,6 +81,7 @@ class HubAgainstList(RuleBasedStateMachine):
     @rule(back=st.integers(0, 8))
     def compact(self, back: int) -> None:
         assert self.store.history is not None
+        self.store.before_compaction()
         self.store.history.compact(self.store.revision - back)
 
     @rule(more=st.lists(CHANGES, max_size=12), back=st.integers(0, 16))
