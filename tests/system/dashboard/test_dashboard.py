@@ -465,8 +465,9 @@ def test_dashboard_shows_same_warnings_as_status_command(
             [*PROGRAM, "status", "--endpoints", url], capture_output=True, text=True, check=True
         )
         assert "of its quota" in status.stderr
-        summary, *warnings = status.stderr.splitlines()
+        summary, how_to_grow, *warnings = status.stderr.splitlines()
         assert summary.startswith("Leader n1")
+        assert how_to_grow.startswith("To tolerate a failure")
         expect(page.locator("#health .notice.warn p")).to_have_text([f"{line}." for line in warnings])
         check_access()
 
