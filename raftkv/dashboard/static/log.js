@@ -20,6 +20,26 @@ export function parseLog({ last_index, commit_index, term_starts = [] }, previou
   };
 }
 
+/** Return the log whose entries, from index 1 on, have these `terms`. */
+export const logFromTerms = (terms, commitIndex) => ({
+  lastIndex: terms.length,
+  commitIndex,
+  termStarts: terms.flatMap((term, offset) => (term === terms[offset - 1] ? [] : [[offset + 1, term]])),
+});
+
+/**
+ * Return the leader's `log`, advanced to what the logs of its term's followers prove about it.
+ *
+ * Nodes are polled at different moments, but the leader knew of every commit before they did. It also had every
+ * entry of its own term first. A longer log that ends in an earlier term proves nothing beyond its commit index.
+ */
+export function catchUpWithFollowers(log, term, followerLogs) {
+  const commitIndex = Math.max(log.commitIndex, ...followerLogs.map((other) => other.commitIndex));
+  const copies = followerLogs.filter((other) => other.termStarts.at(-1)?.[1] === term);
+  const lastIndex = Math.max(log.lastIndex, commitIndex, ...copies.map((other) => other.lastIndex));
+  return { ...log, commitIndex, lastIndex };
+}
+
 /** Return the term of the entry at `index`, or undefined if it is unknown. */
 export const termAt = (log, index) => log.termStarts.findLast(([start]) => start <= index)?.[1];
 

@@ -322,6 +322,43 @@ def test_banner_states_fault_tolerance_of_degraded_cluster(evaluate: Callable[..
     assert "4 of 5 nodes up. The cluster tolerates the loss of 1 more node." in text
 
 
+@pytest.mark.parametrize(
+    ("term", "last_index", "commit_index", "last_term_start", "summary"),
+    [
+        (2, 9, 8, [5, 2], "commit index 8, 1 pending"),
+        # The follower has learned of a commit, but still has entries of the earlier term.
+        (2, 9, 4, [1, 1], "commit index 4, 3 pending"),
+        (3, 9, 3, [8, 3], "commit index 3, 4 pending"),
+    ],
+    ids=["polled later", "longer log of an earlier term", "later term"],
+)
+def test_leader_is_never_drawn_behind_a_follower_of_its_term(
+    evaluate: Callable[..., Any],
+    *,
+    term: int,
+    last_index: int,
+    commit_index: int,
+    last_term_start: list[int],
+    summary: str,
+) -> None:
+    leader_log = {"lastIndex": 7, "commitIndex": 3, "termStarts": [[1, 1], [5, 2]]}
+    follower_log = {
+        "lastIndex": last_index,
+        "commitIndex": commit_index,
+        "termStarts": [[1, 1], last_term_start],
+    }
+    nodes = [
+        {"name": "n1", "state": "leader", "role": "leader", "term": 2, "log": leader_log},
+        {"name": "n2", "term": term, "log": follower_log},
+    ]
+    expression = """[...module.logCard().querySelectorAll(".log-row")].map((row) => [
+        row.querySelector(".log-summary").textContent,
+        +row.querySelector(".log-entries").lastChild.dataset.index,
+    ])"""
+    (leader_summary, _), (_, follower_last_index) = draw_cluster(evaluate, "cluster.js", expression, nodes)
+    assert (leader_summary, follower_last_index) == (summary, last_index)
+
+
 def test_node_table_says_when_history_begins(evaluate: Callable[..., Any]) -> None:
     expression = """module.nodeTable().querySelector('[data-head="History since"]').textContent"""
     nodes = [{"name": "n1", "archive": {"reach_ms": 13_500}}]
