@@ -51,6 +51,10 @@ export function patchChildren(parent, ...children) {
   });
 }
 
+/** Return whether the user has selected text in `element`, which a change might deselect. */
+export const hasSelection = (element) =>
+  !getSelection().isCollapsed && getSelection().containsNode(element, true);
+
 export const sleep = (ms) => new Promise((resolve) => setTimeout(resolve, ms));
 export const formatNumber = (value, digits = 0) =>
   value?.toLocaleString("en", { maximumFractionDigits: digits }) ?? "–";

@@ -13,20 +13,28 @@ import {
   form,
   formatCount,
   h,
+  hasSelection,
   mutedText,
   notice,
+  patchChildren,
+  pollWhileVisible,
   row,
   runAndReport,
   setChildren,
 } from "./dom.js";
 import { historyPanel } from "./history.js";
+import { followChanges } from "./live.js";
 import { cluster, hasPermission } from "./model.js";
+import { formatDuration } from "./times.js";
 import { diffBlock, formatValue, jsonError, valueBlock } from "./values.js";
+
+const LEASE_BYTES_PER_MS = 10;
 
 // Unsaved edits, by user and key. They survive when the view is closed, for example because a token expires.
 const drafts = new Map();
 
 const keyPath = (key) => `/v1/kv/${percentEncode(key)}`;
+const isStale = (item) => Boolean(item.stale || item.isStale);
 const textArea = (label, text) =>
   field(label, h("textarea", { name: "value", rows: 10, spellcheck: "false" }, text), { class: "wide" });
 
@@ -38,6 +46,18 @@ async function loadKey(key) {
   } catch (error) {
     if (error.code !== "key_not_found") throw error;
     return { bytes: "", mod_revision: 0, isStale: error.isStale };
+  }
+}
+
+/** Return when a lease expires, unless the user may not read it, and when to ask again. */
+async function loadExpiry(lease) {
+  try {
+    const response = await read(`/v1/leases/${percentEncode(lease)}`);
+    // The response lists all keys of the lease.
+    const pauseMs = JSON.stringify(response).length / LEASE_BYTES_PER_MS;
+    return { lease, expiresAt: Date.now() + response.remaining_ms, refetchAt: Date.now() + pauseMs };
+  } catch (error) {
+    return { lease, refetchAt: error.status === 403 ? Infinity : 0 };
   }
 }
 
@@ -81,9 +101,42 @@ export function newKeyPanel(prefix, onCreated) {
   return card("New key", form("Create", [keyField, textArea("Value", "")], create));
 }
 
-export function keyPanel(container, key, onChanged) {
+export function keyPanel(container, signal, key, onChanged) {
   const [content, historyBox, result] = [h("div", { tabindex: -1 }), h("div"), h("div", { role: "status" })];
   const draftId = `${cluster.user.name} ${key}`;
+  const expiryBox = h("div");
+  // Null while the key is being edited.
+  let shownItem = null;
+  // The version up to which the history is shown.
+  let historyItem = null;
+  // The last answer about the key's lease: {lease, expiresAt, refetchAt}.
+  let expiry = {};
+
+  /** Show another client's change, unless the user is editing the key, or is asked to confirm something. */
+  async function followKey() {
+    const previous = shownItem;
+    const isUndisturbed = () =>
+      shownItem && shownItem === previous && !document.querySelector("dialog") && !hasSelection(content);
+    const item = isUndisturbed() && (await loadKey(key));
+    if (!isUndisturbed() || isStale(item)) return false;
+    const isOutdated = (shown) => shown.mod_revision !== item.mod_revision || isStale(shown);
+    if (isOutdated(previous)) renderValue(item);
+    if (!isOutdated(historyItem)) return;
+    if (historyBox.matches(":hover, :focus-within") || hasSelection(historyBox)) return false;
+    renderHistory(item);
+  }
+
+  async function showExpiry() {
+    const lease = shownItem?.lease;
+    if (lease && (lease !== expiry.lease || Date.now() >= expiry.refetchAt)) expiry = await loadExpiry(lease);
+    const seconds = Math.max(0, expiry.expiresAt - Date.now()) / 1000;
+    patchChildren(
+      expiryBox,
+      lease &&
+        expiry.expiresAt &&
+        mutedText(`Expires in ${formatDuration(seconds)}, unless its lease is renewed.`),
+    );
+  }
 
   function reload(message) {
     drafts.delete(draftId);
@@ -91,13 +144,23 @@ export function keyPanel(container, key, onChanged) {
   }
 
   function renderItem(item) {
-    const isStale = item.stale || item.isStale;
+    renderHistory(item);
+    renderValue(item);
+    if (item.mod_revision) content.focus();
+  }
+
+  function renderHistory(item) {
+    historyItem = item;
     setChildren(
       historyBox,
-      isStale
+      isStale(item)
         ? card("History", mutedText("The history needs a quorum."))
         : historyPanel(key, (oldItem) => makeRevertHandler(item, oldItem)),
     );
+  }
+
+  function renderValue(item) {
+    shownItem = item;
     if (!item.mod_revision) {
       const staleWarning =
         item.isStale && notice("warn", "Stale: this node's copy lacks the key, but it may exist.");
@@ -118,22 +181,26 @@ export function keyPanel(container, key, onChanged) {
     const downloadButton = button("Download", () =>
       download(new Blob([toUint8Array(item.bytes)], { type: "application/octet-stream" }), displayBytes(key)),
     );
-    setChildren(
+    // Patching keeps the focus on a button, and the value's scroll position.
+    if (content.querySelector("form")) setChildren(content);
+    patchChildren(
       content,
       staleNotice(item),
       mutedText(badge("", value.kind), " ", metadata.filter(Boolean).join(" · ")),
       valueBlock(value),
       row(editButtons, downloadButton),
     );
-    content.focus();
   }
 
   function edit(baseItem, draft) {
-    // Edit values that contain "\r" as base64, because a text area would normalize the line endings.
-    const text = baseItem.bytes.includes("\r") ? null : decodeText(baseItem.bytes);
+    shownItem = null;
+    // A text area turns all line endings into "\n". Mixed ones couldn't be restored, so they need base64.
+    const lineEndings = new Set(baseItem.bytes.match(/\r\n?|\n/g));
+    const [lineEnding = "\n"] = lineEndings;
+    const text = lineEndings.size > 1 ? null : decodeText(baseItem.bytes);
     const conflict = h("div", { role: "alert" });
     async function submit({ value }) {
-      const bytes = text === null ? atob(value) : encodeUtf8(value);
+      const bytes = text === null ? atob(value) : encodeUtf8(value.replace(/\r\n?|\n/g, lineEnding));
       if (!(await confirmIfInvalidJson(key, baseItem, bytes))) return;
       try {
         const { revision } = await saveKey(key, baseItem, bytes);
@@ -217,6 +284,8 @@ export function keyPanel(container, key, onChanged) {
     return "Deleted.";
   }
 
-  setChildren(container, card(displayBytes(key), result, content), historyBox);
+  setChildren(container, card(displayBytes(key), result, content, expiryBox), historyBox);
   drafts.has(draftId) ? edit(...drafts.get(draftId)) : reload();
+  followChanges(signal, followKey);
+  pollWhileVisible(1000, signal, showExpiry);
 }

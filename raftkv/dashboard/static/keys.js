@@ -10,6 +10,7 @@ import {
   form,
   formatCount,
   h,
+  hasSelection,
   mutedText,
   notice,
   patchChildren,
@@ -20,6 +21,7 @@ import {
 } from "./dom.js";
 import { deletedKeysPanel } from "./history.js";
 import { keyPanel, newKeyPanel } from "./key.js";
+import { followChanges } from "./live.js";
 import { cluster, hasPermission, permittedRanges } from "./model.js";
 import { rollbackPanel } from "./rollback.js";
 import { valuePreview } from "./values.js";
@@ -37,8 +39,9 @@ export function keysView(container, signal, { prefix = "", key, search = "", rol
   const navigate = (query) => void (location.hash = `keys?${buildQuery({ prefix, ...query })}`);
   const [listing, deleted, panel] = [h("div"), h("div"), h("div", { class: "stack" })];
   const mayReadAll = hasPermission("read", prefix, prefixEnd(prefix));
+  let reloadList;
   function refresh() {
-    renderKeyList(listing, { prefix, key, search });
+    reloadList = renderKeyList(listing, { prefix, key, search });
     setChildren(
       deleted,
       mayReadAll && deletedKeysPanel(prefix, (key) => link(displayBytes(key), { prefix, key })),
@@ -73,7 +76,8 @@ export function keysView(container, signal, { prefix = "", key, search = "", rol
     columns(h("div", { class: "stack" }, browser, changes, mayReadAll && deleted), panel),
   );
   refresh();
-  if (key) return keyPanel(panel, key, refresh);
+  followChanges(signal, () => reloadList());
+  if (key) return keyPanel(panel, signal, key, refresh);
   if (rollback && mayRollBack) return setChildren(panel, rollbackPanel(prefix, refresh));
   setChildren(panel, mayCreate && newKeyPanel(prefix, (key) => navigate({ key })));
 }
@@ -114,28 +118,27 @@ async function* fetchKeyPages(prefix, isFlat, wantsValues) {
   }
 }
 
-function renderKeyList(container, { prefix, key: selected, search }) {
+/** Return a function that lists more keys with each call. It resolves to {rows, status, hasMore} so far. */
+function makeKeyLister({ prefix, key: selected, search }) {
   let previewBytes = 0;
   let isPreviewMissing = false;
+  let searched = 0;
+  const rows = [];
   const pages = fetchKeyPages(prefix, Boolean(search), () => previewBytes < MAX_PREVIEW_BYTES_PER_CLICK);
-  const [items, statusBox, errorBox] = [
-    h("ul", { class: "list" }),
-    h("div", { role: "status" }),
-    h("div", { role: "alert" }),
-  ];
   const relativeName = (key) => displayBytes(key.slice(prefix.length) || key);
   const searchText = displayBytes(search).toLowerCase();
-  let searched = 0;
 
-  async function load() {
-    const [maxShown, maxSearched] = [items.children.length + PAGE_SIZE, searched + MAX_SCANNED_PER_CLICK];
+  return async () => {
+    const [maxShown, maxSearched] = [rows.length + PAGE_SIZE, searched + MAX_SCANNED_PER_CLICK];
     let stale;
+    let hasMore = true;
     previewBytes = 0;
-    while (items.children.length < maxShown && searched < maxSearched) {
+    while (rows.length < maxShown && searched < maxSearched) {
       const { value: page, done } = await pages.next();
-      if ((moreButton.hidden = done)) break;
+      hasMore = !done;
+      if (done) break;
       for (const folder of page.folders)
-        items.append(h("li", {}, link(h("strong", {}, relativeName(folder)), { prefix: folder })));
+        rows.push([folder, link(h("strong", {}, relativeName(folder)), { prefix: folder })]);
       for (const item of page.items) {
         const key = getBytesField(item, "key");
         const value = item.value ?? item.value_base64;
@@ -144,24 +147,69 @@ function renderKeyList(container, { prefix, key: selected, search }) {
         isPreviewMissing ||= value === undefined;
         const query = { prefix, search: search || null, key };
         const keyLink = link(relativeName(key), query, { "aria-current": key === selected });
-        items.append(h("li", {}, keyLink, value !== undefined && valuePreview(item)));
+        rows.push([key, keyLink, value !== undefined && valuePreview(item)]);
       }
       searched += page.items.length;
       stale ||= staleNotice(page);
     }
     const summary = search
-      ? `${items.children.length} of ${formatCount(searched, "key")} match.`
-      : !items.children.length && "There are no keys here that you may read.";
-    setChildren(
-      statusBox,
+      ? `${rows.length} of ${formatCount(searched, "key")} match.`
+      : !rows.length && "There are no keys here that you may read.";
+    const status = [
       stale,
       summary && mutedText(summary),
       isPreviewMissing && mutedText("There is too much data to preview every value. Open a key to see it."),
+    ];
+    return { rows, status, hasMore };
+  };
+}
+
+/** Show the list of keys, and return a function that reloads as much of it as is shown. */
+function renderKeyList(container, query) {
+  const [items, statusBox, errorBox] = [
+    h("ul", { class: "list" }),
+    h("div", { role: "status" }),
+    h("div", { role: "alert" }),
+  ];
+  let listMore = makeKeyLister(query);
+  let clickCount = 0;
+
+  function draw({ rows, status, hasMore }) {
+    const focusedLink = items.contains(document.activeElement) && document.activeElement.href;
+    patchChildren(
+      items,
+      rows.map(([name, ...cells]) =>
+        h(
+          "li",
+          { "data-subject": name },
+          cells.map((cell) => cell && cell.cloneNode(true)),
+        ),
+      ),
     );
+    // A new key shifts the rows after it.
+    [...items.querySelectorAll("a")].find(({ href }) => href === focusedLink)?.focus({ preventScroll: true });
+    patchChildren(statusBox, status);
+    moreButton.hidden = !hasMore;
   }
-  const moreButton = button("More", () => runAndReport(errorBox, load), { hidden: "" });
+  async function loadMore() {
+    clickCount++;
+    draw(await listMore());
+  }
+  const moreButton = button("More", () => runAndReport(errorBox, loadMore), { hidden: "" });
   setChildren(container, statusBox, scrollArea("Keys and folders", items), errorBox, row(moreButton));
-  runAndReport(errorBox, load);
+  runAndReport(errorBox, loadMore);
+
+  return async () => {
+    if (hasSelection(items)) return false;
+    const count = clickCount;
+    const relist = makeKeyLister(query);
+    let listing;
+    for (let click = 0; click < count; click++) listing = await relist();
+    if (count !== clickCount) return false;
+    listMore = relist;
+    draw(listing);
+    setChildren(errorBox);
+  };
 }
 
 function watchPanel(prefix, signal) {

@@ -1,4 +1,4 @@
-"""Browser tests for the value previews in the Keys tab."""
+"""Browser tests for the Keys tab: previews, following changes, expiry and line endings."""
 
 from __future__ import annotations
 
@@ -59,3 +59,107 @@ def test_rollback_is_shown_only_on_request(page: Page) -> None:
     assert "Roll back" not in page.inner_text("body")
     click(page, "Undo changes …")
     expect_text(page, "Roll back all keys")
+
+
+def test_list_and_open_key_follow_changes_without_moving_the_focus(page: Page, client: Client) -> None:
+    client.put("color", "red")
+    click(page, "Keys")
+    click(page, "color")
+    value = page.get_by_role("group", name="Value").first
+    expect(value).to_have_text("red")
+    (key_link := page.get_by_role("link", name="color")).focus()
+    client.put("color", "green")
+    client.put("apple", "new")
+    expect(page.locator(".list li")).to_have_text(["applenew", "colorgreen"])
+    expect(value).to_have_text("green")
+    expect_text(page, "version 2")
+    expect(key_link).to_be_focused()
+    client.delete("color")
+    expect_text(page, "This key doesn't exist")
+
+
+def test_history_and_selection_wait_while_they_are_in_use(page: Page, client: Client) -> None:
+    for color in ("red", "green"):
+        client.put("color", color)
+    click(page, "Keys")
+    click(page, "color")
+    (revert := page.get_by_role("button", name="Revert to revision")).focus()
+    page.locator(".list code").evaluate("(preview) => getSelection().selectAllChildren(preview)")
+    client.put("apple", "new")
+    client.put("color", "blue")
+    expect(page.get_by_role("group", name="Value").first).to_have_text("blue")
+    expect(revert).to_be_focused()
+    assert page.evaluate("getSelection().toString()") == "green"
+    page.evaluate("getSelection().empty(), document.activeElement.blur()")
+    expect(revert).to_have_count(2)
+    expect(page.locator(".list li")).to_have_text(["applenew", "colorblue"])
+
+
+def test_change_does_not_disturb_an_edit(page: Page, client: Client) -> None:
+    client.put("color", "red")
+    click(page, "Keys")
+    click(page, "color")
+    click(page, "Edit")
+    (editor := page.get_by_role("textbox", name="Value")).fill("blue")
+    for color in ("green", "yellow"):
+        client.put("color", color)
+        expect(page.locator(".list li")).to_have_text([f"color{color}"])
+    expect(editor).to_have_value("blue")
+    expect(editor).to_be_focused()
+    click(page, "Save")
+    expect_text(page, "Not saved: someone else has changed this key")
+
+
+def test_following_costs_nothing_on_an_idle_store_and_little_on_a_busy_one(
+    page: Page, client: Client
+) -> None:
+    def count(path: str) -> int:
+        return sum(path in url for url in urls)
+
+    def wait_for_polls(poll_count: int) -> None:
+        for _ in range(poll_count):
+            page.wait_for_event("request", lambda request: "/v1/overview" in request.url)
+
+    urls: list[str] = []
+    page.on("request", lambda request: urls.append(request.url))
+    click(page, "Keys")
+    wait_for_polls(10)
+    assert count("/v1/kv?") <= 2
+    urls.clear()
+    for number in range(500):
+        client.put("busy", str(number))
+    expect(page.locator(".list li")).to_have_text(["busy499"])
+    assert count("/v1/kv?") <= count("/v1/overview")
+    assert not count("/v1/watch")
+
+
+def test_key_with_ttl_shows_when_it_expires_only_if_its_lease_is_readable(page: Page, client: Client) -> None:
+    client.put("session", "ada", ttl=3 * 3600 - 60)
+    click(page, "Keys")
+    click(page, "session")
+    expect_text(page, "Expires in 2 h")
+    page.route("**/v1/leases/*", lambda route: route.fulfill(status=403, json={"detail": "no permission"}))
+    expect(page.locator("main")).not_to_contain_text("Expires")
+    expect(page.locator("main .notice.bad")).to_have_count(0)
+
+
+@pytest.mark.parametrize(
+    ("value", "label", "typed", "saved"),
+    [
+        (b"a\r\nb\r\n", "Value", "a\nb\nc\n", b"a\r\nb\r\nc\r\n"),
+        (b"a\nb\n", "Value", "a\nc\n", b"a\nc\n"),
+        (b"a\r\nb\n", "Value in base64", "Yg==", b"b"),
+    ],
+    ids=["Windows", "Unix", "mixed"],
+)
+def test_edit_keeps_line_endings(
+    page: Page, client: Client, *, value: bytes, label: str, typed: str, saved: bytes
+) -> None:
+    client.put("notes", value)
+    click(page, "Keys")
+    click(page, "notes")
+    click(page, "Edit")
+    page.get_by_role("textbox", name=label, exact=True).fill(typed)
+    click(page, "Save")
+    expect_text(page, "Saved as revision")
+    assert client.get("notes").value == saved
