@@ -1,6 +1,6 @@
 """Process management and fault injection for the playground's cluster.
 
-The main cluster's peer traffic passes through TCP relays (``relays.py``), so links can be cut or delayed.
+The main cluster's peer traffic passes through TCP relays (``relays.py``), so links can be cut.
 """
 
 from __future__ import annotations
@@ -142,7 +142,6 @@ class PlaygroundCluster:
             "run": self._run_id,
             "nodes": nodes,
             "cuts": cuts,
-            "delayed": any(relay.delay_s for relay in self._relays),
             "load": self.load_generator.get_status(),
             "scene": self.scene,
         }
@@ -197,12 +196,7 @@ class PlaygroundCluster:
                 relay.abort_and_reject_connections(relay.target)
                 relay.heal()
 
-    def delay_links(self, delay_s: float) -> None:
-        for relay in self._relays:
-            relay.delay_s = delay_s
-
     def clear_faults(self) -> None:
-        self.delay_links(0)
         for name, node in self.nodes.items():
             for fault in DISK_FAULTS:
                 self.set_disk_fault(name, fault, is_on=False)

@@ -1,7 +1,8 @@
 """Benchmark of the dashboard in a real browser. It also takes the documentation's screenshots.
 
 Goals, on an idle machine: the page shows a leader crash within a second. Ten open pages cost each node under
-2 % of a core, and closed pages cost nothing. Open pages don't reduce PUT throughput.
+2 % of a core, and closed pages cost nothing. Open pages don't reduce PUT throughput. In a run of 500
+actions under Lessons, a step takes under 100 ms.
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ from statistics import mean, median
 import aiohttp
 from playwright.sync_api import Browser, Locator, Page
 
+from raftkv.sim.explain.runs import NEXT
 from raftkv.testing import LocalCluster
 from tools.bench.common.harness import (
     RunError,
@@ -29,6 +31,7 @@ from tools.bench.common.process_stats import cpu_seconds
 from tools.bench.common.wrk import require_tools, run_wrk
 from tools.harness.browser import (
     CHROMIUM,
+    LAPTOP_WINDOW,
     chromium,
     click,
     expect_text,
@@ -46,6 +49,28 @@ NOISE_PERCENT = 0.5
 NOISE_RATIO = 0.95
 UNTIL_SHOWN = """(name) => new Promise((resolve) => setInterval(
   () => document.querySelector(".node.unreachable .name")?.textContent === name && resolve(), 10))"""
+# Two of five nodes are cut off, and campaign forever. Each step then waits through many heartbeats.
+LONG_RUN = (
+    *["write-n1"] * 20,
+    *(f"cut-{one}-{other}" for one in ("n1", "n2", "n3") for other in ("n4", "n5")),
+    *[NEXT] * 474,
+)
+TIME_STEP = """(name) => new Promise((resolve) => {
+  const start = performance.now();
+  const observer = new MutationObserver(() => resolve(performance.now() - start));
+  observer.observe(document.querySelector(".step"), {subtree: true, characterData: true});
+  [...document.querySelectorAll("button")].find((button) => button.textContent === name).click();
+})"""
+
+
+def measure_step_ms(browser: Browser, url: str) -> float:
+    """Return the longest time from a click on Next or Back until the page has changed."""
+    page = browser.new_page()
+    page.goto(f"{url}#lessons?algorithm=raft&nodes=5&actions={'.'.join(LONG_RUN)}")
+    expect_text(page, f"Step {len(LONG_RUN)}")
+    times_ms: list[float] = [page.evaluate(TIME_STEP, name) for name in ["Next"] * 20 + ["Back"] * 40]
+    page.close()
+    return max(times_ms)
 
 
 def open_dashboard(browser: Browser, cluster: LocalCluster) -> Page:
@@ -100,6 +125,8 @@ async def measure_put_ratio(cluster: LocalCluster, leader: str) -> float:
 
 def measure(cluster: LocalCluster, seconds: int) -> int:
     with chromium() as browser:
+        with playground() as url:
+            step_ms = measure_step_ms(browser, url)
         idle = measure_cpu_percent(cluster, seconds)
         pages = [open_dashboard(browser, cluster) for _ in range(PAGES)]
         with_open = max(
@@ -112,6 +139,7 @@ def measure(cluster: LocalCluster, seconds: int) -> int:
         shown_s = max(measure_crash_display_delay(page, cluster) for _ in range(KILLS))
     ratio = asyncio.run(measure_put_ratio(cluster, cluster.leader().url))
     results = {
+        f"a step of a run with {len(LONG_RUN)} actions takes at most {step_ms:.0f} ms": step_ms < 100,
         f"the leader's death is shown after at most {shown_s:.2f} s": shown_s < 1,
         f"{PAGES} open pages cost a node at most {with_open:.2f} % of a core": with_open < 2,
         f"closed pages cost {with_closed:.2f} %": with_closed < NOISE_PERCENT,
@@ -161,11 +189,10 @@ def screenshot_playground(browser: Browser, url: str) -> None:
     click(page, "Check for lost writes")
     screenshot_page(page, "playground")
     light.close()
-    page.set_viewport_size({"width": 1366, "height": 650})
+    page.set_viewport_size(LAPTOP_WINDOW)
     click(page, "Stories")
-    start_story(page, "A minority rejects requests")
+    start_story(page, "A stale read and a linearizable one")
     advance_story(page, to_step=2)
-    advance_story(page, to_step=3)
     screenshot_page(page, "story", after_s=SETTLE_S, is_whole=False)
     page.close()
 
@@ -186,11 +213,14 @@ def screenshot_raft_tutorial(browser: Browser, url: str) -> None:
     screenshot_element(locate_card(page, "Cluster"), "raft-election")
     screenshot_element(locate_card(page, "Timeline"), "raft-timeline")
 
-    click(page, "All stories")
-    start_story(page, "A minority rejects requests")
-    advance_story(page, to_step=2)
-    time.sleep(SETTLE_S)
-    screenshot_element(locate_card(page, "Cluster"), "raft-partition")
+    page.set_viewport_size(LAPTOP_WINDOW)
+    click(page, "Lessons")
+    click(page, "3. A partition")
+    for text in ("This is the CAP theorem", "A second client"):
+        click(page, "Next part")
+        expect_text(page, text)
+    click(page, "Next")
+    screenshot_page(page, "lesson", is_whole=False)
     page.close()
 
 

@@ -7,12 +7,15 @@ import subprocess
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from playwright.sync_api import Browser, Locator, Page, expect, sync_playwright
+from playwright.sync_api import Browser, Locator, Page, ViewportSize, expect, sync_playwright
 
 from raftkv.launcher import PROGRAM, reserve_ports
 from tools.harness.waiting import DEADLINE_S
 
 CHROMIUM = shutil.which("chromium") or shutil.which("chromium-browser") or shutil.which("google-chrome")
+
+# What a browser leaves of a screen of 1366 x 768 pixels.
+LAPTOP_WINDOW = ViewportSize(width=1366, height=650)
 
 expect.set_options(timeout=DEADLINE_S * 1000)
 

@@ -20,9 +20,9 @@ export const sendCommand = (name, json = {}) =>
   send(`/playground/${name}`, { method: "POST", json, timeout: 120_000 }).then(applyState);
 
 /** Return the value of `cluster.faults` (see model.js). */
-function describeFaults({ nodes, cuts, delayed }, previous) {
+function describeFaults({ nodes, cuts }, previous) {
   const isActive =
-    delayed || cuts.length > 0 || nodes.some((node) => node.killed || node.paused || node.slow || node.full);
+    cuts.length > 0 || nodes.some((node) => node.killed || node.paused || node.slow || node.full);
   const repairedAt = previous?.isActive ? Date.now() : previous?.repairedAt;
   return {
     states: Object.fromEntries(

@@ -10,7 +10,7 @@ const TONE_COUNT = 6;
 
 export const formatState = (state) => state.replace("pre_candidate", "pre-candidate").replace("_", " ");
 export const groupTone = (index) => `tone-${index % TONE_COUNT}`;
-const pointOnCircle = (fraction, radius) => [
+export const pointOnCircle = (fraction, radius) => [
   Math.sin(fraction * 2 * Math.PI) * radius,
   -Math.cos(fraction * 2 * Math.PI) * radius,
 ];
@@ -20,8 +20,9 @@ const pointOnCircle = (fraction, radius) => [
  *
  * A link with the tone "idle" has no arrowhead. With `sides` (see partition.js), each side has its own circle.
  * With `onSelect(name)`, the nodes are buttons. `progress`, from 0 to 1, is an arc around its node.
+ * `messages` ({from, to, label}) are drawn on their way, the first ones nearest to their receivers.
  */
-export function networkDiagram(nodes, links, { sides = [], onSelect } = {}) {
+export function networkDiagram(nodes, links, { sides = [], onSelect, messages = [] } = {}) {
   const names = nodes.map((node) => node.name);
   const { positions, viewBox, background } = sides.length ? layOutSides(names, sides) : layOutCircle(names);
   const label = nodes.map((node) => `${node.name}: ${formatState(node.state)}`).join(", ") || "No nodes";
@@ -38,7 +39,24 @@ export function networkDiagram(nodes, links, { sides = [], onSelect } = {}) {
       ),
     ),
     nodes.map((node) => nodeFigure(node, positions.get(node.name), onSelect)),
+    messageFigures(messages, positions),
   );
+}
+
+function messageFigures(messages, positions) {
+  return messages.map((message) => {
+    const queue = messages.filter(({ from, to }) => from === message.from && to === message.to);
+    const [[x, y], [toX, toY]] = [message.from, message.to].map((name) => positions.get(name));
+    const gap = Math.hypot(toX - x, toY - y) - 2 * NODE_RADIUS;
+    const distance = NODE_RADIUS + gap * (1 - (queue.indexOf(message) + 1) / (queue.length + 1));
+    const degrees = (Math.atan2(toY - y, toX - x) * 180) / Math.PI;
+    return h(
+      "g",
+      { class: "envelope", transform: `translate(${x} ${y}) rotate(${degrees}) translate(${distance} 15)` },
+      h("path", { d: "M-12 -11H7L18 0 7 11H-12Z" }),
+      h("text", { transform: `rotate(${-degrees})`, y: 5 }, message.label),
+    );
+  });
 }
 
 /** Return a legend for `links`. Of `texts`, which has a sentence for each tone, it has those that are drawn. */

@@ -1,4 +1,4 @@
-// Playback controls for stories and traces: single steps, or autoplay at a selectable speed.
+// Playback controls for stories, runs and traces: single steps, or autoplay at a selectable speed.
 
 import { button, field, h, pollWhileVisible } from "./dom.js";
 

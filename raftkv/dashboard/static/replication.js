@@ -8,6 +8,8 @@ const COLUMN_COUNT = 12; // as in style.css
 const DIGITS_PER_COLUMN = 3;
 const TERM_COLOR_COUNT = 4; // as in style.css
 
+export const termTone = (term) => `term-${term % TERM_COLOR_COUNT}`;
+
 /**
  * Draw `rows` ({name, state, log, isStale, startsSide}) and a legend. log.js describes a `log`.
  *
@@ -68,7 +70,7 @@ function logCell(log, { first, last }, conflict) {
   const term = termAt(log, first);
   const className = classes(
     "log-entry",
-    term ? `term-${term % TERM_COLOR_COUNT}` : "term-unknown",
+    term ? termTone(term) : "term-unknown",
     first <= log.commitIndex && "committed",
     first >= conflict && "conflict",
   );

@@ -22,6 +22,16 @@ const $ = (selector) => document.querySelector(selector);
 const root = document.documentElement;
 const BADGE_REFRESH_MS = 5000;
 
+// The fragment for which the current view was shown, and the one with which that view has replaced it.
+let fragments = { shown: "", replacement: null };
+
+/** Change the query in the URL, without showing the view anew. */
+export function replaceQuery(query) {
+  if (location.hash !== fragments.replacement) fragments.shown = location.hash;
+  history.replaceState(null, "", `${location.hash.split("?")[0]}?${query}`);
+  fragments.replacement = location.hash;
+}
+
 /**
  * Start the application. The URL fragment, #name?query, selects a view; the first view is the default.
  *
@@ -29,7 +39,7 @@ const BADGE_REFRESH_MS = 5000;
  * - `title`: the tab's label.
  * - `show(container, signal, query)`: renders the view. `signal` aborts when the user leaves the view.
  * - `isIndependent`: true if the view works even when no node responds.
- * - `isRecorded`: true if the view shows a recording instead of the running cluster.
+ * - `isSimulated`: true if the view shows a simulation instead of the running cluster.
  * - `loadBadge()` (optional): resolves to an element for the view's tab, or to null.
  */
 export function startApp(views) {
@@ -54,7 +64,8 @@ export function startApp(views) {
   }
 
   function draw() {
-    const [requestedName, query = ""] = location.hash.slice(1).split("?");
+    const fragment = location.hash === fragments.replacement ? fragments.shown : location.hash;
+    const [requestedName, query = ""] = fragment.slice(1).split("?");
     const name = Object.hasOwn(views, requestedName) ? requestedName : Object.keys(views)[0];
     const [view, { denied, user }] = [views[name], cluster];
     pollBadges();
@@ -82,7 +93,7 @@ export function startApp(views) {
         "",
         "A member has an address that is new to this page. Reload it, so that it can fail over to that member.",
       );
-    patchChildren($("#health"), !denied && !view.isRecorded && [healthBanner(), reloadNotice]);
+    patchChildren($("#health"), !denied && !view.isSimulated && [healthBanner(), reloadNotice]);
 
     const viewKey = denied ? "sign in" : JSON.stringify([name, query, view.isIndependent || user]);
     if (viewKey === currentViewKey) return;
@@ -100,6 +111,9 @@ export function startApp(views) {
     ({ effectiveDirective }) => (needsReload ||= effectiveDirective === "connect-src"),
   );
   addEventListener("hashchange", () => {
+    // A link may lead back to the fragment that the view has replaced.
+    if (fragments.replacement) currentViewKey = null;
+    fragments = { shown: "", replacement: null };
     draw();
     $("#view").focus({ preventScroll: true });
   });

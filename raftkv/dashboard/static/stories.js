@@ -20,6 +20,7 @@ import {
 } from "./dom.js";
 import { describeLinks, networkDiagram } from "./drawings.js";
 import { writeOutcomeTable } from "./faults.js";
+import { hashingCards } from "./hashing.js";
 import { send } from "./http.js";
 import { subscribe } from "./model.js";
 import { playbackControls } from "./player.js";
@@ -144,10 +145,11 @@ function mountStory(container, signal, runCommand) {
       failure && notice("bad", failure),
     );
     patchChildren(writes, card("Writes", writeOutcomeTable()));
+    const hashing = playground.scene?.hashing;
     const details = [panels.includes("log") && logCard(), panels.includes("timeline") && timeline()];
     patchChildren(
       scene,
-      clientDiagram() ?? shardsCard() ?? clusterDiagram(),
+      hashing ? hashingCards(hashing) : (clientDiagram() ?? shardsCard() ?? clusterDiagram()),
       details.some(Boolean) && stack(details),
     );
     const items = texts.slice(0, -1).map((text) => h("li", {}, text));

@@ -1,4 +1,4 @@
-// The Traces view: replays recorded simulations step by step. sim/world/story.py defines the format.
+// Replays recorded simulations step by step. sim/world/story.py defines the format.
 
 import { STATE_EXPLANATIONS } from "./cluster.js";
 import {
@@ -11,28 +11,26 @@ import {
   notice,
   patchChildren,
   row,
-  runAndReport,
   scrollArea,
   setChildren,
   stack,
   stage,
 } from "./dom.js";
 import { describeLinks, networkDiagram } from "./drawings.js";
-import { send } from "./http.js";
+import { logFromTerms } from "./log.js";
 import { playbackControls } from "./player.js";
 import { logDiagram } from "./replication.js";
 
 const STEP_MS = 1500;
 const MAX_TIMELINE_STEPS = 100;
 
-export function tracesView(container, signal) {
-  const [errorBox, scene, narration, timeline] = [
-    h("div", { role: "alert" }),
+export function tracePlayer(container, signal, stories) {
+  const [scene, narration, timeline] = [
     columns(),
     h("div", { class: "story", "aria-live": "polite" }),
     h("div"),
   ];
-  let [stories, story, steps] = [[], null, []];
+  let [story, steps] = [null, []];
 
   function selectTrace() {
     story = stories[traceSelect.selectedIndex];
@@ -65,16 +63,12 @@ export function tracesView(container, signal) {
         card("Timeline", scrollArea("Steps, newest first", h("ol", { class: "timeline" }, lines))),
     );
   }
-  async function loadTraces(options) {
-    stories = [...(await (await send("/playground/traces", options)).json()).stories, ...stories];
-    setChildren(
-      traceSelect,
-      stories.map(({ title }) => h("option", {}, title)),
-    );
-    selectTrace();
-  }
 
-  const traceSelect = h("select", { onchange: selectTrace });
+  const traceSelect = h(
+    "select",
+    { onchange: selectTrace },
+    stories.map(({ title }) => h("option", {}, title)),
+  );
   const detailSelect = h(
     "select",
     { onchange: selectTrace },
@@ -82,12 +76,7 @@ export function tracesView(container, signal) {
     h("option", {}, "Only events"),
   );
   const slider = h("input", { type: "range", min: 0, oninput: () => goToStep(slider.value) });
-  const fileInput = h("input", {
-    type: "file",
-    onchange: () =>
-      fileInput.files[0] &&
-      runAndReport(errorBox, () => loadTraces({ method: "POST", body: fileInput.files[0], timeout: 60_000 })),
-  });
+  const allLessons = h("a", { href: "#lessons" }, "All lessons");
   const controls = row(
     button("Back", () => goToStep(slider.valueAsNumber - 1)),
     playbackControls(
@@ -98,26 +87,18 @@ export function tracesView(container, signal) {
     ),
     field("Step", slider, { class: "wide" }),
   );
-  const hint = mutedText(
-    "Record one with raftkv simulate --record, raftkv compare --record, or pytest --raftkv-record.",
-  );
   setChildren(
     container,
     stage(
       stack(
-        card(
-          "Recorded traces",
-          row(field("Trace", traceSelect), field("Show", detailSelect), field("Open a file", fileInput)),
-          hint,
-          errorBox,
-        ),
+        card("Recorded traces", row(field("Trace", traceSelect), field("Show", detailSelect), allLessons)),
         card("What happens", narration, controls),
       ),
       scene,
     ),
     timeline,
   );
-  runAndReport(errorBox, loadTraces);
+  selectTrace();
 }
 
 function describeStep({ node, text, message, others }) {
@@ -156,7 +137,7 @@ function buildFrame(story, playedSteps, isEnd) {
       state: role || state,
       detail: term !== undefined && `term ${term}`,
       fault: vote && `votes for ${vote}`,
-      log: log && convertLog(log),
+      log: log && logFromTerms(log.terms, log.committed),
       isStale: !logs[name],
     };
   });
@@ -168,13 +149,6 @@ function findLaneState(name, story, playedSteps) {
   const initialState = story.steps.find(changesState)?.state === "running" ? "not started" : "running";
   return playedSteps.findLast(changesState)?.state ?? initialState;
 }
-
-/** Convert a recorded log to the form that log.js describes. */
-const convertLog = ({ terms, committed }) => ({
-  lastIndex: terms.length,
-  commitIndex: committed,
-  termStarts: terms.flatMap((term, offset) => (term === terms[offset - 1] ? [] : [[offset + 1, term]])),
-});
 
 /** Return the broken links between running nodes. Only a one-way failure has an arrowhead. */
 function findLinks(nodes, cuts) {

@@ -9,24 +9,22 @@ from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
-from playwright.sync_api import Page, ViewportSize, expect
+from playwright.sync_api import Page, expect
 
-from raftkv import Client
 from raftkv.launcher import PROGRAM
 from raftkv.playground.stories import STORIES
+from raftkv.sim.explain.compare import ALGORITHMS, SCENARIOS, play_scenario
+from raftkv.sim.world.story import encode_traces
 from tools.harness.browser import (
+    LAPTOP_WINDOW,
     click,
     expect_text,
     find_node_row,
     get_displayed_leader,
     playground,
 )
-from tools.harness.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.deep
-
-# What a browser leaves of a screen of 1366 x 768 pixels.
-LAPTOP_WINDOW = ViewportSize(width=1366, height=650)
 
 
 @pytest.fixture(scope="module")
@@ -54,7 +52,7 @@ def expect_text_and_scene_in_view(page: Page) -> None:
         const {top, bottom, right} = card.getBoundingClientRect();
         return top < 0 || bottom > innerHeight || right > innerWidth || card.scrollHeight > card.offsetHeight;
     }).map((card) => card.firstChild.textContent)""")
-    past_steps = "Timeline" if "#traces" in page.url else "So far"
+    past_steps = "Timeline" if "#lessons" in page.url else "So far"
     assert set(hidden) <= {past_steps}, page.inner_text(".story")
 
 
@@ -159,6 +157,11 @@ def test_every_story_plays_to_completion_with_text_and_scene_in_view(
                 expect_text(page, "Group g2 has no leader that responds")
             if (name, step) == ("fencing", 2):
                 expect(page.get_by_text("Solid arrow")).to_have_text("Solid arrow: the write is accepted.")
+            if (name, step) == ("moving_shard", 5):
+                expect_text(page, "g2128")
+            if (name, step) == ("moving_shard", 6):
+                expect(page.locator(".ring .key")).to_have_count(12)
+                expect(page.locator(".moved")).to_have_count(0)
             expect_text_and_scene_in_view(page)
         expect_end(page)
         assert (
@@ -166,7 +169,9 @@ def test_every_story_plays_to_completion_with_text_and_scene_in_view(
             == STORIES[name].step_count
         )
         if name == "moving_shard":
-            expect_text(page, "g2128")
+            expect(page.locator(".key.moved.tone-3")).to_have_count(3)  # all to g4
+            expect(page.locator(".key.moved")).to_have_count(3)
+            expect(page.locator(".buckets .moved")).to_have_count(9)
             check_access()
         if name == "fencing":
             expect(page.get_by_role("img", name="report: by Bob, Bob: holder, Ada: awake")).to_be_visible()
@@ -174,23 +179,6 @@ def test_every_story_plays_to_completion_with_text_and_scene_in_view(
             expect_text(page, "Dotted arrow")
             expect(page.locator("h2")).to_have_text([STORIES[name].title, "Clients", "So far"])
             check_access()
-
-
-def test_guided_split_vote_scenario_completes_with_lagging_follower(page: Page, url: str) -> None:
-    """A lagging follower can't become a candidate, and slow links stop it from catching up."""
-    page.goto(f"{url}#stories")
-    click(page, f"Begin: {STORIES['split_vote'].title}")
-    try:
-        expect_text(page, "Step 1 of")
-        nodes = page.request.get(url.replace("ui", "playground/state")).json()["nodes"]
-        cut = {"sources": ["n1"], "targets": ["n2", "n3"], "both_ways": True}
-        assert page.request.post(url.replace("ui", "playground/cut"), data=cut).ok
-        with Client([node["url"] for node in nodes[1:]], timeout=DEADLINE_S) as client:
-            client.put("missed", "by n1")
-        play(page)
-    finally:
-        click(page, "All stories")
-        expect_text(page, "1 of 1 nodes up")
 
 
 @contextmanager
@@ -211,25 +199,6 @@ def advance(page: Page, *steps: int) -> None:
         expect_text(page, f"Step {step} of")
 
 
-def test_minority_story_shows_uncommitted_entry_being_replaced(
-    page: Page, url: str, check_access: Callable[[], None]
-) -> None:
-    with open_story(page, url, "minority"):
-        advance(page, 2, 3)
-        node, index = re.search(
-            r"(n\d) was still the leader.*? entry (\d+)", page.inner_text(".story")
-        ).groups()
-        entry = page.locator(f".log-row[data-subject={node}] [data-index='{index}']")
-        expect(entry).to_have_class(re.compile("conflict"))
-        old_term = int(entry.inner_text())
-        expect_text(page, "A pre-candidate has no leader")
-        check_access()
-        advance(page, 4, 5, 6)
-        expect(entry).to_have_class(re.compile("committed"))
-        assert int(entry.inner_text()) > old_term
-        expect(page.locator(".copies dd")).to_have_text(["Bob"] * 5)
-
-
 def test_stale_read_story_shows_value_on_each_node(page: Page, url: str) -> None:
     with open_story(page, url, "stale_read"):
         isolated = re.search(r"isolate (n\d)", page.inner_text(".story"))[1]
@@ -241,8 +210,25 @@ def test_stale_read_story_shows_value_on_each_node(page: Page, url: str) -> None
         expect(copies).to_have_text(["12"] * 3)
 
 
-def test_traces_open_on_killed_leader_with_caption_roles_and_terms(page: Page, url: str) -> None:
-    page.goto(f"{url}#traces")
+@pytest.fixture(scope="module")
+def comparisons(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """A file with all traces of ``raftkv compare``."""
+    path = tmp_path_factory.mktemp("traces") / "comparisons.json"
+    traces = [
+        play_scenario(scenario, algorithm) for scenario in SCENARIOS.values() for algorithm in ALGORITHMS
+    ]
+    path.write_text(encode_traces(traces))
+    return path
+
+
+def open_trace_file(page: Page, url: str, path: Path) -> None:
+    page.goto(f"{url}#lessons")
+    page.get_by_label("Open a file").set_input_files(path)
+
+
+def test_trace_shows_caption_roles_and_terms(page: Page, url: str, comparisons: Path) -> None:
+    open_trace_file(page, url, comparisons)
+    page.get_by_role("combobox", name="Trace").select_option("killed-leader with Raft")
     expect(page.locator(".story")).to_contain_text("Then n1 is killed")
     nodes = page.locator(".node")
     expect(nodes).to_have_text(["n1leaderterm 1", "n2followerterm 1", "n3followerterm 1"])
@@ -254,8 +240,8 @@ def test_traces_open_on_killed_leader_with_caption_roles_and_terms(page: Page, u
     expect(nodes.nth(1)).to_have_text("n2candidateterm 2")
 
 
-def test_traces_show_broken_links_and_zab_votes(page: Page, url: str) -> None:
-    page.goto(f"{url}#traces")
+def test_traces_show_broken_links_and_zab_votes(page: Page, url: str, comparisons: Path) -> None:
+    open_trace_file(page, url, comparisons)
     select = page.get_by_role("combobox", name="Trace").select_option
     select("stale-hub with Raft")
     expect(page.locator(".link.bad")).to_have_count(6)  # between the four nodes other than the hub
@@ -265,9 +251,9 @@ def test_traces_show_broken_links_and_zab_votes(page: Page, url: str) -> None:
     expect(page.locator(".node").nth(1)).to_have_text("n2lookingterm 1votes for n2")
 
 
-def test_every_trace_has_text_and_scene_in_view(page: Page, url: str) -> None:
+def test_every_trace_has_text_and_scene_in_view(page: Page, url: str, comparisons: Path) -> None:
     page.set_viewport_size(LAPTOP_WINDOW)
-    page.goto(f"{url}#traces")
+    open_trace_file(page, url, comparisons)
     expect_text(page, "Step 0 of")
     traces = page.get_by_role("combobox", name="Trace")
     for title in traces.locator("option").all_text_contents():
@@ -287,9 +273,9 @@ def test_trace_option_opens_file_from_older_release_first(page: Page) -> None:
 
 
 def test_trace_viewer_plays_recorded_traces_and_rejects_other_files(
-    page: Page, url: str, tmp_path: Path, check_access: Callable[[], None]
+    page: Page, url: str, tmp_path: Path, comparisons: Path, check_access: Callable[[], None]
 ) -> None:
-    page.goto(f"{url}#traces")
+    open_trace_file(page, url, comparisons)
     page.get_by_role("combobox", name="Trace").select_option("stale-hub with Paxos")
     play(page)
     assert get_displayed_leader(page) == "n3"
@@ -297,6 +283,7 @@ def test_trace_viewer_plays_recorded_traces_and_rejects_other_files(
     click(page, "Back")
     click(page, "Next")
     expect_text(page, "The end.")
+    click(page, "All lessons")
     page.get_by_label("Open a file").set_input_files(__file__)
     expect_text(page, "isn't a recorded trace")
     subprocess.run(
