@@ -51,9 +51,9 @@ UNTIL_SHOWN = """(name) => new Promise((resolve) => setInterval(
   () => document.querySelector(".node.unreachable .name")?.textContent === name && resolve(), 10))"""
 # Two of five nodes are cut off, and campaign forever. Each step then waits through many heartbeats.
 LONG_RUN = (
-    *["write-n1"] * 20,
+    *["write-n1"] * 10,
     *(f"cut-{one}-{other}" for one in ("n1", "n2", "n3") for other in ("n4", "n5")),
-    *[NEXT] * 474,
+    *[NEXT] * 484,
 )
 TIME_STEP = """(name) => new Promise((resolve) => {
   const start = performance.now();
