@@ -543,13 +543,13 @@ class WatchHub:
     def _save_delayed_changes(self) -> None:
         """Give the watchers of resting groups their next pull, so that a compaction doesn't cancel them."""
         self.poll_changes()
-        pulls: dict[tuple[int, int], _SavedPull] = {}
+        pulls: dict[tuple[bytes, bytes | None, int], _SavedPull] = {}
         for watcher in self._watchers:
             position = watcher.position
             is_delayed = watcher.group.is_resting and not watcher.is_woken and position < self.revision
             if not is_delayed or watcher.has_pull_in_progress or watcher.are_next_changes_compacted:
                 continue
-            key = (id(watcher.group), position)
+            key = (watcher.start, watcher.end, position)
             if key not in pulls:
                 stand_in = Watcher(self, watcher.start, watcher.end, position, wake=lambda: None)
                 pulls[key] = _SavedPull(stand_in.pull().changes, stand_in.position)
