@@ -16,12 +16,18 @@ from difflib import unified_diff
 from pathlib import Path
 
 REPOSITORY = Path(__file__).resolve().parents[1]
-# Files that contain the version -> a regex for the text before the version on its line.
+# Files that contain the version -> a regex for the text before the version.
 VERSION_PREFIXES = {
-    "raftkv/__init__.py": '__version__ = "',
-    "deploy/chart/Chart.yaml": "version: |appVersion: ",
-    "deploy/chart/values.yaml": "image: raftkv:",
+    "raftkv/__init__.py": '^__version__ = "',
+    "deploy/chart/Chart.yaml": "^version: |^appVersion: ",
+    "deploy/chart/values.yaml": "^image: raftkv:",
+    "README.md": "^Version ",
+    "docs/why.md": "raftkv is at version ",
+    "docs/operations/kubernetes.md": "/raftkv:",
+    "tools/e2e/chart.py": "/raftkv:",
 }
+# It lists the fields that were added since the last release.
+ADDED_FIELDS_TEST = "tests/unit/releases/test_group_responses.py"
 PACKAGE = "raftkv"
 SAMPLES = "tests/releases"
 CHANGELOG = "CHANGELOG.md"
@@ -79,11 +85,23 @@ def plan_edits(repository: Path, version: str, day: str) -> dict[str, tuple[str,
     edits = {CHANGELOG: (log, log.replace(UNRELEASED, f"{UNRELEASED}\n## {version} - {day}\n", 1))}
     for name, prefix_pattern in VERSION_PREFIXES.items():
         old = (repository / name).read_text("utf-8")
-        new, count = re.subn(rf"^({prefix_pattern})\d[\w.]*", rf"\g<1>{version}", old, flags=re.MULTILINE)
-        if not count:
-            raise ReleaseError(f"{name} has no version where this script expects one")
-        edits[name] = old, new
-    return edits
+        edits[name] = old, set_version(name, old, prefix_pattern, version)
+    old = (repository / ADDED_FIELDS_TEST).read_text("utf-8")
+    new = re.sub(r"^(ADDED_FIELDS: set\[str\] = )\{.*?\}$", r"\1set()", old, flags=re.MULTILINE | re.DOTALL)
+    return {**edits, ADDED_FIELDS_TEST: (old, new)}
+
+
+def set_version(name: str, text: str, prefix_pattern: str, version: str) -> str:
+    """Replace the versions in the text of the file ``name``. Raises ``ReleaseError`` if it has none.
+
+    A version that differs from the file's first one is the target of an upgrade, and becomes the next patch.
+    """
+    pattern = re.compile(rf"({prefix_pattern})(\d+\.\d+\.\d+)", re.MULTILINE)
+    if (first := pattern.search(text)) is None:
+        raise ReleaseError(f"{name} has no version where this script expects one")
+    major, minor, patch = parse_version(version)
+    next_patch = f"{major}.{minor}.{patch + 1}"
+    return pattern.sub(lambda match: match[1] + (version if match[2] == first[2] else next_patch), text)
 
 
 def write_format_samples(repository: Path, directory: Path) -> None:
