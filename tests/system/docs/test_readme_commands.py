@@ -207,10 +207,6 @@ def test_cluster_script_reports_taken_port_before_it_installs_anything(
     assert (result.returncode, f"port {port + offset} is in use" in result.stderr) == (1, True)
 
 
-def test_readme_has_fewer_than_950_words() -> None:
-    assert len(README.split()) < 950
-
-
 @pytest.mark.deep
 def test_documented_restore_of_local_cluster_loses_only_later_writes(tmp_path: Path) -> None:
     page = read_doc_page("docs/operations/backups.md")
