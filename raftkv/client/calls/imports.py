@@ -32,7 +32,7 @@ class ImportProgress(Result):
 
 
 class AsyncImportApi(ApiNamespace):
-    """``client.imports``: low-level calls for importing from etcd. They require the ``admin`` permission."""
+    """Low-level calls for importing from etcd. They require the ``admin`` permission."""
 
     async def send(self, part: bytes, *, timeout: Duration | None = None) -> ImportProgress:
         """Apply one part of an import. Parts are numbered, so a retry is applied only once.

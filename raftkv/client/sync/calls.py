@@ -128,7 +128,7 @@ class Elections(BlockingWrapper[AsyncElections]):
 
 
 class ImportApi(BlockingWrapper[AsyncImportApi]):
-    """``client.imports``: the steps of ``raftkv import``."""
+    """The steps of ``raftkv import``."""
 
     send = make_blocking(AsyncImportApi.send)
     requires_credentials = make_blocking(AsyncImportApi.requires_credentials)

@@ -13,6 +13,7 @@ import pytest
 import raftkv
 from raftkv import AsyncClient, Client, Put, RaftkvError, Txn
 from raftkv.client.calls.imports import AsyncImportApi
+from raftkv.client.sync.client import open_import_api
 from raftkv.client.sync.runner import CoroutineRunner
 from tests.support.api.node import RestNode
 from tests.support.virtual_time import MemoryLoop
@@ -85,7 +86,8 @@ def create_api_objects(client: Any) -> dict[str, Any]:
     factories = "txn view kept_lease lock read_write_lock campaign register partitions barrier queue"
     made = [call(getattr(client, name)) for name in (*factories.split(), "rate_limiter")]
     groups = [each for name, each in vars(client).items() if not name.startswith("_")]
-    everything = (client, client.watch("a"), *made, *groups)
+    imports = open_import_api(client) if isinstance(client, Client) else client._imports
+    everything = (client, imports, client.watch("a"), *made, *groups)
     return {type(each).__name__.removeprefix("Async"): each for each in everything}
 
 

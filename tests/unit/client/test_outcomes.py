@@ -213,9 +213,9 @@ async def test_group_removal_rejected_after_lost_response_has_unknown_outcome() 
 async def test_account_import_ignores_already_exists_only_after_lost_response() -> None:
     exists = StubResponse({"code": 9, "message": "etcdserver: user name already exists"}, 400)
     async with StubNode([CONNECTION_LOST, exists]) as node, AsyncClient(node.url) as client:
-        await client.imports.change_account("user/add", b"{}")
+        await client._imports.change_account("user/add", b"{}")
         with pytest.raises(BadRequest, match="already exists"):
-            await client.imports.change_account("user/add", b"{}")
+            await client._imports.change_account("user/add", b"{}")
 
 
 async def test_failed_lock_acquire_has_unknown_outcome_after_lost_response() -> None:

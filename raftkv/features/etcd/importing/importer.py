@@ -20,7 +20,7 @@ from operator import itemgetter
 from typing import IO, Any
 
 from raftkv.client.errors import Unreachable
-from raftkv.client.sync.client import Client
+from raftkv.client.sync.client import Client, open_import_api
 from raftkv.errors import BadRequest
 from raftkv.features.etcd.formats.json_format import JsonCodec
 from raftkv.features.etcd.formats.messages import get_message_class_by_name
@@ -102,7 +102,7 @@ def open_snapshot(file: IO[bytes], name: str) -> Iterator[EtcdSnapshotReader]:
 def finish_pending_import(client: Client) -> int:
     """Finish an import that another process started, and return the store's revision."""
     command = EtcdImport(import_id=WILDCARD_IMPORT_ID, part_number=1, part=FinishImport())
-    return client.imports.send(encode(command)).revision
+    return open_import_api(client).send(encode(command)).revision
 
 
 class EtcdImporter:
@@ -226,7 +226,7 @@ class EtcdImporter:
         """Send the import's next command. Return whether it must be repeated to finish its work."""
         self._command_number += 1
         command = EtcdImport(self._import_id, self._command_number, part)
-        return self._client.imports.send(encode(command)).more
+        return open_import_api(self._client).send(encode(command)).more
 
     def _advance_compact_revision(self, revision: int) -> None:
         if revision > self._compact_revision:
@@ -385,7 +385,7 @@ class EtcdImporter:
             get_message_class_by_name(f"etcdserverpb.{message_name}").DESCRIPTOR, fields
         )
         try:
-            self._client.imports.change_account(path, body, may_exist=self._accounts_may_exist)
+            open_import_api(self._client).change_account(path, body, may_exist=self._accounts_may_exist)
         except (BadRequest, Unreachable) as error:
             self.skip_messages.append(f"{description}: {error}")
             return False

@@ -6,7 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from typing import NamedTuple
 
-from raftkv.client.sync.client import Client
+from raftkv.client.sync.client import Client, open_import_api
 
 # Nodes that don't respond within this time are ignored.
 _STATUS_TIMEOUT_S = 5.0
@@ -26,7 +26,7 @@ def probe_security_settings(client: Client) -> SecuritySettings:
     Certificates count as required if all responding nodes require them, and TLS as used if all of the
     client's endpoints use it.
     """
-    requires_credentials = client.imports.requires_credentials()
+    requires_credentials = open_import_api(client).requires_credentials()
     with ThreadPoolExecutor() as threads:
         probes = threads.map(partial(client.nodes.status, timeout=_STATUS_TIMEOUT_S), client.nodes.urls())
         reports = [probe.report for probe in probes if probe.report is not None]
