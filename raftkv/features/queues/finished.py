@@ -10,7 +10,7 @@ from raftkv.archive.records import ChangeId, ChangeRecord
 from raftkv.database.auth.permissions import Action
 from raftkv.database.history.reading import require_archive
 from raftkv.features.queues.executor import QueueExecutor
-from raftkv.features.queues.story import JobStory
+from raftkv.features.queues.story import ReconstructedStory
 from raftkv.features.queues.story_reader import LastChange, StoryReader
 from raftkv.features.recipes import prefix_range_end
 from raftkv.state_machine.store.row import Item, unpack_item
@@ -23,7 +23,7 @@ _MAX_INDEX_CHANGES = 500
 class FinishedJobsPage(NamedTuple):
     """Finished jobs, newest first."""
 
-    stories: list[JobStory]
+    stories: list[ReconstructedStory]
     # The next page's ``before``, or None on the last page.
     cursor: ChangeId | None
     # Jobs that finished before this Unix time may be missing from all pages. 0 if none are.
