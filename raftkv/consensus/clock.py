@@ -16,7 +16,7 @@ Rules:
 Observed times are held only in memory. A new leader needs the votes of a majority, and at least one of those
 voters has observed the previous leader's time, unless they have all restarted since. In that case the clock
 resumes from the last log entry, which can extend leases but never shortens them.
-``server/monitors/housekeeping.py`` bounds the extension.
+``server/housekeeping.py`` bounds the extension.
 """
 
 from __future__ import annotations

@@ -19,7 +19,7 @@ from structlog.typing import EventDict
 
 from raftkv.base.logs import redirect_logs
 from raftkv.server.background import TASK_FAILED_MESSAGE
-from raftkv.server.monitors.history import ARCHIVE_NAME
+from raftkv.server.history import ARCHIVE_NAME
 from raftkv.sim.faults.swarm import (
     BOOTSTRAP_FAULT,
     CORRUPT_SNAPSHOT_FAULT,

@@ -15,7 +15,7 @@ from raftkv.archive.guard import ArchiveErrorGuard, FlushBatch
 from raftkv.database.history import merging, reading
 from raftkv.database.history.merging import attach_history_positions
 from raftkv.database.history.point_in_time import HistoryPosition, PointInTime
-from raftkv.server.monitors import handover
+from raftkv.server import history_guard
 from raftkv.state_machine.engine.timeline import Timeline
 from tools.mutants import history_scenarios as scenarios
 from tools.mutants.mutant import Mutant
@@ -119,7 +119,7 @@ ALL = (
     ),
     Mutant(
         "member with the only history copy removed",
-        ((handover, "find_removal_blocker", _noop),),
+        ((history_guard, "find_removal_blocker", _noop),),
         scenario=scenarios.only_member_replaced,
     ),
     Mutant(

@@ -9,7 +9,7 @@ from typing import Any
 from raftkv.consensus.log import Log
 from raftkv.consensus.roles import Leader
 from raftkv.protocol.numbered_keys import SequencedKey
-from raftkv.server.monitors.housekeeping import LeaderHousekeeper
+from raftkv.server.housekeeping import LeaderHousekeeper
 from raftkv.sim.node.checked_node import ObservedKvMachine
 from raftkv.state_machine.commands.commands import Tick
 from raftkv.state_machine.commands.results import Result

@@ -9,6 +9,7 @@ from raftkv.base.logs import get_logger
 from raftkv.database.status import DashboardStatus
 from raftkv.server.bootstrap import startup
 from raftkv.server.environment import NodeContext, NodeEnvironment, TaskIntervals
+from raftkv.server.housekeeping import LeaderHousekeeper
 from raftkv.server.machine_errors import SkippedCustomCommandMonitor
 from raftkv.server.monitors.alarms import AlarmMonitor
 from raftkv.server.monitors.catch_up import CatchUpMonitor
@@ -18,7 +19,6 @@ from raftkv.server.monitors.data_dir import DataDirMonitor
 from raftkv.server.monitors.data_loss import DataLossMonitor
 from raftkv.server.monitors.disk_space import DiskSpaceMonitor, LocalDiskSpace
 from raftkv.server.monitors.divergence import DivergenceMonitor
-from raftkv.server.monitors.housekeeping import LeaderHousekeeper
 from raftkv.server.monitors.log_monitor import StuckLogMonitor
 from raftkv.server.monitors.memory import MemoryMonitor
 from raftkv.server.monitors.rejection import NodeRejectionMonitor

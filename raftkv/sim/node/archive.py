@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 import apsw
 
 from raftkv.archive.file import ArchiveFile
-from raftkv.server.monitors.history import ARCHIVE_NAME
+from raftkv.server.history import ARCHIVE_NAME
 from raftkv.sim.world.files import SimFileSystem
 
 # A commit needs this much free space on the server's simulated disk, for its journal.

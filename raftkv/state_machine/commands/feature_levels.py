@@ -4,7 +4,7 @@ A *feature level* is a version number for the set of commands that a state machi
 machine would ignore an unknown command, and its state would diverge from the other nodes. Therefore, adding a
 command or changing a command's meaning requires raising ``FEATURE_LEVEL``.
 
-A cluster moves to a level once all members support it (``server/monitors/housekeeping.py``). Until then, no
+A cluster moves to a level once all members support it (``server/housekeeping.py``). Until then, no
 node proposes a command of that level (``KvMachine.check_command_supported``). A node stops if its log
 contains a higher level than its release supports.
 """

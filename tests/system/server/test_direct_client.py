@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from raftkv.server.monitors.self_add import create_join_client
+from raftkv.server.self_add import create_join_client
 from tools.harness.embedded import make_configs, running_node
 
 

@@ -8,7 +8,7 @@ from unittest.mock import patch
 
 import pytest
 
-from raftkv.server.monitors.housekeeping import build_version_report
+from raftkv.server.housekeeping import build_version_report
 from raftkv.state_machine.commands.operations import Increment
 from tests.support.state_machine.next_release import NEXT_LEVEL, next_release
 from tools.harness.cluster import launch_cluster

@@ -10,7 +10,7 @@ from typing import Any
 import apsw
 import pytest
 
-from raftkv.server.monitors.history import ARCHIVE_NAME
+from raftkv.server.history import ARCHIVE_NAME
 from tools.harness.cluster import HarnessNode, ProcessCluster, launch_cluster
 
 MINIMAL_RETENTION = ("--snapshot-margin-bytes", "1", "--history-changes", "1")

@@ -27,7 +27,7 @@ SLOW_TIMERS = ("--heartbeat=2s", "--election-timeout-min=10s", "--election-timeo
 @pytest.fixture
 def always_campaign_early(monkeypatch: pytest.MonkeyPatch) -> None:
     """Skip the search for a leader. A cut relay doesn't refuse connections, so the node would wait."""
-    monkeypatch.setattr("raftkv.server.monitors.restart_election._may_lead", lambda peer: False)
+    monkeypatch.setattr("raftkv.server.restart_election._may_lead", lambda peer: False)
 
 
 def delay_handshakes(monkeypatch: pytest.MonkeyPatch, distant_node: HarnessNode) -> None:

@@ -29,7 +29,7 @@ def propose_and_wait(cluster: ReplicaCluster, server: ReplicaServer, command: by
 
 
 def propose_due_ticks(cluster: ReplicaCluster) -> None:
-    """Make the leader propose a tick when a lease is due, like ``server/monitors/housekeeping.py``."""
+    """Make the leader propose a tick when a lease is due, like ``server/housekeeping.py``."""
     for server in cluster.live_servers:
         now_ms = server.replica.node.cluster_time_ms
         if now_ms is not None and server.machine.next_expiry_ms <= now_ms:

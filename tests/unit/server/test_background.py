@@ -13,7 +13,7 @@ from raftkv import Node
 from raftkv.consensus.types import InvariantViolation
 from raftkv.errors import FatalNodeError
 from raftkv.server.background import BackgroundTaskSupervisor
-from raftkv.server.monitors.housekeeping import LeaderHousekeeper
+from raftkv.server.housekeeping import LeaderHousekeeper
 from tests.support.logs import capture_logs
 from tests.support.virtual_time import advance
 from tools.harness.embedded import make_configs

@@ -8,8 +8,8 @@ import pytest
 
 from raftkv.consensus.types import NodeId
 from raftkv.replica.interfaces import PeerView
-from raftkv.server.monitors import housekeeping
-from raftkv.server.monitors.housekeeping import build_version_report, common_feature_level
+from raftkv.server import housekeeping
+from raftkv.server.housekeeping import build_version_report, common_feature_level
 from raftkv.state_machine.commands import feature_levels as kv_levels
 
 N2 = NodeId("n2")

@@ -12,7 +12,7 @@ from raftkv.consensus.types import Membership, NodeId
 from raftkv.errors import NoQuorum
 from raftkv.replica.interfaces import PeerView
 from raftkv.server.environment import TaskIntervals
-from raftkv.server.monitors.housekeeping import LeaderHousekeeper
+from raftkv.server.housekeeping import LeaderHousekeeper
 from raftkv.state_machine.commands.commands import RaiseFeatureLevel, Tick, TrimHistory
 from raftkv.state_machine.commands.feature_levels import FEATURE_LEVEL
 from tests.support.database.lock_node import FakeLockNode

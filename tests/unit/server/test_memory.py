@@ -19,7 +19,7 @@ from raftkv.database.types import Quota
 from raftkv.errors import Overloaded, QuotaExceeded
 from raftkv.replica.interfaces import PeerView
 from raftkv.server import memory
-from raftkv.server.monitors.housekeeping import LeaderHousekeeper
+from raftkv.server.housekeeping import LeaderHousekeeper
 from raftkv.server.monitors.memory import (
     KEY_OVERHEAD_BYTES,
     LEASE_OVERHEAD_BYTES,

@@ -19,9 +19,9 @@ from raftkv.base.logs import get_logger
 from raftkv.consensus.types import NodeId
 from raftkv.database.status import ClockStatus
 from raftkv.server.environment import IoThread, NodeContext, NodeEnvironment
+from raftkv.server.history_guard import HistoryGuard
 from raftkv.server.memory import MemoryBudget
 from raftkv.server.monitors.clock_offset import MAX_OFFSET_MS, ClockOffsetMonitor
-from raftkv.server.monitors.handover import ArchiveHandoverGuard
 from raftkv.state_machine.store.row import to_stored_key
 
 logger = get_logger(__name__)
@@ -55,7 +55,7 @@ class HistoryServices:
         self._peer_reports: dict[NodeId, PeerArchiveReport] = {}
         self._create_clock_and_archive(environment)
         # Blocks the removal of a member whose archive has history that the others lack.
-        self.handover_guard = ArchiveHandoverGuard(context, self.archive)
+        self.guard = HistoryGuard(context, self.archive)
 
     def _create_clock_and_archive(self, environment: NodeEnvironment) -> None:
         if environment.wall_clock is None:
@@ -185,7 +185,7 @@ class HistoryServices:
 
     def status_fields(self) -> dict[str, Any]:
         """Return the fields about the local clock and archive for the status report sent to peers."""
-        return {**self._clock_and_archive_fields(), **self.handover_guard.status_fields()}
+        return {**self._clock_and_archive_fields(), **self.guard.status_fields()}
 
     def _clock_and_archive_fields(self) -> dict[str, Any]:
         if self._wall_clock is None:

@@ -90,7 +90,7 @@ def find_removal_blocker(
     return None
 
 
-class ArchiveHandoverGuard:
+class HistoryGuard:
     """The consensus node's removal check, which blocks membership changes that would lose history.
 
     ``archive`` is the local archive, or None if archiving is disabled.
