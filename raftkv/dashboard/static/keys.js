@@ -76,7 +76,7 @@ export function keysView(container, signal, { prefix = "", key, search = "", rol
     columns(h("div", { class: "stack" }, browser, changes, mayReadAll && deleted), panel),
   );
   refresh();
-  followChanges(signal, () => reloadList());
+  followChanges(signal, (revision) => reloadList(revision));
   if (key) return keyPanel(panel, signal, key, refresh);
   if (rollback && mayRollBack) return setChildren(panel, rollbackPanel(prefix, refresh));
   setChildren(panel, mayCreate && newKeyPanel(prefix, (key) => navigate({ key })));
@@ -118,11 +118,12 @@ async function* fetchKeyPages(prefix, isFlat, wantsValues) {
   }
 }
 
-/** Return a function that lists more keys with each call. It resolves to {rows, status, hasMore} so far. */
+/** Return a function that lists more keys with each call. It resolves to {rows, status, hasMore, revision}. */
 function makeKeyLister({ prefix, key: selected, search }) {
   let previewBytes = 0;
   let isPreviewMissing = false;
   let searched = 0;
+  let revision;
   const rows = [];
   const pages = fetchKeyPages(prefix, Boolean(search), () => previewBytes < MAX_PREVIEW_BYTES_PER_CLICK);
   const relativeName = (key) => displayBytes(key.slice(prefix.length) || key);
@@ -150,6 +151,7 @@ function makeKeyLister({ prefix, key: selected, search }) {
         rows.push([key, keyLink, value !== undefined && valuePreview(item)]);
       }
       searched += page.items.length;
+      revision ??= page.stale ? 0 : page.revision;
       stale ||= staleNotice(page);
     }
     const summary = search
@@ -160,7 +162,7 @@ function makeKeyLister({ prefix, key: selected, search }) {
       summary && mutedText(summary),
       isPreviewMissing && mutedText("There is too much data to preview every value. Open a key to see it."),
     ];
-    return { rows, status, hasMore };
+    return { rows, status, hasMore, revision };
   };
 }
 
@@ -173,8 +175,11 @@ function renderKeyList(container, query) {
   ];
   let listMore = makeKeyLister(query);
   let clickCount = 0;
+  let shownRevision = 0;
+  let loading;
 
-  function draw({ rows, status, hasMore }) {
+  function draw({ rows, status, hasMore, revision }) {
+    shownRevision = revision;
     const focusedLink = items.contains(document.activeElement) && document.activeElement.href;
     patchChildren(
       items,
@@ -191,15 +196,17 @@ function renderKeyList(container, query) {
     patchChildren(statusBox, status);
     moreButton.hidden = !hasMore;
   }
-  async function loadMore() {
+  function loadMore() {
     clickCount++;
-    draw(await listMore());
+    loading = runAndReport(errorBox, async () => draw(await listMore()));
   }
-  const moreButton = button("More", () => runAndReport(errorBox, loadMore), { hidden: "" });
+  const moreButton = button("More", loadMore, { hidden: "" });
   setChildren(container, statusBox, scrollArea("Keys and folders", items), errorBox, row(moreButton));
-  runAndReport(errorBox, loadMore);
+  loadMore();
 
-  return async () => {
+  return async (revision) => {
+    await loading;
+    if (revision <= shownRevision) return;
     if (hasSelection(items)) return false;
     const count = clickCount;
     const relist = makeKeyLister(query);

@@ -26,8 +26,7 @@ export function lessonsView(container, signal, query) {
     if (signal.aborted) return;
     if (query.lesson && !Object.hasOwn(lessons, query.lesson))
       throw new Error("There is no such lesson. Choose one under Lessons.");
-    if (query.lesson || query.algorithm || query.actions)
-      return runPlayer(container, signal, query, lessons);
+    if (query.lesson || query.algorithm || query.actions) return runPlayer(container, signal, query, lessons);
     const openFile = (file) =>
       runAndReport(errorBox, () => showTraces({ method: "POST", body: file, timeout: 60_000 }));
     setChildren(container, errorBox, menu(lessons, openFile));

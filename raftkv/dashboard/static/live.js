@@ -28,7 +28,7 @@ export function liveCard(title, signal, load, ...staticContent) {
 }
 
 /**
- * Call `reload` while the page is visible, if the store may have changed, until `signal` aborts.
+ * Call `reload(revision)` while the page is visible, if the store may have changed, until `signal` aborts.
  *
  * It polls, because a watch would deliver every change of a busy store. `reload` may resolve to false to be
  * called again. Its errors are ignored: the health banner reports an outage.
@@ -41,7 +41,8 @@ export function followChanges(signal, reload) {
       // In a sharded store, the other groups have revisions of their own.
       if (revision === seenRevision && !cluster.group) return;
       const startedAt = performance.now();
-      if ((await reload().catch(() => false)) !== false) seenRevision = revision;
+      if ((await reload(cluster.group ? Infinity : revision).catch(() => false)) !== false)
+        seenRevision = revision;
       await sleep(Math.min(FOLLOW_PAUSE_FACTOR * (performance.now() - startedAt), 30_000));
     }),
   );

@@ -124,7 +124,7 @@ def test_following_costs_nothing_on_an_idle_store_and_little_on_a_busy_one(
     page.on("request", lambda request: urls.append(request.url))
     click(page, "Keys")
     wait_for_polls(10)
-    assert count("/v1/kv?") <= 2
+    assert count("/v1/kv?") == 1
     urls.clear()
     for number in range(500):
         client.put("busy", str(number))

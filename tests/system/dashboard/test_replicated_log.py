@@ -135,7 +135,7 @@ def test_nodes_without_terms_get_rows_and_leader_never_lags(page: Page, cluster:
 
     page.route("**/v1/overview*", respond_like_busy_node_without_terms)
     page.goto(f"{cluster.nodes[0].url}/ui")
-    expect(page.locator(".log-entry.committed[data-index='100']")).to_have_text(["?"] * 3)
+    expect(page.locator(".log-entry.committed[data-index='153']")).to_have_text(["?"] * 3)
     expect(find_node_row(page, cluster.leader().name).locator("[data-head=Lag]")).to_have_text("0")
     page.unroute_all(behavior="ignoreErrors")
 
