@@ -20,10 +20,9 @@ from raftkv.backup.source import open_backup
 from raftkv.base.platforms import require_unix
 from raftkv.config import Address, Config, parse_cluster_members
 from raftkv.consensus.types import NodeId
-from raftkv.server.bootstrap.rules import build_promotion_warnings
 from raftkv.state_machine.engine.restore import choose_unused_revision, convert_for_new_cluster
 from raftkv.state_machine.store.row import MAX_REVISION
-from raftkv.storage.backup import BackupSummary, read_backup_chunks
+from raftkv.storage.backup import BackupSummary, build_promotion_warnings, read_backup_chunks
 from raftkv.storage.bootstrap import check_directory_empty, write_restored_data
 from raftkv.storage.datadir import lock_data_dir
 from raftkv.storage.disk import OsFileSystem

@@ -7,7 +7,7 @@ been verified.
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -137,3 +137,14 @@ class _HashingReader:
 
     def close(self) -> None:
         self._file.close()
+
+
+def build_promotion_warnings(old_membership: Membership, initial_members: Collection[str]) -> list[str]:
+    """Return a warning for each learner that a restore makes a voter, as it does all initial members."""
+    return [
+        f"{learner.node} was a learner, but the restore makes it a voter, which changes the majority. To "
+        "keep it a learner, leave it out of --cluster, and don't restore on it. Afterwards, start it with an "
+        "empty data directory and --join, and run raftkv member add --learner"
+        for learner in old_membership.learners
+        if learner.node in initial_members and not learner.promote
+    ]

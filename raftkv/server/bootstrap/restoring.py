@@ -39,10 +39,10 @@ from raftkv.server.bootstrap.rules import (
     InitialMemberMessage,
     RestorePoint,
     build_local_member_info,
-    build_promotion_warnings,
     decode_bootstrap_message,
     encode_bootstrap_message,
 )
+from raftkv.storage.backup import build_promotion_warnings
 from raftkv.storage.bootstrap import load_or_create_identity
 from raftkv.storage.files import FileSystem
 from raftkv.storage.identity import NodeIdentity, generate_hex_id, read_identity

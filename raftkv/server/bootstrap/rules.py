@@ -19,7 +19,7 @@ The same data directories never form two clusters, because:
 from __future__ import annotations
 
 from base64 import b64decode, b64encode
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass
 from typing import Any, NamedTuple
 
@@ -216,17 +216,6 @@ def build_initial_cluster_state(
     batch_id = BatchId(creator.directory_id, incarnation=0, seq=1, low_watermark=1)
     entries.append((EntryKind.BATCH, encode_batch(batch_id, [encode(RaiseFeatureLevel(feature_level))])))
     return InitialClusterState(cluster_id, dict(voters_and_addresses.addresses), tuple(entries), min_revision)
-
-
-def build_promotion_warnings(old_membership: Membership, initial_members: Collection[str]) -> list[str]:
-    """Return a warning for each learner that a restore makes a voter, as it does all initial members."""
-    return [
-        f"{learner.node} was a learner, but the restore makes it a voter, which changes the majority. To "
-        "keep it a learner, leave it out of --cluster, and don't restore on it. Afterwards, start it with an "
-        "empty data directory and --join, and run raftkv member add --learner"
-        for learner in old_membership.learners
-        if learner.node in initial_members and not learner.promote
-    ]
 
 
 def may_accept_initial_state(
