@@ -102,6 +102,7 @@ async def test_foreign_cluster_hello_does_not_stop_node_that_ever_had_peer(tmp_p
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("old_voters_are_down")
 @pytest.mark.parametrize("origin", ["recovered", "restored"])
 async def test_foreign_cluster_hello_does_not_stop_recovered_or_restored_node(
     tmp_path: Path, origin: str

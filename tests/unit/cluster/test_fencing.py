@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from functools import partial
 from pathlib import Path
 
@@ -44,7 +45,8 @@ def test_fenced_nodes_serve_only_their_status(start_cluster: StartCluster) -> No
     operator.settle()
     assert all(call.done() for call in waiting)
     # The harness can't parse etcd's stream of JSON objects, so its request ends with an error.
-    waiting[-1].exception()
+    with pytest.raises(json.JSONDecodeError):
+        waiting[-1].result()
     for node in (n1, n2):
         for method, path, body in [
             ("PUT", "/v1/kv/a", {}),
