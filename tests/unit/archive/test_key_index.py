@@ -272,8 +272,11 @@ async def test_names_of_expired_keys_leave_the_file_of_an_idle_store(tmp_path: P
     node.file.close()
 
 
-async def test_stale_entries_do_not_make_eviction_take_more_history(tmp_path: Path) -> None:
-    """Long keys make the index a third of the file."""
+async def test_stale_entries_do_not_make_eviction_take_more_history(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Long keys make the index almost half of the file. Steps are small, as in a large archive."""
+    monkeypatch.setattr(file, "_STEP_ROWS", 50)
     oldest_revisions = []
     for is_merged in (False, True):
         node = ArchivedMachine(tmp_path / str(is_merged))
