@@ -154,9 +154,10 @@ async def test_zeroed_page_is_detected(tmp_path: Path, step: int) -> None:
     ("key_bytes", "value_bytes"),
     [
         (1500, 1),
+        (600, 3900),
         *(
             pytest.param(*sizes, marks=pytest.mark.deep)
-            for sizes in [(5, 9000), (600, 3900), (990, 1), (4096, 1), (4096, 4000), (8192, 1)]
+            for sizes in [(5, 9000), (990, 1), (4096, 1), (4096, 4000), (8192, 1)]
         ),
     ],
 )

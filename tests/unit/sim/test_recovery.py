@@ -43,7 +43,7 @@ def test_only_members_that_cannot_repair_their_data_are_replaced(
 @pytest.mark.deep
 def test_sharded_simulation_fails_if_member_stays_unhealthy(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(
-        "raftkv.sim.run.find_health_problems", lambda server: ["it is ill"] * (server.name == "n21")
+        "raftkv.sim.run.find_health_problems", lambda server, _: ["it is ill"] * (server.name == "n21")
     )
     monkeypatch.setattr("raftkv.sim.sharding.groups._SETTLE_TIMEOUT_MS", 15_000.0)
     assert "n21: it is ill" in str(simulate_seed(1, group_count=2).failure)
