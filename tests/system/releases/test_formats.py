@@ -10,6 +10,7 @@ from contextlib import closing, contextmanager
 from datetime import timedelta
 from pathlib import Path
 
+import apsw
 import pytest
 import urllib3
 from pydantic import BaseModel
@@ -221,6 +222,16 @@ def test_history_archive_of_each_release_is_readable(store: Path, tmp_path: Path
             assert (archive.loss.cause, archive.loss.is_cluster_wide) == (LossCause.NEVER_RECEIVED, True)
 
 
+@parametrize_stores("raft", since="0.9.0")
+def test_merged_key_index_of_each_release_is_readable(store: Path, tmp_path: Path) -> None:
+    copy = Path(shutil.copy(store / "merged-index.sqlite", tmp_path))
+    with closing(apsw.Connection(str(copy))) as connection:
+        assert connection.execute("SELECT count(*) FROM keys WHERE key = ?", (b"config/color",)).get == 3
+    with closing(ArchiveFile(copy, read_identity(OsFileSystem(), store / "n1").cluster_id)) as archive:
+        changes = archive.read_key_history(b"config/color", before=1_000, limit=10)
+    assert [change.old and unpack_item(change.old).value for change in changes] == [b"green", b"red", None]
+
+
 @backups
 @parametrize_stores("paxos")
 def test_backup_of_each_release_passes_verification(store: Path, name: str, tmp_path: Path) -> None:
@@ -333,4 +344,10 @@ def test_recovered_node_of_each_release_knows_which_cluster_to_fence(store: Path
 @parametrize_stores("conflict", since="0.4.0")
 def test_cluster_conflict_marker_of_each_release_is_recognized(store: Path) -> None:
     with pytest.raises(FatalNodeError, match="a member of the original cluster"):
+        check_no_conflict_marker(OsFileSystem(), store)
+
+
+@parametrize_stores("log-conflict", since="0.9.0")
+def test_log_conflict_marker_of_each_release_is_recognized(store: Path) -> None:
+    with pytest.raises(FatalNodeError, match=r"lack committed entries that this node has \(entry 7 of term"):
         check_no_conflict_marker(OsFileSystem(), store)
