@@ -139,13 +139,14 @@ def release(
         for name, (_, new) in edits.items():
             (repository / name).write_text(new, "utf-8")
         write_samples(repository, repository / samples)
+
+        # Without --force, a rule that ignores files such as *.log would leave out samples.
+        git(repository, "add", "--all", "--force", "--", samples)
+        git(repository, "commit", "--quiet", "--all", "--message", f"Release {version}")
     except BaseException:
         git(repository, "restore", "--", *edits)
+        git(repository, "rm", "--quiet", "-r", "--force", "--ignore-unmatch", "--", samples)
         raise
-
-    # Without --force, a rule that ignores files such as *.log would leave out samples.
-    git(repository, "add", "--all", "--force", "--", samples)
-    git(repository, "commit", "--quiet", "--all", "--message", f"Release {version}")
     git(repository, "tag", "--annotate", f"v{version}", "--message", f"raftkv {version}")
     print(f"Tagged v{version}. Build it with ./scripts/e2e packages, and push the commit and the tag.")
 

@@ -150,3 +150,10 @@ def test_failed_sample_generation_leaves_repository_unchanged(repository: Path) 
     with pytest.raises(ReleaseError, match="samples"):
         script.release(repository, "7.8.9", dry_run=False)
     assert (git(repository, "status", "--porcelain"), list_releases(repository)) == ("", [])
+
+
+def test_failed_commit_leaves_repository_unchanged(repository: Path) -> None:
+    git(repository, "config", "user.name", "")
+    with pytest.raises(ReleaseError, match="git commit"):
+        release(repository, "7.8.9", dry_run=False)
+    assert (git(repository, "status", "--porcelain", "--ignored"), list_releases(repository)) == ("", [])
