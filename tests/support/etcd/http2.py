@@ -9,7 +9,7 @@ from typing import Any
 import ngh2
 
 from tests.support.api.node import RestNode
-from tests.support.etcd.grpc_client import METHODS
+from tests.support.etcd.methods import METHODS
 
 
 def new_client() -> ngh2.Connection:

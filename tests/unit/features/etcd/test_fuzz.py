@@ -21,7 +21,7 @@ from raftkv.features.etcd.formats.json_format import JsonCodec, JsonStreamSplitt
 from raftkv.features.etcd.formats.messages import ProtobufCodec, get_message_class
 from tests.support.api.client import encode_http_request
 from tests.support.api.node import RestNode
-from tests.support.etcd.grpc_client import METHODS
+from tests.support.etcd.methods import METHODS
 from tests.support.etcd.servers import GatewayClient, encode_body
 from tests.support.fuzz.mutations import mutated_bytes
 from tests.support.scale import examples

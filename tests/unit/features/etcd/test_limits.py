@@ -13,8 +13,8 @@ from raftkv.database.large_requests import wait_for_time_slice
 from raftkv.features.etcd.api.calls import PART_BYTES
 from raftkv.features.etcd.formats.messages import ProtobufCodec, get_message_class
 from tests.support.api.node import RestNode
-from tests.support.etcd.grpc_client import METHODS
 from tests.support.etcd.http2 import new_client, open_streams, start_call
+from tests.support.etcd.methods import METHODS
 from tests.support.etcd.servers import GatewayClient
 from tests.support.virtual_time import MemoryLoop
 

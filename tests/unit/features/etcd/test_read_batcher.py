@@ -16,8 +16,8 @@ from raftkv.features.etcd.api import read_batcher
 from raftkv.features.etcd.api.status import GrpcError, StatusCode
 from raftkv.features.etcd.formats.messages import ProtobufCodec, get_message_class
 from tests.support.api.node import RestNode
-from tests.support.etcd.grpc_client import METHODS
 from tests.support.etcd.http2 import new_client, start_call
+from tests.support.etcd.methods import METHODS
 from tests.support.logs import capture_logs
 
 RANGE = METHODS["Range"]
