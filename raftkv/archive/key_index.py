@@ -40,6 +40,8 @@ _MIN_STALE_SHARE = 1 / 128
 # A step's size is converted into numbers of entries. Each moved entry may change a page of its own.
 _STEP_BYTES_PER_MOVED_ENTRY = 1_000
 _STEP_BYTES_PER_SCANNED_ENTRY = 200
+# A step moves about 8,000 entries, so a merge is eight times as fast as the writes.
+_MAX_NEW_CHANGES_PER_STEP = 1_000
 
 _ENTRY_BYTES_SQL = f"length(key) + length({sqlite.PADDING_SQL}) + 16"
 
@@ -113,6 +115,8 @@ class KeyIndex:
         self.loaded_id = self._state.merged_id
         # The size of the changes that were loaded since the last merge began.
         self._recent_change_bytes = 0.0
+        # ``loaded_id`` at this connection's last merge step.
+        self._loaded_id_at_step: int | None = None
 
     def _fetch_row(self, query: str, *values: Any) -> Any:
         """Return the first row, or None."""
@@ -271,11 +275,21 @@ class KeyIndex:
     def is_merge_due(self, file_bytes: int) -> bool:
         """Return whether a merge is in progress, or should start. ``file_bytes`` is the file's size."""
         return (
-            self._state.merge is not None
+            self.is_merging
             or self.measure_memory_bytes() > self._max_memory_bytes
             or min(self._recent_change_bytes, file_bytes) > _MAX_RECENT_CHANGE_BYTES
             or self._state.stale_bytes > _MAX_STALE_SHARE * file_bytes
         )
+
+    def count_due_steps(self) -> int:
+        """Return how many steps a due merge must make now. If writes outran it, memory would keep growing."""
+        if not self.is_merging or self._loaded_id_at_step is None:
+            return 1
+        return max(1, (self.loaded_id - self._loaded_id_at_step) // _MAX_NEW_CHANGES_PER_STEP)
+
+    @property
+    def is_merging(self) -> bool:
+        return self._state.merge is not None
 
     def merge_step(self, step_bytes: int, file_bytes: int) -> None:
         """Start or continue a merge. This changes about ``step_bytes`` of the file, more with long keys."""
@@ -296,6 +310,7 @@ class KeyIndex:
         moved_sql = f"FROM recent_keys WHERE {in_step} AND change_id <= ?"
         for statement in ("INSERT INTO keys (key, revision, change_id) SELECT *", "DELETE"):
             self._connection.execute(f"{statement} {moved_sql}", (*start, *end, merge.last_id))
+        self._loaded_id_at_step = self.loaded_id
         next_key, next_revision = end
         if next_key == LAST_KEY:
             self._save_state(state._replace(merged_id=merge.last_id, merge=None))

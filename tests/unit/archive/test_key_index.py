@@ -236,6 +236,19 @@ def test_merge_is_only_due_when_memory_is_full_and_frees_it_in_steps(
     assert archive._index.measure_memory_bytes() == 0
 
 
+def test_writes_cannot_outrun_a_merge(archive: ArchiveFile) -> None:
+    """The archive's thread alternates between flushes and merging, and a flush can be larger than a step."""
+    keys = [b"%05d" % number for number in range(10_000)]
+    archive.max_index_memory_bytes = 1 << 20
+    archive.close()
+    peak_bytes = 0
+    for _ in range(20):
+        write(archive, keys)
+        peak_bytes = max(peak_bytes, archive._load_index().measure_memory_bytes())
+        archive.merge_index()
+    assert archive.max_index_memory_bytes < peak_bytes < 1.5 * archive.max_index_memory_bytes
+
+
 def test_large_values_start_a_merge_so_that_a_restart_reads_little(
     archive: ArchiveFile, monkeypatch: pytest.MonkeyPatch
 ) -> None:
