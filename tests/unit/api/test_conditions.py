@@ -2,10 +2,16 @@
 
 from __future__ import annotations
 
+import re
+
 import pytest
 
+from raftkv.api.route_list import list_routes
+from raftkv.features.installed import FEATURES
 from tests.support.api.client import Connection, Headers
 from tests.support.api.node import RestNode
+from tests.support.etcd.node import etcd_node
+from tests.support.virtual_time import MemoryLoop
 
 ABSENT = "/v1/kv/absent"
 PRESENT = "/v1/kv/present"  # this key is at revision 2, and the store is at revision 3
@@ -170,3 +176,53 @@ def test_malformed_or_multiple_conditions_are_rejected_with_400(
         reply = client.request(method, PRESENT + query, headers, b"new")
         assert (reply.status, reply.json["code"]) == (400, "bad_request")
     assert node.store.revision == 3
+
+
+# -- writes that evaluate no precondition ------------------------------------------------------------------
+
+DATE = "Sat, 01 Jan 2000 00:00:00 GMT"
+PRECONDITIONS = [("If-Match", '"999"'), ("if-none-match", "*"), ("If-Unmodified-Since", DATE)]
+
+
+@pytest.mark.parametrize("header", PRECONDITIONS)
+def test_every_writing_route_evaluates_a_false_precondition_or_rejects_it(
+    client: Connection, header: tuple[str, str]
+) -> None:
+    evaluating_routes = []
+    for route in list_routes(FEATURES):
+        if route.method == "GET":
+            continue
+        path = route.path.replace("{key}", "present").replace("tokens/{id}", "tokens/shop~5f0c1a2b3c4d")
+        path = re.sub(r"{\w+}", "1", path)
+        reply = client.request(route.method, path, [header])
+        if reply.status == 412:
+            evaluating_routes.append(route.name)
+        else:
+            assert reply.status == 400, route.name
+            assert f"can't evaluate {header[0].title()}" in reply.json["detail"], route.name
+    assert evaluating_routes == ([] if header[1] == DATE else ["PUT /v1/kv/{key}", "DELETE /v1/kv/{key}"])
+    assert client.request("GET", PRESENT).headers["raftkv-revision"] == "3"
+
+
+@pytest.mark.parametrize("header", PRECONDITIONS)
+def test_range_is_deleted_only_without_a_precondition_and_listed_with_one(
+    client: Connection, header: tuple[str, str]
+) -> None:
+    assert client.request("DELETE", "/v1/kv?prefix=p", [header]).status == 400
+    assert len(client.request("GET", "/v1/kv?prefix=p", [header]).json["items"]) == 1
+    assert client.request("DELETE", "/v1/kv?prefix=p").json["deleted"] == 1
+
+
+@pytest.mark.parametrize(("etag", "status"), [('"2"', 200), ('"1"', 412)])
+def test_if_match_takes_the_place_of_if_unmodified_since(client: Connection, etag: str, status: int) -> None:
+    headers = [("If-Match", etag), ("If-Unmodified-Since", DATE)]
+    assert client.request("PUT", PRESENT, headers, b"new").status == status
+    assert client.request("DELETE", "/v1/kv?prefix=p", headers).status == 400
+
+
+def test_etcd_gateway_rejects_a_precondition(loop: MemoryLoop) -> None:
+    with etcd_node(loop) as node, Connection(node) as client:
+        body = b'{"key": "aw==", "value": "dg=="}'
+        assert client.request("POST", "/v3/kv/put", [("If-None-Match", "*")], body).status == 400
+        assert client.request("GET", "/v1/kv/k").status == 404
+        assert client.request("POST", "/v3/kv/put", body=body).status == 200
