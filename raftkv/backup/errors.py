@@ -24,6 +24,10 @@ class DestinationUnavailable(BackupError):
     """The object store is unreachable or overloaded. A retry may succeed."""
 
 
+class OnlyOneGroup(BackupError):
+    """An intact snapshot has only one group of a sharded store."""
+
+
 class BadArgument(BackupError):
     """An invalid argument. The message uses Python argument names, and ``cli_message`` uses CLI options."""
 

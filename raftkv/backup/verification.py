@@ -7,9 +7,10 @@ from datetime import datetime
 from pathlib import Path
 from typing import Any
 
-from raftkv.backup.errors import BackupError
+from raftkv.backup.errors import BackupError, OnlyOneGroup
 from raftkv.backup.parts import (
     IncompleteBackupError,
+    VerifiedBackupPart,
     compute_file_sha256,
     describe_sharded_backup,
     iter_backup_parts,
@@ -22,6 +23,7 @@ from raftkv.backup.source import open_backup
 def verify(
     source: str | Path,
     *,
+    group: str | None = None,
     moment: datetime | None = None,
     trial_restore: bool = False,
     progress: Progress | None = None,
@@ -30,6 +32,8 @@ def verify(
 
     Args:
         source: The path or S3 URL of a backup file or a continuous backup, or a node's snapshot.
+        group: A group of a sharded store that the backup must have. A snapshot of only this group is then
+            accepted.
         moment: The timezone-aware time to verify in a continuous backup. Defaults to the latest.
         trial_restore: Whether to also restore the backup to a temporary cluster, and compare all keys that
             have no lease. The nodes run in this process on a separate event loop, and need the "server"
@@ -48,6 +52,8 @@ def verify(
         parts = list(iter_backup_parts(backup.display_path, backup.file))
         verified_parts = [verify_part(part, progress) for part in parts]
         report = backup.describe()
+        if group is not None:
+            _require_group(source, verified_parts, group)
         is_sharded = bool(parts[0].group)
         if is_sharded:
             try:
@@ -57,6 +63,8 @@ def verify(
             report["bytes"] = backup.file.seek(0, os.SEEK_END)
             report["sha256"] = compute_file_sha256(backup.display_path, backup.file)
         else:
+            if group is None:
+                _require_whole_store(source, verified_parts[0])
             report |= verified_parts[0].describe()
         if trial_restore:
             from raftkv.backup.trial_restore import run_trial_restore  # noqa: PLC0415 - needs an extra
@@ -65,3 +73,23 @@ def verify(
             for part, verified_part, part_report in zip(parts, verified_parts, part_reports, strict=True):
                 part_report["restored"] = run_trial_restore(part, verified_part.summary, progress)
     return report
+
+
+def _require_group(source: str | Path, parts: list[VerifiedBackupPart], group: str) -> None:
+    groups = [part.group for part in parts if part.group is not None]
+    if group not in groups:
+        reason = f"has only {', '.join(groups)}" if groups else "is from an unsharded store"
+        raise BackupError(f"{source} has no group {group}: it {reason}")
+
+
+def _require_whole_store(source: str | Path, snapshot: VerifiedBackupPart) -> None:
+    """Raise ``OnlyOneGroup`` unless the snapshot's store is unsharded, or has no other group."""
+    if snapshot.group is None:
+        return
+    try:
+        describe_sharded_backup([snapshot])
+    except IncompleteBackupError as error:
+        raise OnlyOneGroup(
+            f"{source} is incomplete: it has only group {snapshot.group} of a sharded store. Save all groups "
+            f"with raftkv backup, or verify this one alone with --group {snapshot.group}"
+        ) from error

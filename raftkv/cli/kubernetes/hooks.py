@@ -9,7 +9,7 @@ from functools import partial
 import click
 
 from raftkv import RaftkvError, backup
-from raftkv.backup.errors import BackupError
+from raftkv.backup.errors import BackupError, OnlyOneGroup
 from raftkv.base.restore_fingerprint import compute_restore_fingerprint
 from raftkv.base.timestamps import parse_time_or_age
 from raftkv.cli.kubernetes.api import InClusterKubernetesClient
@@ -95,7 +95,9 @@ def verify_backup(restore_from: str, restore_at: str, restore_name: str, endpoin
             return
     try:
         restore_time = None if restore_at in ("", "latest") else parse_time_or_age(restore_at)
-        backup.verify(restore_from, moment=restore_time)
+        # A release is one cluster, so it restores only one group anyway.
+        with suppress(OnlyOneGroup):
+            backup.verify(restore_from, moment=restore_time)
     except (BackupError, ValueError) as error:
         raise CliError(
             f"Restore refused: {error}. Nothing was changed. Check restore.from, restore.at and s3Secret"

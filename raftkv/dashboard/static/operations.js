@@ -130,5 +130,6 @@ async function downloadBackup() {
     await response.blob().catch(() => Promise.reject(new Error("The download was interrupted. Try again."))),
     name,
   );
-  return `Downloaded ${name}. To check it: raftkv snapshot verify ${name}`;
+  const group = response.headers.get("Raftkv-Snapshot-Group");
+  return `Downloaded ${name}. To check it: raftkv snapshot verify ${group ? `--group ${group} ` : ""}${name}`;
 }

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import os
 import tarfile
 from collections.abc import Iterator
+from contextlib import closing
 from itertools import product
 from pathlib import Path
 from typing import NamedTuple
+from unittest.mock import patch
 
 import pytest
 
@@ -144,6 +147,50 @@ def test_verify_fails_if_group_or_shard_is_missing(groups: GroupPair, tmp_path: 
         assert (result.exit_code, problem in result.output) == (1, True), result.output
 
 
+@pytest.mark.parametrize(("group", "other"), [("g1", "g2"), ("g2", "g1")])
+def test_verify_fails_for_download_of_one_group_unless_it_is_named(
+    groups: GroupPair, tmp_path: Path, group: str, other: str
+) -> None:
+    path = tmp_path / "download.snap"
+    path.write_bytes(snapshot_of(groups.home if group == "g1" else groups.other))
+    result = run_cli("snapshot", "verify", path)
+    assert (result.exit_code, f"--group {group}" in result.output) == (1, True)
+    assert "intact" not in result.output
+    result = run_cli("snapshot", "verify", path, "--group", other)
+    assert (result.exit_code, f"has no group {other}" in result.output) == (1, True)
+    assert verify(path, group=group)["keys"] == 1
+
+
+def test_chart_hook_accepts_download_of_one_group(groups: GroupPair, tmp_path: Path) -> None:
+    path = tmp_path / "download.snap"
+    path.write_bytes(snapshot_of(groups.other))
+    # The CA's file is missing, as before an installation, so the hook contacts no node.
+    options = ("--restore-from", path, "--endpoints", "https://127.0.0.1:1")
+    with patch.dict(os.environ, RAFTKV_CA=str(tmp_path / "ca.crt")):
+        result = run_cli("kubernetes", "verify-backup", *options)
+    assert result.exit_code == 0, result.output
+
+
+def test_verify_accepts_backup_of_all_groups_with_any_of_their_names(file: Path) -> None:
+    assert [verify(file, group=group)["keys"] for group in (None, "g1", "g2")] == [2, 2, 2]
+    assert (
+        "has no group g3: it has only g2, g1" in run_cli("snapshot", "verify", file, "--group", "g3").output
+    )
+
+
+def test_verify_accepts_download_of_store_that_has_no_other_group(loop: MemoryLoop, tmp_path: Path) -> None:
+    path = tmp_path / "download.snap"
+    with closing(GroupPair(loop, is_joined=False)) as groups:
+        path.write_bytes(snapshot_of(groups.home))
+        assert verify(path)["group"] is None
+        assert "unsharded store" in run_cli("snapshot", "verify", path, "--group", "g1").output
+    with closing(GroupPair(loop)) as groups:
+        assert groups.request(groups.home, "DELETE", "/v1/groups/g2").status < 300
+        groups.settle()
+        path.write_bytes(snapshot_of(groups.home))
+    assert (verify(path)["group"], verify(path)["shards"]) == ("g1", 256)
+
+
 def test_verify_rejects_snapshot_of_restored_group_with_unconfirmed_shard_ownership(
     groups: GroupPair, tmp_path: Path
 ) -> None:
@@ -207,7 +254,10 @@ def test_verify_and_restore_report_that_snapshot_has_only_one_group(
 ) -> None:
     path = tmp_path / "g2.snap"
     path.write_bytes(snapshot_of(groups.other))
-    for result in (run_cli("snapshot", "verify", path), run_restore(path, tmp_path / "g2", "--group", "g2")):
+    for result in (
+        run_cli("snapshot", "verify", path, "--group", "g2"),
+        run_restore(path, tmp_path / "g2", "--group", "g2"),
+    ):
         assert (result.exit_code, "only group g2 of a sharded store" in result.output) == (0, True)
     result = run_restore(path, tmp_path / "g1", "--group", "g1")
     assert (result.exit_code, "it contains only group g2" in result.output) == (1, True)
