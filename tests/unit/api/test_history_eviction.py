@@ -73,7 +73,7 @@ def test_rollback_reports_prefix_with_evicted_history_and_restores_other_keys(st
     assert store.request("GET /v1/history/deleted", prefix="queues/").json["since"] > good
 
     assert skipped_by_rollback(store, prefix="queues/{k}/", to=good) == {"queues/{k}/": "gone"}
-    assert skipped_by_rollback(store, prefix="", to=good) == {JOBS_PREFIX: "gone", "session": "leased"}
+    assert skipped_by_rollback(store, prefix="", to=good) == {JOBS_PREFIX: "bookkeeping", "session": "leased"}
     assert store.values() == {
         **{"config": "good", "queues/{k}/1": "bad", "queues/{k}/2": "bad", "queues/{k}/3": "later"},
         **{"session": "ada", "z": "good"},
@@ -96,7 +96,7 @@ def test_keys_whose_history_is_evicted_during_rollback_are_skipped_as_gone(
         return [False] * len(transactions)
 
     monkeypatch.setattr(rollback._RollbackExecutor, "_apply_transactions", fail_conditions)
-    assert skipped_by_rollback(store, prefix="", to=good) == dict.fromkeys(keys, "gone")
+    assert skipped_by_rollback(store, prefix="queues/", to=good) == dict.fromkeys(keys, "gone")
 
 
 @pytest.mark.slow
@@ -197,7 +197,7 @@ def test_reads_and_rollback_after_history_eviction_match_model_or_report_missing
     gone = [key for key, why in skipped_by_rollback(store, prefix="", to=time).items() if why == "gone"]
     now = store.values()
     for key in keys:
-        is_skipped = key in gone or (key.startswith(JOBS_PREFIX) and JOBS_PREFIX in gone)
+        is_skipped = key in gone or key.startswith(JOBS_PREFIX)
         is_unchanged = is_skipped or any(
             snapshot[key][1] for snapshot in (past_state, state) if key in snapshot
         )

@@ -98,3 +98,61 @@ def test_rollback_over_quota_is_partially_applied_and_fails_with_unknown_outcome
     limit_free_space(store)
     problem = store.request("POST /v1/rollback", prefix="{k}", to=time).json
     assert (problem["code"], problem["outcome"], store.values(prefix="")) == ("quota_exceeded", "unknown", {})
+
+
+# -- the keys of queues, schedules and the like --------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    "kind",
+    [
+        "queues",
+        "schedules",
+        "barriers",
+        "partitions",
+        "rate-limiters",
+        "apscheduler",
+        "celery-beat",
+        "django-tasks",
+    ],
+)
+def test_rollback_of_all_keys_skips_bookkeeping_as_its_preview_says(store: HistoryStore, kind: str) -> None:
+    done, waiting, plain = f"{kind}/{{k}}/done", f"{kind}/{{k}}/waiting", f"{kind}/settings"
+    store.set(done, "Ada")
+    good = store.set(plain, "good")
+    store.set(done, None)
+    store.set(waiting, "Bob")
+    store.set(plain, "bad")
+
+    changes = store.fetch_all("changes", "GET /v1/diff", prefix="", from_=good)
+    assert [(change["key"], change["reversible"], change.get("reason")) for change in changes] == [
+        *((plain, True, None), (done, False, "bookkeeping"), (waiting, False, "bookkeeping"))
+    ]
+    skipped = store.fetch_all("skipped", "POST /v1/rollback", prefix="", to=good)
+    assert skipped == [{"key": key, "reason": "bookkeeping"} for key in (done, waiting)]
+    assert store.values(prefix="") == {plain: "good", waiting: "Bob"}
+
+
+@pytest.mark.parametrize(
+    ("keys", "is_named"),
+    [
+        ({"prefix": "q"}, False),
+        ({"prefix": "queues"}, False),
+        ({"start": "queues/{k}/"}, False),
+        ({"start": "queues/{k}/", "end": "z"}, False),
+        ({"start": "a", "end": "queues/{l}"}, False),
+        ({"prefix": "queues/"}, True),
+        ({"prefix": "queues/{k}/"}, True),
+        ({"start": "queues/{a}", "end": "queues/{l}"}, True),
+        ({"key": "queues/{k}/job"}, True),
+    ],
+)
+def test_queue_is_rolled_back_only_if_request_names_it(
+    store: HistoryStore, keys: dict[str, str], is_named: bool
+) -> None:
+    good = store.set("queues/{k}/job", "cleared by mistake")
+    store.set("queues/{k}/job", None)
+    (change,) = store.fetch_all("changes", "GET /v1/diff", from_=good, **keys)
+    assert change["reversible"] is is_named
+    assert rollback_skip_reasons(store, to=good, **keys) == (set() if is_named else {"bookkeeping"})
+    assert bool(store.values(prefix="")) is is_named
