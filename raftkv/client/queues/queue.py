@@ -493,7 +493,8 @@ class AsyncQueue:
             timeout: The time limit for each request, in seconds. Defaults to the client's timeout.
 
         Returns:
-            The dead letters, ordered by their ids.
+            The dead letters, ordered by their ids. One whose id a new job has reused has an id of its own,
+            such as ``report.dead-4711``.
         """
         jobs = [job async for job in self.jobs("dead", timeout=timeout)]
         return tuple(
@@ -514,7 +515,7 @@ class AsyncQueue:
             timeout: The time limit for each request, in seconds. Defaults to the client's timeout.
 
         Returns:
-            Whether it is due now: False if there is neither, or a new job has the dead letter's id.
+            Whether it is due now: False if there is neither.
 
         Raises:
             IdempotencyKeyReused: The idempotency key was used with other arguments. Nothing was changed.
@@ -541,7 +542,7 @@ class AsyncQueue:
     ) -> int:
         """Put a group of dead letters back into the queue, in batches.
 
-        Jobs that fail during the call are skipped, as are dead letters whose id a new job uses.
+        Jobs that fail during the call are skipped.
 
         Args:
             task: The exact task, as in ``dead_letter_groups``. None means any.

@@ -23,6 +23,7 @@ from raftkv.features.queues.requests import (
     is_successful_txn,
     unconditional_txn,
 )
+from raftkv.features.queues.reused_ids import try_rename_dead_letter
 from raftkv.features.queues.transitions import total_put_bytes
 from raftkv.features.queues.view import JobState, StoredDeadLetter, StoredJob
 from raftkv.state_machine.commands.operations import Delete, Put, Txn
@@ -46,19 +47,25 @@ class QueueAdmin:
         self._ordering = ordering
 
     async def cancel(self, job_id: bytes, request: QueueRequestContext) -> CancelJobResult:
-        """Remove the job, its successor and the dead letter with this id.
+        """Remove the job with this id and its successor, or else the dead letter.
 
         If the job changes concurrently, try again. With an idempotency key, the client must retry instead.
         """
         self._executor.require_permissions(Action.WRITE)
         while True:
             await self._executor.node_interface.read_barrier(request.deadline)
+            # Otherwise, a dead letter would get this id back, and a repeated call would remove it.
+            await try_rename_dead_letter(self._executor, job_id, request)
             view = self._executor.make_view()
             id_entry = view.get_id_entry(job_id)
-            if id_entry is None and view.get_dead_letter(job_id) is None and request.idempotency_key is None:
+            letter = view.get_dead_letter(job_id)
+            if id_entry is None and letter is None and request.idempotency_key is None:
                 # There is nothing to remove, and no stored result of an earlier attempt to fetch.
                 return CancelJobResult(is_removed=False, should_retry=False)
-            txn = self._executor.transitions.cancel(job_id, view.get_job_by_id(job_id), id_entry)
+            if letter is None:
+                txn = self._executor.transitions.cancel(job_id, view.get_job_by_id(job_id), id_entry)
+            else:
+                txn = self._executor.transitions.delete_dead_letters([letter])
             result = await self._executor.commit(txn, request)
             if result.succeeded or request.idempotency_key is not None:
                 is_removed = any(
@@ -70,7 +77,7 @@ class QueueAdmin:
     async def retry(self, job_id: bytes, request: QueueRequestContext) -> bool:
         """Requeue a dead letter as a new job, or else make a job that awaits its next attempt due now.
 
-        Return False if there is neither, if it changes concurrently, or if the dead letter's id is in use.
+        Return False if there is neither, or if it changes concurrently.
         """
         self._executor.require_permissions(Action.WRITE)
         await self._executor.node_interface.read_barrier(request.deadline)
@@ -182,7 +189,7 @@ class QueueAdmin:
         *,
         requeue: bool,
     ) -> tuple[int, DeadLetterCursor | None]:
-        """Delete or requeue one batch of a group. A dead letter isn't requeued while a new job has its id.
+        """Delete or requeue one batch of a group.
 
         Return the number of deleted or requeued dead letters, and the next cursor (None at the end).
         """
@@ -194,8 +201,7 @@ class QueueAdmin:
 
         def maybe_add_to_batch(job: StoredDeadLetter) -> bool:
             """Add ``job`` to the batch if it qualifies and fits. Return whether the scan should continue."""
-            is_id_in_use = requeue and store.get_row(self._executor.keys.id_index_prefix + job.id) is not None
-            if is_id_in_use or job.item.mod_revision > max_revision or not group_filter.matches(job):
+            if job.item.mod_revision > max_revision or not group_filter.matches(job):
                 return True
             if batch and sum(len(dead.item.value) for dead in (*batch, job)) > MAX_TXN_BYTES:
                 return False
@@ -208,7 +214,7 @@ class QueueAdmin:
             results = (await self._delete_or_requeue_dead_letters(batch, request, requeue=requeue)).results
 
             # Scan these jobs again next time: after a conflict or a duplicate request, they still exist.
-            next_id = batch[0].id
+            next_id = batch[0].stored_id
         elif request.idempotency_key is not None:
             results = (await self._executor.fetch_stored_result(request)).results
 
@@ -230,7 +236,7 @@ class QueueAdmin:
         for job_id in view.list_dead_letter_ids(start_id, _MAX_SCAN_JOBS):
             await slicer.maybe_yield()
             start_id = job_id + b"\0"
-            if (job := view.get_dead_letter(job_id)) is not None:
+            if (job := view.get_stored_dead_letter(job_id)) is not None:
                 size_bytes += view.estimate_job_bytes(job)
                 if not visit(job) or size_bytes >= _MAX_SCAN_BYTES:
                     break

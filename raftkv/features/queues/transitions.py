@@ -13,6 +13,7 @@
 | running, with a successor | superseded | ``supersede``, ``ack_or_supersede`` | the claim is held |
 | superseded | queued | ``start_successor`` | the job and its successor are unchanged |
 | dead | queued | ``requeue_dead_letters`` | the dead letter is unchanged, and the id is unused |
+| dead | dead, with its own id | ``rename_dead_letter`` | the dead letter is unchanged |
 | queued, superseded | none | ``clear`` | the job is unchanged |
 | dead | none | ``delete_dead_letters`` | the dead letter is unchanged |
 | any | none | ``cancel`` | the job hasn't moved |
@@ -172,6 +173,7 @@ class JobTransitions:
         return _end_delivery(job, self._make_requeue_puts(job, position, attempts, crashes))
 
     def dead_letter(self, job: StoredJob, record: bytes, *, is_record_exempt: bool = False) -> DeliveryEnding:
+        """Call ``rename_dead_letter`` first. No other dead letter gets this id while the claim is held."""
         dead_put = Put(self._keys.dead_letter_prefix + job.parsed_key.id, job.item.value)
         record_put = Put(self._keys.dead_failure_prefix + job.parsed_key.id, record)
         deletes = self._make_metadata_deletes(job.parsed_key)
@@ -220,10 +222,12 @@ class JobTransitions:
     # -- an operator's changes -----------------------------------------------------------------------------
 
     def cancel(self, job_id: bytes, job: StoredJob | None, id_entry: Item | None) -> Txn:
-        """Remove the job, its successor and the dead letter with this id."""
+        """Remove the job with this id and its successor, or else the dead letter."""
         index_key = self._keys.id_index_prefix + job_id
-        deletes = self._make_dead_letter_deletes(job_id)
-        deletes += [Delete(index_key)] if job is None else self._make_job_deletes(job)
+        if id_entry is None:
+            deletes = self._make_dead_letter_deletes(job_id)
+        else:
+            deletes = [Delete(index_key)] if job is None else self._make_job_deletes(job)
         return _when([_unchanged_condition(index_key, id_entry)], deletes)
 
     def clear(self, job: StoredJob) -> Txn:
@@ -237,9 +241,17 @@ class JobTransitions:
 
     def delete_dead_letters(self, jobs: Sequence[StoredDeadLetter]) -> Txn:
         return _when(
-            [_unchanged_condition(self._keys.dead_letter_prefix + job.id, job.item) for job in jobs],
-            [delete for job in jobs for delete in self._make_dead_letter_deletes(job.id)],
+            [_unchanged_condition(self._keys.dead_letter_prefix + job.stored_id, job.item) for job in jobs],
+            [delete for job in jobs for delete in self._make_dead_letter_deletes(job.stored_id)],
         )
+
+    def rename_dead_letter(self, letter: StoredDeadLetter, record: bytes | None) -> Txn:
+        """Move a dead letter and its failure ``record`` from its stored id to its own."""
+        key = self._keys.dead_letter_prefix + letter.id
+        puts = [Put(key, letter.item.value)]
+        if record is not None:
+            puts.append(Put(self._keys.dead_failure_prefix + letter.id, record))
+        return merge([_when([absent_condition(key)], puts), self.delete_dead_letters([letter])])
 
     def requeue_dead_letters(self, jobs: Sequence[StoredDeadLetter], positions: Sequence[int]) -> Txn:
         """Requeue dead letters as new jobs."""

@@ -8,7 +8,7 @@ from itertools import count
 import pytest
 
 from tests.support.scale import scaled
-from tools.job_simulations import queue_replace, queue_stories
+from tools.job_simulations import queue_replace, queue_reuse, queue_stories
 from tools.job_simulations.queue_backlog import BATCH_PROBE, simulate_backlog
 from tools.job_simulations.queue_fairness import simulate_queue_fairness
 from tools.job_simulations.queue_run import PROBES, play
@@ -47,6 +47,16 @@ def test_replaced_jobs_run_with_their_last_payload_under_faults() -> None:
         report = queue_replace.simulate_replacements(FIRST_SEED + run_count)
         assert report.failure is None, f"seed {report.seed}: {report.failure}\n{report.trace}"
         probes.update(report.probes)
+
+
+@pytest.mark.deep
+def test_dead_letters_survive_reuse_of_their_ids_under_faults() -> None:
+    probes = Counter[str]()
+    for seed in range(scaled(4)):
+        report = queue_reuse.simulate_reused_ids(seed)
+        assert report.failure is None, f"seed {report.seed}: {report.failure}\n{report.trace}"
+        probes.update(report.probes)
+    assert all(probes[name] for name in queue_reuse.PROBES), probes
 
 
 @pytest.mark.deep

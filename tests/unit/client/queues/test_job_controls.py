@@ -249,8 +249,10 @@ async def test_retry_of_dead_letter_does_not_affect_new_job_with_its_id(queue: A
     await (await queue.get()).give_up("no")
     await queue.put("new", id="a")
     await (await queue.get()).retry(HOUR_S)
-    assert not await queue.retry_dead_letter("a")
-    assert (await queue.stats()).delayed == 1
+    (letter,) = await queue.dead_letters()
+    assert await queue.retry_dead_letter(letter.id)
+    assert {job.id: job.state async for job in queue.jobs()} == {letter.id: "waiting", "a": "delayed"}
+    await queue.clear("waiting")
     await queue.cancel("a")
 
 

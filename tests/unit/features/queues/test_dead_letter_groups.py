@@ -102,12 +102,13 @@ def test_bulk_retry_or_delete_skips_job_whose_error_type_changes_concurrently(
     assert curl.request_ok("GET /jobs/a")["state"] == "dead"
 
 
-def test_bulk_retry_and_delete_leave_new_job_with_same_id_waiting(curl: RestQueueClient) -> None:
+@both_actions
+def test_bulk_retry_and_delete_leave_new_job_with_same_id_waiting(curl: RestQueueClient, action: str) -> None:
     curl.put("a", "b")
     fail_waiting(curl)
     curl.put("a")
-    assert (finish_group_action(curl, "retry"), finish_group_action(curl, "delete")) == (1, 1)
-    assert curl.counts() == {"waiting": 2}
+    assert finish_group_action(curl, action) == 2
+    assert curl.counts() == {"waiting": 3 if action == "retry" else 1}
 
 
 @pytest.mark.slow

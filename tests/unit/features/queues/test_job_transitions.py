@@ -7,7 +7,7 @@ from itertools import product
 
 import pytest
 
-from raftkv.features.queues.keys import JobKey, QueueKeyLayout, encode_priority_position
+from raftkv.features.queues.keys import JobKey, QueueKeyLayout, encode_own_id, encode_priority_position
 from raftkv.features.queues.transitions import DeliveryReceipt, JobTransitions, PlacedJob
 from raftkv.features.queues.view import QueueView, StoredJob
 from raftkv.state_machine.commands.commands import encode
@@ -66,10 +66,12 @@ class OneJobStore:
             "cancel": TRANSITIONS.cancel(ID, job, id_entry),
             "claim": TRANSITIONS.claim_next(self.view).for_lease(self._lease),
         }
-        if (dead := self.view.get_dead_letter(ID)) is not None:
+        if (dead := self.view.get_stored_dead_letter(ID)) is not None:
             plans["delete_dead_letters"] = TRANSITIONS.delete_dead_letters([dead])
             if job is None:
                 plans["requeue_dead_letters"] = TRANSITIONS.requeue_dead_letters([dead], [NOW_US - step])
+            renamed = dead._replace(id=encode_own_id(ID, dead.item.mod_revision))
+            plans["rename_dead_letter"] = TRANSITIONS.rename_dead_letter(renamed, b"{}")
         if job is None or job.claim is None:
             plans["replace"] = TRANSITIONS.replace(job, id_entry, new_job)
         else:
@@ -120,6 +122,8 @@ def test_no_transition_leaves_keys_of_a_removed_job(state: str) -> None:
         store = OneJobStore([*path, name])
         if store.view.get_job_by_id(ID) is not None or store.view.get_dead_letter(ID) is not None:
             store = OneJobStore([*path, name, "cancel"])
+        for letter_id in store.view.list_dead_letter_ids(b"", limit=2):
+            assert store.commit(TRANSITIONS.cancel(letter_id, None, None))
         assert store.dump() == {}, name
 
 

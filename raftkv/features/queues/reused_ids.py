@@ -1,0 +1,40 @@
+"""Moves a dead letter to an id of its own when a new job reuses its id.
+
+The move follows the job's put, as a separate write. Until then, or if a node of 0.9.0 or earlier has added
+the job, ``QueueView`` already shows the dead letter under that id. So only a write that would overwrite or
+delete it depends on the move.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+from raftkv.errors import RaftkvError
+from raftkv.features.queues.executor import QueueExecutor
+from raftkv.features.queues.requests import QueueRequestContext
+
+
+async def rename_dead_letter(executor: QueueExecutor, job_id: bytes, request: QueueRequestContext) -> None:
+    """If a job and a dead letter are both stored under ``job_id``, move the dead letter to its own id."""
+    store = executor.node_state.store
+    payload_key = executor.keys.dead_letter_prefix + job_id
+    record_key = executor.keys.dead_failure_prefix + job_id
+    while store.get_row(payload_key) is not None:
+        letter = executor.make_view().get_stored_dead_letter(job_id)
+        if letter is None or letter.id == job_id:
+            return
+        record = store.get(record_key)
+        txn = executor.transitions.rename_dead_letter(letter, None if record is None else record.value)
+        # Count the old keys instead of the longer new ones, so that a full store accepts this as a move.
+        moved_bytes = len(payload_key) + len(letter.item.value)
+        if record is not None:
+            moved_bytes += len(record_key) + len(record.value)
+        await executor.commit(txn, request.without_idempotency_key, moved_bytes)
+
+
+async def try_rename_dead_letter(
+    executor: QueueExecutor, job_id: bytes, request: QueueRequestContext
+) -> None:
+    """Like ``rename_dead_letter``, for a request that must succeed without it."""
+    with suppress(RaftkvError):
+        await rename_dead_letter(executor, job_id, request)
