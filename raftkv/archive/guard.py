@@ -21,6 +21,9 @@ logger = get_logger(__name__)
 
 T = TypeVar("T")
 
+# File operations raise ``RevisionCompacted`` after corruption, and ``TimedOut`` while the archive is blocked.
+FILE_ERRORS = (RevisionCompacted, TimedOut)
+
 # Key changes that wait this long for disk space are dropped, so that later ones can be written.
 _MAX_WAIT_FOR_SPACE_S = 60.0
 # Recovery is logged only after the archive has stayed unblocked for this long, because on a full disk small

@@ -53,12 +53,12 @@ _IS_INTACT_SQL = f"""CASE
     ELSE raise_corrupt_entry()
 END"""
 
-_KEYS_TABLE_SQL = f"""CREATE TABLE keys (
+KEYS_TABLE_SQL = f"""CREATE TABLE keys (
     key BLOB, revision INTEGER, padding BLOB AS ({sqlite.PADDING_SQL}) STORED, change_id INTEGER,
     PRIMARY KEY (key, revision)
 ) WITHOUT ROWID"""
-_STATE_TABLE_SQL = "CREATE TABLE key_index_state (json BLOB NOT NULL)"
-SCHEMA = f"{_KEYS_TABLE_SQL}; {_STATE_TABLE_SQL};"
+STATE_TABLE_SQL = "CREATE TABLE key_index_state (json BLOB NOT NULL)"
+SCHEMA = f"{KEYS_TABLE_SQL}; {STATE_TABLE_SQL};"
 
 # It needs no journal, because the connection is closed after any error.
 _MEMORY_SCHEMA = """
@@ -79,7 +79,7 @@ class _Merge(NamedTuple):
     next_revision: int = 0
 
 
-class _IndexState(NamedTuple):
+class IndexState(NamedTuple):
     """Stored as JSON in the table ``key_index_state``."""
 
     # The changes up to this row id have their entries in the file.
@@ -108,7 +108,7 @@ class KeyIndex:
         self._connection = connection
         self._max_memory_bytes = max_memory_bytes
         json = self._fetch_row("SELECT (SELECT json FROM key_index_state)")[0]
-        self._state = _IndexState() if json is None else sqlite.decode_json(json, _IndexState)
+        self._state = IndexState() if json is None else sqlite.decode_json(json, IndexState)
         connection.execute(_MEMORY_SCHEMA).fetchall()
         connection.create_scalar_function("raise_corrupt_entry", _raise_corrupt_entry)
         # The changes up to this row id have entries.
@@ -123,7 +123,7 @@ class KeyIndex:
         rows = self._connection.execute(query, values).fetchall()
         return rows[0] if rows else None
 
-    def _save_state(self, state: _IndexState) -> None:
+    def _save_state(self, state: IndexState) -> None:
         if state != self._state:
             self._state = state
             self._connection.execute(
@@ -328,23 +328,3 @@ class KeyIndex:
 
 def _raise_corrupt_entry(*_: object) -> NoReturn:
     raise sqlite.CorruptArchiveError("an entry of its index is corrupt")
-
-
-def convert_ordinary_index(connection: apsw.Connection) -> None:
-    """Turn the index ``by_key``, which releases up to 0.8.0 have, into ``keys``. Call it in a transaction.
-
-    Only the schema changes, because an index is stored exactly like a WITHOUT ROWID table of its columns and
-    the row id (https://sqlite.org/fileformat2.html, sections 2.4 and 2.5). The steps are those of
-    https://sqlite.org/lang_altertable.html for changes that don't affect the content.
-    """
-    ((last_id,),) = connection.execute("SELECT ifnull(max(rowid), 0) FROM changes")
-    connection.execute(_STATE_TABLE_SQL)
-    connection.execute("INSERT INTO key_index_state VALUES (?)", (msgspec.json.encode(_IndexState(last_id)),))
-    connection.execute("PRAGMA writable_schema = ON")
-    connection.execute(
-        "UPDATE sqlite_schema SET type = 'table', name = 'keys', tbl_name = 'keys', sql = ? "
-        "WHERE name = 'by_key'",
-        (_KEYS_TABLE_SQL,),
-    )
-    # This reloads the schema. Other connections do so because the CREATE above has changed its version.
-    connection.execute("PRAGMA writable_schema = RESET")

@@ -110,7 +110,7 @@ class HistoricalRangePage(NamedTuple):
     A key's state at revision 40 is the ``old`` row of its first change after 40. A key that hasn't changed
     since isn't listed, because the store still has that state.
 
-    ``ArchiveFile.read_deletions`` also returns this type, with the deletions in ``records``.
+    ``queries.read_deletions`` also returns this type, with the deletions in ``records``.
 
     Attributes:
         records: Each key's first change after the revision, in the requested key order.

@@ -13,7 +13,8 @@ from itertools import islice
 from operator import itemgetter
 from typing import Any, Protocol
 
-from raftkv.archive.archive import Archive, make_versions_removed_error
+from raftkv.archive.archive import Archive
+from raftkv.archive.reader import make_versions_removed_error
 from raftkv.archive.records import HistoricalRangePage
 from raftkv.database.consistency import make_compacted_error
 from raftkv.database.large_requests import ARCHIVE_READ_BYTES, yield_to_event_loop
@@ -203,7 +204,7 @@ class RangeView:
         store = self._store
         archive = self._archive
         # This loop repeats only if the in-memory history is compacted during an attempt.
-        while archive is not None and await archive.wait_until_readable(self.revision):
+        while archive is not None and await archive.reader.wait_until_readable(self.revision):
             current_revision = store.revision
             current_row = store.get_row(start) if _is_single_key_range(start, end) else None
 
@@ -212,7 +213,7 @@ class RangeView:
             max_keys = max(limit, _FOLDERS_PER_STEP)
             resume_key = _find_resume_key(store, start, end, max_keys, reverse=reverse)
             step_start, step_end = _truncate_range(start, end, resume_key, reverse=reverse)
-            archived = await archive.read_range_at(
+            archived = await archive.reader.read_range_at(
                 step_start, step_end, self.revision, max_keys, reverse=reverse
             )
             if archived.unavailable_keys:
@@ -318,7 +319,7 @@ async def get_item_at_revision(
 def oldest_readable_revision(store: Store, archive: Archive | None) -> int:
     """Return the oldest revision that a read can request, from memory or from the archive."""
     oldest_in_memory = store.history.compacted_revision
-    return oldest_in_memory if archive is None else min(oldest_in_memory, archive.oldest_revision)
+    return oldest_in_memory if archive is None else min(oldest_in_memory, archive.reader.oldest_revision)
 
 
 def merge_listings(

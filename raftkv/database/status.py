@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any, TypedDict
 
-from raftkv.archive.archive import ArchiveStatus
+from raftkv.archive.status import ArchiveStatus
 from raftkv.consensus.types import NodeId
 
 # -- reports sent to peers -----------------------------------------------------------------------------------

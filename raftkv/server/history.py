@@ -115,7 +115,7 @@ class HistoryServices:
             return {}
         tasks: dict[str, Callable[[], Awaitable[object]]] = {
             "write_archive": partial(self.archive.run_flush_loop, self._get_flush_offset_fraction),
-            "shrink_archive": self.archive.run_prune_loop,
+            "shrink_archive": self.archive.pruner.run_prune_loop,
             "index_archive": self.archive.run_index_loop,
             "check_archive": self.archive.run_scrub_on_error_loop,
             "fetch_archive": partial(
@@ -194,7 +194,7 @@ class HistoryServices:
             # Zeros tell the peers that this node has no archive.
             report = PeerArchiveReport(backfill_count=0, after_revision=0, start_history_ms=0)
         else:
-            report = self.archive.build_peer_report()
+            report = self.archive.backfill.build_peer_report()
         return {
             **self._wall_clock.build_status_fields(),
             **self.clock_offset.status_fields(),

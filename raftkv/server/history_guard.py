@@ -15,7 +15,8 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from raftkv.archive.archive import EVICTION_TARGET_RATIO, Archive
+from raftkv.archive.archive import Archive
+from raftkv.archive.pruning import EVICTION_TARGET_RATIO
 from raftkv.base.text import format_size
 from raftkv.consensus.membership import promote_learner
 from raftkv.consensus.types import Membership, NodeId, RemovalBlocker
@@ -159,7 +160,7 @@ class HistoryGuard:
     def _local_coverage(self) -> MemberArchiveCoverage:
         if (archive := self._archive) is None:
             return MemberArchiveCoverage()
-        after_revision, is_fetching = archive.coverage
+        after_revision, is_fetching = archive.backfill.coverage
         has_changes = after_revision < self._context.machine.store.revision
         size_bytes = archive.size_bytes if has_changes else 0
         return MemberArchiveCoverage(after_revision, is_fetching, size_bytes, int(archive.size_limit_bytes))

@@ -8,10 +8,13 @@ import apsw
 from msgspec.structs import replace
 
 from raftkv.api.sharding import history as history_range
-from raftkv.archive import range_gaps, sqlite
-from raftkv.archive.archive import Archive
+from raftkv.archive import filling, range_gaps, sqlite
+from raftkv.archive.coverage import BackfillTracker
 from raftkv.archive.file import ArchiveFile
 from raftkv.archive.guard import ArchiveErrorGuard, FlushBatch
+from raftkv.archive.pruning import ArchivePruner
+from raftkv.archive.reader import ArchiveReader
+from raftkv.archive.writer import ArchiveWriter
 from raftkv.database.history import merging, reading
 from raftkv.database.history.merging import attach_history_positions
 from raftkv.database.history.point_in_time import HistoryPosition, PointInTime
@@ -34,7 +37,7 @@ def _pin_to_local_revisions(pages: Sequence[reading.GroupKeyStatesPage]) -> tupl
     )
 
 
-async def _always_exact(self: Archive, revision: int) -> bool:
+async def _always_exact(self: ArchiveReader, revision: int) -> bool:
     return True
 
 
@@ -42,8 +45,8 @@ def _disable_checksums(connection: apsw.Connection) -> None:
     connection.execute("PRAGMA checksum_verification = OFF").fetchall()
 
 
-async def _evict_nothing(self: Archive, *_: object) -> int:
-    return self.size_bytes
+async def _evict_nothing(self: ArchivePruner, *_: object) -> int:
+    return self._writer.size_bytes
 
 
 async def _async_noop(*_: object, **__: object) -> None:
@@ -88,7 +91,7 @@ ALL = (
         "preview pins an inexact local revision",
         (
             (history_range, "attach_history_positions", _pin_to_local_revisions),
-            (Archive, "is_time_lookup_exact", _always_exact),
+            (ArchiveReader, "is_time_lookup_exact", _always_exact),
         ),
         scenario=scenarios.preview_on_member_with_small_archive,
     ),
@@ -129,7 +132,7 @@ ALL = (
     ),
     Mutant(
         "low-priority history not evicted first",
-        ((Archive, "_evict_low_priority_changes", _evict_nothing),),
+        ((ArchivePruner, "_evict_low_priority_changes", _evict_nothing),),
         scenario=scenarios.many_jobs,
     ),
     Mutant(
@@ -139,22 +142,22 @@ ALL = (
     ),
     Mutant(
         "dropped history not backfilled",
-        ((Archive, "resume_backfill", _async_noop),),
+        ((BackfillTracker, "resume_backfill", _async_noop),),
         scenario=scenarios.rolling_disk_shortage,
     ),
     Mutant(
         "history loss warning never clears",
-        ((Archive, "update_loss_status", _async_noop),),
+        ((BackfillTracker, "update_loss_status", _async_noop),),
         scenario=scenarios.rolling_disk_shortage,
     ),
     Mutant(
         "history gaps not backfilled",
-        ((Archive, "find_last_gap_revision", _find_no_gap),),
+        ((BackfillTracker, "find_last_gap_revision", _find_no_gap),),
         scenario=scenarios.nearly_full_disk,
     ),
     Mutant(
         "history is lost without a warning",
-        ((ArchiveFile, "_find_last_missing_change_time", lambda *_: 0),),
+        ((filling, "_find_last_missing_change_time", lambda *_: 0),),
         scenario=scenarios.only_member_short_of_space,
     ),
     Mutant(
@@ -169,7 +172,7 @@ ALL = (
     ),
     Mutant(
         "blocked archive serves purged history",
-        ((ArchiveErrorGuard, "raise_if_blocked", _noop), (Archive, "raise_if_blocked", _noop)),
+        ((ArchiveErrorGuard, "raise_if_blocked", _noop), (ArchiveWriter, "raise_if_blocked", _noop)),
         scenario=scenarios.archive_locked,
     ),
 )

@@ -187,7 +187,7 @@ class HistoryReader:
             raise
         exact_revisions = []
         for position, revision in zip(positions, revisions, strict=True):
-            is_exact = position.revision is not None or await archive.is_time_lookup_exact(revision)
+            is_exact = position.revision is not None or await archive.reader.is_time_lookup_exact(revision)
             exact_revisions.append(revision if is_exact else 0)
         page = GroupKeyStatesPage(
             cluster_id=self._shard_locator.identity.cluster_id,
@@ -265,7 +265,9 @@ class HistoryReader:
         else:
             start = query.start
             end = stop_key or query.end
-        return await self._archive.read_range_at(start, end, revision, query.limit, reverse=query.reverse)
+        return await self._archive.reader.read_range_at(
+            start, end, revision, query.limit, reverse=query.reverse
+        )
 
     async def _fill_page_with_deletions(
         self, page: GroupKeyStatesPage, query: KeyStatesPageQuery, deadline: float, *, changed_only: bool
@@ -276,7 +278,7 @@ class HistoryReader:
             page.current_rows, page.next_page_key = self._read_current_rows(
                 query.start, query.end, query.limit, reverse=False
             )
-        deletions = await archive.read_deletions(
+        deletions = await archive.reader.read_deletions(
             query.start, page.next_page_key or query.end, query.limit, deadline
         )
         page.rewinds_since_deletion_ms = self._get_rewinds_since(deletions.records)
@@ -296,7 +298,7 @@ class HistoryReader:
     def _get_rewinds_since(self, records: list[ChangeRecord]) -> dict[bytes, int]:
         """Return by how many ms the clocks were set back since each record, by key. Zeros are omitted."""
         now_ms = self._machine.wall_clock()
-        total_ms = self._archive.resolve_wall_time(now_ms, now_ms, is_relative=True).latest_ms - now_ms
+        total_ms = self._archive.reader.resolve_wall_time(now_ms, now_ms, is_relative=True).latest_ms - now_ms
         timeline = self._machine.timeline
         rewinds_ms = {
             record.key: total_ms - (record.wall_ms - timeline.to_wall_ms(record.wall_ms))
@@ -369,7 +371,7 @@ class HistoryReader:
         # the home group rejects the query in ``_resolve_position``.
         if point.pinned_positions:
             return HistoryPosition(timeline.start_after_revision)
-        earliest_ms, latest_ms = self._archive.resolve_wall_time(
+        earliest_ms, latest_ms = self._archive.reader.resolve_wall_time(
             wall_ms, now_ms, is_relative=point.age_ms is not None
         )
         if earliest_ms >= timeline.last_entry_history_ms and timeline.covers_time(earliest_ms):
@@ -383,9 +385,9 @@ class HistoryReader:
     async def _position_to_revision(self, position: HistoryPosition, deadline: float) -> int:
         """Return the revision at which to read ``position``. Every higher revision happened after it."""
         if (revision := position.revision) is None:
-            return await self._archive.revision_at(position.earliest_ms, deadline)
+            return await self._archive.reader.revision_at(position.earliest_ms, deadline)
         check_revision_applied(self._kv_store, revision)
-        await self._archive.wait_until_backfilled_to(revision, deadline)
+        await self._archive.reader.wait_until_backfilled_to(revision, deadline)
         return revision
 
     def _revision_when_shard_left(self, start: bytes, end: bytes | None) -> int:
@@ -481,7 +483,9 @@ class HistoryReader:
             wanted_count = query.limit if size_bytes < _PAGE_BYTES else _MIN_RECORDS_PER_PAGE
             if len(changes.records) >= wanted_count:
                 break
-            records, changes.gap = await archive.read_key_history(key, before_revision, query.limit, deadline)
+            records, changes.gap = await archive.reader.read_key_history(
+                key, before_revision, query.limit, deadline
+            )
             changes.records += self._convert_to_wall_times(records)
             size_bytes += sum(len(key) + len(record.old or b"") for record in records)
             changes.has_more = bool(records)
@@ -491,7 +495,7 @@ class HistoryReader:
 
     @property
     def _history_complete_since_ms(self) -> int:
-        return max(self._group_removed_at_ms, self._archive.history_start_ms)
+        return max(self._group_removed_at_ms, self._archive.reader.history_start_ms)
 
     def _convert_to_wall_times(self, records: list[ChangeRecord]) -> list[ChangeRecord]:
         """Convert the records' timestamps from history time, which never decreases, to wall-clock time."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
+from raftkv.archive import queries
 from raftkv.archive.archive import Archive
 from raftkv.archive.file import ArchiveFile
 from raftkv.archive.records import ChangeId, ChangeRecord
@@ -48,7 +49,7 @@ class FinishedJobLister:
         archive = require_archive(self._executor.node_state.archive)
         arrival_revision = self._get_arrival_revision()
         newest = ChangeId(store.revision + 1, position=0)
-        await archive.prepare_lookups(deadline)
+        await archive.reader.prepare_lookups(deadline)
 
         start = self._executor.keys.id_index_prefix
         end = prefix_range_end(start)
@@ -56,9 +57,9 @@ class FinishedJobLister:
         after_revision = max(
             arrival_revision, archive.state.current_span.after_revision, *(gap.until_revision for gap in gaps)
         )
-        changes, cursor = await archive.look_up(
-            lambda file: file.read_latest_changes(
-                start, end, after_revision, min(before or newest, newest), _MAX_INDEX_CHANGES
+        changes, cursor = await archive.reader.look_up(
+            lambda file: queries.read_latest_changes(
+                file, start, end, after_revision, min(before or newest, newest), limit=_MAX_INDEX_CHANGES
             )
         )
         reader = StoryReader(
@@ -87,11 +88,11 @@ class FinishedJobLister:
         history_times_ms = [gap.until_history_ms + 1 for gap in gaps]
         if arrival_revision > archive.state.current_span.after_revision:
             # The time of the move isn't stored, but no job can have finished before the next change.
-            next_change_ms = await archive.look_up(
-                lambda file: file.find_time_of_next_change(arrival_revision)
+            next_change_ms = await archive.reader.look_up(
+                lambda file: queries.find_time_of_next_change(file, arrival_revision)
             )
             history_times_ms.append(next_change_ms or archive.timeline.last_entry_history_ms)
-        return max([archive.history_start_ms, *map(archive.timeline.to_wall_ms, history_times_ms)])
+        return max([archive.reader.history_start_ms, *map(archive.timeline.to_wall_ms, history_times_ms)])
 
 
 class _LocalKeyHistory:
@@ -104,26 +105,30 @@ class _LocalKeyHistory:
 
     async def find_last_change(self, key: bytes, until_revision: int) -> LastChange:
         def read(file: ArchiveFile) -> tuple[list[ChangeRecord], int]:
-            records = file.read_key_history(key, until_revision + 1, limit=1)
-            gap = file.find_key_gap(key)
+            records = queries.read_key_history(file, key, until_revision + 1, limit=1)
+            gap = queries.find_key_gap(file, key)
             gap_revision = 0 if gap is None else gap.until_revision
             return records, max(gap_revision, file.state.current_span.after_revision, self._arrival_revision)
 
-        records, gap_revision = await self._archive.look_up(read)
+        records, gap_revision = await self._archive.reader.look_up(read)
         return LastChange(_with_wall_time(self._archive, records[0]) if records else None, gap_revision)
 
     async def find_item(self, key: bytes, revision: int) -> Item | None:
         item = self._store.get(key)
         if item is not None and item.mod_revision <= revision:
             return item
-        change = await self._archive.look_up(lambda file: file.find_next_change(key, revision))
+        change = await self._archive.reader.look_up(
+            lambda file: queries.find_next_change(file, key, revision)
+        )
         if change is None:
             last_change, _ = await self.find_last_change(key, revision)
             if item is None and (last_change is None or last_change.is_deletion):
                 return None
             # The key has changed since the last flush.
             await self._archive.flush_unless_stalled()
-            change = await self._archive.look_up(lambda file: file.find_next_change(key, revision))
+            change = await self._archive.reader.look_up(
+                lambda file: queries.find_next_change(file, key, revision)
+            )
         if change is None or change.old is None:
             return None
         item = unpack_item(change.old)

@@ -49,14 +49,14 @@ class _FaultyArchiveFile(ArchiveFile):
         self.max_index_memory_bytes = 0
 
     @property
-    def _db(self) -> apsw.Connection:
+    def db(self) -> apsw.Connection:
         if self._storage.injected_error is not None:
             raise self._storage.injected_error()
-        return super()._db
+        return super().db
 
     @contextmanager
-    def _transaction(self) -> Iterator[None]:
-        with super()._transaction():
+    def transaction(self) -> Iterator[None]:
+        with super().transaction():
             yield
             is_disk_full = self._storage.files.errno_if_disk_full(_JOURNAL_BYTES) != 0
             if is_disk_full:

@@ -39,7 +39,7 @@ class InlineArchiveExecutor:
 
 
 def merge_whole_index(file: ArchiveFile) -> None:
-    with mock.patch.object(file._index, "_max_memory_bytes", 0):
+    with mock.patch.object(file.index, "_max_memory_bytes", 0):
         while file.merge_index(force=True):
             pass
 
@@ -125,7 +125,9 @@ def start_backfill(node: ArchivedMachine, *others: ArchivedMachine | None) -> as
 
     def get_reports() -> dict[NodeId, PeerArchiveReport]:
         return {
-            name: peer.archive.build_peer_report() for name, peer in zip(names, others, strict=True) if peer
+            name: peer.archive.backfill.build_peer_report()
+            for name, peer in zip(names, others, strict=True)
+            if peer
         }
 
     return asyncio.create_task(

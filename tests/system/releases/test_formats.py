@@ -16,6 +16,7 @@ import urllib3
 from pydantic import BaseModel
 
 from raftkv import Client, Node, Permission, PermissionDenied, backup
+from raftkv.archive import queries
 from raftkv.archive.file import ArchiveFile
 from raftkv.archive.records import LossCause
 from raftkv.backup.continuous.bucket import BackupBucket
@@ -212,12 +213,12 @@ def test_history_archive_of_each_release_is_readable(store: Path, tmp_path: Path
     cluster_id = json.loads((data / "IDENTITY").read_text())["identity"]["cluster_id"]
     (path,) = data.glob("*.sqlite")
     with closing(ArchiveFile(path, cluster_id)) as archive:
-        changes = archive.read_key_history(b"config/color", before=1_000, limit=10)
+        changes = queries.read_key_history(archive, b"config/color", before=1_000, limit=10)
     assert [change.old and unpack_item(change.old).value for change in changes] == [b"green", b"red", None]
     if is_release_at_least(store, "0.2.0"):
         copy = Path(shutil.copy(store / "lost-history.sqlite", tmp_path))
         with closing(ArchiveFile(copy, cluster_id)) as archive:
-            archive.read_key_history(b"config/color", before=1_000, limit=10)
+            queries.read_key_history(archive, b"config/color", before=1_000, limit=10)
             assert archive.loss is not None
             assert (archive.loss.cause, archive.loss.is_cluster_wide) == (LossCause.NEVER_RECEIVED, True)
 
@@ -228,7 +229,7 @@ def test_merged_key_index_of_each_release_is_readable(store: Path, tmp_path: Pat
     with closing(apsw.Connection(str(copy))) as connection:
         assert connection.execute("SELECT count(*) FROM keys WHERE key = ?", (b"config/color",)).get == 3
     with closing(ArchiveFile(copy, read_identity(OsFileSystem(), store / "n1").cluster_id)) as archive:
-        changes = archive.read_key_history(b"config/color", before=1_000, limit=10)
+        changes = queries.read_key_history(archive, b"config/color", before=1_000, limit=10)
     assert [change.old and unpack_item(change.old).value for change in changes] == [b"green", b"red", None]
 
 

@@ -14,7 +14,7 @@ import pytest
 
 from raftkv.api.http.cursors import PageCursor
 from raftkv.api.rest import rollback
-from raftkv.archive import range_gaps
+from raftkv.archive import eviction, range_gaps
 from raftkv.database.history.point_in_time import PointInTime
 from raftkv.database.history.reading import KeyChangesQuery, KeyStatesPageQuery
 from tests.support.api.accounts import create_accounts
@@ -40,7 +40,7 @@ def evict_history(store: HistoryStore, step_bytes: float = float("inf")) -> None
         archive = node.service.archive
         assert archive is not None
         node.run(archive.flush())
-        archive._file.evict_low_priority_changes([JOBS_PREFIX.encode()], step_bytes)
+        eviction.evict_low_priority_changes(archive.file, [JOBS_PREFIX.encode()], step_bytes)
 
 
 def skipped_by_rollback(store: HistoryStore, **query: str) -> dict[str, str]:
@@ -92,7 +92,7 @@ def test_keys_whose_history_is_evicted_during_rollback_are_skipped_as_gone(
 
     async def fail_conditions(_: object, transactions: Sequence[object]) -> list[bool]:
         assert archive is not None
-        archive._file.evict_low_priority_changes([JOBS_PREFIX.encode()], float("inf"))
+        eviction.evict_low_priority_changes(archive.file, [JOBS_PREFIX.encode()], float("inf"))
         return [False] * len(transactions)
 
     monkeypatch.setattr(rollback._RollbackExecutor, "_apply_transactions", fail_conditions)

@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from raftkv.archive.archive import Archive
+from raftkv.archive.reader import ArchiveReader
 from raftkv.base.timestamps import format_rfc3339
 from raftkv.database.history.reading import HistoryReader
 from raftkv.state_machine.commands.commands import Tick, encode
@@ -233,12 +233,12 @@ def test_key_that_is_recreated_during_listing_is_not_shown_with_former_owners_de
         unjoined.set("k", group)
         unjoined.set("k", None)
     owner = unjoined.groups.other.service
-    read_deletions = Archive.read_deletions
+    read_deletions = ArchiveReader.read_deletions
 
-    async def recreate_and_read(archive: Archive, *arguments: Any) -> Any:
-        if archive is owner.archive:
+    async def recreate_and_read(reader: ArchiveReader, *arguments: Any) -> Any:
+        if reader is owner.archive.reader:
             await owner.propose(encode_put(b"k", b"again"))
-        return await read_deletions(archive, *arguments)
+        return await read_deletions(reader, *arguments)
 
-    monkeypatch.setattr(Archive, "read_deletions", recreate_and_read)
+    monkeypatch.setattr(ArchiveReader, "read_deletions", recreate_and_read)
     assert unjoined.fetch_all("keys", "GET /v1/history/deleted", prefix="") == []

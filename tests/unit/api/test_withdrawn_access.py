@@ -214,7 +214,7 @@ def test_read_is_refused_if_access_is_withdrawn_while_it_waits_for_the_archive(
 ) -> None:
     ada = User(archived)
     assert b"secret" in call(archived, f"GET {path}", token=ada.token).body
-    with PausedCall(archived, archived.service.archive, wait) as paused:
+    with PausedCall(archived, archived.service.archive.reader, wait) as paused:
         client = start(archived, f"GET {path}", None, ada.token)
         paused.wait()
         ada.withdraw(what)
@@ -229,7 +229,7 @@ def test_etcd_read_is_refused_if_access_is_withdrawn_while_it_waits_for_the_arch
 ) -> None:
     ada = User(archived)
     with archived.loop.connect(archived.port) as socket:
-        with PausedCall(archived, archived.service.archive, "read_range_at") as paused:
+        with PausedCall(archived, archived.service.archive.reader, "read_range_at") as paused:
             stream = GrpcClientStream(socket, method, {"key": b"k", "revision": 2}, token=ada.token)
             paused.wait()
             ada.withdraw(what)

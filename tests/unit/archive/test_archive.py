@@ -10,7 +10,8 @@ from typing import Any
 
 import pytest
 
-from raftkv.archive import archive, backfill, file
+from raftkv.archive import backfill, eviction, file, queries, steps, writer
+from raftkv.archive.status import build_status
 from raftkv.consensus.types import NodeId
 from raftkv.database import listing
 from raftkv.database.listing import RangeView
@@ -43,8 +44,8 @@ def node(tmp_path: Path) -> Iterator[ArchivedMachine]:
 @pytest.fixture
 def small_steps(monkeypatch: pytest.MonkeyPatch) -> None:
     for owner, name, value in (
-        (file, "_STEP_ROWS", 7),
-        (file, "_PAGE_BYTES", 300),
+        (steps, "STEP_ROWS", 7),
+        (steps, "PAGE_BYTES", 300),
         (listing, "_FOLDERS_PER_STEP", 3),
     ):
         monkeypatch.setattr(owner, name, value)
@@ -115,7 +116,7 @@ async def test_archive_records_user_and_wall_time_of_each_change(node: ArchivedM
     node.run(
         UserCommand("ada", Put(b"k", b"1")), Put(b"k", b"2"), UserCommand("bob", BatchCommand([Delete(b"k")]))
     )
-    records, gap = await node.archive.read_key_history(b"k", 99, 10, NEVER)
+    records, gap = await node.archive.reader.read_key_history(b"k", 99, 10, NEVER)
     assert [
         (record.revision, record.user, record.wall_ms - START_MS, record.is_deletion) for record in records
     ] == [
@@ -125,7 +126,7 @@ async def test_archive_records_user_and_wall_time_of_each_change(node: ArchivedM
     ]
     assert gap is None
     times = (0, 999, 1000, 2999, 9999)
-    assert [await node.archive.revision_at(START_MS + offset_ms, NEVER) for offset_ms in times] == [
+    assert [await node.archive.reader.revision_at(START_MS + offset_ms, NEVER) for offset_ms in times] == [
         0,
         0,
         1,
@@ -144,8 +145,8 @@ async def test_compacted_history_is_unreadable_by_revision_but_still_readable_by
         await node.values(2)
     with pytest.raises(CompactedError):
         await node.collect_watch_changes(1)
-    former = await node.archive.read_range_at(
-        b"k", None, await node.archive.revision_at(START_MS + 1000, NEVER), 9
+    former = await node.archive.reader.read_range_at(
+        b"k", None, await node.archive.reader.revision_at(START_MS + 1000, NEVER), 9
     )
     assert former.records[0].old.endswith(b"1")
 
@@ -157,17 +158,17 @@ async def test_key_history_expires_by_cluster_time_not_wall_clock(node: Archived
     node.run(Put(b"k", b"3"))
     node.trim()
     await node.archive.flush()
-    await node.archive.prune()
+    await node.archive.pruner.prune()
     assert await node.values(1) == {b"k": b"1"}
     node.time_ms += 2 * DAY_MS
-    await node.archive.prune()
+    await node.archive.pruner.prune()
     assert await node.values(2) == {b"k": b"2"}
     with pytest.raises(RevisionCompacted, match=r"the oldest is 2\..* after 7d.* 1\.0 GiB.* --archive-bytes"):
-        await node.archive.wait_until_backfilled_to(1, NEVER)
+        await node.archive.reader.wait_until_backfilled_to(1, NEVER)
     with pytest.raises(RevisionCompacted):
         await node.values(1)
     with pytest.raises(RevisionCompacted, match="it begins at 2027-01-15T08:00:02"):
-        await node.archive.revision_at(START_MS + 1999, NEVER)
+        await node.archive.reader.revision_at(START_MS + 1999, NEVER)
 
 
 @pytest.mark.parametrize("is_disk_full", [False, True])
@@ -181,7 +182,7 @@ async def test_hot_key_history_is_evicted_before_history_of_quiet_keys(
     await node.archive.flush()
     node.archive.free_disk_bytes = 300_000 if is_disk_full else NEVER
     for _ in range(10):
-        await node.archive.prune()
+        await node.archive.pruner.prune()
     assert 100_000 < node.file.size_bytes < 400_000
     assert await node.values(before, b"quiet") == {b"quiet": b"precious"}
     assert await node.values(node.store.revision - 9) == {b"busy": bytes(5000)}
@@ -191,7 +192,7 @@ async def test_hot_key_history_is_evicted_before_history_of_quiet_keys(
         await node.collect_watch_changes(before)
     node.archive.free_disk_bytes = 0
     for _ in range(10):
-        await node.archive.prune()
+        await node.archive.pruner.prune()
     node.file.close()
     assert node.file.path.stat().st_size < 50_000
 
@@ -203,20 +204,20 @@ async def test_hot_key_that_changes_during_eviction_does_not_cost_quiet_keys_the
     before = node.run(Put(b"quiet", b"precious"))
     node.run(Delete(b"quiet"), *[Put(b"busy", bytes(5000))] * 100)
     await node.archive.flush()
-    run_in_thread = node.archive._run_in_thread
+    run_in_thread = node.archive.run_in_thread
     has_flushed = False
 
     async def flush_after_first_count(work: Any) -> Any:
         nonlocal has_flushed
         result = await run_in_thread(work)
-        if work == node.file.find_hot_keys and not has_flushed:
+        if getattr(work, "func", None) is eviction.find_hot_keys and not has_flushed:
             has_flushed = True
             node.run(*[Put(b"busy", bytes(5000))] * 100)
             await node.archive.flush()
         return result
 
-    monkeypatch.setattr(node.archive, "_run_in_thread", flush_after_first_count)
-    await node.archive.prune()
+    monkeypatch.setattr(node.archive, "run_in_thread", flush_after_first_count)
+    await node.archive.pruner.prune()
     node.trim()
     assert has_flushed
     assert node.file.size_bytes <= 300_000
@@ -269,11 +270,11 @@ async def test_member_backfills_missed_history_without_purged_values(
     node.trim()
     late = ArchivedMachine(path, copy_via_snapshot(node.machine))
     with pytest.raises(TimedOut, match="still fetching"):
-        await late.archive.revision_at(START_MS + 2000, 0)
+        await late.archive.reader.revision_at(START_MS + 2000, 0)
     task = start_backfill(late, None, node)
-    assert await late.archive.revision_at(START_MS, NEVER) == 0
+    assert await late.archive.reader.revision_at(START_MS, NEVER) == 0
     assert await late.collect_watch_changes(3) == await node.collect_watch_changes(3)
-    assert late.archive.oldest_revision == 3
+    assert late.archive.reader.oldest_revision == 3
     assert not any(b"hunter2" in entry.read_bytes() for entry in path.parent.iterdir())
     task.cancel()
     late.file.close()
@@ -288,8 +289,8 @@ async def test_read_of_history_that_no_reachable_member_has_raises_compacted(
     await one.archive.flush()
     task = start_backfill(one, other, *[None] * is_one_down)
     with pytest.raises(RevisionCompacted, match="no longer kept"):
-        await one.archive.revision_at(START_MS - 1, NEVER)
-    assert one.archive.status()["fetching"] == is_one_down
+        await one.archive.reader.revision_at(START_MS - 1, NEVER)
+    assert build_status(one.archive)["fetching"] == is_one_down
     task.cancel()
 
 
@@ -298,7 +299,7 @@ async def test_read_that_a_snapshot_interrupts_is_retryable(node: ArchivedMachin
     node.run(Put(b"k", b"1"), Put(b"k", b"2"))
     late = ArchivedMachine(tmp_path / "late", copy_via_snapshot(node.machine))
     with pytest.raises(TimedOut, match="still fetching"):
-        await late.archive.read_range_at(b"k", None, revision=1, limit=1)
+        await late.archive.reader.read_range_at(b"k", None, revision=1, limit=1)
 
 
 async def test_corrupt_archive_file_is_rebuilt_by_backfill(node: ArchivedMachine, tmp_path: Path) -> None:
@@ -308,7 +309,7 @@ async def test_corrupt_archive_file_is_rebuilt_by_backfill(node: ArchivedMachine
     other = ArchivedMachine(tmp_path / "damaged", copy_via_snapshot(node.machine))
     await other.archive.flush()
     task = start_backfill(other, node)
-    assert await other.archive.revision_at(START_MS - 1, NEVER) == 0
+    assert await other.archive.reader.revision_at(START_MS - 1, NEVER) == 0
     assert (await other.values(1), other.archive.corruption_count) == ({b"k": b"1"}, 1)
     task.cancel()
 
@@ -316,7 +317,7 @@ async def test_corrupt_archive_file_is_rebuilt_by_backfill(node: ArchivedMachine
 async def test_history_waiting_to_be_archived_is_dropped_over_memory_limit(
     node: ArchivedMachine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(archive, "_MAX_PENDING_BYTES", 10_000)
+    monkeypatch.setattr(writer, "_MAX_PENDING_BYTES", 10_000)
     node.run(*[Put(b"k", bytes(1000))] * 50, Tick())
     assert len(node.archive._pending_events) < 20
     node.trim()
@@ -329,7 +330,7 @@ async def test_backpressure_delays_puts_until_archive_catches_up_or_stalls(
     node: ArchivedMachine, monkeypatch: pytest.MonkeyPatch, is_stalled: bool
 ) -> None:
     """Otherwise, a bulk load would lose all earlier history. But a hung disk must not block writes."""
-    monkeypatch.setattr(archive, "_BACKPRESSURE_BYTES", 10_000)
+    monkeypatch.setattr(writer, "_BACKPRESSURE_BYTES", 10_000)
     database = FakeService().database
     database.admission._archive = node.archive
     await node.archive.flush()
@@ -351,7 +352,7 @@ async def test_backpressure_delays_puts_until_archive_catches_up_or_stalls(
 async def test_backpressure_ends_when_archive_thread_stalls(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(archive, "_BACKPRESSURE_BYTES", 10_000)
+    monkeypatch.setattr(writer, "_BACKPRESSURE_BYTES", 10_000)
     thread = FakeIoThread()
     node = ArchivedMachine(tmp_path / "archive", thread=thread)
     await node.archive.flush()
@@ -373,7 +374,7 @@ async def test_deletion_larger_than_archive_write_buffer_limit_is_still_archived
     node: ArchivedMachine, monkeypatch: pytest.MonkeyPatch, are_keys_new: bool
 ) -> None:
     """If it were mistaken for a slow disk's backlog, every member would drop it and all earlier history."""
-    monkeypatch.setattr(archive, "_MAX_PENDING_BYTES", 20_000)
+    monkeypatch.setattr(writer, "_MAX_PENDING_BYTES", 20_000)
     monkeypatch.setattr(file, "_MAX_INSERT_BYTES", 12_000)
     values = {b"k%d" % number: bytes(5000) for number in range(10)}
     before = node.run(*(Put(*item) for item in values.items()))
@@ -386,20 +387,20 @@ async def test_deletion_larger_than_archive_write_buffer_limit_is_still_archived
 
 async def test_empty_range_end_matches_no_keys(node: ArchivedMachine) -> None:
     node.run(Put(b"k", b"1"), Delete(b"k"))
-    assert not (await node.archive.read_range_at(b"a", b"", 1, 9)).records
-    assert not (await node.archive.read_deletions(b"a", b"", 9, NEVER)).records
-    assert await node.archive.read_changes(b"a", b"", 0) == ([], 2)
+    assert not (await node.archive.reader.read_range_at(b"a", b"", 1, 9)).records
+    assert not (await node.archive.reader.read_deletions(b"a", b"", 9, NEVER)).records
+    assert await node.archive.reader.read_changes(b"a", b"", 0) == ([], 2)
 
 
 async def test_deleted_key_listing_waits_for_backfill(node: ArchivedMachine, tmp_path: Path) -> None:
     node.run(Put(b"k", b"1"), Delete(b"k"))
     late = ArchivedMachine(tmp_path / "late", copy_via_snapshot(node.machine))
     with pytest.raises(TimedOut, match="still fetching"):
-        await late.archive.read_deletions(b"k", None, 9, 0)
+        await late.archive.reader.read_deletions(b"k", None, 9, 0)
     task = start_backfill(late, node)
-    assert [record.key for record in (await late.archive.read_deletions(b"k", None, 9, NEVER)).records] == [
-        b"k"
-    ]
+    assert [
+        record.key for record in (await late.archive.reader.read_deletions(b"k", None, 9, NEVER)).records
+    ] == [b"k"]
     task.cancel()
 
 
@@ -428,7 +429,7 @@ async def test_backfill_waits_for_the_catch_up_or_a_read(
         await has_checked.wait()
         assert not has_sent.is_set()
         if trigger == "read":
-            assert await late.archive.revision_at(START_MS - 1, NEVER) == 0
+            assert await late.archive.reader.revision_at(START_MS - 1, NEVER) == 0
         else:
             is_catching_up = False
             await has_sent.wait()
@@ -455,9 +456,9 @@ async def test_read_retries_backfill_before_reporting_history_as_compacted(
     peers = [NodeId("empty"), NodeId("complete")]
     task = asyncio.create_task(backfill.run_backfill_loop(late.archive, lambda: peers, send))
     with pytest.raises(RevisionCompacted):
-        await late.archive.revision_at(START_MS - 1, NEVER)
+        await late.archive.reader.revision_at(START_MS - 1, NEVER)
     is_up = True
-    assert await late.archive.revision_at(START_MS - 1, NEVER) == 0
+    assert await late.archive.reader.revision_at(START_MS - 1, NEVER) == 0
     task.cancel()
 
 
@@ -476,7 +477,7 @@ async def test_member_that_missed_only_purge_erases_purged_value(
     late = ArchivedMachine(path, copy_via_snapshot(node.machine))
     await late.archive.flush()
     task = start_backfill(late, *[node] * has_donor)
-    await late.archive.read_deletions(b"a", None, 1, NEVER)  # waits for the backfill
+    await late.archive.reader.read_deletions(b"a", None, 1, NEVER)  # waits for the backfill
     assert not any(b"hunter2" in entry.read_bytes() for entry in path.parent.iterdir())
     task.cancel()
     late.file.close()
@@ -493,8 +494,8 @@ async def test_new_member_of_restored_cluster_resolves_time_to_restored_revision
     late.wall_ms += DAY_MS
     await late.archive.flush()
     task = start_backfill(late, node)
-    await late.archive.read_deletions(b"a", None, 1, NEVER)  # waits for the backfill
-    assert await late.archive.revision_at(START_MS + 2000, NEVER) == restored_revision
+    await late.archive.reader.read_deletions(b"a", None, 1, NEVER)  # waits for the backfill
+    assert await late.archive.reader.revision_at(START_MS + 2000, NEVER) == restored_revision
     task.cancel()
 
 
@@ -566,7 +567,7 @@ async def test_large_revision_is_backfilled_in_small_pages_from_alternating_memb
         late = ArchivedMachine(tmp_path / name, copy_via_snapshot(node.machine))
         await late.archive.flush()
         task = asyncio.create_task(backfill.run_backfill_loop(late.archive, lambda: [NodeId("0")], send))
-        await late.archive.wait_until_backfilled_to(0, NEVER)
+        await late.archive.reader.wait_until_backfilled_to(0, NEVER)
         task.cancel()
         assert await late.collect_watch_changes(0) == await node.collect_watch_changes(0)
         donors.append(late)
@@ -577,7 +578,7 @@ async def test_large_revision_is_backfilled_in_small_pages_from_alternating_memb
 async def test_scrub_detects_corruption_in_last_row_of_large_revision(
     node: ArchivedMachine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(archive, "_SCRUB_DELAY_S", 0)
+    monkeypatch.setattr(writer, "_SCRUB_DELAY_S", 0)
     write_large_revision(node)
     await node.archive.close()
     node.file.path.write_bytes(node.file.path.read_bytes().replace(b"value of k23", b"value of k2x"))
@@ -589,17 +590,17 @@ async def test_scrub_detects_corruption_in_last_row_of_large_revision(
 async def test_large_revision_expires_in_batches_and_is_not_served_partially(node: ArchivedMachine) -> None:
     before = write_large_revision(node)
     await node.archive.flush()
-    assert all(node.file.delete_expired_changes(NEVER) for _ in range(6))
+    assert all(eviction.delete_expired_changes(node.file, NEVER) for _ in range(6))
     with pytest.raises(RevisionCompacted):
         await node.values(before)
-    assert not (await node.archive.read_deletions(b"k", None, 99, NEVER)).records
-    assert [node.file.delete_expired_changes(NEVER) for _ in range(4)] == [True, True, True, False]
+    assert not (await node.archive.reader.read_deletions(b"k", None, 99, NEVER)).records
+    assert [eviction.delete_expired_changes(node.file, NEVER) for _ in range(4)] == [True, True, True, False]
 
 
 async def test_watch_replays_oversized_deletion_only_without_previous_values(
     node: ArchivedMachine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(file, "_MAX_OLD_VALUES_BYTES", 2000)
+    monkeypatch.setattr(queries, "_MAX_OLD_VALUES_BYTES", 2000)
     before = write_large_revision(node)
     assert len(await node.collect_watch_changes(before, b"k0", b"k1")) == 10
     with pytest.raises(CompactedError) as error:

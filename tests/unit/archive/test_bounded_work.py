@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from raftkv.archive import file
+from raftkv.archive import eviction, schema, steps
 from raftkv.archive.file import ArchiveFile
 from raftkv.archive.records import ChangeEvent
 from raftkv.state_machine.commands.operations import Put
@@ -39,22 +39,22 @@ def test_insert_statements_are_bounded_by_rows_and_bytes(
 
     def trace(_: Any, query: str, values: Any) -> bool:
         if "INTO changes" in query:
-            inserted.append(len(values) // file._COLUMN_COUNT)
+            inserted.append(len(values) // schema.COLUMN_COUNT)
         return True
 
-    archive._db.exec_trace = trace
+    archive.db.exec_trace = trace
     write(archive, count, row_bytes)
     assert inserted == rows
-    assert archive._fetch_value("SELECT count(*) FROM changes") == count
+    assert archive.fetch_value("SELECT count(*) FROM changes") == count
 
 
 def test_new_database_pages_are_not_written_to_sqlite_journal(archive: ArchiveFile) -> None:
     def other_bytes() -> int:
         return sum(path.stat().st_size for path in archive.path.parent.iterdir() if path != archive.path)
 
-    with archive._transaction():
+    with archive.transaction():
         write(archive, 200, 2000)
-        archive._db.cache_flush()
+        archive.db.cache_flush()
         assert 0 < other_bytes() < 50_000
     assert other_bytes() == 0
 
@@ -67,26 +67,26 @@ def test_expiry_and_eviction_do_not_fetch_each_deleted_row(archive: ArchiveFile)
         return row
 
     write(archive, 300, 2000)
-    archive._db.row_trace = trace
-    assert archive.delete_expired_changes(101)
-    assert not archive.delete_expired_changes(101)
+    archive.db.row_trace = trace
+    assert eviction.delete_expired_changes(archive, 101)
+    assert not eviction.delete_expired_changes(archive, 101)
     assert archive.state.current_span.after_revision == 100
-    assert archive.evict_hot_key_changes([(b"k", 100)], NEVER) == {b"k": 100}
+    assert eviction.evict_hot_key_changes(archive, [(b"k", 100)], NEVER) == {b"k": 100}
     assert archive.state.evicted_cluster_ms == 200
     assert len(returned) < 20
 
 
-@pytest.mark.parametrize(("limit", "value"), [("_STEP_ROWS", 4), ("_STEP_BYTES", 500)])
+@pytest.mark.parametrize(("limit", "value"), [("STEP_ROWS", 4), ("STEP_BYTES", 500)])
 def test_expiry_and_eviction_delete_in_batches_bounded_by_rows_and_bytes(
     archive: ArchiveFile, monkeypatch: pytest.MonkeyPatch, limit: str, value: int
 ) -> None:
-    monkeypatch.setattr(file, limit, value)
+    monkeypatch.setattr(steps, limit, value)
     write(archive, 30)
-    assert archive.delete_expired_changes(NEVER)
+    assert eviction.delete_expired_changes(archive, NEVER)
     assert archive.state.current_span.after_revision == 4
-    assert archive.evict_hot_key_changes([(b"k", 9), (b"k", 9)], NEVER) == {b"k": 4}
-    assert archive.evict_low_priority_changes([b"k"], NEVER)
-    assert archive._fetch_value("SELECT min(revision) FROM changes") == 13
+    assert eviction.evict_hot_key_changes(archive, [(b"k", 9), (b"k", 9)], NEVER) == {b"k": 4}
+    assert eviction.evict_low_priority_changes(archive, [b"k"], NEVER)
+    assert archive.fetch_value("SELECT min(revision) FROM changes") == 13
 
 
 @pytest.mark.parametrize("turn", [0.25, 0.75])

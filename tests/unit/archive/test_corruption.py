@@ -14,7 +14,7 @@ from typing import Any
 import apsw
 import pytest
 
-from raftkv.archive import sqlite
+from raftkv.archive import filling, queries, sqlite
 from raftkv.archive.file import ArchiveFile
 from raftkv.archive.sqlite import PAGE_BYTES
 from raftkv.errors import RevisionCompacted, TimedOut
@@ -69,15 +69,15 @@ class SampleArchive:
         archive = node.archive
         last = node.store.revision
         lookups: list[Callable[[], Awaitable[Any]]] = [
-            *(partial(archive.read_range_at, b"a", None, at, 1000) for at in (1, last // 2)),
+            *(partial(archive.reader.read_range_at, b"a", None, at, 1000) for at in (1, last // 2)),
             *(
-                partial(archive.read_key_history, key, last + 1, 9, 0)
+                partial(archive.reader.read_key_history, key, last + 1, 9, 0)
                 for key in (b"app/050", b"secret", LONG_KEY)
             ),
-            *(partial(archive.revision_at, START_MS + 1000 * second, 0) for second in (2, 7, 14)),
-            partial(archive.read_deletions, b"a", None, 1000, 0),
-            partial(archive.read_changes, b"app/1", b"m", last // 2),
-            partial(archive.read_backfill_page, 0, last, 0),
+            *(partial(archive.reader.revision_at, START_MS + 1000 * second, 0) for second in (2, 7, 14)),
+            partial(archive.reader.read_deletions, b"a", None, 1000, 0),
+            partial(archive.reader.read_changes, b"app/1", b"m", last // 2),
+            partial(archive.backfill.read_backfill_page, 0, last, 0),
         ]
         results = []
         for lookup in lookups:
@@ -172,9 +172,9 @@ async def test_zeroed_overflow_page_never_yields_wrong_result(
 ) -> None:
     """SQLite doesn't detect the zeroed page unless it needs a later page of the same row."""
     if search != "lookup":
-        monkeypatch.setattr("raftkv.archive.file._STEP_ROWS", 3)
+        monkeypatch.setattr("raftkv.archive.steps.STEP_ROWS", 3)
     if search == "scan":
-        monkeypatch.setattr("raftkv.archive.file._MAX_SKIP_SCAN_KEYS", 0)
+        monkeypatch.setattr("raftkv.archive.queries._MAX_SKIP_SCAN_KEYS", 0)
     node = ArchivedMachine(tmp_path / "archive")
     changed, deleted, purged = keys = [name.rjust(key_bytes, b"k") for name in (b"1", b"2", b"3")]
     node.run(*(Put(key, b"v" * value_bytes) for key in keys))
@@ -187,20 +187,20 @@ async def test_zeroed_overflow_page_never_yields_wrong_result(
     end = purged + b"\0"
     lookups: list[Callable[[], Any]] = [
         *(
-            partial(file.read_range_at, start, end, 3, 9, reverse=reverse)
+            partial(queries.read_range_at, file, start, end, 3, 9, reverse=reverse)
             for start in (b"a", deleted)
             for reverse in REVERSE_OPTIONS
         ),
-        *(partial(file.read_key_history, key, 9, 9) for key in keys),
-        partial(file.find_key_gap, purged),
-        partial(file.read_deletions, b"a", None, 9),
+        *(partial(queries.read_key_history, file, key, 9, 9) for key in keys),
+        partial(queries.find_key_gap, file, purged),
+        partial(queries.read_deletions, file, b"a", None, 9),
         *(
-            partial(file.read_changes, changed, key + b"\0", after, with_previous=True)
+            partial(queries.read_changes, file, changed, key + b"\0", after, with_previous=True)
             for key in (deleted, purged)
             for after in (0, 1)
         ),
-        partial(file.read_backfill_page, 0, 7, 0),
-        partial(file.is_time_lookup_exact, 5),
+        partial(filling.read_backfill_page, file, 0, 7, 0),
+        partial(queries.is_time_lookup_exact, file, 5),
     ]
     results = [lookup() for lookup in lookups]
     for at in range(2, len(pages)):
@@ -235,7 +235,7 @@ async def test_emptied_file_is_not_mistaken_for_new_archive(tmp_path: Path) -> N
     await node.archive.close()
     node.file.path.write_bytes(b"")
     with pytest.raises(RevisionCompacted, match="empty"):
-        await node.archive.read_range_at(b"k", None, 1, 9)
+        await node.archive.reader.read_range_at(b"k", None, 1, 9)
 
 
 async def test_scrub_detects_lost_write_to_index(tmp_path: Path) -> None:
@@ -246,7 +246,7 @@ async def test_scrub_detects_lost_write_to_index(tmp_path: Path) -> None:
     node.run(Put(b"b", b"1"))
     await node.merge_index()
     query = "SELECT rootpage - 1 FROM sqlite_schema WHERE type = 'index' OR name = 'keys'"
-    roots = node.file._fetch_all(query)
+    roots = node.file.fetch_all(query)
     pages = split_pages(node.file.path.read_bytes())
     for (at,) in roots:
         node.file.close()
@@ -276,9 +276,9 @@ async def test_archive_recovers_last_commit_after_crash(tmp_path: Path, is_commi
     if is_committed:
         shutil.copytree(running, tmp_path / "crashed")
     else:
-        with node.file._transaction():
-            node.file._fetch_all("DELETE FROM changes")
-            node.file._db.cache_flush()
+        with node.file.transaction():
+            node.file.fetch_all("DELETE FROM changes")
+            node.file.db.cache_flush()
             shutil.copytree(running, tmp_path / "crashed")
         assert (tmp_path / "crashed" / "archive").read_bytes() != before
     node.file.close()
@@ -301,7 +301,7 @@ async def test_archive_resumes_recording_after_exception_during_write(
     node = ArchivedMachine(tmp_path / "archive")
     node.run(Put(b"k", b"1"))
     with monkeypatch.context() as patch:
-        patch.setattr(ArchiveFile, "_insert_rows", fail)
+        patch.setattr(ArchiveFile, "insert_rows", fail)
         await node.archive.flush()
     await node.archive.flush()
     node.run(Put(b"k", b"2"))
@@ -333,10 +333,10 @@ async def test_scrub_after_unexpected_error_detects_invalid_rows_or_schema(
     node = ArchivedMachine(tmp_path / "archive")
     node.run(Put(b"k", b"1"), Put(b"k", b"2"))
     await node.archive.flush()
-    node.file._fetch_all(damage)
+    node.file.fetch_all(damage)
     task = asyncio.create_task(node.archive.run_scrub_on_error_loop())
     with pytest.raises(TimedOut, match="ZeroDivisionError"):
-        await node.archive._run_in_thread(lambda: 1 / 0)
+        await node.archive.run_in_thread(lambda: 1 / 0)
     await node.archive.flush()
     await advance(1000)
     assert node.archive.corruption_count == 1
@@ -347,6 +347,6 @@ async def test_scrub_after_unexpected_error_detects_invalid_rows_or_schema(
 async def test_integer_overflow_in_lookup_is_not_counted_as_corruption(tmp_path: Path) -> None:
     node = ArchivedMachine(tmp_path / "archive")
     with pytest.raises(OverflowError):
-        await node.archive.read_key_history(b"k", 1 << 63, 1, 0)
+        await node.archive.reader.read_key_history(b"k", 1 << 63, 1, 0)
     assert node.archive.corruption_count == 0
     node.file.close()

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 import raftkv
-from raftkv.archive import backfill, file, range_gaps
+from raftkv.archive import backfill, eviction, range_gaps, steps
 from raftkv.archive.range_gaps import (
     CLIENT_BOOKKEEPING_PREFIXES,
     gap_bounds_for_key,
@@ -18,6 +18,7 @@ from raftkv.archive.range_gaps import (
     prefix_range,
 )
 from raftkv.archive.records import RangeGap
+from raftkv.archive.status import build_status
 from raftkv.consensus.types import NodeId
 from raftkv.database.watching import CompactedError
 from raftkv.errors import RevisionCompacted
@@ -54,11 +55,11 @@ async def churn_keys(node: ArchivedMachine, prefix: bytes, *, ttl_ms: int = 0, r
         )
         node.trim()
         await node.archive.flush()
-        await node.archive.prune()
+        await node.archive.pruner.prune()
 
 
 def warnings(node: ArchivedMachine) -> list[str]:
-    return list(warnings_with({"node": "n1", "archive": node.archive.status()}).values())
+    return list(warnings_with({"node": "n1", "archive": build_status(node.archive)}).values())
 
 
 @pytest.mark.slow
@@ -72,7 +73,7 @@ async def test_history_of_short_lived_keys_is_evicted_before_history_of_config_k
     assert await node.values(good, b"config/", b"config0") == {b"config/db": b"good"}
     assert len(await node.collect_watch_changes(good, b"config/", b"config0")) == 1
     assert not warnings(node)
-    assert node.archive.status()["reach_ms"] == 13_000
+    assert build_status(node.archive)["reach_ms"] == 13_000
 
     with pytest.raises(RevisionCompacted, match="evicted to free space"):
         await node.values(good + 9)
@@ -82,10 +83,10 @@ async def test_history_of_short_lived_keys_is_evicted_before_history_of_config_k
         "the newest changes stay"
     )
     assert len(node.file.state.range_gaps) <= 100
-    assert node.file._fetch_value("SELECT count(*) FROM gaps") == 0
+    assert node.file.fetch_value("SELECT count(*) FROM gaps") == 0
 
     node.time_ms += 8 * DAY_MS
-    await node.archive.prune()
+    await node.archive.pruner.prune()
     assert not node.file.state.range_gaps
 
 
@@ -93,17 +94,17 @@ async def test_writes_during_pruning_do_not_evict_history_of_rarely_written_key(
     node: ArchivedMachine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     good = overwrite_setting(node)
-    find_hot_keys = node.file.find_hot_keys
+    find_hot_keys = eviction.find_hot_keys
     node.run(*[Put(b"counter", bytes(5000))] * 50)
 
-    def write_then_find() -> dict[bytes, int]:
+    def write_then_find(_) -> dict[bytes, int]:
         node.run(*[Put(b"busy/k%d" % (number % 20), bytes(5000)) for number in range(100)])
         node.file.write(node.archive._pending_events, node.store.revision)
-        return find_hot_keys()
+        return find_hot_keys(node.file)
 
     await node.archive.flush()
-    monkeypatch.setattr(node.file, "find_hot_keys", write_then_find)
-    await node.archive.prune()
+    monkeypatch.setattr(eviction, "find_hot_keys", write_then_find)
+    await node.archive.pruner.prune()
     node.trim()
     assert await node.values(good, b"config/", b"config0") == {b"config/db": b"good"}
 
@@ -116,12 +117,12 @@ async def test_node_warns_while_history_is_shorter_than_configured(
     node.run(*(Put(b"k%d" % (0 if is_one_key else number % 30), bytes(5000)) for number in range(90)))
     await node.archive.flush()
     assert not warnings(node)
-    await node.archive.prune()
+    await node.archive.pruner.prune()
     (warning,) = warnings(node)
     assert re.match(
         r"n1 lacks space for its history, and has removed changes that are only \d\ds old", warning
     )
-    assert (node.archive.status()["reach_ms"] == 91_000) == is_one_key
+    assert (build_status(node.archive)["reach_ms"] == 91_000) == is_one_key
 
     await node.archive.close()
     restarted = ArchivedMachine(node.file.path, node.machine)
@@ -129,7 +130,7 @@ async def test_node_warns_while_history_is_shorter_than_configured(
     await restarted.archive.flush()
     assert "only 6d old" in warnings(restarted)[0]
     restarted.time_ms += DAY_MS
-    await restarted.archive.prune()
+    await restarted.archive.pruner.prune()
     assert not warnings(restarted)
     restarted.file.close()
 
@@ -140,7 +141,7 @@ async def test_backfill_into_small_archive_keeps_config_key_history_and_reports_
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, donor_bytes: int
 ) -> None:
     """Either the donor has already evicted the range, or the new member has to during the backfill."""
-    monkeypatch.setattr(file, "_PAGE_BYTES", 30_000)
+    monkeypatch.setattr(steps, "PAGE_BYTES", 30_000)
     donor = ArchivedMachine(tmp_path / "donor", max_bytes=donor_bytes)
     good = overwrite_setting(donor)
     await churn_keys(donor, b"busy/")
@@ -175,7 +176,7 @@ async def test_unleased_key_history_stays_readable_in_range_where_leased_key_his
     for keys in ((b"s/7", b"s/7\0"), (b"s/5", b"s/6")):
         with pytest.raises(RevisionCompacted):
             await node.values(good, *keys)
-    assert not (await node.archive.read_deletions(b"t", None, 9, NEVER)).range_gaps
+    assert not (await node.archive.reader.read_deletions(b"t", None, 9, NEVER)).range_gaps
 
 
 def test_merged_history_gaps_are_bounded_and_cover_leased_keys_but_not_config_keys() -> None:

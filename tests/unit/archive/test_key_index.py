@@ -14,7 +14,7 @@ from unittest import mock
 import apsw
 import pytest
 
-from raftkv.archive import file, key_index, sqlite
+from raftkv.archive import eviction, filling, key_index, queries, schema, sqlite, steps
 from raftkv.archive.file import ArchiveFile
 from raftkv.archive.records import (
     NO_PARTIAL_REVISION,
@@ -58,27 +58,29 @@ def read_everything(archive: ArchiveFile) -> list[Any]:
     """Run each type of query that uses the index."""
     span = archive.state.current_span
     middle = (span.after_revision + span.until_revision) // 2
-    end = file._AFTER_ALL_CHANGES
+    end = eviction._AFTER_ALL_CHANGES
     return [
-        *(archive.read_key_history(key, span.until_revision + 1, 99) for key in KEYS),
-        *(archive.find_next_change(key, middle) for key in KEYS),
+        *(queries.read_key_history(archive, key, span.until_revision + 1, 99) for key in KEYS),
+        *(queries.find_next_change(archive, key, middle) for key in KEYS),
         *(
-            archive.read_range_at(b"a", None, middle, limit, reverse=reverse)
+            queries.read_range_at(archive, b"a", None, middle, limit, reverse=reverse)
             for limit in (3, 99)
             for reverse in (False, True)
         ),
-        archive.read_deletions(b"a", None, 4),
-        archive.read_latest_changes(b"b", b"c", span.after_revision, end, 99),
-        archive.read_changes(b"b", b"c", middle, with_previous=True),
-        archive.find_hot_keys(),
+        queries.read_deletions(archive, b"a", None, 4),
+        queries.read_latest_changes(archive, b"b", b"c", span.after_revision, end, limit=99),
+        queries.read_changes(archive, b"b", b"c", middle, with_previous=True),
+        eviction.find_hot_keys(
+            archive,
+        ),
     ]
 
 
 def check_index(archive: ArchiveFile) -> None:
     """Check that each change has exactly one live entry, and that there are no others."""
-    entries = archive._load_index().select("key, revision, change_id", "1")
-    rows = archive._fetch_all("SELECT key, revision, rowid FROM changes")
-    assert sorted(archive._fetch_all(entries)) == sorted(rows)
+    entries = archive.load_index().select("key, revision, change_id", "1")
+    rows = archive.fetch_all("SELECT key, revision, rowid FROM changes")
+    assert sorted(archive.fetch_all(entries)) == sorted(rows)
 
 
 @contextmanager
@@ -86,7 +88,7 @@ def failing_commit(archive: ArchiveFile) -> Iterator[None]:
     def fail() -> bool:
         raise apsw.FullError
 
-    archive._db.set_commit_hook(fail)
+    archive.db.set_commit_hook(fail)
     with suppress(apsw.FullError):
         yield
     archive.close()
@@ -128,30 +130,32 @@ class ArchivePair:
     def evict_oldest(self) -> None:
         step_bytes = self.rng.choice((100, 1000, NEVER))
         for archive in self.archives:
-            archive.evict_oldest_changes(step_bytes)
+            eviction.evict_oldest_changes(archive, step_bytes)
 
     def evict_hot_key(self) -> None:
         counts = [(self.rng.choice(KEYS), self.rng.randint(1, 5))]
         for archive in self.archives:
-            archive.evict_hot_key_changes(counts, NEVER)
+            eviction.evict_hot_key_changes(archive, counts, NEVER)
 
     def evict_prefix(self) -> None:
         for archive in self.archives:
-            archive.evict_low_priority_changes([b"c/"], 500)
+            eviction.evict_low_priority_changes(archive, [b"c/"], 500)
 
     def backfill(self) -> None:
         for archive in self.archives:
-            archive.resume_backfill()
+            filling.resume_backfill(
+                archive,
+            )
             span = archive.state.current_span
-            if page := self.peer.read_backfill_page(0, span.after_revision, span.resume_position):
-                archive.apply_backfill_page(page, span)
+            if page := filling.read_backfill_page(self.peer, 0, span.after_revision, span.resume_position):
+                filling.apply_backfill_page(archive, page, span)
 
     def fill_gaps(self) -> None:
         for archive in self.archives:
-            until = archive.find_last_gap_revision(archive.state.current_span.until_revision)
-            page = self.peer.read_backfill_page(max(0, until - 2), until, NO_PARTIAL_REVISION)
+            until = filling.find_last_gap_revision(archive, archive.state.current_span.until_revision)
+            page = filling.read_backfill_page(self.peer, max(0, until - 2), until, NO_PARTIAL_REVISION)
             if page and page.resume_position == NO_PARTIAL_REVISION:
-                archive.fill_gaps(page, until, NEVER)
+                filling.fill_gaps(archive, page, until, NEVER)
 
     def merge_steps(self) -> None:
         for _ in range(self.rng.choice((1, 3, 20))):
@@ -169,17 +173,17 @@ class ArchivePair:
 def test_merges_never_change_a_result(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
     rng = random.Random(seed)
     # With these, a merge step moves 2 to 8 entries, and a backfill page has 12 changes.
-    monkeypatch.setattr(file, "_STEP_BYTES", 8_000)
-    monkeypatch.setattr(file, "_STEP_BYTES_AFTER_FAILURE", 8_000)
+    monkeypatch.setattr(steps, "STEP_BYTES", 8_000)
+    monkeypatch.setattr(steps, "STEP_BYTES_AFTER_FAILURE", 8_000)
     monkeypatch.setattr(key_index, "_STEP_BYTES_PER_MOVED_ENTRY", rng.choice((1_000, 4_000)))
     monkeypatch.setattr(key_index, "_MIN_STALE_SHARE", rng.choice((0, 1)))
-    monkeypatch.setattr(file, "_STEP_ROWS", 12)
+    monkeypatch.setattr(steps, "STEP_ROWS", 12)
     pair = ArchivePair(tmp_path, rng)
-    steps = [pair.write, pair.merge_steps] * 4 + [pair.evict_oldest, pair.backfill] * 2
-    steps += [pair.skip, pair.purge, pair.evict_hot_key, pair.evict_prefix, pair.fill_gaps]
-    steps += [pair.fail_merge_step, pair.restart]
+    actions = [pair.write, pair.merge_steps] * 4 + [pair.evict_oldest, pair.backfill] * 2
+    actions += [pair.skip, pair.purge, pair.evict_hot_key, pair.evict_prefix, pair.fill_gaps]
+    actions += [pair.fail_merge_step, pair.restart]
     pair.write()
-    for step in rng.choices(steps, k=60):
+    for step in rng.choices(actions, k=60):
         step()
         # Reads load the index, which would hide an operation that forgets to.
         if rng.random() < 0.5:
@@ -192,17 +196,17 @@ def test_merges_never_change_a_result(tmp_path: Path, monkeypatch: pytest.Monkey
 
 def test_scan_after_reopening_finds_new_values(archive: ArchiveFile, monkeypatch: pytest.MonkeyPatch) -> None:
     """The archive remembers that the range needs a scan, but its index in memory is gone."""
-    monkeypatch.setattr(file, "_STEP_ROWS", 3)
-    monkeypatch.setattr(file, "_MAX_SKIP_SCAN_KEYS", 0)
+    monkeypatch.setattr(steps, "STEP_ROWS", 3)
+    monkeypatch.setattr(queries, "_MAX_SKIP_SCAN_KEYS", 0)
     write(archive, KEYS, KEYS)
-    expected = archive.read_changes(b"a", None, 0, with_previous=False)
+    expected = queries.read_changes(archive, b"a", None, 0, with_previous=False)
     archive.close()
-    assert archive.read_changes(b"a", None, 0, with_previous=False) == expected
+    assert queries.read_changes(archive, b"a", None, 0, with_previous=False) == expected
 
 
 def count_written_pages(archive: ArchiveFile) -> int:
     """Return how many pages were written to the file since the last call."""
-    page_count, _ = archive._db.status(apsw.SQLITE_DBSTATUS_CACHE_WRITE, True)
+    page_count, _ = archive.db.status(apsw.SQLITE_DBSTATUS_CACHE_WRITE, True)
     return page_count
 
 
@@ -214,7 +218,7 @@ def test_updates_and_evictions_of_scattered_keys_write_few_pages(archive: Archiv
     count_written_pages(archive)
     write(archive, *scattered)
     assert count_written_pages(archive) < 25
-    archive.delete_expired_changes(len(scattered) + 1)
+    eviction.delete_expired_changes(archive, len(scattered) + 1)
     assert archive.state.current_span.after_revision == len(scattered)
     assert count_written_pages(archive) < 25
 
@@ -222,7 +226,7 @@ def test_updates_and_evictions_of_scattered_keys_write_few_pages(archive: Archiv
 def test_merge_is_only_due_when_memory_is_full_and_frees_it_in_steps(
     archive: ArchiveFile, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(key_index, "_STEP_BYTES_PER_MOVED_ENTRY", file._STEP_BYTES // 500)
+    monkeypatch.setattr(key_index, "_STEP_BYTES_PER_MOVED_ENTRY", steps.STEP_BYTES // 500)
     archive.max_index_memory_bytes = 100_000
     archive.close()
     keys = [b"%040d" % number for number in range(1_000)]
@@ -231,9 +235,9 @@ def test_merge_is_only_due_when_memory_is_full_and_frees_it_in_steps(
     write(archive, keys, keys)
     for moved_count in range(500, 3_001, 500):
         assert archive.merge_index()
-        assert archive._fetch_value("SELECT count(*) FROM keys") == moved_count
+        assert archive.fetch_value("SELECT count(*) FROM keys") == moved_count
     assert not archive.merge_index()
-    assert archive._index.measure_memory_bytes() == 0
+    assert archive.index.measure_memory_bytes() == 0
 
 
 def test_writes_cannot_outrun_a_merge(archive: ArchiveFile) -> None:
@@ -244,7 +248,7 @@ def test_writes_cannot_outrun_a_merge(archive: ArchiveFile) -> None:
     peak_bytes = 0
     for _ in range(20):
         write(archive, keys)
-        peak_bytes = max(peak_bytes, archive._load_index().measure_memory_bytes())
+        peak_bytes = max(peak_bytes, archive.load_index().measure_memory_bytes())
         archive.merge_index()
     assert archive.max_index_memory_bytes < peak_bytes < 1.5 * archive.max_index_memory_bytes
 
@@ -279,7 +283,7 @@ async def test_names_of_expired_keys_leave_the_file_of_an_idle_store(tmp_path: P
     await node.archive.flush()
     merge_whole_index(node.file)
     node.time_ms += 8 * DAY_MS
-    await node.archive.prune()
+    await node.archive.pruner.prune()
     await node.archive.merge_index()
     assert b"customer/" not in node.file.path.read_bytes()
     node.file.close()
@@ -289,7 +293,7 @@ async def test_stale_entries_do_not_make_eviction_take_more_history(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Long keys make the index almost half of the file. Steps are small, as in a large archive."""
-    monkeypatch.setattr(file, "_STEP_ROWS", 50)
+    monkeypatch.setattr(steps, "STEP_ROWS", 50)
     oldest_revisions = []
     for is_merged in (False, True):
         node = ArchivedMachine(tmp_path / str(is_merged))
@@ -297,8 +301,8 @@ async def test_stale_entries_do_not_make_eviction_take_more_history(
         await node.archive.flush()
         if is_merged:
             merge_whole_index(node.file)
-        node.archive._max_bytes = limit_bytes = node.file.size_bytes // 2
-        await node.archive.prune()
+        node.archive.max_bytes = limit_bytes = node.file.size_bytes // 2
+        await node.archive.pruner.prune()
         assert node.file.size_bytes <= limit_bytes
         oldest_revisions.append(node.file.state.current_span.after_revision)
         node.file.close()
@@ -332,7 +336,7 @@ def write_file_with_ordinary_index(path: Path) -> list[Any]:
         write(archive, *[KEYS] * 30)
         archive.write([PurgeEvent(KEYS[0], 31)], 31)
         results = read_everything(archive)
-        archive._db.execute(
+        archive.db.execute(
             "DROP TABLE keys; DROP TABLE key_index_state;"
             f"CREATE UNIQUE INDEX by_key ON changes (key, revision, {sqlite.PADDING_SQL})"
         )
@@ -342,12 +346,12 @@ def write_file_with_ordinary_index(path: Path) -> list[Any]:
 def check_converted_file(path: Path, expected: list[Any]) -> None:
     with closing(open_archive(path)) as archive:
         assert read_everything(archive) == expected
-        assert archive._index.measure_memory_bytes() == 0
+        assert archive.index.measure_memory_bytes() == 0
         write(archive, KEYS)
-        archive.evict_oldest_changes(20_000)
+        eviction.evict_oldest_changes(archive, 20_000)
         merge_whole_index(archive)
         check_index(archive)
-        assert archive._fetch_all("PRAGMA integrity_check") == [("ok",)]
+        assert archive.fetch_all("PRAGMA integrity_check") == [("ok",)]
 
 
 def test_conversion_keeps_the_history_and_rewrites_no_entry(tmp_path: Path) -> None:
@@ -363,7 +367,7 @@ def test_interrupted_conversion_loses_nothing(
 ) -> None:
     (running := tmp_path / "running").mkdir()
     expected = write_file_with_ordinary_index(running / "archive")
-    convert = key_index.convert_ordinary_index
+    convert = schema._convert_ordinary_index
 
     def convert_and_fail(connection: apsw.Connection) -> None:
         convert(connection)
@@ -372,7 +376,7 @@ def test_interrupted_conversion_loses_nothing(
         raise apsw.FullError
 
     with monkeypatch.context() as patch, closing(ArchiveFile(running / "archive", "cluster")) as archive:
-        patch.setattr(key_index, "convert_ordinary_index", convert_and_fail)
+        patch.setattr(schema, "_convert_ordinary_index", convert_and_fail)
         with pytest.raises(apsw.FullError):
             archive.write([], 0)
     check_converted_file(tmp_path / ("killed" if fault == "kill" else "running") / "archive", expected)

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from raftkv.archive import backfill
+from raftkv.archive import backfill, eviction
 from raftkv.consensus.types import NodeId
 from raftkv.database.history.merging import attach_history_positions, merge_key_states
 from raftkv.database.history.point_in_time import PointInTime
@@ -81,7 +81,7 @@ async def test_point_in_time_from_member_with_evictions_reads_full_state_on_othe
     thinned = member()
     moment = PointInTime(START_MS + 4000)
     await thinned.archive.flush()
-    thinned.file.evict_hot_key_changes([(b"busy", 5)], NEVER)
+    eviction.evict_hot_key_changes(thinned.file, [(b"busy", 5)], NEVER)
     partial = await page_at(thinned, moment)
     complete = await page_at(node, moment)
     assert (values_in(partial), partial.revisions) == ({b"busy": None, b"quiet": b"1"}, [0])
@@ -101,9 +101,9 @@ async def test_member_started_after_backward_clock_jump_records_same_history(
     node.run(*[Put(b"k", b"3")] * 10)
     for time_ms, data in node.log[known:]:
         late.machine.apply(time_ms, data)
-    assert await late.archive.read_key_history(b"k", 99, 10, NEVER) == await node.archive.read_key_history(
+    assert await late.archive.reader.read_key_history(
         b"k", 99, 10, NEVER
-    )
+    ) == await node.archive.reader.read_key_history(b"k", 99, 10, NEVER)
 
 
 async def test_snapshot_install_applies_missed_compaction(
@@ -125,10 +125,10 @@ async def test_snapshot_install_applies_missed_purge_whose_record_has_expired(
     await away.archive.flush()
     node.run(PurgeKeyHistory(b"key"), Put(b"other", b"2"))
     await node.archive.flush()
-    node.file.delete_expired_changes(node.time_ms - 1000)
+    eviction.delete_expired_changes(node.file, node.time_ms - 1000)
     install_snapshot(node, away)
     task = start_backfill(away, node)
-    assert await away.archive.read_key_history(b"key", 99, 10, NEVER) == ([], None)
+    assert await away.archive.reader.read_key_history(b"key", 99, 10, NEVER) == ([], None)
     assert await away.values(3, b"other") == {b"other": b"1"}
     assert SECRET not in away.file.path.read_bytes()
     task.cancel()
@@ -162,10 +162,10 @@ async def test_backfill_from_lagging_member_does_not_restore_purged_history(
     behind = member()
     node.run(PurgeKeyHistory(b"key"), Put(b"other", b"2"))
     await node.archive.flush()
-    node.file.delete_expired_changes(node.time_ms - 1000)
+    eviction.delete_expired_changes(node.file, node.time_ms - 1000)
     new = member(is_new=True)
     task = start_backfill(new, node, behind)
-    assert await new.archive.read_key_history(b"key", 99, 10, NEVER) == ([], None)
+    assert await new.archive.reader.read_key_history(b"key", 99, 10, NEVER) == ([], None)
     task.cancel()
 
 
@@ -186,9 +186,9 @@ async def test_backfill_page_is_dropped_if_purge_is_applied_during_fetch(
     await new.archive.flush()
     task = asyncio.create_task(backfill.run_backfill_loop(new.archive, lambda: [NodeId("0")], send))
     await advance(1000)
-    assert await new.archive.read_key_history(b"key", 99, 10, NEVER) == await node.archive.read_key_history(
+    assert await new.archive.reader.read_key_history(
         b"key", 99, 10, NEVER
-    )
+    ) == await node.archive.reader.read_key_history(b"key", 99, 10, NEVER)
     task.cancel()
 
 
@@ -206,12 +206,12 @@ async def test_backfill_page_is_dropped_if_purge_is_applied_during_pruning(
 
     await new.archive.flush()
     new.archive.free_disk_bytes = 0
-    monkeypatch.setattr(new.archive, "prune", purge_and_free_space)
+    monkeypatch.setattr(new.archive.pruner, "prune", purge_and_free_space)
     task = start_backfill(new, node)
     await advance(1000)
-    assert await new.archive.read_key_history(b"key", 99, 10, NEVER) == await node.archive.read_key_history(
+    assert await new.archive.reader.read_key_history(
         b"key", 99, 10, NEVER
-    )
+    ) == await node.archive.reader.read_key_history(b"key", 99, 10, NEVER)
     task.cancel()
 
 

@@ -14,9 +14,11 @@ import apsw
 import msgspec
 import pytest
 
-from raftkv.archive import backfill, file, guard
-from raftkv.archive.file import ArchiveFile, ArchiveFileMetadata
+from raftkv.archive import backfill, eviction, filling, guard, schema, steps
+from raftkv.archive.file import ArchiveFile
 from raftkv.archive.records import LossCause
+from raftkv.archive.schema import ArchiveFileMetadata
+from raftkv.archive.status import build_status
 from raftkv.consensus.types import NodeId
 from raftkv.errors import RevisionCompacted, TimedOut
 from raftkv.state_machine.commands.commands import PurgeKeyHistory
@@ -58,15 +60,15 @@ def member(node: ArchivedMachine, tmp_path: Path) -> Iterator[MemberFactory]:
 
 
 def warnings(node: ArchivedMachine) -> dict[str, str]:
-    return warnings_with({"node": "n1", "archive": node.archive.status()})
+    return warnings_with({"node": "n1", "archive": build_status(node.archive)})
 
 
 def contents(node: ArchivedMachine) -> list[Any]:
-    changes = node.file._fetch_all(f"SELECT {file._COLUMNS} FROM changes ORDER BY revision, position")
+    changes = node.file.fetch_all(f"SELECT {schema.COLUMNS} FROM changes ORDER BY revision, position")
     return [
         node.file.state.current_span.after_revision,
         node.file.state.range_gaps,
-        node.file._query_key_gaps("revision > ?", 0),
+        node.file.query_key_gaps("revision > ?", 0),
         changes,
     ]
 
@@ -77,12 +79,12 @@ def failing_commits(node: ArchivedMachine, error: Exception) -> Iterator[None]:
 
     @contextmanager
     def failing_transaction() -> Iterator[None]:
-        with ArchiveFile._transaction(node.file):
+        with ArchiveFile.transaction(node.file):
             yield
             raise error
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(node.file, "_transaction", failing_transaction)
+        patch.setattr(node.file, "transaction", failing_transaction)
         yield
 
 
@@ -92,7 +94,7 @@ async def simulate_disk_shortage(node: ArchivedMachine, share: float) -> None:
     target_bytes = share * node.file.size_bytes
     for _ in range(10):
         node.archive.free_disk_bytes = max(0, 2 * target_bytes - node.file.size_bytes)
-        await node.archive.prune()
+        await node.archive.pruner.prune()
     node.archive.free_disk_bytes = NEVER
 
 
@@ -166,7 +168,7 @@ async def test_recurring_prune_error_stays_reported_although_flushes_succeed(nod
     node.time_ms += 8 * DAY_MS
     for _ in range(15):
         with failing_commits(node, TypeError()), pytest.raises(TimedOut):
-            await node.archive.prune()
+            await node.archive.pruner.prune()
         await node.archive.flush()
         assert "n1/archive_blocked" in warnings(node)
         await advance(1000)
@@ -174,14 +176,14 @@ async def test_recurring_prune_error_stays_reported_although_flushes_succeed(nod
 
 async def test_full_disk_is_recognized_after_sqlite_rolls_back(node: ArchivedMachine) -> None:
     await node.archive.flush()
-    node.file._fetch_all("PRAGMA max_page_count = 1")
+    node.file.fetch_all("PRAGMA max_page_count = 1")
 
     def grow() -> None:
-        with node.file._transaction():
-            node.file._fetch_all("INSERT INTO state VALUES (?)", bytes(100_000))
+        with node.file.transaction():
+            node.file.fetch_all("INSERT INTO state VALUES (?)", bytes(100_000))
 
     with pytest.raises(TimedOut, match="short of space"):
-        await node.archive._run_in_thread(grow)
+        await node.archive.run_in_thread(grow)
 
 
 @pytest.mark.parametrize("begin", ["BEGIN", "BEGIN EXCLUSIVE"])
@@ -210,7 +212,7 @@ async def test_pending_purge_blocks_history_reads_and_backfill_responses(node: A
     request = msgspec.msgpack.encode(backfill._BackfillRequest("cluster", 0, 2, 0, purged))
     with failing_commits(node, apsw.FullError()):
         with pytest.raises(TimedOut):
-            await node.archive.read_key_history(b"k", 9, 9, NEVER)
+            await node.archive.reader.read_key_history(b"k", 9, 9, NEVER)
         assert await backfill.handle_backfill_request(node.archive, request) is None
     await node.archive.flush()
     assert b"hunter2" not in node.file.path.read_bytes()
@@ -222,14 +224,14 @@ async def test_archive_with_failing_writes_bounds_memory_and_later_refetches_dro
 ) -> None:
     node.run(Put(b"secret", b"hunter2"), Put(b"secret", b"new"))
     await node.archive.flush()
-    node.archive._error_guard._max_pending_bytes = 10_000
+    node.archive.error_guard._max_pending_bytes = 10_000
     with failing_commits(node, apsw.BusyError()):
         node.run(PurgeKeyHistory(b"secret"))
         for _ in range(50):
             node.run(Put(b"k", bytes(1000)))
             await node.archive.flush()
-        assert node.archive._error_guard._pending_batch is not None
-        assert len(node.archive._error_guard._pending_batch.events) < 20
+        assert node.archive.error_guard._pending_batch is not None
+        assert len(node.archive.error_guard._pending_batch.events) < 20
     await node.archive.flush()
     assert b"hunter2" not in node.file.path.read_bytes()
     assert "couldn't write its archive" in warnings(node)["n1/history_missing"]
@@ -263,10 +265,10 @@ async def test_unprunable_archive_is_deleted_only_if_log_needs_space(
     node.run(*[Put(b"k", bytes(1000))] * 5)
     await node.archive.flush()
     before = contents(node)
-    monkeypatch.setattr(node.archive, "_is_log_waiting_for_space", lambda: is_log_waiting)
+    monkeypatch.setattr(node.archive.pruner, "_is_log_waiting_for_space", lambda: is_log_waiting)
     node.archive.free_disk_bytes = 0
     with failing_commits(node, apsw.FullError()):
-        task = asyncio.create_task(node.archive.run_prune_loop())
+        task = asyncio.create_task(node.archive.pruner.run_prune_loop())
         await advance(1500)
         task.cancel()
         assert node.file.path.exists() != is_log_waiting
@@ -287,7 +289,7 @@ async def test_repeated_pruning_failure_is_logged_once_although_flushes_succeed_
     with capture_logs() as logs:
         for _ in range(30):
             with failing_commits(node, apsw.FullError()), pytest.raises(TimedOut):
-                await node.archive.prune()
+                await node.archive.pruner.prune()
             await node.archive.flush()
             await advance(1000)
         assert [entry["event"] for entry in logs] == ["The archive is blocked, retrying"]
@@ -325,7 +327,7 @@ async def test_evicted_history_is_refetched_once_disk_space_is_free(
     node: ArchivedMachine, member: MemberFactory, monkeypatch: pytest.MonkeyPatch, seed: int, share: float
 ) -> None:
     """The first donor has gaps too."""
-    monkeypatch.setattr(file, "_PAGE_BYTES", 7_000)
+    monkeypatch.setattr(steps, "PAGE_BYTES", 7_000)
     write_mixed_workload(node, random.Random(seed))
     short = member()
     thinned = member()
@@ -345,14 +347,15 @@ async def test_evicted_history_is_refetched_once_disk_space_is_free(
 
 
 def free_disk_during(node: ArchivedMachine, method: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """End the disk shortage while the archive thread runs the given ArchiveFile method."""
-    original = getattr(node.file, method)
+    """End the disk shortage while the archive thread runs the given file operation."""
+    module = filling if hasattr(filling, method) else eviction
+    original = getattr(module, method)
 
     def freeing(*arguments: Any) -> Any:
         node.archive.free_disk_bytes = NEVER
         return original(*arguments)
 
-    monkeypatch.setattr(node.file, method, freeing)
+    monkeypatch.setattr(module, method, freeing)
 
 
 async def test_history_is_refetched_if_space_is_freed_during_eviction(
@@ -363,7 +366,7 @@ async def test_history_is_refetched_if_space_is_freed_during_eviction(
     await short.archive.flush()
     short.archive.free_disk_bytes = 0
     free_disk_during(short, "evict_hot_key_changes", monkeypatch)
-    await short.archive.prune()
+    await short.archive.pruner.prune()
     assert list(warnings(short)) == ["n1/history_cut_short"]
     task = start_backfill(short, node)
     await advance(1000)
@@ -413,7 +416,7 @@ async def test_history_over_size_limit_is_not_refetched(node: ArchivedMachine, m
         return await backfill.handle_backfill_request(node.archive, request) or b""
 
     await small.archive.flush()
-    await small.archive.prune()
+    await small.archive.pruner.prune()
     task = asyncio.create_task(backfill.run_backfill_loop(small.archive, lambda: [NodeId("0")], send))
     await advance(10_000)
     assert (requests, list(warnings(small))) == ([], ["n1/history_cut_short"])
@@ -458,14 +461,14 @@ async def test_new_member_does_not_report_expired_history_as_lost(
     node.time_ms += 8 * DAY_MS
     node.trim()
     await node.archive.flush()
-    await node.archive.prune()
+    await node.archive.pruner.prune()
     new = ArchivedMachine(tmp_path / "new", copy_via_snapshot(node.machine))
     new.wall_ms = node.wall_ms
     new.time_ms = node.time_ms
     await new.archive.flush()
     task = start_backfill(new, node)
     await advance(1000)
-    assert (new.archive.status()["fetching"], warnings(new)) == (False, {})
+    assert (build_status(new.archive)["fetching"], warnings(new)) == (False, {})
     task.cancel()
     new.file.close()
 
@@ -475,7 +478,7 @@ async def test_history_lost_warning_survives_restart_until_retention_ends(node: 
     await node.archive.close()
     node.file.path.write_bytes(b"no database" * 1000)
     with pytest.raises(RevisionCompacted):
-        await node.archive.read_range_at(b"k", None, 1, 9)
+        await node.archive.reader.read_range_at(b"k", None, 1, 9)
     await node.archive.flush()
     assert "archive corrupt" in warnings(node)["n1/history_missing"]
     task = start_backfill(node)
@@ -487,7 +490,7 @@ async def test_history_lost_warning_survives_restart_until_retention_ends(node: 
     await restarted.archive.flush()
     assert "archive corrupt" in warnings(restarted)["history_lost"]
     # Every release reads the first row, and accepts exactly these fields.
-    first = restarted.file._fetch_value("SELECT json FROM state")
+    first = restarted.file.fetch_value("SELECT json FROM state")
     assert (len(msgspec.json.decode(first, type=ArchiveFileMetadata)), restarted.file.state.version) == (8, 4)
     restarted.wall_ms += 8 * DAY_MS
     assert warnings(restarted) == {}
@@ -620,12 +623,12 @@ async def test_refetch_restores_old_value_of_change_at_end_of_purged_gap(
     whole = member()
     thinned = member()
     await simulate_disk_shortage(thinned, 0.6)
-    ((_, end, _),) = thinned.file._query_key_gaps("revision > ?", 0)
+    ((_, end, _),) = thinned.file.query_key_gaps("revision > ?", 0)
     # In release 0.1.0, a gap stays purged when it gets longer.
-    thinned.file._fetch_all("UPDATE gaps SET is_purged = 1")
+    thinned.file.fetch_all("UPDATE gaps SET is_purged = 1")
     await node.archive.flush()
-    with node.file._transaction():
-        node.file._delete_through_revision(end - 1, node.wall_ms)
+    with node.file.transaction():
+        node.file.delete_through_revision(end - 1, node.wall_ms)
         node.file._record_loss(LossCause.NO_SPACE, node.wall_ms)
     task = start_backfill(node, thinned, whole)
     await advance(3000)
@@ -676,7 +679,7 @@ async def test_writes_and_long_sql_statements_advance_archive_progress_counter(n
     await node.archive.flush()
     assert node.file.progress_count >= steps + 10
     steps = node.file.progress_count
-    assert node.file._fetch_value("SELECT count(*) FROM changes, changes") == 4_000_000
+    assert node.file.fetch_value("SELECT count(*) FROM changes, changes") == 4_000_000
     assert node.file.progress_count > steps + 1
 
 
@@ -695,7 +698,7 @@ async def test_nearly_full_archive_does_not_report_purged_changes_as_missing(
     task = start_backfill(full, node)
     await advance(1000)
     task.cancel()
-    assert not full.archive.has_space_to_refetch
+    assert not full.archive.backfill.has_space_to_refetch
     assert (contents(full), warnings(full)) == (contents(node), {})
 
 

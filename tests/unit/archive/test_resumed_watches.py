@@ -11,7 +11,7 @@ from unittest import mock
 import apsw
 import pytest
 
-from raftkv.archive import file
+from raftkv.archive import queries, steps
 from raftkv.archive.file import ArchiveFile
 from raftkv.archive.records import ChangeEvent
 from raftkv.archive.sqlite import PAGE_BYTES
@@ -78,7 +78,7 @@ class WatchedMachine:
         self.node.time_ms = old.time_ms
         self.node.wall_ms = old.wall_ms
         task = start_backfill(self.node, old)
-        await self.node.archive.revision_at(START_MS, NEVER)
+        await self.node.archive.reader.revision_at(START_MS, NEVER)
         task.cancel()
         old.file.close()
 
@@ -123,13 +123,13 @@ async def test_resumed_watch_matches_plain_scan(
     monkeypatch.setattr(history, "BLOCK_BYTES", 1500)
     monkeypatch.setattr(history, "_CHUNK_CHANGES", 3)
     monkeypatch.setattr(watch, "_CHANGES_SCANNED_PER_PULL", rng.choice((3, 20)))
-    monkeypatch.setattr(file, "_STEP_ROWS", 15)
-    monkeypatch.setattr(file, "_LOOKUP_STEP_ROWS", 4)
-    monkeypatch.setattr(file, "_MAX_SKIP_SCAN_KEYS", 4)
-    monkeypatch.setattr(file, "_PAGE_BYTES", 600)
+    monkeypatch.setattr(steps, "STEP_ROWS", 15)
+    monkeypatch.setattr(queries, "_LOOKUP_STEP_ROWS", 4)
+    monkeypatch.setattr(queries, "_MAX_SKIP_SCAN_KEYS", 4)
+    monkeypatch.setattr(steps, "PAGE_BYTES", 600)
     machine = WatchedMachine(tmp_path, rng)
-    steps = [machine.trim] * 6 + [machine.compact, machine.purge, None] + [machine.write] * 6
-    for step in rng.sample(steps, len(steps)):
+    actions = [machine.trim] * 6 + [machine.compact, machine.purge, None] + [machine.write] * 6
+    for step in rng.sample(actions, len(actions)):
         machine.write()
         if step is None:
             await machine.replace_node()
@@ -142,9 +142,9 @@ async def test_resumed_watch_matches_plain_scan(
 
 @pytest.fixture
 def archive(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[ArchiveFile]:
-    monkeypatch.setattr(file, "_STEP_ROWS", 20)
-    monkeypatch.setattr(file, "_LOOKUP_STEP_ROWS", 5)
-    monkeypatch.setattr(file, "_MAX_SKIP_SCAN_KEYS", 3)
+    monkeypatch.setattr(steps, "STEP_ROWS", 20)
+    monkeypatch.setattr(queries, "_LOOKUP_STEP_ROWS", 5)
+    monkeypatch.setattr(queries, "_MAX_SKIP_SCAN_KEYS", 3)
     (archive := ArchiveFile(tmp_path / "archive", "cluster", uses_fsync=False)).write([], 0)
     yield archive
     archive.close()
@@ -163,8 +163,8 @@ def write(archive: ArchiveFile, keys: list[bytes], revision_count: int = 1, row:
 def read_step(archive: ArchiveFile, after: int) -> tuple[list[tuple[int, bytes]], int, int]:
     """Read the prefix ``q``. Return its changes, the last revision covered, and the SQL instructions run."""
     instructions: list[None] = []
-    archive._db.set_progress_handler(lambda: bool(instructions.append(None)), 1)  # type: ignore[func-returns-value]
-    result: Any = archive.read_changes(b"q", b"r", after, with_previous=False)
+    archive.db.set_progress_handler(lambda: bool(instructions.append(None)), 1)  # type: ignore[func-returns-value]
+    result: Any = queries.read_changes(archive, b"q", b"r", after, with_previous=False)
     records, until = result
     return [(record.revision, record.key) for record, _ in records], until, len(instructions)
 
@@ -204,7 +204,7 @@ def test_range_with_too_many_keys_is_not_probed_in_each_step(archive: ArchiveFil
     last = write(archive, [b"z"], 100)
     _, until, first_cost = read_step(archive, after)
     _, _, second_cost = read_step(archive, until)
-    with mock.patch.object(archive, "_look_up_changes", return_value=None):
+    with mock.patch.object(queries, "_look_up_changes", return_value=None):
         _, _, scan_cost = read_step(archive, until)
     assert second_cost == scan_cost < first_cost
 
@@ -221,10 +221,10 @@ def test_lookup_step_ends_with_whole_revision(archive: ArchiveFile) -> None:
 
 
 def test_lookup_loads_only_values_of_its_page(archive: ArchiveFile, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(file, "_LOOKUP_STEP_ROWS", 20)
-    monkeypatch.setattr(file, "_PAGE_BYTES", 100_000)
+    monkeypatch.setattr(queries, "_LOOKUP_STEP_ROWS", 20)
+    monkeypatch.setattr(steps, "PAGE_BYTES", 100_000)
     write(archive, [b"q"], 20, bytes(100_000))
-    archive._db.status(apsw.SQLITE_DBSTATUS_CACHE_HIT, True)
+    archive.db.status(apsw.SQLITE_DBSTATUS_CACHE_HIT, True)
     assert read_step(archive, 0)[:2] == ([(1, b"q")], 1)
-    visited_pages, _ = archive._db.status(apsw.SQLITE_DBSTATUS_CACHE_HIT)
+    visited_pages, _ = archive.db.status(apsw.SQLITE_DBSTATUS_CACHE_HIT)
     assert visited_pages * PAGE_BYTES < 10 * 100_000

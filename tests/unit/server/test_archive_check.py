@@ -20,8 +20,8 @@ async def test_check_after_unexpected_error_counts_corruption_only_if_archive_is
         assert archive is not None
         await client.put("k", "v")
         await archive.flush()
-        archive._file._fetch_all("UPDATE changes SET checksum = checksum + ?", is_damaged)
+        archive.file.fetch_all("UPDATE changes SET checksum = checksum + ?", is_damaged)
         with pytest.raises(TimedOut):
-            await archive._run_in_thread(lambda: 1 / 0)
+            await archive.run_in_thread(lambda: 1 / 0)
         await asyncio.sleep(3)
         assert (archive.corruption_count, archive.is_blocked) == (is_damaged, False)

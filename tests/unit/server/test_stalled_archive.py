@@ -84,7 +84,7 @@ async def test_snapshot_and_shutdown_wait_up_to_ten_seconds_for_busy_archive(
         async def write() -> None:
             for _ in range(write_s):
                 await asyncio.sleep(1)
-                archive._file.progress_count += not is_disk_slow
+                archive.file.progress_count += not is_disk_slow
             thread.resume()
 
         thread.pause()
@@ -110,5 +110,5 @@ async def test_shutdown_with_hung_archive_loses_no_history(tmp_path: Path) -> No
         assert archive_of(node).is_blocked
         thread.resume()
         await asyncio.sleep(2)
-        changes, _ = await archive_of(node).read_changes(b"k", None, 0)
+        changes, _ = await archive_of(node).reader.read_changes(b"k", None, 0)
     assert [change[0] for change in changes] == [revision - 1, revision, revision + 1]

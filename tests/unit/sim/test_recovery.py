@@ -6,7 +6,6 @@ from dataclasses import replace
 
 import pytest
 
-from raftkv.archive.archive import Archive
 from raftkv.sim import simulate_seed
 from raftkv.sim.history.plan import SMALL_ARCHIVE_BYTES, HistoryPlan
 from raftkv.sim.history.run import HistorySimulation
@@ -51,6 +50,6 @@ def test_sharded_simulation_fails_if_member_stays_unhealthy(monkeypatch: pytest.
 
 @pytest.mark.deep
 def test_history_simulation_fails_on_spurious_archive_space_warning(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Archive, "_newest_evicted_change_age_ms", 1_000)
+    monkeypatch.setattr("raftkv.archive.status._newest_evicted_change_age_ms", lambda _: 1_000)
     plan = HistoryPlan(duration_ms=2_000.0, node_count=1, archive_limits_bytes=(SMALL_ARCHIVE_BYTES,))
     assert "lacks space for its history" in str(run_and_report(HistorySimulation(0, plan=plan)).failure)

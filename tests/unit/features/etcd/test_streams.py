@@ -335,7 +335,7 @@ def blocked(loop: MemoryLoop, tmp_path: Path) -> Iterator[RestNode]:
     )
     assert node.service.archive is not None
     node.run(node.service.archive.flush())
-    node.service.archive._error_guard.blocked_reason = "it is locked"
+    node.service.archive.error_guard.blocked_reason = "it is locked"
     yield node
     node.close()
 

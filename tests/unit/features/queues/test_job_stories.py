@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from raftkv.archive import file
+from raftkv.archive import eviction, file, queries, steps
 from raftkv.archive.file import ArchiveFile
 from raftkv.archive.records import ChangeRecord
 from raftkv.features.queues import rest_stories as job_stories
@@ -87,11 +87,11 @@ def get_archive_file(store: HistoryStore, node_index: int = 0) -> ArchiveFile:
     node = store.nodes[node_index]
     assert node.service.archive is not None
     node.run(node.service.archive.flush())
-    return node.service.archive._file
+    return node.service.archive.file
 
 
 def evict(store: HistoryStore, node_index: int = 0, step_bytes: float = float("inf")) -> None:
-    get_archive_file(store, node_index).evict_low_priority_changes([b"queues/{"], step_bytes)
+    eviction.evict_low_priority_changes(get_archive_file(store, node_index), [b"queues/{"], step_bytes)
 
 
 @single
@@ -211,7 +211,7 @@ def test_reads_do_not_grow_with_other_jobs(
     store: HistoryStore, curl: RestQueueClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     rows: list[object] = []
-    decode = file._verify_and_decode_record
+    decode = queries.verify_and_decode_record
 
     def count_and_decode(columns: Any) -> ChangeRecord:
         rows.append(columns)
@@ -222,7 +222,8 @@ def test_reads_do_not_grow_with_other_jobs(
         assert summarize(get_stories(curl)) == ["done: 1 done"]
         return len(rows)
 
-    monkeypatch.setattr(file, "_verify_and_decode_record", count_and_decode)
+    monkeypatch.setattr(file, "verify_and_decode_record", count_and_decode)
+    monkeypatch.setattr(queries, "verify_and_decode_record", count_and_decode)
     play(curl, "put take ack")
     alone = count_rows()
     curl.put(*(f"a{number}" for number in range(50)))
@@ -236,8 +237,8 @@ def test_pages_list_each_job_once_newest_first(
     store: HistoryStore, curl: RestQueueClient, monkeypatch: pytest.MonkeyPatch, sorts_by_key: bool
 ) -> None:
     if not sorts_by_key:
-        monkeypatch.setattr(file, "_STEP_ROWS", 5)
-        monkeypatch.setattr(file, "_MAX_REVERSE_SCAN_ROWS", 4)
+        monkeypatch.setattr(steps, "STEP_ROWS", 5)
+        monkeypatch.setattr(queries, "_MAX_REVERSE_SCAN_ROWS", 4)
     curl.put(*"abcde")
     curl.request_ok("POST /ack", **curl.take_batch(5))
     for number in range(12):

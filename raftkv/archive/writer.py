@@ -1,0 +1,447 @@
+"""``ArchiveWriter`` gets a node's key changes from the state machine into the archive file.
+
+It buffers the changes that the state machine applies, and a background thread writes them about once a
+second, so applying an entry never waits for the archive. After a crash, replaying the log recovers the
+unwritten changes. Other missing changes are backfilled from other members (``backfill.py``).
+
+File errors never stop the node. ``ArchiveErrorGuard`` erases a corrupt file, and after any other error it
+blocks the archive until a write succeeds. ``records.py`` defines the terms *span* and *gap*.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from functools import partial
+from typing import TypeVar
+
+from raftkv.archive import scrub
+from raftkv.archive.file import ArchiveFile
+from raftkv.archive.guard import FILE_ERRORS, ArchiveErrorGuard, FlushBatch, make_blocked_error
+from raftkv.archive.records import (
+    ArchiveEvent,
+    ChangeEvent,
+    HistoryResetEvent,
+    LossCause,
+    PurgeEvent,
+    RevisionSkipEvent,
+    RevisionSpan,
+)
+from raftkv.archive.schema import ArchiveFileMetadata
+from raftkv.archive.watchdog import HANG_TIMEOUT_S, HUNG_REASON, ArchiveThreadExecutor, ArchiveThreadWatchdog
+from raftkv.base.logs import get_logger
+from raftkv.errors import RevisionCompacted
+from raftkv.state_machine.engine.machine import KvMachine
+from raftkv.state_machine.engine.timeline import SKEW_TOLERANCE_MS, Timeline
+from raftkv.state_machine.store.history import Change
+
+logger = get_logger(__name__)
+
+T = TypeVar("T")
+
+# -- flushing --
+FLUSH_INTERVAL_S = 1.0
+# Minimum delay between periodic flushes, so that a timer that fires early can't flush twice in one interval.
+_MIN_FLUSH_DELAY_S = 0.1
+# Writes up to this size are attempted even if disk space is low.
+_SMALL_WRITE_BYTES = 256 << 10
+# Differs from every real revision, so that the first flush always writes.
+_NEVER_FLUSHED = -1
+
+# Memory used by a pending change, excluding its key and value.
+_CHANGE_OVERHEAD_BYTES = 200
+# Pending changes are flushed immediately once they exceed this size.
+_EARLY_FLUSH_BYTES = 4 << 20
+# Client writes are delayed once pending changes add this much memory, unless the disk is stalled.
+_BACKPRESSURE_BYTES = 8 << 20
+# If pending changes add more memory than this, the disk is too slow. They are dropped, and backfilled later.
+_MAX_PENDING_BYTES = 64 << 20
+# Writes are delayed only if this node's clients sent more than this fraction of the memory growth. It is
+# small because even a write of a few bytes uses ``_CHANGE_OVERHEAD_BYTES``.
+_MIN_LOCAL_LOAD_FRACTION = 1 / 64
+
+# -- how long client writes, snapshots and shutdown wait for a flush --
+_MAX_FLUSH_WAIT_S = 10.0
+# They stop waiting earlier if the thread has made no progress for this long.
+_STALL_TIMEOUT_S = 2.0
+# An SQLite commit reports no progress, so the stall timeout is extended by the time of this many log fsyncs.
+_COMMIT_FSYNCS = 5
+
+# After a failed merge, the index in memory has to be rebuilt, which may take a second.
+_MERGE_BACKOFF_S = 60.0
+
+
+# -- scrubbing: checking the whole file for corruption --
+# Delay after each MiB.
+_SCRUB_DELAY_S = 0.25
+# Minimum interval between scrubs that are triggered by unknown errors.
+_ERROR_SCRUB_INTERVAL_S = 60.0
+
+
+class ArchiveWriter:
+    """Buffers and flushes changes, and gives the archive's other parts access to the file."""
+
+    def __init__(
+        self,
+        machine: KvMachine,
+        file: ArchiveFile,
+        thread: ArchiveThreadExecutor,
+        *,
+        max_bytes: int,
+        max_age_ms: float,
+        get_cluster_ms: Callable[[], int],
+        min_bytes: int,
+        get_log_fsync_s: Callable[[], float],
+    ) -> None:
+        """Subscribe to the changes of ``machine``. See ``Archive`` for the arguments."""
+        self.machine = machine
+        self.store = machine.store
+        self.file = file
+        self.watchdog = ArchiveThreadWatchdog(file, thread)
+        self.max_bytes = max_bytes
+        self.max_age_ms = max_age_ms
+        self.get_cluster_ms = get_cluster_ms
+        self._min_bytes = min_bytes
+        self._get_log_fsync_s = get_log_fsync_s
+        self.error_guard = ArchiveErrorGuard(file, _MAX_PENDING_BYTES)
+
+        # -- inputs that other components update --
+        # Free disk space for client data. Updated by the server.
+        self.free_disk_bytes = float("inf")
+        # Bytes of keys and values that this node's clients have sent since the last flush. ``NodeDatabase``
+        # adds to it.
+        self.local_write_bytes = 0
+        # Returns the wall time at which a Raft group last left this sharded deployment, taking its part of
+        # the history with it, or 0. Set by ``HistoryReader``.
+        self.get_group_removed_at_ms: Callable[[], int] = lambda: 0
+
+        # -- the buffer for the next flush --
+        self._pending_events: list[ArchiveEvent] = []
+        self._pending_bytes = 0
+        # The store's peak memory usage since the last flush.
+        self._peak_store_bytes = self._store_memory_bytes
+        # ``_pending_bytes`` minus the memory that the store has freed since its peak.
+        self._memory_growth_bytes = 0
+        # Changes up to this revision may have been skipped, for example by installing a snapshot. The file
+        # may not have recorded that yet.
+        self.last_skipped_revision = 0
+
+        # -- scheduling of file operations --
+        # The event loop time at which the last flush started, and the store's revision at that time.
+        self._flush_started_at_s = float("-inf")
+        self._flushed_revision = _NEVER_FLUSHED
+        self._flush_requested = asyncio.Event()
+        self._scrub_requested = asyncio.Event()
+        # Serializes reads, so that a flush queues behind at most one read.
+        self._read_lock = asyncio.Lock()
+
+        machine.history_listener = self
+        machine.store.on_changes = self._buffer_changes
+        # At startup, the store may be ahead of the file, just as after installing a snapshot.
+        self.on_snapshot_installed()
+
+    @property
+    def state(self) -> ArchiveFileMetadata:
+        """The state of the file after the last write."""
+        return self.file.state
+
+    @property
+    def size_bytes(self) -> int:
+        return self.file.size_bytes
+
+    @property
+    def timeline(self) -> Timeline:
+        """The replicated history metadata: its clock, its start, and the last compaction and purge."""
+        return self.machine.timeline
+
+    # -- state machine events --------------------------------------------------------------------------------
+
+    @property
+    def _store_memory_bytes(self) -> int:
+        """The store's memory usage, with the same overhead per key as a buffered change has."""
+        return self.store.size_bytes + _CHANGE_OVERHEAD_BYTES * len(self.store)
+
+    def _buffer_changes(self, changes: list[Change]) -> None:
+        """Buffer newly applied changes. If the buffer uses too much memory, drop all changes in it."""
+        machine = self.machine
+        self._pending_events.append(
+            ChangeEvent(
+                changes, machine.timeline.last_entry_history_ms, machine.time_ms, machine.current_user
+            )
+        )
+        self._pending_bytes += sum(
+            [
+                len(key) + len(old_row or b"") + _CHANGE_OVERHEAD_BYTES
+                for _revision, key, old_row, _new_row in changes
+            ]
+        )
+        if self._pending_bytes > _EARLY_FLUSH_BYTES:
+            self._flush_requested.set()
+        # NB: a deleted row only moves from the store to the buffer. Deleting 100 MiB of keys buffers 100 MiB
+        # and frees as much, so memory doesn't grow. If we didn't subtract the freed bytes, a large deletion
+        # would exceed the limit, and drop the pending changes, on all members at once.
+        store_bytes = self._store_memory_bytes
+        self._peak_store_bytes = max(self._peak_store_bytes, store_bytes)
+        freed_store_bytes = self._peak_store_bytes - store_bytes
+        self._memory_growth_bytes = self._pending_bytes - freed_store_bytes
+        if self._memory_growth_bytes > _MAX_PENDING_BYTES:
+            logger.warning("The disk is too slow for the archive: dropping its pending changes")
+            self._pending_events = [event for event in self._pending_events if type(event) is not ChangeEvent]
+            self._pending_bytes = self._memory_growth_bytes = 0
+            self._record_skipped_revisions(LossCause.WRITES_BLOCKED)
+
+    @property
+    def needs_backpressure(self) -> bool:
+        """Whether this node should delay client writes until the archive catches up.
+
+        Without backpressure, a long bulk load would make all members drop changes, and thereby lose all
+        earlier history. Backpressure isn't applied if the load comes through another node, because throttling
+        this node's clients wouldn't help.
+        """
+        if self._memory_growth_bytes <= _BACKPRESSURE_BYTES:
+            return False
+        is_load_local = self.local_write_bytes > _MIN_LOCAL_LOAD_FRACTION * self._memory_growth_bytes
+        return (
+            is_load_local
+            and self.error_guard.blocked_reason is None
+            and not self.watchdog.is_stalled_for(self._stall_timeout_s)
+            and asyncio.get_running_loop().time() < self._flush_started_at_s + _MAX_FLUSH_WAIT_S
+        )
+
+    @property
+    def _stall_timeout_s(self) -> float:
+        return min(_STALL_TIMEOUT_S + _COMMIT_FSYNCS * self._get_log_fsync_s(), _MAX_FLUSH_WAIT_S)
+
+    def on_snapshot_installed(self) -> None:
+        self._record_skipped_revisions(LossCause.NEVER_RECEIVED)
+
+    def _record_skipped_revisions(self, cause: LossCause) -> None:
+        """Record that the archive may have missed changes up to the store's current revision."""
+        self.last_skipped_revision = self.store.revision
+        self._peak_store_bytes = self._store_memory_bytes
+        self._pending_events.append(self._make_skip_event(self.last_skipped_revision, cause))
+        self._flush_requested.set()
+
+    def has_unflushed_skip(self, span: RevisionSpan) -> bool:
+        """Return whether revisions after ``span`` were skipped, which the file hasn't recorded yet."""
+        return self.last_skipped_revision > span.until_revision
+
+    def _make_skip_event(
+        self, revision: int, cause: LossCause = LossCause.NEVER_RECEIVED
+    ) -> RevisionSkipEvent:
+        """Build the event that tells the file that it may have missed the changes up to ``revision``."""
+        timeline = self.timeline
+        history_ms = timeline.last_entry_history_ms or self.machine.wall_clock()
+        return RevisionSkipEvent(revision, history_ms, timeline.purged_revision, cause)
+
+    def on_purge(self, key: bytes, prefix: bytes) -> None:
+        self._pending_events.append(PurgeEvent(key, self.store.revision, prefix))
+        self._flush_requested.set()
+
+    # -- flushing, scrubbing and pruning ---------------------------------------------------------------------
+
+    async def flush(self) -> None:
+        """Write all changes that have been applied so far.
+
+        File errors aren't raised. On return, each change is on disk, or was lost with an erased file, or
+        remains buffered because the archive is blocked.
+        """
+        revision = self.store.revision
+        self._flush_started_at_s = asyncio.get_running_loop().time()
+        batch = FlushBatch(
+            self._pending_events,
+            revision,
+            self._pending_bytes,
+            self._memory_growth_bytes,
+            self._flush_started_at_s,
+        )
+        self._pending_events = []
+        self._pending_bytes = self._memory_growth_bytes = self.local_write_bytes = 0
+        self._peak_store_bytes = self._store_memory_bytes
+        guard = self.error_guard
+        if (start_revision := self.timeline.start_after_revision) > self.state.start_revision:
+            # The history was reset, for example by a restore, and the file doesn't know yet.
+            batch.events.append(HistoryResetEvent(start_revision))
+        has_updates = bool(batch.events) or revision != self._flushed_revision
+        self._flushed_revision = revision
+        # ``free_disk_bytes`` excludes the space that is reserved for the log and snapshots.
+        available_bytes = max(self.free_disk_bytes, _SMALL_WRITE_BYTES)
+        # The guard needs this event only if it has to drop changes, or to recreate the file.
+        skip_event = self._make_skip_event(revision)
+
+        def write() -> None:
+            # Even without updates, try to write to a blocked or erased file, so that it can recover.
+            if has_updates or guard.blocked_reason is not None or guard.is_file_erased:
+                guard.write_or_buffer(batch, available_bytes, skip_event)
+            guard.update_recovery_status(batch.submitted_at_s)
+
+        # Call the thread even if there is nothing to write, in order to wait for earlier writes.
+        await self.watchdog.run(write)
+        if guard.needs_scrub:
+            self._scrub_requested.set()
+
+    async def flush_unless_stalled(self) -> None:
+        """Flush, but wait only for a limited time. A write that has started continues in the background."""
+        if not await self._run_unless_stalled(self.flush):
+            logger.warning("The archive is behind: a crash now would lose its last changes")
+            self._flush_requested.set()
+
+    async def _run_unless_stalled(self, operation: Callable[[], Awaitable[None]]) -> bool:
+        """Await ``operation``. Return False if the thread stalls or ``_MAX_FLUSH_WAIT_S`` passes first.
+
+        If the thread is already stalled, the operation isn't started, because changes in the thread's queue
+        wouldn't count towards the memory limit.
+        """
+        try:
+            async with (
+                asyncio.timeout(_MAX_FLUSH_WAIT_S),
+                self.watchdog.timeout_on_stall(self._stall_timeout_s),
+            ):
+                await operation()
+        except TimeoutError:
+            return False
+        return True
+
+    async def run_in_thread(self, call: Callable[[], T]) -> T:
+        """Run a file operation in the archive thread, under the error guard. Raises ``FILE_ERRORS``."""
+        return await self.watchdog.run(
+            partial(self.error_guard.run_guarded, call, self._make_skip_event(self._flushed_revision))
+        )
+
+    @property
+    def corruption_count(self) -> int:
+        """The number of times that corruption was detected in the file."""
+        return self.error_guard.corruption_count
+
+    @property
+    def is_blocked(self) -> bool:
+        """Whether the file is unusable because of a hang or an error that may be transient."""
+        return self.blocked_reason is not None
+
+    @property
+    def blocked_reason(self) -> str | None:
+        return (
+            HUNG_REASON if self.watchdog.is_stalled_for(HANG_TIMEOUT_S) else self.error_guard.blocked_reason
+        )
+
+    def raise_if_blocked(self) -> None:
+        """Raise ``TimedOut`` if the archive is blocked."""
+        if (reason := self.blocked_reason) is not None:
+            raise make_blocked_error(reason)
+
+    async def run_flush_loop(self, get_stagger_fraction: Callable[[], float] = lambda: 0) -> None:
+        """Flush the pending changes periodically, until cancelled.
+
+        A flush delays log fsyncs on the same disk, so the members stagger their flushes to delay only one
+        member at a time. Each flushes at its own fraction of ``FLUSH_INTERVAL_S``, by the wall clock.
+        """
+        while True:
+            self._flush_requested.clear()
+            await self.flush()
+            earliest_at_s = self.machine.wall_clock() / 1000 + _MIN_FLUSH_DELAY_S
+            # For example, with an offset of 0.25 s and ``earliest_at_s`` of 7.6, the next flush is at 8.25.
+            offset_s = get_stagger_fraction() * FLUSH_INTERVAL_S
+            wait_s = _MIN_FLUSH_DELAY_S + (offset_s - earliest_at_s) % FLUSH_INTERVAL_S
+            with suppress(TimeoutError):
+                async with asyncio.timeout(wait_s):
+                    await self._flush_requested.wait()
+
+    async def run_index_loop(self) -> None:
+        """Merge the key index into the file whenever that is due."""
+        while True:
+            await asyncio.sleep(FLUSH_INTERVAL_S)
+            # A merge mustn't take the log's space. Meanwhile, eviction keeps the index small.
+            if self.free_disk_bytes < min(self.file.size_bytes, self.file.max_index_memory_bytes):
+                continue
+            try:
+                await self.merge_index()
+            except FILE_ERRORS:
+                await asyncio.sleep(_MERGE_BACKOFF_S)
+
+    async def merge_index(self, *, force: bool = False) -> None:
+        """See ``ArchiveFile.merge_index``. Raises ``FILE_ERRORS``."""
+        while await self.run_in_thread(partial(self.file.merge_index, force=force)):
+            pass
+
+    async def run_scrub_loop(self, interval_s: float) -> None:
+        """Scrub periodically, to detect corruption while the other members still have intact copies."""
+        while True:
+            await asyncio.sleep(interval_s)
+            await self.scrub()
+
+    async def run_scrub_on_error_loop(self) -> None:
+        """Scrub the file after unknown errors. Flushes continue meanwhile, so no changes are dropped."""
+        while True:
+            await self._scrub_requested.wait()
+            self._scrub_requested.clear()
+            self.error_guard.needs_scrub = False
+            await self.scrub()
+            await asyncio.sleep(_ERROR_SCRUB_INTERVAL_S)
+
+    async def scrub(self) -> None:
+        """Check the whole file for corruption, in rate-limited steps."""
+        cursor = None
+        with suppress(*FILE_ERRORS):
+            while cursor := await self.run_in_thread(partial(scrub.scrub, self.file, cursor)):  # noqa: ASYNC110 - throttling
+                await asyncio.sleep(_SCRUB_DELAY_S)
+
+    @property
+    def size_limit_bytes(self) -> float:
+        """The current size limit: half of the disk space that the archive and client data can use.
+
+        The result is clamped between ``min_bytes`` and ``max_bytes``.
+        """
+        half_of_usable_bytes = (self.file.size_bytes + self.free_disk_bytes) / 2
+        return min(self.max_bytes, max(self._min_bytes, half_of_usable_bytes))
+
+    async def close(self) -> None:
+        """Flush and close the file, unless the thread is stalled or takes too long."""
+        if not await self._run_unless_stalled(self._flush_and_close):
+            logger.warning(
+                "Stopping without waiting for the archive: its last changes will be recovered at the next "
+                "startup, from the log or from the other members",
+                file=str(self.file.path),
+            )
+            # Close in the background, or the file would stay locked for the next node in this process.
+            self.watchdog.submit_unmonitored(self.file.close)
+        self.watchdog.stop()
+
+    async def _flush_and_close(self) -> None:
+        await self.flush()
+        with suppress(*FILE_ERRORS):
+            await self.run_in_thread(self.file.close)
+
+    @property
+    def expiry_cutoff_history_ms(self) -> float:
+        """The history time up to which changes may have expired."""
+        now_ms = self.timeline.current_history_ms(self.machine.wall_clock(), self.get_cluster_ms())
+        return now_ms - self.max_age_ms + SKEW_TOLERANCE_MS
+
+    # -- reading ---------------------------------------------------------------------------------------------
+
+    async def flush_and_read(
+        self, read: Callable[[], T], after: int | None = None, *, skip_flush: bool = False
+    ) -> T:
+        """Flush, unless ``skip_flush``, and then run ``read`` in the archive thread.
+
+        If ``after`` is given, raises ``RevisionCompacted`` unless the span reaches back to that revision, or
+        ``TimedOut`` if the backfill may still get there.
+        """
+
+        def check_and_read() -> T:
+            self.error_guard.raise_if_blocked()
+            if after is not None and after < self.state.current_span.after_revision:
+                self.backfill.raise_if_backfilling(after)
+                raise RevisionCompacted(f"the changes after revision {after} are no longer kept")
+            return read()
+
+        # Fail fast, and leave it to the periodic flush to find out whether a blocked archive has recovered.
+        self.raise_if_blocked()
+        try:
+            async with self.watchdog.timeout_on_stall(HANG_TIMEOUT_S), self._read_lock:
+                if not skip_flush:
+                    await self.flush()
+                return await self.run_in_thread(check_and_read)
+        except TimeoutError:
+            raise make_blocked_error(HUNG_REASON) from None
