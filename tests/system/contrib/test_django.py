@@ -11,12 +11,14 @@ import sys
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 from datetime import timedelta
 from functools import partial
 from importlib import import_module
 from pathlib import Path
 from types import ModuleType, SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import django
 import pytest
@@ -34,7 +36,8 @@ from django.utils.module_loading import import_string
 from django.views import View
 from django.views.decorators.cache import never_cache
 
-from raftkv.contrib.django import client, limits, rate_limit
+from raftkv import RateLimiter, Unreachable
+from raftkv.contrib.django import client, limits, local_limits, rate_limit
 from raftkv.contrib.django.conf import current_client, get_options
 from raftkv.contrib.django.schedules import load_schedules as configured_schedules
 from raftkv.launcher import reserve_ports
@@ -261,7 +264,7 @@ def test_async_view_is_rate_limited_outside_event_loop_thread() -> None:
     assert threading.current_thread() not in threads
 
 
-def test_rate_limit_fails_open_during_outage_and_warns_every_5_seconds(
+def test_process_counts_by_itself_during_outage_and_warns_every_5_seconds(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     clock = SimpleNamespace(monotonic=lambda: 0.0)
@@ -272,8 +275,58 @@ def test_rate_limit_fails_open_during_outage_and_warns_every_5_seconds(
     with override_settings(RAFTKV={"ENDPOINTS": unreachable_url(), "TIMEOUT": "1h"}), current_client():
         for now_s, calls in ((0.0, 1), (4.9, 1), (5.1, 2)):
             clock.monotonic = lambda now_s=now_s: now_s
-            assert {visit(view).status_code for _ in range(5)} == {200}
-            assert caplog.text.count("Rate limiting is bypassed") == calls
+            assert [visit(view, f"visitor at {now_s}").status_code for _ in range(3)] == [200, 429, 429]
+            assert caplog.text.count("Rate limits are counted per process") == calls
+        assert visit(view, "visitor at 0.0")["Retry-After"] == "3595"
+        clock.monotonic = lambda: 3600.0
+        assert [visit(view, "visitor at 0.0").status_code for _ in range(2)] == [200, 429]
+
+
+@contextmanager
+def outage() -> Iterator[None]:
+    """Fail the rate limiter's calls. Afterwards, the process asks the cluster again at once."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(RateLimiter, "acquire", Mock(side_effect=Unreachable("no node responds")))
+        patch.setattr(limits, "_FALLBACK_DURATION_S", 0.0)
+        yield
+
+
+def count_admitted(view: Callable[..., Any], visit_count: int, address: str = "10.0.0.1") -> int:
+    return [visit(view, address).status_code for _ in range(visit_count)].count(200)
+
+
+@pytest.mark.parametrize("visit_counts", [(5, 5, 0), (1, 5, 5), (0, 5, 5), (1, 1, 5)])
+def test_start_and_end_of_outage_give_no_new_allowance(visit_counts: tuple[int, int, int]) -> None:
+    before, during, after = visit_counts
+    view = rate_limit(3, "1h")(page)
+    admitted = count_admitted(view, before)
+    with outage():
+        admitted += count_admitted(view, during)
+        assert count_admitted(view, 5, "new visitor") == 3
+    assert admitted + count_admitted(view, after) == 3
+
+
+def test_visitor_who_used_up_limit_in_other_process_stays_refused_during_outage() -> None:
+    view = rate_limit(3, "1h")(page)
+    assert count_admitted(view, 3) == 3
+    limits._fallbacks.clear()
+    assert count_admitted(view, 1) == 0
+    with outage():
+        assert count_admitted(view, 5) == 0
+
+
+def test_new_window_of_healthy_cluster_overrules_count_of_process() -> None:
+    view = rate_limit(3, "1h")(page)
+    assert count_admitted(view, 5) == 3
+    client.delete_prefix("rate-limiters/")
+    assert count_admitted(view, 5) == 3
+
+
+def test_process_forgets_least_recent_visitor_when_its_count_is_full(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(local_limits, "MAX_WINDOWS", 2)
+    view = rate_limit(1, "1h")(page)
+    with outage():
+        assert [count_admitted(view, 1, address) for address in "abacab"] == [1, 1, 0, 1, 0, 1]
 
 
 @pytest.mark.parametrize(
