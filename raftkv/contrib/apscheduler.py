@@ -52,6 +52,11 @@ _MAX_BATCH_JOBS = 20
 _CLAIM_PADDING = b" " * 200
 # Set in the state of a job that returns to its trigger's times after its due run. APScheduler ignores it.
 _REALIGN_FLAG = "realign_after_run"
+# APScheduler's default ``misfire_grace_time``. A stall, an election or a takeover takes longer, so a job
+# without a chosen grace time gets None instead, and runs however late it is.
+_DEFAULT_GRACE_S = 1
+# Set in the state of a job whose author has chosen that same grace time. APScheduler ignores it.
+_CHOSEN_GRACE_FLAG = "chose_default_grace"
 _MAY_REPEAT_WARNING = "raftkv was restored or recovered, so the job %r may repeat runs"
 # After a restore, a run that is overdue by more than this gets the warning above.
 _OVERDUE_THRESHOLD = timedelta(seconds=1)
@@ -66,7 +71,8 @@ class RaftkvJobStore(BaseJobStore):  # type: ignore[misc]
     """A job store that keeps jobs in raftkv and assigns each run to one of the schedulers sharing it.
 
     Jobs are pickled, so anyone who can write the store's keys can run code in its schedulers. Calls such as
-    the scheduler's ``start`` and ``add_job`` raise ``RaftkvError`` if the cluster is unavailable.
+    the scheduler's ``start`` and ``add_job`` raise ``RaftkvError`` if the cluster is unavailable. A late run
+    is only skipped if you have chosen a ``misfire_grace_time``.
 
     Args:
         name: Stores with the same name share their jobs.
@@ -105,6 +111,9 @@ class RaftkvJobStore(BaseJobStore):  # type: ignore[misc]
 
     def start(self, scheduler: BaseScheduler, alias: str) -> None:
         super().start(scheduler, alias)
+        # The scheduler fills in its defaults before a store sees a job, so make this one recognizable.
+        if scheduler._job_defaults["misfire_grace_time"] == _DEFAULT_GRACE_S:
+            scheduler._job_defaults["misfire_grace_time"] = _UnchosenGraceTime(_DEFAULT_GRACE_S)
         self._ignored_index_entries.clear()
         view = self._resources.enter_context(self._client.view(self._index_prefix))
         view.on_change(self._on_index_change)
@@ -413,6 +422,9 @@ class RaftkvJobStore(BaseJobStore):  # type: ignore[misc]
         try:
             stored_state = _unpickle_job_state(item)
             job.__setstate__(stored_state)
+            # Releases up to 0.9 stored the default.
+            if job.misfire_grace_time == _DEFAULT_GRACE_S and not stored_state.get(_CHOSEN_GRACE_FLAG):
+                job.misfire_grace_time = None
             # The job itself doesn't keep ``_REALIGN_FLAG``.
             job.original_state = stored_state | _get_job_state(job)
         except Exception as error:
@@ -428,6 +440,13 @@ class _LoadedJob(Job):  # type: ignore[misc]
     """A job that remembers its state as loaded from the store, so that later changes can be detected."""
 
     original_state: JobState
+
+
+class _UnchosenGraceTime(int):
+    """Marks APScheduler's default grace time. For the scheduler's other job stores, it is a plain number."""
+
+    def __reduce__(self) -> tuple[type[int], tuple[int]]:
+        return int, (int(self),)
 
 
 def _raise_if_interpreter_is_exiting() -> None:
@@ -527,6 +546,9 @@ def _read_due_timestamp(item: raftkv.Item) -> str:
 
 def _get_job_state(job: Job) -> JobState:
     state: JobState = job.__getstate__()
+    if isinstance(state["misfire_grace_time"], _UnchosenGraceTime):
+        state["misfire_grace_time"] = None
+    state[_CHOSEN_GRACE_FLAG] = state["misfire_grace_time"] == _DEFAULT_GRACE_S
     return state
 
 

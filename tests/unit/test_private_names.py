@@ -33,9 +33,16 @@ DOCUMENTED = {
     "_thread",
 }
 # APScheduler's ``BaseJobStore`` requires a store to set these on its jobs, from its own attributes. And no
-# public API reports whether a scheduler has a job's executor, without which it deletes the job.
+# public API reports whether a scheduler has a job's executor, without which it deletes the job, or whether
+# a job's grace time is the default.
 ALLOWED_NAMES_BY_FILE = {
-    PACKAGE / "contrib/apscheduler.py": {"_alias", "_jobstore_alias", "_scheduler", "_lookup_executor"},
+    PACKAGE / "contrib/apscheduler.py": {
+        "_alias",
+        "_jobstore_alias",
+        "_scheduler",
+        "_lookup_executor",
+        "_job_defaults",
+    },
     # No public name tells whether Django runs tests. test_django_isolation.py fails if this one changes.
     PACKAGE / "contrib/django/conf.py": {"_TestState"},
 }

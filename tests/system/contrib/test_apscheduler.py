@@ -14,6 +14,7 @@ from zoneinfo import ZoneInfo
 import pytest
 from apscheduler.executors.debug import DebugExecutor
 from apscheduler.jobstores.base import ConflictingIdError, JobLookupError
+from apscheduler.jobstores.memory import MemoryJobStore
 from apscheduler.schedulers.asyncio import AsyncIOScheduler
 from apscheduler.schedulers.background import BackgroundScheduler
 from apscheduler.schedulers.base import BaseScheduler
@@ -85,7 +86,6 @@ def options(client: Client) -> dict[str, Any]:
     return {
         "jobstores": {"default": {"type": "raftkv", "client": client}},
         "executors": {"default": DebugExecutor()},
-        "job_defaults": {"misfire_grace_time": None},
         "timezone": UTC,
     }
 
@@ -510,6 +510,64 @@ def test_job_late_by_takeover_delay_runs_only_within_misfire_grace_time(
     add_daily(pair[0], misfire_grace_time=grace_s)
     pair[0].step(START + TAKEOVER)
     assert runs == expected
+
+
+@pytest.mark.parametrize(
+    ("job_defaults", "job_options", "does_run"),
+    [
+        ({}, {}, True),
+        ({}, {"misfire_grace_time": 1}, False),
+        ({}, {"misfire_grace_time": 5}, False),
+        ({}, {"misfire_grace_time": 3600}, True),
+        ({"misfire_grace_time": 5}, {}, False),
+    ],
+)
+@pytest.mark.parametrize("is_added_before_start", [False, True])
+def test_late_one_off_job_is_skipped_only_after_chosen_grace_time(
+    client: Client,
+    job_defaults: dict[str, int],
+    job_options: dict[str, int],
+    does_run: bool,
+    is_added_before_start: bool,
+) -> None:
+    scheduler = SteppedScheduler(**options(client), job_defaults=job_defaults)
+    if not is_added_before_start:
+        scheduler.start()
+    job = scheduler.add_job(work, id="late", run_date=datetime.now(UTC) - TAKEOVER, **job_options)
+    if is_added_before_start:
+        scheduler.start()
+    job.modify(name="renamed")
+    scheduler._process_jobs()
+    assert scheduler.get_jobs() == []
+    scheduler.shutdown()
+    assert runs == ["run"] * does_run
+
+
+@pytest.mark.parametrize("chooses_grace_time", [False, True])
+def test_late_job_that_was_stored_with_default_grace_time_runs(
+    client: Client, chooses_grace_time: bool
+) -> None:
+    scheduler = SteppedScheduler(**options(client))
+    scheduler.start()
+    with pytest.MonkeyPatch.context() as patch:
+        # Store the job as 0.9.0 does.
+        patch.setattr(raftkv.contrib.apscheduler, "_get_job_state", lambda job: job.__getstate__())
+        job = scheduler.add_job(work, id="late", run_date=datetime.now(UTC) - TAKEOVER, misfire_grace_time=1)
+    job.modify(**({"misfire_grace_time": 1} if chooses_grace_time else {"name": "renamed"}))
+    scheduler._process_jobs()
+    scheduler.shutdown()
+    assert runs == ([] if chooses_grace_time else ["run"])
+
+
+def test_other_job_store_of_scheduler_keeps_default_grace_time(client: Client) -> None:
+    scheduler = SteppedScheduler(**options(client))
+    scheduler.add_jobstore(MemoryJobStore(), "other")
+    scheduler.start()
+    job = scheduler.add_job(work, id="late", run_date=datetime.now(UTC) - TAKEOVER, jobstore="other")
+    scheduler._process_jobs()
+    scheduler.shutdown()
+    assert runs == []
+    assert pickle.dumps(job.misfire_grace_time).count(b"raftkv") == 0
 
 
 @pytest.mark.parametrize(("start_date", "expected"), [(START, START), (None, START - HOUR + DAY)])
