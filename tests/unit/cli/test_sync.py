@@ -110,12 +110,12 @@ def test_dry_run_and_check_print_differences_without_writing(shell: CliShell) ->
         assert sync(shell, NEW, f"--prune --yes {options}", code).stdout.splitlines() == [
             *(
                 "change {k}/changed",
-                "  -1",
+                "  -(hidden)",
                 "  +2",
                 "create {k}/created",
                 "  +2",
                 "delete {k}/surplus",
-                "  -1",
+                "  -(hidden)",
             ),
             "1 key to create, 1 to change, 1 to delete",
         ]
@@ -125,6 +125,33 @@ def test_dry_run_and_check_print_differences_without_writing(shell: CliShell) ->
     sync(shell, {"same": "1"}, "--check")
     sync(shell, {"same": "1"}, "--check --prune", 1)
     assert values(shell) == OLD
+
+
+@pytest.mark.parametrize("options", ["--dry-run", "--check", "--yes"])
+def test_pipe_gets_values_of_source_but_not_of_store(shell: CliShell, options: str) -> None:
+    sync(shell, {"password": "secret", "surplus": "secret", "file": "a\nsecret\nsecret 2\nb", "raw": "\0"})
+    source = {"password": "placeholder", "file": "a\nb", "raw": "\0\0"}
+    result = sync(shell, source, f"--prune {options}", code=int(options == "--check"))
+    assert "secret\n" not in result.output
+    assert result.stdout.splitlines()[:13] == [
+        *(f"change {P}file", "   a", "  -(hidden)", "   b"),
+        *(f"change {P}password", "  -(hidden)", "  +placeholder"),
+        *(f"change {P}raw", "  -(hidden)", "  +(2 bytes)"),
+        *(f"delete {P}surplus", "  -(hidden)"),
+        "0 keys to create, 3 to change, 1 to delete",
+    ]
+    assert "--show-values" in result.stderr
+
+
+def test_stored_values_appear_only_on_terminal_or_on_request(
+    shell: CliShell, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    sync(shell, {"color": "red"})
+    monkeypatch.setenv("RAFTKV_SHOW_VALUES", "true")
+    assert "-red" not in sync(shell, {"color": "blue"}, "--dry-run").stdout
+    assert "-red" in sync(shell, {"color": "blue"}, "--dry-run --show-values").stdout
+    monkeypatch.setattr("raftkv.cli.data.sync.is_stdout_terminal", lambda: True)
+    assert "-red" in sync(shell, {"color": "blue"}, "--dry-run").stdout
 
 
 def test_sync_writes_nothing_without_confirmation(shell: CliShell, monkeypatch: pytest.MonkeyPatch) -> None:
