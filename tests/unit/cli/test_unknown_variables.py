@@ -1,4 +1,4 @@
-"""Tests for the warnings of ``raftkv serve`` about environment variables that have no effect."""
+"""Tests for how ``raftkv serve`` reports environment variables that have no effect."""
 
 from __future__ import annotations
 
@@ -15,6 +15,7 @@ from raftkv.cli.ambient_options import find_unknown_env_vars
 from raftkv.cli.node.serve import serve
 from raftkv.server import process
 from tests.support.cli.contexts import ALL_CONTEXTS
+from tools.harness.certificates import node_files
 
 ROOT = Path(__file__).parents[3]
 
@@ -31,23 +32,55 @@ def find_unknown(variables: set[str], value: str = "1") -> list[str]:
 
 
 def test_unknown_variables_are_logged_without_values(caplog: pytest.LogCaptureFixture) -> None:
-    run_serve(RAFTKV_ROOT_TOKEN="secret", RAFTKV_YES="secret", RAFTKV_QUOTA_BYTES="1GiB")
+    run_serve(RAFTKV_AUDIT_LOGS="secret", RAFTKV_YES="secret", RAFTKV_QUOTA_BYTES="1GiB")
     assert [set(re.findall(r"RAFTKV_\w+", message)) for message in caplog.messages] == [
-        {"RAFTKV_ROOT_TOKEN", "RAFTKV_ROOT_TOKEN_FILE"},
+        {"RAFTKV_AUDIT_LOGS", "RAFTKV_AUDIT_LOG"},
         {"RAFTKV_YES"},
     ]
     assert "secret" not in caplog.text
 
 
-def test_empty_root_token_variable_warns_unless_overridden(
-    caplog: pytest.LogCaptureFixture, tmp_path: Path
+@pytest.mark.parametrize(
+    ("variable", "value", "advice"),
+    [
+        ("RAFTKV_ROOT_TOKEN_FILE", "", "RAFTKV_ROOT_TOKEN_FILE to"),
+        ("RAFTKV_ROOT_TOKEN", "secret", "RAFTKV_ROOT_TOKEN_FILE to"),
+        ("RAFTKV_ROOT_TOKEN", "", "RAFTKV_ROOT_TOKEN_FILE to"),
+        ("RAFTKV_ROOT_PASSWORD", "secret", "RAFTKV_ROOT_TOKEN_FILE to"),
+        ("RAFTKV_ROT_TOKEN_FILE", "secret", "RAFTKV_ROOT_TOKEN_FILE to"),
+        ("RAFTKV_TLS_CERT", "", "PEM files"),
+        ("RAFTKV_TLS_KEY", "", "PEM files"),
+        ("RAFTKV_TLS_CA", "", "PEM files"),
+        ("RAFTKV_TLS", "true", "PEM files"),
+        ("RAFTKV_TLS_CERT_FILE", "secret", "PEM files"),
+        ("RAFTKV_KEY_FILE", "secret", "PEM files"),
+        ("RAFTKV_CLIENT_CERT_AUTH", "", "true or false"),
+        ("RAFTKV_CLIENT_AUTH", "true", "true or false"),
+    ],
+)
+def test_node_refuses_to_start_if_security_variable_has_no_effect(
+    variable: str, value: str, advice: str
 ) -> None:
+    with patch.object(process, "serve") as start:
+        result = CliRunner().invoke(main, ["serve", "--data-dir", "unused"], env={variable: value})
+    assert (result.exit_code, start.call_count) == (78, 0)
+    assert f"{variable} is {'unknown' if find_unknown({variable}) else 'empty'}" in result.stderr
+    assert advice in result.stderr
+    assert "secret" not in result.output
+
+
+def test_node_starts_if_protection_is_configured_elsewhere(tmp_path: Path) -> None:
     (tmp_path / "token").write_text("0123456789abcdef0123")
-    run_serve()
     run_serve("--root-token-file", str(tmp_path / "token"), RAFTKV_ROOT_TOKEN_FILE="")
-    assert not caplog.messages
-    run_serve(RAFTKV_ROOT_TOKEN_FILE="")
-    assert "RAFTKV_ROOT_TOKEN_FILE is empty" in caplog.text
+    run_serve(RAFTKV_ROOT_TOKEN_FILE=str(tmp_path / "token"), RAFTKV_ROOT_TOKEN="secret")
+    ca, cert, key = node_files()
+    (tmp_path / "node.toml").write_text(f'tls-ca = "{ca}"\ntls-cert = "{cert}"\ntls-key = "{key}"')
+    run_serve("--config", str(tmp_path / "node.toml"), RAFTKV_TLS_CERT="", RAFTKV_TLS="true")
+
+
+def test_node_starts_with_variables_that_ask_for_no_protection() -> None:
+    run_serve(RAFTKV_TOKEN="secret", RAFTKV_TOKEN_FILE="", RAFTKV_CA="", RAFTKV_CLIENT_CERT="app.crt")
+    run_serve(RAFTKV_TLS="false", RAFTKV_CLIENT_CERT_AUTH="false", RAFTKV_TLS_PORT="tcp://192.0.2.1:8000")
 
 
 def test_variables_of_all_commands_are_known() -> None:
