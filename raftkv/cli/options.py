@@ -22,6 +22,7 @@ from raftkv.client import encoding
 from raftkv.client.encoding import decode_key, encode_point_in_time
 from raftkv.client.http.credentials import TOKEN_FILE_VARIABLE, TOKEN_VARIABLE
 from raftkv.client.http.endpoints import DEFAULT_ENDPOINTS, EndpointPool
+from raftkv.client.http.tls import TlsSettings
 from raftkv.protocol.consistency_hints import CONSISTENCY_HINTS
 
 # Silence the client's log, because commands report errors themselves. Long-running commands opt in to showing
@@ -87,10 +88,15 @@ def parse_duration_for_api(ctx: click.Context, parameter: click.Parameter, value
 
 
 def parse_endpoints(ctx: click.Context, parameter: click.Parameter, value: Any) -> tuple[str, ...]:
+    """Parse the URLs of nodes. The TLS options are eager, so they are already in the environment."""
+    return parse_urls(value, TlsSettings.from_args_or_env())
+
+
+def parse_urls(value: Any, tls: TlsSettings) -> tuple[str, ...]:
     """Parse comma-separated URLs, or a list from a TOML file. Duplicates are removed."""
     parts = value if isinstance(value, list | tuple) else str(value).split(",")
     try:
-        return EndpointPool([str(part) for part in parts]).all
+        return EndpointPool([str(part) for part in parts], tls.default_scheme).all
     except ValueError as error:
         raise click.BadParameter(str(error)) from None
 
@@ -141,7 +147,12 @@ def _make_env_var_path_option(name: str, help_text: str) -> Callable[[CommandT],
     """Return an option whose path goes into ``RAFTKV_<OPTION>``, instead of to the command's function."""
     path_type = click.Path(exists=True, dir_okay=False, path_type=Path)
     return click.option(
-        name, type=path_type, callback=_export_to_environment, expose_value=False, help=help_text
+        name,
+        type=path_type,
+        callback=_export_to_environment,
+        expose_value=False,
+        is_eager=True,
+        help=help_text,
     )
 
 

@@ -118,7 +118,7 @@ class AsyncNodes(ApiNamespace):
         request = Request("GET", path, repeatable=False)
         try:
             response = await self._executor.sender.send_http_request(
-                request, parse_endpoint(endpoint), timeout_s
+                request, parse_endpoint(endpoint, self._executor.tls.default_scheme), timeout_s
             )
         except (RequestNotSent, NoResponse) as failure:
             has_tls_failed = isinstance(failure, TlsHandshakeFailed)

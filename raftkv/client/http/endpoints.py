@@ -25,13 +25,13 @@ _HOST_PATTERN = re.compile(
 )
 
 
-def parse_endpoint(text: str) -> str:
-    """Normalize an endpoint to ``scheme://host[:port][/path]``. The default scheme is ``http``.
+def parse_endpoint(text: str, default_scheme: str = "http") -> str:
+    """Normalize an endpoint to ``scheme://host[:port][/path]``.
 
     Raises ``ValueError`` if ``text`` isn't a valid endpoint.
     """
     url = text.strip()
-    url = (url if "://" in url else f"http://{url}").rstrip("/")
+    url = (url if "://" in url else f"{default_scheme}://{url}").rstrip("/")
     try:
         parts = urlsplit(url)
         host = parts.hostname
@@ -73,11 +73,13 @@ class EndpointPool:
     Threads may share a pool. At worst, a race makes them try an endpoint twice, or skip one.
     """
 
-    def __init__(self, endpoints: str | Sequence[str]) -> None:
+    def __init__(self, endpoints: str | Sequence[str], default_scheme: str = "http") -> None:
         if not isinstance(endpoints, Iterable):
             raise TypeError(f"endpoints must be strings such as 'http://127.0.0.1:8001', got {endpoints!r}")
         urls = endpoints.split(",") if isinstance(endpoints, str) else endpoints
-        self.configured = tuple(dict.fromkeys(parse_endpoint(text) for text in urls if text.strip()))
+        self.configured = tuple(
+            dict.fromkeys(parse_endpoint(text, default_scheme) for text in urls if text.strip())
+        )
         if not self.configured:
             raise ValueError("a client needs at least one endpoint: http://host:port")
         self.all = self.configured

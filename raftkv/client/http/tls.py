@@ -34,6 +34,11 @@ class TlsSettings(NamedTuple):
     cert: str = ""
     key: str = ""
 
+    @property
+    def default_scheme(self) -> str:
+        """The scheme of an endpoint that is written as ``HOST:PORT``."""
+        return "https" if self.ca or self.cert else "http"
+
     @classmethod
     def from_args_or_env(
         cls, ca: FilePath | None = None, cert: FilePath | None = None, key: FilePath | None = None
