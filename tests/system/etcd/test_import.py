@@ -17,6 +17,7 @@ from raftkv import Node
 from raftkv.cli import main
 from raftkv.launcher import reserve_ports
 from raftkv.testing import LocalCluster
+from tests.support.api.accounts import ROOT_TOKEN
 from tests.support.etcd.imports import fingerprint_store, get_revision, live_import, run_import
 from tests.support.etcd.servers import VERSIONS, GatewayClient, find_etcd_binary, run_etcd, run_raftkv
 from tests.support.etcd.workload import LEASES, EtcdWorkload
@@ -125,15 +126,43 @@ def test_interrupted_import_resumes_and_cluster_rejects_writes_until_import_fini
         assert "header" in new.call("kv/put", key=b"k")
 
 
-@pytest.mark.deep
-def test_imported_users_keep_passwords_and_permissions(tmp_path: Path) -> None:
-    root = "--user=root:secret"
+def test_protected_etcd_is_refused_before_open_cluster_is_changed(tmp_path: Path) -> None:
     with run_etcd(tmp_path / "old") as old, run_raftkv(tmp_path / "new") as new:
+        for line in ("put a 1", "user add root:secret", "auth enable"):
+            old.etcdctl(*line.split())
+        old.etcdctl("--user=root:secret", "snapshot", "save", str(tmp_path / "etcd.db"))
+        for arguments in (
+            ("etcd", old.url, "--etcd-user=root:secret"),
+            ("etcd-snapshot", tmp_path / "etcd.db"),
+        ):
+            result = run_import(new, *arguments)
+            assert result.returncode == 1
+            assert "--root-token-file" in result.stderr
+        assert "kvs" not in new.call("kv/range", key=b"a")
+        assert "header" in new.call("kv/put", key=b"k")
+
+
+@pytest.fixture
+def secured(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> str:
+    """The option that gives a node a root token. Commands send that token."""
+    path = tmp_path / "root.token"
+    path.write_text(ROOT_TOKEN)
+    path.chmod(0o600)
+    monkeypatch.setenv("RAFTKV_TOKEN", ROOT_TOKEN)
+    return f"--root-token-file={path}"
+
+
+@pytest.mark.deep
+def test_imported_users_keep_passwords_and_permissions(tmp_path: Path, secured: str) -> None:
+    root = "--user=root:secret"
+    with run_etcd(tmp_path / "old") as old, run_raftkv(tmp_path / "new", secured) as new:
         for line in ("put a 1", "del a", "compaction 3", "user add root:secret", "auth enable"):
             old.etcdctl(*line.split())
         assert "--etcd-user" in run_import(new, "etcd", old.url).stderr
         with live_import(old, new.url, "--etcd-user", "root:secret") as process:
-            assert get_revision(new) == 3  # although no remaining key has this revision
+            assert new.call("kv/range", key=b"a")["code"] == 3
+            # No remaining key has this revision.
+            assert get_revision(replace(new, token=ROOT_TOKEN)) == 3
             for line in (
                 f"user add ada:{'x' * 80}",
                 "role add app",
@@ -142,8 +171,7 @@ def test_imported_users_keep_passwords_and_permissions(tmp_path: Path) -> None:
             ):
                 old.etcdctl(root, *line.split())
             switch_over(process)
-        for line in (f"{root} auth disable", "user delete ada"):  # as if it had been interrupted
-            new.etcdctl(*line.split())
+        new.etcdctl(root, "user", "delete", "ada")  # as if it had been interrupted
         assert run_import(new, "etcd", old.url, "--etcd-user=root:secret", "--only-users").returncode == 0
         assert new.hash(root) == old.hash(root)
         assert new.call("kv/put", key=b"a")["code"] == 3
@@ -152,7 +180,7 @@ def test_imported_users_keep_passwords_and_permissions(tmp_path: Path) -> None:
         assert [new.call("kv/put", key=key).get("code") for key in (b"a", b"b")] == [None, 7]
 
 
-def test_import_authenticates_to_etcd_with_root_client_certificate(tmp_path: Path) -> None:
+def test_import_authenticates_to_etcd_with_root_client_certificate(tmp_path: Path, secured: str) -> None:
     """etcd's JSON gateway would reject these users' certificates."""
     ca, cert, key = node_files()
     plain, secure, peer = reserve_ports(3)
@@ -175,9 +203,11 @@ def test_import_authenticates_to_etcd_with_root_client_certificate(tmp_path: Pat
             block_until(old.is_healthy)
             for line in ("put a 1", "user add root:secret", "user add ada --no-password", "auth enable"):
                 old.etcdctl(*line.split())
-            with run_raftkv(tmp_path / "new") as new:
+            with run_raftkv(tmp_path / "new", secured) as new:
                 assert "with the role root" in run_import(new, "etcd", url, *as_user("ada")).stderr
-                result = run_import(new, "etcd", url, "--no-follow", *as_user("root"))
+                result = run_import(
+                    new, "etcd", url.removeprefix("https://"), "--no-follow", *as_user("root")
+                )
                 assert result.returncode == 0, result.stderr
                 assert "etcd requires client certificates" in result.stderr
                 assert new.hash("--user=root:secret") == old.hash("--user=root:secret")
@@ -187,11 +217,11 @@ def test_import_authenticates_to_etcd_with_root_client_certificate(tmp_path: Pat
 
 
 @pytest.mark.parametrize(
-    ("source_requires", "all_require", "warns"),
+    ("source_requires", "all_require", "is_refused"),
     sample_case_rows([(True, False, True), (True, True, False), (False, False, False)], 3),
 )
-async def test_import_warns_if_source_requires_client_certs_but_any_target_node_does_not(
-    tmp_path: Path, source_requires: bool, all_require: bool, warns: bool
+async def test_import_is_refused_if_source_requires_client_certs_but_any_target_node_does_not(
+    tmp_path: Path, source_requires: bool, all_require: bool, is_refused: bool
 ) -> None:
     """A raftkv node stands in for etcd as the source."""
     source = replace(*make_client_cert_configs(tmp_path / "source"), client_cert_auth=source_requires)
@@ -216,6 +246,6 @@ async def test_import_warns_if_source_requires_client_certs_but_any_target_node_
         result = await asyncio.to_thread(
             CliRunner().invoke, main, [*command, *options, f"--cert-key={key}", f"--etcd-key={key}"]
         )
-    assert result.exit_code == 0, result.output
-    assert ("etcd requires client certificates" in result.stderr) is warns
-    assert len(json.loads(result.stdout)["warnings"]) == warns
+    assert result.exit_code == is_refused, result.output
+    assert ("etcd requires client certificates" in result.stderr) is is_refused
+    assert is_refused or json.loads(result.stdout)["warnings"] == []

@@ -31,6 +31,7 @@ from raftkv.features.etcd.importing.security_check import (
     SecuritySettings,
     find_security_downgrades,
     probe_security_settings,
+    reject_open_target,
 )
 from raftkv.features.etcd.importing.source import EtcdSourceClient
 from raftkv.protocol.limits import MIN_TTL_MS
@@ -120,8 +121,6 @@ class EtcdImporter:
         self.copied_revision = 1
         self.change_count = self.user_count = self.role_count = 0
         self.lease_ttls_s: dict[int, int] = {}  # TTL in seconds, by lease id
-        # Whether this import has enabled authentication on the target cluster.
-        self.has_enabled_auth = False
         # A message for each item that wasn't imported, with the reason.
         self.skip_messages: list[str] = []
         # A message for each security feature that etcd uses and the target cluster doesn't.
@@ -156,11 +155,11 @@ class EtcdImporter:
         """Import a snapshot. ``source`` is the etcd that it came from, or None if it came from a file."""
         # The snapshot's users and roles stay readable after its file is closed.
         self._accounts_snapshot = snapshot
+        self._check_target_security(snapshot, source)
         # Each ``BeginImport`` removes some of the data that an interrupted import has left behind.
         has_leftover_data = True
         while has_leftover_data:
             has_leftover_data = self._send_command(BeginImport())
-        self._warn_if_target_less_secure(snapshot, source)
         self._advance_compact_revision(snapshot.compact_revision)
         self._sync_leases(snapshot.lease_ttls_s)
         with self._show_progress("changes imported", snapshot.key_version_count) as advance:
@@ -168,27 +167,18 @@ class EtcdImporter:
         # Tell the cluster that the initial copy is complete.
         self._send_command(FollowImport())
 
-    def _warn_if_target_less_secure(
-        self, snapshot: EtcdSnapshotReader, source: EtcdSourceClient | None
-    ) -> None:
-        """Warn if the target cluster is less secure than etcd.
-
-        This runs before any key is copied, so that the operator can still abort the import.
-        """
+    def _check_target_security(self, snapshot: EtcdSnapshotReader, source: EtcdSourceClient | None) -> None:
+        """Raise ``ImportFailed`` if the target would expose etcd's keys, and warn of lesser differences."""
         etcd_settings = SecuritySettings(
             requires_credentials=snapshot.requires_credentials,
             requires_certificates=None if source is None else source.probe_client_cert_requirement(),
             uses_tls=None if source is None else source.uses_tls,
         )
         target_settings = probe_security_settings(self._client)
+        reject_open_target(etcd_settings, target_settings)
         self.security_warnings = find_security_downgrades(etcd_settings, target_settings)
         for warning in self.security_warnings:
             self._notify(f"Warning: {warning}.")
-        if etcd_settings.requires_credentials and not target_settings.requires_credentials:
-            self._notify(
-                "Warning: etcd requires credentials, but raftkv doesn't until the import is finished. To "
-                "protect it meanwhile, start its nodes with --root-token-file.",
-            )
 
     def verify_copy(self, source: EtcdSourceClient) -> None:
         """Raise ``ImportFailed`` unless the cluster has the keys that etcd has at ``copied_revision``."""
@@ -336,7 +326,7 @@ class EtcdImporter:
         imported_roles = self._copy_roles(snapshot)
         self._copy_users(snapshot, imported_roles)
         if snapshot.requires_credentials:
-            self.has_enabled_auth = self._try_auth_request(
+            self._try_auth_request(
                 "the requirement to authenticate", path="enable", message_name=_EMPTY_PROTOBUF_MESSAGE
             )
 

@@ -7,6 +7,7 @@ from functools import partial
 from typing import NamedTuple
 
 from raftkv.client.sync.client import Client, open_import_api
+from raftkv.features.etcd.importing.errors import ImportFailed
 
 # Nodes that don't respond within this time are ignored.
 _STATUS_TIMEOUT_S = 5.0
@@ -37,6 +38,23 @@ def probe_security_settings(client: Client) -> SecuritySettings:
     )
 
 
+def reject_open_target(etcd: SecuritySettings, target: SecuritySettings) -> None:
+    """Raise ``ImportFailed`` if ``target`` would serve the keys to clients that etcd rejects."""
+    if target.requires_credentials:
+        return
+    # Client certificates don't replace credentials: etcd's users may each read only some keys.
+    if etcd.requires_credentials:
+        raise ImportFailed(
+            "nothing was imported: etcd requires credentials, but raftkv doesn't, so it would expose the "
+            "keys. Start its nodes with --root-token-file, and run the import with --token-file"
+        )
+    if etcd.requires_certificates and not target.requires_certificates:
+        raise ImportFailed(
+            "nothing was imported: etcd requires client certificates, but raftkv serves everyone, so it "
+            "would expose the keys. Start all its nodes with --client-cert-auth, or with --root-token-file"
+        )
+
+
 def find_security_downgrades(etcd: SecuritySettings, target: SecuritySettings) -> list[str]:
     """Return a warning, with advice, for each protection that ``target`` will lack after the import."""
     warnings = []
@@ -47,11 +65,8 @@ def find_security_downgrades(etcd: SecuritySettings, target: SecuritySettings) -
             "etcd requires client certificates, but raftkv serves clients without one. Start all its nodes "
             "with --client-cert-auth"
         )
-    # The import copies etcd's requirement for credentials, so that also protects the target.
-    will_be_unprotected = not (
-        etcd.requires_credentials or target.requires_credentials or target.requires_certificates
-    )
-    if etcd.requires_certificates is None and will_be_unprotected:
+    is_unprotected = not (target.requires_credentials or target.requires_certificates)
+    if etcd.requires_certificates is None and is_unprotected:
         warnings.append(
             "raftkv serves every client that can connect. If etcd required client certificates, which a "
             "snapshot doesn't say, start all nodes with --client-cert-auth"
