@@ -36,6 +36,9 @@ from raftkv.cli.units import lacks_unit, parse_duration
 CONFIG_PATH_META_KEY = "raftkv.config"
 """The ``ctx.meta`` key of the config file's path, for commands that start other commands."""
 
+TOP_LEVEL_VALUES_META_KEY = "raftkv.config.top_level"
+"""The ``ctx.meta`` key of the config file's top-level values, by names such as ``dry_run``."""
+
 # Highest precedence first. ``DEFAULT_MAP`` is the config file.
 _SOURCES_BY_PRECEDENCE = (
     ParameterSource.COMMANDLINE,
@@ -128,7 +131,9 @@ def _load_config_into_context(ctx: click.Context, parameter: click.Parameter, pa
         return
     ctx.meta[CONFIG_PATH_META_KEY] = path
     root_ctx = ctx.find_root()
-    defaults = _ConfigFileReader(path, root_ctx).read_defaults()
+    reader = _ConfigFileReader(path, root_ctx)
+    defaults = reader.read_defaults()
+    ctx.meta[TOP_LEVEL_VALUES_META_KEY] = reader.top_level_values
     # The defaults are nested by command. Descend to the command that was given this --config.
     for name in ctx.command_path.removeprefix(root_ctx.command_path).split():
         defaults = defaults.get(name, {})
@@ -142,7 +147,7 @@ class _ConfigFileReader:
         self._path = path
         self._root_ctx = root_ctx
 
-        self._top_level_values: dict[str, Any] = {}
+        self.top_level_values: dict[str, Any] = {}
 
         # Top-level keys that name an option of at least one command.
         self._known_keys: set[str] = set()
@@ -158,13 +163,13 @@ class _ConfigFileReader:
         except (OSError, UnicodeDecodeError, tomllib.TOMLDecodeError) as error:
             raise self._make_usage_error(str(error)) from error
         tables = {key: value for key, value in document.items() if isinstance(value, dict)}
-        self._top_level_values = {
+        self.top_level_values = {
             _normalize_key(key): value for key, value in document.items() if key not in tables
         }
         defaults = self._build_command_defaults(
             self._root_ctx.command, dotted_name="", table=_with_defaults_from_serve(tables)
         )
-        if unknown_keys := self._top_level_values.keys() - self._known_keys:
+        if unknown_keys := self.top_level_values.keys() - self._known_keys:
             raise self._make_usage_error(f"no command has the option {min(unknown_keys)!r}")
         # Keys that aren't ambient only cause a warning: 0.3.0 accepted them, so they must not prevent a node
         # from starting. Stay silent during shell completion (``resilient_parsing``).
@@ -217,9 +222,9 @@ class _ConfigFileReader:
             raise self._make_usage_error(
                 f"[{dotted_name}] has no option {unknown_keys[0]!r} that a file can set"
             )
-        matching_keys = self._top_level_values.keys() & options.keys()
+        matching_keys = self.top_level_values.keys() & options.keys()
         ambient_values = {
-            key: self._top_level_values[key]
+            key: self.top_level_values[key]
             for key in matching_keys
             if is_ambient_option(dotted_name.replace(".", " "), key)
         }

@@ -10,7 +10,7 @@ from typing import IO, Any, NamedTuple
 
 import click
 
-from raftkv import Client, Put, RaftkvError
+from raftkv import Client, ConditionFailed, Put, RaftkvError, Txn, TxnResult, absent
 from raftkv.base.text import format_count
 from raftkv.base.text_files import decode_using_bom
 from raftkv.cli.options import pass_client
@@ -46,21 +46,28 @@ class ExportEntry(NamedTuple):
 @click.command("keys")
 @click.argument("file", type=click.File("rb"))
 @click.option("--dry-run", is_flag=True, help="Only check the file.")
+@click.option("--if-absent", is_flag=True, help="Skip the keys that exist.")
 @pass_client("30s", "How long to try each step until a node responds.", writes=True)
-def import_keys(*, file: IO[bytes], dry_run: bool, client: Client, output: str) -> None:
+def import_keys(*, file: IO[bytes], dry_run: bool, if_absent: bool, client: Client, output: str) -> None:
     """Write the keys in FILE, from raftkv export or consul kv export.
 
-    If FILE is "-", it is read from standard input. Existing keys are overwritten, and all others stay. The
-    whole file is checked first. An interrupted import can be run again.
+    If FILE is "-", it is read from standard input. Existing keys are overwritten, unless you give
+    --if-absent, and all others stay. The whole file is checked first. An interrupted import can be run again.
     """
     entries = _parse_export(file.read())
     warnings = list(_iter_consul_flag_warnings(entries))
     for warning in warnings:
         click.echo(f"Warning: {warning}.", err=True)
-    if not dry_run:
-        _write_entries(client, entries, output)
-    text = f"{'would import' if dry_run else 'imported'} {format_count(len(entries), 'key')}"
-    print_result({"keys": len(entries), "dry_run": dry_run, "warnings": warnings}, output, text)
+    if dry_run:
+        count = len(entries)
+        text = f"would import {format_count(count, 'key')}{', except those that exist' if if_absent else ''}"
+    else:
+        count = _write_entries(client, entries, output, if_absent=if_absent)
+        text = f"imported {format_count(count, 'key')}"
+        if if_absent:
+            text += f", and skipped {format_count(len(entries) - count, 'existing key')}"
+    document = {"keys": count, "skipped": len(entries) - count, "dry_run": dry_run, "warnings": warnings}
+    print_result(document, output, text)
 
 
 def _parse_export(data: bytes) -> list[ExportEntry]:
@@ -179,37 +186,53 @@ def _format_key_list(keys: Sequence[bytes]) -> str:
     return f"{format_count(len(keys), 'key')} ({names}{', ...' if len(keys) > _MAX_SHOWN_KEYS else ''})"
 
 
-def _write_entries(client: Client, entries: Sequence[ExportEntry], output: str) -> None:
-    written_count = 0
+def _write_entries(client: Client, entries: Sequence[ExportEntry], output: str, *, if_absent: bool) -> int:
+    """Write the entries, and return how many weren't skipped."""
+    done_count = written_count = 0
     try:
         with (
             translate_client_errors(client.endpoints, unknown_outcome_advice="Run the import again"),
             show_progress_bar("keys", len(entries), output) as advance,
         ):
-            for puts in _split_into_batches(entries):
-                # Send a single key as a plain put, because JSON encoding could push a large value over the
-                # request size limit.
-                if len(puts) == 1:
-                    client.put(puts[0].key, puts[0].value, content_type=puts[0].content_type)
-                else:
-                    for result in client.batch(puts).results:
-                        if isinstance(result, RaftkvError):
-                            raise result
-                written_count += len(puts)
+            for puts in _split_into_batches(entries, if_absent=if_absent):
+                written_count += _write_batch(client, puts, if_absent=if_absent)
+                done_count += len(puts)
                 advance(len(puts))
     except BaseException:
-        if written_count:
-            click.echo(f"The first {written_count:,} of {len(entries):,} keys are imported.", err=True)
+        if done_count:
+            click.echo(f"The first {done_count:,} of {len(entries):,} keys are imported.", err=True)
         raise
+    return written_count
 
 
-def _split_into_batches(entries: Sequence[ExportEntry]) -> Iterator[list[Put]]:
+def _write_batch(client: Client, puts: Sequence[Put], *, if_absent: bool) -> int:
+    """Apply the puts, and return how many weren't skipped."""
+    # Send a single key as a plain put, because JSON encoding could push a large value over the request size
+    # limit.
+    if len(puts) == 1:
+        try:
+            client.put(puts[0].key, puts[0].value, content_type=puts[0].content_type, if_absent=if_absent)
+        except ConditionFailed:
+            return 0
+        return 1
+    results = client.batch(_to_operation(put, if_absent=if_absent) for put in puts).results
+    for result in results:
+        if isinstance(result, RaftkvError):
+            raise result
+    return sum(not isinstance(result, TxnResult) or result.succeeded for result in results)
+
+
+def _to_operation(put: Put, *, if_absent: bool) -> Put | Txn:
+    return Txn(when=(absent(put.key),), then=(put,)) if if_absent else put
+
+
+def _split_into_batches(entries: Sequence[ExportEntry], *, if_absent: bool) -> Iterator[list[Put]]:
     """Yield batches with a limited key count and size. An oversized entry gets its own batch."""
     puts: list[Put] = []
     size_bytes = 0
     for key, value, content_type, _ in entries:
         put = Put(key, value, content_type)
-        put_bytes = len(encode_json(put.document()))
+        put_bytes = len(encode_json(_to_operation(put, if_absent=if_absent).document()))
         if puts and (len(puts) == _MAX_BATCH_KEYS or size_bytes + put_bytes > _MAX_BATCH_BYTES):
             yield puts
             puts = []

@@ -12,6 +12,7 @@ either refuses to start.
 from __future__ import annotations
 
 import asyncio
+import os
 import sys
 from collections.abc import Callable, Iterable
 from contextlib import AbstractAsyncContextManager, suppress
@@ -191,7 +192,9 @@ async def _run_python_module(module: str, *arguments: str) -> bytes:
     # -P keeps the working directory out of the module search path.
     command = [sys.executable, "-P", "-m", module, *arguments]
     pipe = asyncio.subprocess.PIPE
-    child = await asyncio.create_subprocess_exec(*command, stdout=pipe, stderr=pipe)
+    # A node ignores these settings, whether they are in the environment or in a config file.
+    environment = os.environ | {"RAFTKV_DRY_RUN": "false", "RAFTKV_CHECK": "false"}
+    child = await asyncio.create_subprocess_exec(*command, stdout=pipe, stderr=pipe, env=environment)
     try:
         stdout, stderr = await child.communicate()
     finally:
