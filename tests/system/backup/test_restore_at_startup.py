@@ -31,6 +31,18 @@ async def test_startup_restore_fails_while_backup_is_missing_and_succeeds_once_f
         assert node.status()["revision"] == 103
 
 
+@pytest.mark.parametrize("variable", ["RAFTKV_DRY_RUN", "RAFTKV_CHECK"])
+async def test_startup_restore_ignores_safety_settings_of_commands(
+    variable: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv(variable, "true")
+    (file := tmp_path / "monday.snap").write_bytes(encode_backup(make_sample_machine(3)))
+    (config,) = make_configs(tmp_path, 1, restore_from=str(file), restore_bump_revision=100)
+    async with Node(config) as node:
+        await until(lambda: node.leader)
+        assert node.status()["revision"] == 103
+
+
 async def test_restore_on_full_disk_exits_73_and_succeeds_after_space_is_freed(tmp_path: Path) -> None:
     file = tmp_path / "monday.snap"
     file.write_bytes(encode_backup(make_sample_machine(3)))
