@@ -25,7 +25,7 @@ import google_crc32c
 from raftkv.base.exit_codes import EXIT_CONFIG, EXIT_CORRUPT, EXIT_DISK, EXIT_UNUSABLE
 from raftkv.consensus.types import NodeId
 from raftkv.errors import FatalNodeError
-from raftkv.storage.files import is_out_of_space
+from raftkv.storage.files import FileSystem, is_out_of_space
 
 FILE_HEADER_BYTES = 512
 TEMPORARY_SUFFIX = ".tmp"
@@ -169,6 +169,13 @@ def check_owner(path: Path, actual: OwningNode, expected: OwningNode) -> None:
 def parse_segment_names(names: Sequence[str]) -> list[tuple[int, str]]:
     """Return the (number, name) of each segment file among ``names``, in order."""
     return sorted((int(match[1]), name) for name in names if (match := _SEGMENT_NAME_PATTERN.fullmatch(name)))
+
+
+def list_segment_first_indexes(files: FileSystem, directory: Path) -> list[int]:
+    """Return the ``first_index`` of each segment in ``directory``. Raises ``FatalNodeError``."""
+    with translate_disk_errors(directory, "listing the directory"):
+        names = files.list_directory(directory)
+    return [int(match[2]) for name in names if (match := _SEGMENT_NAME_PATTERN.fullmatch(name))]
 
 
 def require_consecutive_segments(directory: Path, names: Sequence[str]) -> list[Path]:

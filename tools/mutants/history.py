@@ -19,6 +19,7 @@ from raftkv.database.history import merging, reading
 from raftkv.database.history.merging import attach_history_positions
 from raftkv.database.history.point_in_time import HistoryPosition, PointInTime
 from raftkv.server import history_guard
+from raftkv.server.snapshots.erasure import PurgeEraser
 from raftkv.state_machine.engine.timeline import Timeline
 from tools.mutants import history_scenarios as scenarios
 from tools.mutants.mutant import Mutant
@@ -119,6 +120,11 @@ ALL = (
         "archive not erased after a missed purge",
         ((ArchiveFile, "_erase_history_if_purge_missed", lambda self, notes: notes),),
         scenario=scenarios.purge_while_member_is_down,
+    ),
+    Mutant(
+        "purge leaves the log and the snapshots",
+        ((PurgeEraser, "check", _noop),),
+        scenario=scenarios.purge_in_a_quiet_store,
     ),
     Mutant(
         "member with the only history copy removed",

@@ -99,12 +99,17 @@ def create_backup_stream(owner: OwningNode, replica: Replica, machine: KvMachine
 
 
 def read_log_excerpt(
-    replica: Replica, machine: KvMachine, after_index: Index, confirmed_at_ms: int
+    replica: Replica,
+    machine: KvMachine,
+    after_index: Index,
+    confirmed_at_ms: int,
+    hidden_through_index: int = 0,
 ) -> LogExcerpt:
     """Return a bounded range of the applied entries that follow ``after_index``.
 
     The caller must ensure that every write acknowledged before the Unix time ``confirmed_at_ms`` is applied
-    locally. Raises the same errors as ``NodeInterface.read_log``.
+    locally. The entries up to ``hidden_through_index`` count as compacted. Raises the same errors as
+    ``NodeInterface.read_log``.
     """
     if isinstance(machine, CompositeMachine) or machine.has_skipped_custom_command:
         raise BadRequest(CUSTOM_STATE_UNSUPPORTED)
@@ -114,11 +119,12 @@ def read_log_excerpt(
         raise BadRequest(
             f"entry {after_index} doesn't exist: the log of this cluster ends at {applied_index}"
         )
-    if after_index < log.boundary.index:
+    oldest_index = max(log.boundary.index, hidden_through_index)
+    if after_index < oldest_index:
         raise RevisionCompacted(
             f"the entries after {after_index} are compacted: this node's log begins after "
-            f"{log.boundary.index}. Download a snapshot, and continue from there",
-            extra={"oldest": log.boundary.index},
+            f"{oldest_index}. Download a snapshot, and continue from there",
+            extra={"oldest": oldest_index},
         )
     stop_index = Index(min(applied_index, after_index + EXCERPT_ENTRIES))
     entries = log.slice(Index(after_index + 1), EXCERPT_BYTES, stop_index)

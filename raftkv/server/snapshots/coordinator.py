@@ -241,6 +241,17 @@ class SnapshotCoordinator:
         if self._task is None:
             await self._verify_newest_and_prune()
 
+    async def prune_files_without_margin(self, index: Index) -> None:
+        """Delete the obsolete snapshots, and the WAL up to ``index`` as far as the others cover it.
+
+        The entry at ``index`` must be applied. Raises ``FatalNodeError`` if the disk fails.
+        """
+        await self._prune_files(index, retain_count=self.policy.retained_snapshot_count)
+
+    async def compact_memory_without_margin(self, index: Index) -> None:
+        """Compact the in-memory log up to ``index``, except for the entries that lagging members need."""
+        await self._compactor.compact(min(index, self.newest_snapshot.meta.index), keeps_margin=False)
+
     async def _verify_newest_and_prune(self) -> None:
         """Retain only the newest snapshot. Verify it first, because no fallback will remain."""
         newest_meta = self.newest_snapshot.meta

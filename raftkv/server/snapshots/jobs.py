@@ -2,23 +2,28 @@
 
 from __future__ import annotations
 
+from collections.abc import Awaitable, Callable
 from typing import Any
 
 from raftkv.consensus.ready import Ready
-from raftkv.consensus.types import NodeId
+from raftkv.consensus.types import Index, NodeId
 from raftkv.server.bootstrap.startup import StartupState
 from raftkv.server.environment import NodeContext, NodeEnvironment
+from raftkv.server.snapshots.backup import read_log_excerpt
 from raftkv.server.snapshots.coordinator import SnapshotCoordinator
+from raftkv.server.snapshots.erasure import PurgeEraser
+from raftkv.server.snapshots.purged_log import PurgedLog
 from raftkv.server.snapshots.receiving import SnapshotReceiver
 from raftkv.server.snapshots.sending import SnapshotSender
 
 
 class SnapshotSubsystem:
-    """Owns the snapshot coordinator, sender and receiver, and their I/O threads."""
+    """Owns the snapshot coordinator, sender and receiver, the work after a purge, and their I/O threads."""
 
     def __init__(
         self, context: NodeContext, startup_state: StartupState, environment: NodeEnvironment
     ) -> None:
+        self._context = context
         write_thread = environment.create_io_thread("raftkv-snapshots")
         read_thread = environment.create_io_thread("raftkv-snapshot-reader")
         self._io_threads = write_thread, read_thread
@@ -26,6 +31,16 @@ class SnapshotSubsystem:
         self.coordinator = SnapshotCoordinator(context, startup_state, write_thread)
         self._sender = SnapshotSender(context, self.coordinator, read_thread)
         self.receiver = SnapshotReceiver(context, self.coordinator)
+        self._purged_log = PurgedLog(context, self.coordinator)
+        self.eraser = PurgeEraser(context, startup_state, self.coordinator, self._purged_log, write_thread)
+
+    def background_tasks(self) -> dict[str, Callable[[], Awaitable[object]]]:
+        """Return the loops that erase purged values, by task name, for the caller to run."""
+        return {
+            "erase_purged_files": self.eraser.run,
+            "hide_purged_log": self._purged_log.run_hiding,
+            "drop_purged_log": self._purged_log.run_dropping,
+        }
 
     def on_raft_ready(self, ready: Ready) -> None:
         """Start the snapshots and transfers that are due. Call this after each driver turn with changes."""
@@ -34,6 +49,24 @@ class SnapshotSubsystem:
 
     def on_peer_connected(self, peer: NodeId) -> None:
         self._sender.on_peer_connected(peer)
+
+    def read_log(self, after_index: Index, confirmed_at_ms: int) -> bytes:
+        """Return the encoded result of ``read_log_excerpt``, and record how far the backup has read."""
+        context = self._context
+        excerpt = read_log_excerpt(
+            context.replica,
+            context.machine,
+            after_index,
+            confirmed_at_ms,
+            self._purged_log.hidden_through_index,
+        )
+        self.coordinator.log_retention.record_backup_progress(after_index)
+        self._purged_log.record_excerpt(after_index, excerpt.last_position.index)
+        return excerpt.encode()
+
+    def status_fields(self) -> dict[str, int]:
+        """Return the fields for the status report to peers."""
+        return self._purged_log.backup_position.status_fields()
 
     def status(self) -> dict[str, Any]:
         """Return the state of all snapshot jobs as JSON types."""

@@ -378,22 +378,22 @@ class HistoryModel:
             )
 
     def check_purged_values_erased(self, member: str, archive_data: bytes) -> None:
-        """Check that the archive file of a member that has caught up contains no purged value.
+        """Check that the archive file of a member that has caught up contains no purged value."""
+        if purged_value := self.find_purged_value(archive_data):
+            raise InvariantViolation(f"history: the archive of {member} has {purged_value}, purged")
 
-        A value that was written again is exempt.
-        """
+    def find_purged_value(self, data: bytes) -> str | None:
+        """Describe a purged value that occurs in ``data``. A value that was written again is exempt."""
         for key, versions in self.versions_by_key.items():
             unpurged_values = _distinct_values(version for version in versions if version.purged_at_ms == inf)
             for version in versions:
                 if (
                     version.value is not None
                     and version.value not in unpurged_values
-                    and version.value[:_UNIQUE_PREFIX_BYTES] in archive_data
+                    and version.value[:_UNIQUE_PREFIX_BYTES] in data
                 ):
-                    raise InvariantViolation(
-                        f"history: the archive of {member} has {version.revision_and_value} of {key!r}, "
-                        "purged"
-                    )
+                    return f"{version.revision_and_value} of {key!r}"
+        return None
 
     # -- checks of rollbacks ---------------------------------------------------------------------------------
 

@@ -41,6 +41,9 @@ _FINISH_TIMEOUT_MS = 150_000.0
 _FINAL_CHECK_ATTEMPTS = 8
 _RETRY_DELAY_S = 1.0
 
+# After the other final checks, the members get this long to remove the files that have purged values.
+_ERASURE_TIMEOUT_MS = 20_000.0
+
 # The number of points in time of each kind for which each member is queried.
 _SAMPLE_SIZE = 2
 
@@ -138,9 +141,27 @@ class HistorySimulation:
         await check_recovery(self.clusters, self.workload)
         await self._check_members_serve_history()
         await self._check_rollback_works()
+        await self._check_purged_files_erased()
         for server in self.clusters.list_member_servers():
             if not server.archive.was_corrupted:
                 self.model.check_purged_values_erased(server.name, server.archive.close_and_read())
+
+    async def _check_purged_files_erased(self) -> None:
+        """Check that the purged values soon leave the log and the snapshots of every member."""
+        deadline_ms = self.world.now_ms + _ERASURE_TIMEOUT_MS
+        while problem := self._find_file_with_purged_value():
+            if self.world.now_ms > deadline_ms:
+                raise InvariantViolation(f"history: {problem}, purged")
+            await asyncio.sleep(_RETRY_DELAY_S)
+
+    def _find_file_with_purged_value(self) -> str | None:
+        if not self.workload.possibly_purged_keys:
+            return None
+        for server in self.clusters.list_member_servers():
+            for path, content in server.files.copy_durable_files().items():
+                if purged_value := self.model.find_purged_value(content):
+                    return f"{path.name} of {server.name} has {purged_value}"
+        return None
 
     async def _check_members_serve_history(self) -> None:
         """Query every member for a few diffs, and for the versions of the purged keys."""

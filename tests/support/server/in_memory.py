@@ -87,7 +87,12 @@ class FakeWalWriter:
         self._enqueue(partial(self._wal.append_and_sync, [write]), on_durable)
 
     def compact_through(self, index: Index, on_done: Callable[[], None]) -> None:
-        self._enqueue(partial(self._wal.compact_through, index), on_done)
+        def compact() -> None:
+            # Like the real thread, append an empty batch first, which performs a requested rotation.
+            self._wal.append([])
+            self._wal.compact_through(index)
+
+        self._enqueue(compact, on_done)
 
     def force_discard_through(self, index: Index) -> None:
         raise AssertionError("this disk is never full")

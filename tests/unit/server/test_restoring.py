@@ -323,7 +323,7 @@ def test_interrupted_install_of_staged_data_resumes(tmp_path: Path, renames: int
             NodeIdentity(make_configs(tmp_path, 1)[0].node_id, "0" * 16, cluster_id),
         )
         (directory / "MANIFEST").write_text(cluster_id)
-    for name in ("archive.sqlite", "CUSTOM_STATE", "DISCARDING", "tls.key"):
+    for name in ("archive.sqlite", "CUSTOM_STATE", "DISCARDING", "PURGED.7", "tls.key"):
         (tmp_path / name).touch()
     with pytest.raises(KeyboardInterrupt):
         maybe_install_staged_data(Crashing(), tmp_path)
