@@ -8,11 +8,14 @@ link could stop a node.
 from __future__ import annotations
 
 import asyncio
+import ssl
+from collections.abc import Collection
 from http import HTTPStatus
 from typing import NamedTuple
 
 import aiohttp
 
+from raftkv.base.addresses import Address
 from raftkv.consensus.quorum import majority_size
 from raftkv.consensus.types import Membership, NodeId
 from raftkv.errors import format_error_line
@@ -49,35 +52,47 @@ class VoterSurvey(NamedTuple):
     errors: dict[NodeId, str]
     # Whether ``running`` is a majority of the voters or, during joint consensus, of the old or the new ones.
     has_majority: bool
+    # The same, if the voters that respond, but can't be asked because of TLS, count as running.
+    may_have_majority: bool = False
+
+    def describe_errors(self) -> str:
+        return "; ".join(f"{node}: {reason}" for node, reason in self.errors.items())
 
 
 def survey_voters(cluster_id: str, membership: Membership, tls: TlsFiles | None) -> VoterSurvey:
-    """Ask all voters of ``membership`` at their peer addresses. This blocks for up to two seconds."""
+    """Ask all voters of ``membership`` at their peer addresses. This blocks for up to four seconds."""
     addresses = {node: address for node, address in membership.addresses if node in membership.all_voters}
+    certificates = None
+    certificate_error = ""
     try:
         certificates = None if tls is None else CertificateReloader(tls)
     except CertificateError as error:
-        return VoterSurvey({}, dict.fromkeys(addresses, str(error)), has_majority=False)
-    running = {}
-    errors = {}
-    answers = asyncio.run(_query_all(list(addresses.values()), certificates))
-    for (node, address), answer in zip(addresses.items(), answers, strict=True):
-        if answer.cluster_id == cluster_id:
-            running[node] = address
-        elif answer.error:
-            errors[node] = answer.error
-    has_majority = any(
-        len(running.keys() & voters) >= majority_size(len(voters))
+        # Ask anyway: to see that a voter is down takes no credentials.
+        certificate_error = str(error)
+    answers = dict(
+        zip(addresses, asyncio.run(_query_all(list(addresses.values()), certificates)), strict=True)
+    )
+    running = {node: addresses[node] for node, answer in answers.items() if answer.cluster_id == cluster_id}
+    errors = {node: certificate_error or answer.error for node, answer in answers.items() if answer.error}
+    hidden = {node for node, answer in answers.items() if answer.is_hidden_by_tls}
+    return VoterSurvey(
+        running, errors, _is_majority(running, membership), _is_majority(hidden.union(running), membership)
+    )
+
+
+def _is_majority(nodes: Collection[NodeId], membership: Membership) -> bool:
+    return any(
+        sum(voter in nodes for voter in voters) >= majority_size(len(voters))
         for voters in (membership.voters, membership.outgoing)
     )
-    return VoterSurvey(running, errors, has_majority)
 
 
 class _Answer(NamedTuple):
-    """Both fields are empty if the node is down, or has no data."""
+    """All fields are empty if the node is down, or has no data."""
 
     cluster_id: str = ""
     error: str = ""
+    is_hidden_by_tls: bool = False
 
 
 async def _query_all(addresses: list[str], certificates: CertificateReloader | None) -> list[_Answer]:
@@ -93,12 +108,29 @@ async def _query(
         response = await send_bootstrap_request(session, address, request, _TIMEOUT_S, certificates)
         message = decode_bootstrap_message(response)
     except aiohttp.ClientSSLError as error:
-        return _Answer(error=describe_connection_error(error))
+        return _Answer(error=describe_connection_error(error), is_hidden_by_tls=True)
     except (aiohttp.ClientConnectorError, TimeoutError):
         return _Answer()
     except (aiohttp.ClientError, OSError) as error:
-        return _Answer(error=describe_connection_error(error))
+        return _Answer(error=describe_connection_error(error), is_hidden_by_tls=await _speaks_tls(address))
     except ValueError as error:
-        has_no_data = isinstance(error, UnexpectedStatus) and error.status == HTTPStatus.SERVICE_UNAVAILABLE
-        return _Answer(error="" if has_no_data else format_error_line(error))
+        if isinstance(error, UnexpectedStatus) and error.status == HTTPStatus.SERVICE_UNAVAILABLE:
+            return _Answer()
+        return _Answer(error=format_error_line(error), is_hidden_by_tls=await _speaks_tls(address))
     return _Answer(message.cluster_id if isinstance(message, BootstrapRejected) else "")
+
+
+async def _speaks_tls(address: str) -> bool:
+    """Tell a node that wants other credentials from a proxy whose node is down. Both just disconnect."""
+    # Nothing is sent after the handshake, so the server needn't be trusted.
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.check_hostname = False
+    context.verify_mode = ssl.CERT_NONE
+    target = Address.parse(address, "a voter's address")
+    try:
+        async with asyncio.timeout(_TIMEOUT_S):
+            _, writer = await asyncio.open_connection(target.host, target.port, ssl=context)
+    except OSError:
+        return False
+    writer.transport.abort()
+    return True

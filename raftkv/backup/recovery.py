@@ -55,7 +55,7 @@ def recover(
     revisions to skip, or None to derive the first revision from the clock. ``allow_shortened_log`` accepts a
     truncated log that has lost acknowledged writes. ``tls`` has a node's credentials for the old voters.
 
-    Raises ``BackupError``, also if a majority of the old voters still runs, except in a dry run.
+    Raises ``BackupError``, also if a majority of the old voters runs or may run, except in a dry run.
     """
     with translate_node_errors(), hold_data_dir_lock(data_dir):
         survivor = load_surviving_node_state(
@@ -66,7 +66,7 @@ def recover(
             raise BackupError(f"{data_dir}: the log of this node is empty, so there is nothing to recover")
         config = build_bootstrap_config(node_id, new_data_dir, cluster)
         old_voters = survey_voters(survivor.owner.cluster_id, survivor.membership, tls)
-        if old_voters.has_majority and not dry_run:
+        if old_voters.may_have_majority and not dry_run:
             raise BackupError(f"{describe_running_majority(old_voters)} Nothing was changed")
         cluster_id = None if dry_run else _bootstrap_from_survivor(config, survivor, revision)
         return RecoveryResult(survivor, revision, cluster_id, old_voters)
@@ -74,6 +74,12 @@ def recover(
 
 def describe_running_majority(old_voters: VoterSurvey) -> str:
     """Explain why the cluster can't be recovered now, and what to do."""
+    if not old_voters.has_majority:
+        return (
+            "A majority of this cluster's voters may still run. Some respond, but can't be asked "
+            f"({old_voters.describe_errors()}). A recovered node could make them stop serving. Stop them "
+            "first, or give the --tls-cert, --tls-key and --tls-ca that the cluster's nodes use."
+        )
     voters = ", ".join(f"{node} at {address}" for node, address in old_voters.running.items())
     return (
         f"A majority of this cluster's voters still runs: {voters}. A recovered node could make them stop "

@@ -146,5 +146,14 @@ async def test_recover_asks_a_secured_cluster_with_the_nodes_credentials(tmp_pat
         code, _, error = await recover(survivor, new, "--force-new-cluster", "--config", str(config))
         assert (code, "stop them first" in error) == (1, True)
 
-        code, output, _ = await recover(survivor, new, "--force-new-cluster")
+        for unusable in ((), ("--tls-cert", "gone", "--tls-key", "gone", "--tls-ca", "gone")):
+            code, _, error = await recover(survivor, new, "--force-new-cluster", *unusable)
+            assert (code, "may still run" in error, "--tls-cert" in error) == (1, True, True)
+            assert not new.data_dir.exists()
+
+        # One voter is no majority, even with a proxy that accepts connections for another one.
+        await cluster.nodes[1].terminate()
+        host, _, port = cluster.nodes[1].peer_address.rpartition(":")
+        async with await asyncio.start_server(lambda _, writer: writer.close(), host, int(port)):
+            code, output, _ = await recover(survivor, new, "--force-new-cluster")
         assert (code, "can't be asked" in output["warning"]) == (0, True)

@@ -65,12 +65,17 @@ def test_recover_counts_only_voters_with_the_old_clusters_data(
     assert operator.loop.time() - started_at_s < 3
 
 
-def test_recover_warns_and_goes_on_if_its_credentials_are_unusable(start_cluster: StartCluster) -> None:
+def test_recover_with_unusable_credentials_goes_on_only_without_a_majority(
+    start_cluster: StartCluster,
+) -> None:
     operator = start_cluster(3)
-    n3 = operator.nodes[2]
+    _, n2, n3 = operator.nodes
+    options = "--force-new-cluster --tls-cert gone --tls-key gone --tls-ca gone"
     operator.kill(n3)
-    result = operator.run_recover(n3, "--force-new-cluster --tls-cert gone --tls-key gone --tls-ca gone")
-    assert (result.exit_code, "can't be asked" in result.stderr) == (0, True)
+    refusal = operator.run_recover(n3, options)
+    assert (refusal.exit_code, "stop them first" in refusal.stderr) == (1, True)
+    operator.kill(n2)
+    assert operator.run_recover(n3, options).exit_code == 0
 
 
 def test_node_warns_while_another_cluster_dials_it(start_cluster: StartCluster) -> None:
