@@ -165,13 +165,23 @@ def test_task_with_non_json_result_fails_without_retry() -> None:
 
 
 @pytest.mark.parametrize("how", ["large", "huge"])
-def test_oversized_result_is_dropped_without_rerunning_task(
+def test_oversized_result_is_reported_without_rerunning_task(
     how: str, caplog: pytest.LogCaptureFixture
 ) -> None:
+    signalled_statuses = []
+
+    def receiver(task_result: Any, **_: object) -> None:
+        signalled_statuses.append(task_result.status)
+
+    task_finished.connect(receiver)
     with override_settings(TASKS=make_tasks_setting(RETRY=True)):
-        tasks.misbehave.enqueue(how)
-        run_worker()
-    assert (scan_values("runs"), scan_values("django-tasks/"), scan_values("queues/")) == (["1"], [], [])
+        result = run(tasks.misbehave, how)
+    task_finished.disconnect(receiver)
+    assert signalled_statuses == ["FAILED"]
+    assert (scan_values("runs"), scan_values("queues/")) == (["1"], [])
+    (error,) = result.errors
+    assert (result.status, error.exception_class) == ("FAILED", raftkv.TooLarge)
+    assert "The task has run" in error.traceback
     assert "The status SUCCESSFUL of <job" in caplog.text
 
 
@@ -510,11 +520,11 @@ def test_task_stores_no_result_when_results_are_disabled() -> None:
             result.refresh()
 
 
-def test_result_over_quota_is_dropped_without_rerunning_task(caplog: pytest.LogCaptureFixture) -> None:
+def test_result_over_quota_is_reported_without_rerunning_task(caplog: pytest.LogCaptureFixture) -> None:
     with LocalCluster(1, options=["--quota-bytes", "50000"]) as cluster, use_cluster(cluster.endpoints):
-        tasks.misbehave.enqueue("bulky")
-        run_worker()
-        assert (scan_values("runs"), scan_values("django-tasks/"), scan_values("queues/")) == (["1"], [], [])
+        result = run(tasks.misbehave, "bulky")
+        assert (scan_values("runs"), scan_values("queues/")) == (["1"], [])
+        assert (result.status, result.errors[0].exception_class) == ("FAILED", raftkv.QuotaExceeded)
         assert "The status SUCCESSFUL of <job" in caplog.text
 
 
@@ -627,8 +637,32 @@ def test_savepoint_rollback_drops_only_tasks_enqueued_in_inner_block() -> None:
 def test_enqueue_failure_on_commit_is_logged_and_raised(caplog: pytest.LogCaptureFixture) -> None:
     dead_url = f"http://127.0.0.1:{reserve_ports(1)[0]}"
     with use_cluster(dead_url, TIMEOUT=0.1), pytest.raises(raftkv.Unreachable), transaction.atomic():
-        result = tasks.count.enqueue()
+        result, later = tasks.count.enqueue(), tasks.count.enqueue()
     assert f"enqueuing {COUNT} ({result.id}) failed" in caplog.text
+    assert f"{COUNT} ({later.id}) isn't enqueued" in caplog.text
+
+
+@pytest.mark.parametrize("later_count", [0, 2])
+def test_task_that_is_rejected_on_commit_costs_no_other_task(later_count: int) -> None:
+    kept = []
+
+    @transaction.atomic
+    def enqueue_all() -> None:
+        kept.append(tasks.echo.enqueue())
+        tasks.echo.enqueue("x" * (2 << 20))
+        kept.extend(tasks.echo.enqueue() for _ in range(later_count))
+        with transaction.atomic():
+            tasks.echo.enqueue("rolled back")
+            transaction.set_rollback(True)
+
+    with pytest.raises(raftkv.TooLarge):
+        enqueue_all()
+
+    # The rejection doesn't reach the next transaction.
+    with transaction.atomic():
+        kept.append(tasks.echo.enqueue())
+    assert {refreshed(result).status for result in kept} == {"READY"}
+    assert client.queue(QUEUE).stats().waiting == len(kept)
 
 
 def test_enqueue_outside_transaction_opens_no_database_connection() -> None:
