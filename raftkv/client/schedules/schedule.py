@@ -173,18 +173,17 @@ def check_schedule(
         time_limit: Seconds after which a run counts as failed.
 
     Raises:
-        ValueError: An argument is invalid, or the expression is never due.
+        ValueError: An argument is invalid, or the expression is never due, or has a step that exceeds its
+            field.
         TypeError: An argument has the wrong type, such as a number for ``cron``.
     """
     if missed not in get_args(MissedRunPolicy):
         raise ValueError(f"missed must be one of {', '.join(get_args(MissedRunPolicy))}, got {missed!r}")
     expression = parse_expression(cron, timezone)
     if isinstance(expression, CronExpression) and expression.has_oversized_step:
-        logger.warning(
-            "The cron expression %r has a step that exceeds its field, so it is due more often than the step "
-            "suggests. Steps don't carry over into the next field: a minute step above 60 runs every hour. "
-            "Use an interval instead, like '@every 90m'",
-            cron,
+        raise ValueError(
+            f"{cron!r} has a step that exceeds its field, so it would be due more often than the step says: "
+            "a minute step above 60 means every hour. Give an interval instead, like '@every 90m'"
         )
     # These calls are made only for the errors that they raise.
     expression.next_due_after(time.time())

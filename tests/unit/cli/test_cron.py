@@ -151,3 +151,8 @@ def test_invalid_due_time_or_backoff_is_usage_error(node: RestNode, line: str, m
     result = run(node, "cron", "nightly", *line.split())
     assert result.exit_code == 2
     assert message in result.stderr
+
+
+def test_cron_rejects_step_that_exceeds_its_field(node: RestNode) -> None:
+    result = run(node, "cron", "report", "*/90 * * * *", "--", "true")
+    assert (result.exit_code, "@every 90m" in result.stderr) == (2, True)
