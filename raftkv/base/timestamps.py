@@ -35,7 +35,7 @@ def parse_age(text: str) -> timedelta | None:
     return timedelta(seconds=to_seconds(match.group()))
 
 
-def parse_time_or_age(text: str, zone: tzinfo | None = None) -> datetime:
+def parse_time_or_age(text: str, zone: tzinfo | None = None, *, fold: int = 0) -> datetime:
     """Parse a point in time, and return it in UTC.
 
     A time without a time zone is interpreted in ``zone``, which defaults to the local zone. An age is
@@ -44,20 +44,38 @@ def parse_time_or_age(text: str, zone: tzinfo | None = None) -> datetime:
 
     A time of day, such as ``09:20``, refers to today. It is rejected if ``zone`` is given: a node passes
     ``zone`` when it parses a client's request, and it doesn't know that client's current date.
+
+    ``fold`` selects the first (0) or second (1) occurrence of a local time that is repeated (PEP 495).
     """
     text = text.strip()
     try:
         if (age := parse_age(text)) is not None:
             return datetime.now(UTC) - age
         if zone is None and _TIME_OF_DAY.match(text):
-            time_of_day = time.fromisoformat(_zero_pad_hour(text))
+            time_of_day = time.fromisoformat(_zero_pad_hour(text)).replace(fold=fold)
             return datetime.combine(datetime.now(time_of_day.tzinfo).date(), time_of_day).astimezone(UTC)
         if _DATE.match(text):
             parsed = datetime.fromisoformat(text)
-            return parsed.replace(tzinfo=parsed.tzinfo or zone).astimezone(UTC)
+            return parsed.replace(tzinfo=parsed.tzinfo or zone, fold=fold).astimezone(UTC)
     except (ValueError, OverflowError, OSError):
         pass
     raise ValueError(f"{text!r} is not a point in time: give {TIME_FORMATS_HELP}")
+
+
+def parse_past_time(text: str) -> datetime:
+    """Like ``parse_time_or_age``, but reject a local time that has occurred twice."""
+    first, second = (parse_time_or_age(text, fold=fold) for fold in (0, 1))
+    # A time that the clocks skipped also depends on ``fold``, but its two readings show different times.
+    if (
+        parse_age(text) is None
+        and first < second <= datetime.now(UTC)
+        and first.astimezone().time() == second.astimezone().time()
+    ):
+        raise ValueError(
+            f"{text} occurred twice on this machine, because the clocks went back. "
+            f"Give {first.astimezone().isoformat()} or {second.astimezone().isoformat()}"
+        )
+    return first
 
 
 def reject_future_time_of_day(text: str) -> None:

@@ -6,7 +6,7 @@ from datetime import datetime
 
 import click
 
-from raftkv.base.timestamps import TIME_FORMATS_HELP, parse_time_or_age, reject_future_time_of_day
+from raftkv.base.timestamps import TIME_FORMATS_HELP, parse_past_time, reject_future_time_of_day
 from raftkv.cli.options import combine_options
 
 
@@ -22,7 +22,7 @@ def _parse_restore_time(ctx: click.Context, parameter: click.Parameter, value: s
         raise click.BadParameter(f"a backup is read by time, not by revision: give {TIME_FORMATS_HELP}")
     try:
         reject_future_time_of_day(value)
-        return parse_time_or_age(value)
+        return parse_past_time(value)
     except ValueError as error:
         raise click.BadParameter(str(error)) from None
 

@@ -204,3 +204,33 @@ def test_lease_ttl_and_duration_limit_are_printed_without_rounding(node: RestNod
 def test_cli_reference_lists_every_top_level_command() -> None:
     table = (DOCS / "reference/cli.md").read_text(encoding="utf-8").partition("Here are some")[0]
     assert [name for name in COMMANDS if " " not in name and not re.search(f"`{name}[` ]", table)] == []
+
+
+@pytest.fixture
+def central_europe(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    with monkeypatch.context() as patch:
+        patch.setenv("TZ", "CET-1CEST,M3.5.0,M10.5.0/3")
+        time.tzset()
+        yield
+    time.tzset()
+
+
+@pytest.mark.usefixtures("central_europe")
+@pytest.mark.parametrize(
+    ("name", "line"),
+    [("rollback", "k --to"), ("get", "k --at"), ("export", "--at"), ("snapshot verify", ". --to")],
+)
+def test_local_time_that_occurred_twice_is_rejected_with_both_offsets(name: str, line: str) -> None:
+    with pytest.raises(click.BadParameter, match=r"T02:30:00\+02:00 or 2025-10-26T02:30:00\+01:00"):
+        parse_params(name, f"{line} 2025-10-26T02:30")
+    for text, utc in {
+        "2025-10-26T02:30+02:00": "00:30",
+        "2025-10-26T02:30+01:00": "01:30",
+        "2025-10-26T01:59": "23:59",
+        "2025-10-26T03:00": "02:00",
+        # This one hasn't been repeated yet.
+        "2125-10-28T02:30": "00:30",
+    }.items():
+        assert any(f"{utc}:00" in str(value) for value in parse_params(name, f"{line} {text}").values()), text
+    # The clocks skipped this time.
+    parse_params(name, f"{line} 2025-03-30T02:30")
