@@ -64,8 +64,9 @@ async function readOnce(path, query) {
   const response = await (cluster.spareVoters < 0
     ? readStale()
     : readLinearizable().catch((error) => (error.status >= 503 ? readStale() : Promise.reject(error))));
-  const [node, age] = ["Node", "Staleness-Ms"].map((name) => response.headers.get(`Raftkv-${name}`));
-  return { ...parseJson(await response.text()), stale: age && { node, age } };
+  const header = (name) => response.headers.get(`Raftkv-${name}`);
+  const [node, age, readRevision] = ["Node", "Staleness-Ms", "Revision"].map(header);
+  return { ...parseJson(await response.text()), stale: age && { node, age }, readRevision };
 }
 
 /** Return a warning if this result of `read` is stale. */

@@ -195,6 +195,21 @@ def test_retry_or_delete_of_failed_job_group_does_not_affect_other_groups(
     assert queue.stats().waiting == 30
 
 
+@pytest.mark.parametrize(("action", "result"), [("Retry", "Retried 2 jobs."), ("Delete", "Deleted 2 jobs.")])
+def test_group_action_spares_job_that_fails_during_the_confirmation(
+    page: Page, client: Client, action: str, result: str
+) -> None:
+    add_dead_letters(client, "mail", {"a": "x", "c": "x"})
+    visit(page, client)
+    click(page, "mail")
+    click(page, f"{action} group OSError")
+    expect_text(page, f"{action} 2 failed jobs?")
+    add_dead_letters(client, "mail", {"b": "x"})
+    click(page, "Confirm")
+    expect_text(page, result)
+    assert [letter.id for letter in client.queue("mail").dead_letters()] == ["b"]
+
+
 def test_error_of_grouping_failed_jobs_is_shown_until_grouping_works(page: Page, client: Client) -> None:
     add_dead_letters(client, "mail", {"a": "x"})
     page.route("**/dead/groups?*", lambda route: route.fulfill(status=405, json={"detail": "not allowed"}))
