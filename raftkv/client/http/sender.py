@@ -183,7 +183,7 @@ class RequestSender:
             call.close()
         if isinstance(result, RestFallbackRequired):
             attempt.timeout_s = deadline - self.runtime.time()
-            attempt.request = request._replace(allows_websocket=False)
+            attempt.request = result.to_rest_request(request)
             return await self.send_attempt(attempt)
         if not isinstance(result, BufferedResponse):
             self.endpoints.record_failure(endpoint, result)

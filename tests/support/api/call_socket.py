@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 from collections import deque
-from contextlib import suppress
+from contextlib import AbstractContextManager, nullcontext, suppress
 from itertools import count
 from typing import Any
+from unittest import mock
 
 import msgspec
 from websockets.frames import Frame, Opcode
 from websockets.protocol import Protocol, Side
 
+from raftkv.api.http import call_socket
+from raftkv.api.http.socket_methods import SocketMethods
 from raftkv.protocol.socket_messages import SOCKET_PATH, CallResponse, ServerHello
 from tests.support.api.client import Connection, Headers, Reply
 from tests.support.api.node import RestNode
@@ -23,12 +26,24 @@ HANDSHAKE = {
 }
 
 
+def unlocking_new_sockets() -> AbstractContextManager[object]:
+    """Let sockets that open meanwhile carry writes at once, without HTTP requests that a test would count."""
+
+    def create_unlocked() -> SocketMethods:
+        methods = SocketMethods()
+        methods.unlocked |= {"PUT", "POST", "DELETE"}
+        return methods
+
+    return mock.patch.object(call_socket, "SocketMethods", create_unlocked)
+
+
 class RawCallSocket(Connection):
     """An open WebSocket. ``credentials`` are handshake headers. Use ``protocol`` to send arbitrary frames."""
 
-    def __init__(self, node: RestNode, credentials: Headers = ()) -> None:
+    def __init__(self, node: RestNode, credentials: Headers = (), *, is_unlocked: bool = True) -> None:
         super().__init__(node)
-        response = self.request("GET", SOCKET_PATH, [*HANDSHAKE.items(), *credentials])
+        with unlocking_new_sockets() if is_unlocked else nullcontext():
+            response = self.request("GET", SOCKET_PATH, [*HANDSHAKE.items(), *credentials])
         assert response.status == 101, response
         self.protocol = Protocol(Side.CLIENT, max_size=None)
         self._numbers = count(1)

@@ -25,6 +25,7 @@ from raftkv.client.http.websocket import loop_websockets
 from raftkv.client.http.websocket.dispatcher import MAX_CALL_BYTES
 from raftkv.client.http.websocket.protocol import SansIoWebSocket
 from raftkv.errors import Outcome
+from tests.support.api.call_socket import unlocking_new_sockets
 from tests.support.api.node import RestNode
 from tests.support.client.relay import BAD_HANDSHAKE_RESPONSES, ClientRelay
 from tests.support.loop_thread import LoopThread
@@ -55,6 +56,12 @@ async def open_client(kind: type, *endpoints: str, **options: Any) -> AsyncItera
     else:
         with client:
             yield AsyncAdapter(client)
+
+
+@pytest.fixture(autouse=True)
+def unlocked_sockets() -> Iterator[None]:
+    with unlocking_new_sockets():
+        yield
 
 
 @pytest.fixture

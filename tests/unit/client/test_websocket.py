@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import gc
 import pickle
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import asynccontextmanager
 from typing import Any
 
@@ -18,6 +18,7 @@ from raftkv.client.http.pending_connections import CONNECT_TIMEOUT_S
 from raftkv.client.http.websocket.dispatcher import MAX_CALL_BYTES, OPEN_FAILURE_BACKOFF_S
 from raftkv.client.http.websocket.loop_websockets import MAX_SOCKETS, STALL_TIMEOUT_S
 from raftkv.errors import NoQuorum, Outcome
+from tests.support.api.call_socket import unlocking_new_sockets
 from tests.support.api.node import RestNode
 from tests.support.client.account import Account
 from tests.support.client.node import REALISTIC_LIMITS
@@ -25,6 +26,12 @@ from tests.support.client.relay import BAD_HANDSHAKE_RESPONSES, ClientRelay
 from tests.support.virtual_time import MemoryLoop, advance
 from tools.harness.waiting import until
 from tools.harness.websocket_counter import WebSocketCallCounter
+
+
+@pytest.fixture(autouse=True)
+def unlocked_sockets() -> Iterator[None]:
+    with unlocking_new_sockets():
+        yield
 
 
 @pytest.fixture

@@ -69,6 +69,7 @@ def test_calls_use_websocket_only_if_proxy_passes_upgrade(passes_upgrade: bool) 
             for number in range(1, 11):
                 assert (await client.increment("count")).value == number
                 await asyncio.sleep(0.1)
-        assert len(over_rest) == (2 if passes_upgrade else 10)
+        # One call gets the offer, one opens the socket, and one unlocks its method.
+        assert len(over_rest) == (3 if passes_upgrade else 10)
 
     run()

@@ -7,6 +7,7 @@ A *call* is one request and its response on a WebSocket, or *socket* for short.
   the limit on concurrent REST requests may use a socket.
 - No call waits for a socket to open. A node *offers* a socket with a header in its REST response to an
   eligible request. The socket is opened if another eligible request follows soon.
+- A node declines a socket's writes until one with the same method has been resent to it over REST.
 - A socket is bound to the credentials and certificate with which it was opened, so it is replaced when they
   change.
 - A socket stays connected to one node, even behind a load balancer, so it is *retired* if that node has no
@@ -38,6 +39,7 @@ from raftkv.client.requests import BufferedResponse, QueryParams, Request
 from raftkv.client.runtime.interface import Runtime
 from raftkv.protocol.cluster_id import CLUSTER_HEADER
 from raftkv.protocol.packed_headers import SOCKET_OFFER_HEADER
+from raftkv.protocol.socket_messages import SOCKET_ID_HEADER
 
 IDEMPOTENCY_KEY_HEADER = "Idempotency-Key"
 
@@ -62,6 +64,15 @@ _AIOHTTP_INSTRUMENTOR = "opentelemetry.instrumentation.aiohttp_client", "AioHttp
 
 class RestFallbackRequired(RequestNotSent):
     """The call wasn't executed, and must be resent to the same node over REST. The node isn't at fault."""
+
+    def __init__(self, socket_id: str | None = None) -> None:
+        super().__init__()
+        self._socket_id = socket_id
+
+    def to_rest_request(self, request: Request) -> Request:
+        """Return the request to resend. With the socket's id, it unlocks its method on that socket."""
+        id_header = {} if self._socket_id is None else {SOCKET_ID_HEADER: self._socket_id}
+        return request._replace(allows_websocket=False, headers={**request.headers, **id_header})
 
 
 class HandshakeParams(NamedTuple):

@@ -18,6 +18,7 @@ from raftkv.client.http.transport import NoResponse, RequestNotSent
 from raftkv.client.http.websocket.dispatcher import HandshakeParams, RestFallbackRequired
 from raftkv.client.requests import BufferedResponse
 from raftkv.protocol.socket_messages import (
+    SOCKET_ID_HEADER,
     SOCKET_PATH,
     STATUS_CANCELLED,
     STATUS_USE_REST,
@@ -107,7 +108,7 @@ class SansIoWebSocket:
     def handle_call_response(self, response: CallResponse) -> BufferedResponse | RequestNotSent | NoResponse:
         """Convert a response into the call's result. A ``connection: close`` header sets ``is_draining``."""
         if response.status == STATUS_USE_REST:
-            return RestFallbackRequired()
+            return RestFallbackRequired(response.headers.get(SOCKET_ID_HEADER))
         if response.status == STATUS_CANCELLED:
             return NoResponse("the node cancelled the call")
         # Nodes send this header only with the value ``close``.

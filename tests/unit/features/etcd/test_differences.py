@@ -66,6 +66,7 @@ ROWS = {
     "web pages and public host names, over JSON": [
         "test_gateway_rejects_write_with_foreign_origin_or_host_header"
     ],
+    "lease renewals over a WebSocket": ["test_only_streams_that_read_accept_websocket"],
     "API v2, Downgrade, etcd's other metrics": [
         "test_v2_api_and_downgrade_are_not_served",
         "test_node_exports_metrics_used_by_etcd_alert_rules",

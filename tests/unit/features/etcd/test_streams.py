@@ -25,6 +25,7 @@ from raftkv.database.watching import Watch
 from raftkv.errors import NoQuorum, TooManyRequests
 from raftkv.features.etcd.api import watch
 from raftkv.state_machine.commands.operations import Put
+from tests.support.api.call_socket import HANDSHAKE
 from tests.support.api.client import Connection, open_streaming_response
 from tests.support.api.node import FakeService, RestNode
 from tests.support.archive.archived_machine import ArchivedMachine, start_backfill
@@ -588,3 +589,11 @@ def test_progress_notification_does_not_overtake_changes_that_a_rest_holds_back(
     else:
         node.run(send_heartbeat())
     assert [event.kv.mod_revision for event in stream.next().events] == held_back
+
+
+@pytest.mark.parametrize(
+    ("path", "status"), [("lease/keepalive", 405), ("watch", 101), ("election/observe", 101)]
+)
+def test_only_streams_that_read_accept_websocket(node: RestNode, path: str, status: int) -> None:
+    with Connection(node) as connection:
+        assert connection.request("GET", f"/v3/{path}", HANDSHAKE.items()).status == status
