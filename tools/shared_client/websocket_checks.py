@@ -38,6 +38,8 @@ async def check_lock_wait(
     holder, waiter = [(await client.grant(_TTL_S, key=lock)).lease for _ in range(2)]
     await client.locks.acquire(lock, holder)
     await _open_socket(client, lock)
+    # Unlock POST on the socket.
+    await client.keep_alive(waiter)
     acquire_task = asyncio.create_task(client.locks.acquire(lock, waiter))
     await asyncio.sleep(_LONG_POLL_START_S)
     read_task = asyncio.create_task(client.get(lock))
@@ -60,6 +62,8 @@ async def check_revocation(
 ) -> None:
     """Delete the token of ``user`` while its socket is open, and check that its next calls are rejected."""
     await _open_socket(user, key)
+    # Unlock DELETE on the socket.
+    await user.revoke((await user.grant(_TTL_S, key=key)).lease)
     await admin.tokens.delete(token_id)
     if is_sharded:
         await asyncio.sleep(_PROPAGATION_S)

@@ -56,6 +56,11 @@ async def test_aiohttp_websocket_calls_use_permissions_of_client_certificate(nod
         session.ws_connect(socket_url(node), ssl=context()) as socket,
     ):
         assert msgspec.msgpack.decode(await socket.receive_bytes()) == {"max_calls": 256}
+        await socket.send_bytes(encode([(1, "PUT", "/v1/kv/app/first", {}, b"v")]))
+        (declined,) = decode(await socket.receive_bytes())
+        await session.put(
+            f"{node.url}/v1/kv/app/first", headers=declined.headers, ssl=context(), raise_for_status=True
+        )
         for key, status in (("app/k", 201), ("other", 403)):
             await socket.send_bytes(encode([(1, "PUT", f"/v1/kv/{key}", {}, b"v")]))
             assert decode(await socket.receive_bytes())[0].status == status

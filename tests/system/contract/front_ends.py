@@ -22,7 +22,7 @@ from contextlib import (
     suppress,
 )
 from dataclasses import dataclass
-from functools import cached_property
+from functools import cached_property, partial
 from pathlib import Path
 from typing import Any, NamedTuple
 from urllib.parse import quote
@@ -354,7 +354,7 @@ class AsyncClient(FrontEnd):
         return self._carried.count
 
     async def _open_socket(self) -> None:
-        """Read until a WebSocket is open. Stop if a read fails, as some checks use rejected clients."""
+        """Open and unlock a WebSocket. Stop if a read fails, as some checks use rejected clients."""
         async with self._opening:
             key, self._opening_key = self._opening_key, None
             deadline_s = time.monotonic() + DEADLINE_S
@@ -362,6 +362,19 @@ class AsyncClient(FrontEnd):
                 while key is not None and not self.carried_calls:
                     assert time.monotonic() < deadline_s, "the client opens no WebSocket"
                     await self._run(self._client.get, key, consistency="stale")
+                if key is not None:
+                    await self._unlock_writes(key)
+
+    async def _unlock_writes(self, key: str) -> None:
+        """Send a request with each method, without changing anything."""
+        unreached_revision = 1 << 52
+        for write in (
+            partial(self._client.put, key, "", if_revision=unreached_revision),
+            partial(self._client.delete, key, if_revision=unreached_revision),
+            partial(self._client.commit, raftkv.Txn(then=(raftkv.Get(key),))),
+        ):
+            with suppress(Failure):
+                await self._run(write)
 
     async def _call(self, method: Callable[..., Any], *arguments: Any, **options: Any) -> Any:
         await self._open_socket()
