@@ -16,7 +16,7 @@ LITERAL_CONTENT_TYPE = "text/x-sync-literal"
 """JSON, a decimal number in any notation, a date or a time."""
 
 TEXT_CONTENT_TYPE = "text/x-sync-text"
-"""Text that could be mistaken for a JSON list or mapping."""
+"""Text that could be mistaken for a boolean, or a JSON list or mapping."""
 
 BYTES_CONTENT_TYPE = "application/x-sync-bytes"
 """Bytes that could be mistaken for text."""
@@ -48,6 +48,11 @@ class StoredSetting(NamedTuple):
                 with suppress(ValueError):
                     return parse(self.value.decode())
         raise ValueError("the value has no type")
+
+
+def parse_boolean(value: bytes) -> bool | None:
+    """Return the boolean that an untyped value spells, if any. Case and outer whitespace don't matter."""
+    return {b"true": True, b"false": False}.get(value.strip().lower())
 
 
 def _parse_yaml_timestamp(text: str) -> datetime:

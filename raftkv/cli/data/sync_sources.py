@@ -4,7 +4,7 @@ A source is flattened into a mapping from names such as ``db/port`` to ``StoredS
 optional content type, which tells ``raftkv.settings`` how to read them.
 
 - ``LITERAL_CONTENT_TYPE``: a number, a date, a time or JSON.
-- ``TEXT_CONTENT_TYPE``: text that could be mistaken for a JSON list or mapping.
+- ``TEXT_CONTENT_TYPE``: text that could be mistaken for a boolean, or a JSON list or mapping.
 - ``BYTES_CONTENT_TYPE``: bytes that could be mistaken for text.
 - No content type: other text or bytes, and the contents of a directory's files.
 
@@ -40,6 +40,7 @@ from raftkv.base.setting_types import (
     LITERAL_CONTENT_TYPE,
     TEXT_CONTENT_TYPE,
     StoredSetting,
+    parse_boolean,
 )
 from raftkv.base.text_files import decode_using_bom
 from raftkv.cli.output import CliError, escape_bytes
@@ -258,9 +259,9 @@ def _encode_setting(value: Any) -> StoredSetting:
         case bytes():
             return StoredSetting(value, BYTES_CONTENT_TYPE if _is_utf8(value) else None)
         case str():
-            return StoredSetting(
-                encode_value(value), TEXT_CONTENT_TYPE if _parses_as_json_list_or_object(value) else None
-            )
+            data = encode_value(value)
+            is_ambiguous = parse_boolean(data) is not None or _parses_as_json_list_or_object(value)
+            return StoredSetting(data, TEXT_CONTENT_TYPE if is_ambiguous else None)
     json_value = _to_json_value(value)
     if not isinstance(json_value, str | list | dict):
         # ``encode_value`` serializes lists and dicts, but None, booleans and integers need converting first.
@@ -357,11 +358,13 @@ def _to_yaml_value(setting: StoredSetting) -> Any:
     """Return a YAML value that parses back to the same bytes as ``setting``.
 
     A content type that sync assigned is preserved. Others may not be: an untyped ``[1]`` comes back typed as
-    text, and a type such as ``text/html`` is dropped.
+    text, an untyped ``false`` as a boolean, and a type such as ``text/html`` is dropped.
     """
     if setting.content_type == BYTES_CONTENT_TYPE or not _is_utf8(setting.value):
         return setting.value
     text = setting.value.decode()
+    if setting.content_type != TEXT_CONTENT_TYPE and parse_boolean(setting.value) is not None:
+        setting = setting._replace(content_type=LITERAL_CONTENT_TYPE)
     if setting.content_type != LITERAL_CONTENT_TYPE:
         return text
     with suppress(ValueError, YAMLError):

@@ -455,11 +455,11 @@ def test_content_type_marking_non_string_values_is_diffed_exported_and_restored_
     shell: CliShell,
 ) -> None:
     sync(shell, {"a": "false"})
-    assert "content type: none -> text/x-sync-literal" in sync(shell, {"a": False}, "--check", 1).stdout
+    assert "type: text/x-sync-text -> text/x-sync-literal" in sync(shell, {"a": False}, "--check", 1).stdout
     sync(shell, {"a": False, "b": None})
     assert environment._keys_to_env_vars(items(shell, ""), P) == {"A": b"false", "B": b"null"}
     undo = extract_suggested_command(sync(shell, {"a": "false"}))
-    assert items(shell)["a"].content_type is None
+    assert items(shell)["a"].content_type == "text/x-sync-text"
     shell.run(f"{undo} --yes")
     exported = shell.run(f"export --prefix {P} --format yaml")
     assert (exported.stdout, exported.stderr) == ("a: false\nb: null\n", "")

@@ -12,7 +12,17 @@ from typing import Annotated, Any, Literal
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from pydantic import AliasPath, BaseModel, BeforeValidator, Field, Json, RootModel, SecretStr, create_model
+from pydantic import (
+    AliasPath,
+    BaseModel,
+    BeforeValidator,
+    Field,
+    Json,
+    JsonValue,
+    RootModel,
+    SecretStr,
+    create_model,
+)
 from pydantic_settings import BaseSettings
 from ruamel.yaml import YAML
 
@@ -103,7 +113,7 @@ def draw_model(data: st.DataObject, document: dict[str, Any]) -> Any:
 
 
 NAMES = st.sampled_from("abc")
-TEXTS = st.sampled_from(["false", "null", "1", "[1]", "{}", '"a"', "2026-01-02"]) | st.text(
+TEXTS = st.sampled_from(["false", "True", "null", "1", "[1]", "{}", '"a"', "2026-01-02"]) | st.text(
     "aé 1.:", max_size=4
 )
 SCALARS = st.none() | st.booleans() | st.integers() | st.floats(-1e30, 1e30) | TEXTS
@@ -196,3 +206,57 @@ def test_synced_key_cannot_set_pydantic_env_file_option(tmp_path: Path) -> None:
 
     (tmp_path / "env").write_text("secret=1")
     assert load(Open, apply_sync({"_env_file": str(tmp_path / "env"), "a": 1}, {})).model_dump() == {"a": 1}
+
+
+def put_flag(value: bytes, content_type: str | None = None) -> Keys:
+    return {b"c/a/flag": Item("c/a/flag", value, 1, 1, 1, content_type=content_type)}
+
+
+@pytest.mark.parametrize(
+    ("kind", "value", "expected"),
+    [
+        (dict[str, Any], b"false", False),
+        (dict[str, Any], b"true", True),
+        (dict[str, Any], b"False", False),
+        (dict[str, Any], b"false\n", False),
+        (dict[str, Any], b"falsehood", "falsehood"),
+        (dict[str, Any], b"007", "007"),
+        (dict, b"false", False),
+        (Any, b"false", False),
+        (Anything, b"false", False),
+        (dict[str, object], b"false", False),
+        (dict[str, JsonValue], b"false", False),
+        (dict[str, str | bool | None], b"false", False),
+        (dict[str, Literal[False] | str], b"false", False),
+        (dict[str, Literal[False] | str], b"true", "true"),
+        (dict[str, bool], b"false", False),
+        (dict[str, str], b"False", "False"),
+        (dict[str, str | int], b"false", "false"),
+        (dict[str, bytes], b"false", b"false"),
+        (dict[str, Json[Any]], b"false", False),
+        (dict[str, str] | Local, b"false", "false"),
+    ],
+)
+@pytest.mark.parametrize("content_type", [None, "text/plain"])
+def test_untyped_true_or_false_is_boolean_where_type_allows_one(
+    kind: Any, value: bytes, expected: object, content_type: str | None
+) -> None:
+    flags = load(create_model("One", a=(kind, ...)), put_flag(value, content_type)).a
+    assert repr(dict(flags)["flag"]) == repr(expected)
+
+
+@pytest.mark.parametrize("value", [b"false", b"False", b"false\n"])
+def test_untyped_boolean_stays_boolean_after_export_and_sync(value: bytes) -> None:
+    keys = apply_sync(export_yaml(put_flag(value)), {})
+    assert load(Anything, keys).a["flag"] is False
+    assert load(create_model("One", a=(dict[str, str], ...)), keys).a == {"flag": value.decode()}
+
+
+@pytest.mark.parametrize("text", ["false", "TRUE", " false\n"])
+@pytest.mark.parametrize("old_type", [None, "text/plain"])
+def test_sync_marks_quoted_boolean_as_text_even_if_value_is_unchanged(
+    text: str, old_type: str | None
+) -> None:
+    keys = apply_sync({"a": {"flag": text}}, put_flag(text.encode(), old_type))
+    assert load(Anything, keys).a == {"flag": text}
+    assert apply_sync(export_yaml(keys), {}) == keys
