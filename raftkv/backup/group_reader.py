@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import TypeVar
@@ -10,9 +11,12 @@ from raftkv import Client, ShardTable, SnapshotDownload, Unreachable
 from raftkv.client.calls.backups import LogExcerpt
 from raftkv.client.http.endpoints import EndpointPool
 from raftkv.client.requests import Consistency
+from raftkv.client.sync.client import find_unusable_addresses
 from raftkv.errors import RaftkvError, RevisionCompacted
 
 ResponseT = TypeVar("ResponseT", ShardTable, SnapshotDownload, LogExcerpt)
+
+_RECHECK_INTERVAL_S = 0.25
 
 
 class GroupReader:
@@ -20,14 +24,21 @@ class GroupReader:
 
     A plain client also accepts responses from another cluster (*group*) of the same sharded store, or from a
     cluster restored from this one. This class stops using any endpoint that responds for the wrong cluster.
+    An advertised URL gets credentials only once a node of the cluster has answered there.
     All methods may raise ``RaftkvError``.
     """
 
     def __init__(self, client: Client, cluster_id: str, urls: Sequence[str]) -> None:
         """Try ``urls`` first, and then ``client``'s endpoints, in case advertised URLs are unreachable."""
-        self._client = client.with_endpoints(EndpointPool(client.endpoints).copy_with_members_first(urls).all)
+        trusted = client.endpoints
+        self._candidates = EndpointPool(trusted).copy_with_members_first(urls).all
         self._cluster_id = cluster_id
         self._wrong_cluster_endpoints: list[str] = []
+        # The advertised URLs that haven't passed their check.
+        self._unusable = find_unusable_addresses(
+            client, [url for url in self._candidates if url not in trusted], cluster_id
+        )
+        self._client = client.with_endpoints(self._list_usable_endpoints())
 
     def fetch_shard_table(self) -> ShardTable:
         return self._request_from_pinned_cluster(lambda client: client.shards.table())
@@ -50,6 +61,7 @@ class GroupReader:
 
     def _read_log_from_any_member(self, after_index: int) -> bytes:
         error_to_raise: RaftkvError = Unreachable(f"no node of cluster {self._cluster_id} responds")
+        self._recheck_addresses()
         for endpoint in self._client.endpoints:
             with suppress(RaftkvError), self._client.with_endpoints(endpoint) as node_client:
                 try:
@@ -64,24 +76,50 @@ class GroupReader:
 
     def _request_from_pinned_cluster(self, send_request: Callable[[Client], ResponseT]) -> ResponseT:
         """Repeat a request until the pinned cluster responds, dropping the endpoints of other clusters."""
+        deadline_s = time.monotonic() + self._client.timeout_s
         while True:
             try:
                 response = send_request(self._client)
             except Unreachable as error:
-                if self._wrong_cluster_endpoints:
-                    error.detail += f". {self._describe_wrong_cluster_endpoints()}"
+                if self._recheck_addresses():
+                    continue
+                if skipped := self._describe_skipped_endpoints():
+                    error.detail += f". {skipped}"
                 raise
             if response.cluster_id == self._cluster_id:
                 return response
             if isinstance(response, SnapshotDownload):
                 response.close()
             self._wrong_cluster_endpoints.append(response.endpoint)
-            remaining = [endpoint for endpoint in self._client.endpoints if endpoint != response.endpoint]
-            if not remaining:
-                raise Unreachable(self._describe_wrong_cluster_endpoints())
-            # Replace the client, and close the old one.
-            with self._client as old_client:
-                self._client = old_client.with_endpoints(remaining)
+            if self._list_usable_endpoints():
+                self._replace_client()
+                continue
+            # The cluster's nodes may be restarting.
+            while not self._recheck_addresses():
+                is_hopeless = all(problem.is_other_cluster for problem in self._unusable.values())
+                if is_hopeless or time.monotonic() >= deadline_s:
+                    raise Unreachable(self._describe_skipped_endpoints())
+                time.sleep(_RECHECK_INTERVAL_S)
 
-    def _describe_wrong_cluster_endpoints(self) -> str:
-        return f"{', '.join(self._wrong_cluster_endpoints)}: not a node of cluster {self._cluster_id}"
+    def _recheck_addresses(self) -> bool:
+        """Check the unusable addresses again. Use those that pass now, and return whether there are any."""
+        previous = self._unusable
+        self._unusable = find_unusable_addresses(self._client, list(previous), self._cluster_id)
+        has_new_address = len(self._unusable) < len(previous)
+        if has_new_address:
+            self._replace_client()
+        return has_new_address
+
+    def _list_usable_endpoints(self) -> list[str]:
+        skipped = {*self._unusable, *self._wrong_cluster_endpoints}
+        return [url for url in self._candidates if url not in skipped]
+
+    def _replace_client(self) -> None:
+        with self._client as old_client:
+            self._client = old_client.with_endpoints(self._list_usable_endpoints())
+
+    def _describe_skipped_endpoints(self) -> str:
+        reasons = [f"{url}: {problem.reason}" for url, problem in self._unusable.items()]
+        if wrong := ", ".join(dict.fromkeys(self._wrong_cluster_endpoints)):
+            reasons.append(f"{wrong}: not a node of cluster {self._cluster_id}")
+        return ". ".join(reasons)

@@ -16,3 +16,7 @@ class DirectClient(AsyncClient):
 
     def _create_runtime_and_transport(self) -> tuple[EventLoopRuntime, PerLoopTransport]:
         return EventLoopRuntime(), PerLoopTransport(uses_proxies=False)
+
+    async def is_node_of(self, url: str, cluster_id: str) -> bool:
+        """Check without credentials whether an advertised ``url`` leads to a node of that cluster."""
+        return not await self._executor.sender.find_unusable_addresses([url], cluster_id)

@@ -25,6 +25,7 @@ from raftkv.server.environment import NodeContext
 if TYPE_CHECKING:
     from raftkv.client.async_client import AsyncClient
     from raftkv.client.calls.cluster import Members
+    from raftkv.server.direct_client import DirectClient
 
 logger = get_logger(__name__)
 
@@ -189,6 +190,8 @@ class SelfRegistrar:
         """Return the member list of the node at ``url``, or None unless it responds for this cluster."""
         try:
             async with create_join_client(self._config, [url]) as client:
+                if url not in self._config.join and not await client.is_node_of(url, self._cluster_id):
+                    return None
                 members = await client.members(timeout=_REQUEST_TIMEOUT_S)
                 return members if client.cluster_id == self._cluster_id else None
         except RaftkvError:
@@ -198,7 +201,7 @@ class SelfRegistrar:
         return any(member.id == self._config.node_id and member.healthy for member in members.members)
 
 
-def create_join_client(config: Config, urls: Sequence[str]) -> AsyncClient:
+def create_join_client(config: Config, urls: Sequence[str]) -> DirectClient:
     """Create a client of the nodes at ``urls``, with this node's credentials."""
     # Only a node without data needs the client, so other nodes start without importing it.
     from raftkv.server.direct_client import DirectClient  # noqa: PLC0415

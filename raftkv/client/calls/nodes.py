@@ -11,12 +11,13 @@ from dataclasses import dataclass
 from raftkv.base.durations import Duration
 from raftkv.client.encoding import parse_json_object
 from raftkv.client.http.endpoints import EndpointPool, parse_endpoint
-from raftkv.client.http.executor import ApiNamespace
+from raftkv.client.http.executor import ApiNamespace, RequestExecutor
 from raftkv.client.http.retries import parse_positive_timeout_s
 from raftkv.client.http.transport import NoResponse, RequestNotSent, TlsHandshakeFailed
 from raftkv.client.requests import Request, parse_error_response
 from raftkv.client.results import Document
 from raftkv.errors import RaftkvError
+from raftkv.protocol.cluster_id import CLUSTER_HEADER
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,6 +46,11 @@ class Probe:
 
 class AsyncNodes(ApiNamespace):
     """``client.nodes``: node monitoring."""
+
+    def __init__(self, executor: RequestExecutor) -> None:
+        super().__init__(executor)
+        # The advertised URLs from ``urls`` that haven't passed their check, with the expected cluster id.
+        self._unchecked_urls: dict[str, str] = {}
 
     async def status(self, endpoint: str, *, timeout: Duration | None = None) -> Probe:
         """Fetch the status of one node.
@@ -85,17 +91,22 @@ class AsyncNodes(ApiNamespace):
 
         Returns:
             The configured endpoints, followed by the members' advertised client URLs if a node responds.
-            If any endpoint uses TLS, members without TLS are omitted to protect the credentials.
+            If any endpoint uses TLS, members without TLS are omitted to protect the credentials. This
+            client's probes send them to an advertised URL only once a node of the cluster has answered there.
         """
         # A temporary pool merges the two lists, and drops duplicates and insecure members.
         pool = EndpointPool(self._executor.endpoints.configured)
         # If the request fails or the response is malformed, only the configured endpoints are returned.
         with suppress(RaftkvError, ValueError, KeyError, TypeError):
             request = Request("GET", "/v1/cluster", accepts_timeout=False)
-            members = (await self._executor.call_json(request, timeout))["members"]
+            response = await self._executor.call(request, timeout)
+            members = response.json()["members"]
             pool.set_discovered_endpoints(
                 [parse_endpoint(member["url"]) for member in members if member["url"]]
             )
+            cluster_id = response.headers.get(CLUSTER_HEADER.lower(), "")
+            advertised = [url for url in pool.all if url not in self._executor.endpoints.all]
+            self._unchecked_urls.update(dict.fromkeys(advertised, cluster_id))
         return pool.all
 
     async def activity(self, *, timeout: Duration | None = None) -> Document:
@@ -113,13 +124,18 @@ class AsyncNodes(ApiNamespace):
 
     async def _probe(self, endpoint: str, path: str, timeout: Duration | None) -> Probe:
         timeout_s = self._executor.timeout_s if timeout is None else parse_positive_timeout_s(timeout)
+        url = parse_endpoint(endpoint, self._executor.tls.default_scheme)
+        if (cluster_id := self._unchecked_urls.get(url)) is not None:
+            started_at_s = self._executor.runtime.time()
+            if problems := await self._executor.sender.find_unusable_addresses([url], cluster_id, timeout_s):
+                return Probe(endpoint, report=None, reason=problems[url].reason)
+            self._unchecked_urls.pop(url, None)
+            timeout_s -= self._executor.runtime.time() - started_at_s
 
         # A probe needs a fresh connection. A request that is marked as unsafe to repeat always gets one.
         request = Request("GET", path, repeatable=False)
         try:
-            response = await self._executor.sender.send_http_request(
-                request, parse_endpoint(endpoint, self._executor.tls.default_scheme), timeout_s
-            )
+            response = await self._executor.sender.send_http_request(request, url, timeout_s)
         except (RequestNotSent, NoResponse) as failure:
             has_tls_failed = isinstance(failure, TlsHandshakeFailed)
             return Probe(endpoint, report=None, reason=str(failure), has_tls_failed=has_tls_failed)

@@ -14,15 +14,23 @@ from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from math import inf
+from typing import NamedTuple
 
 from raftkv.client.runtime.interface import NextStepTiming, Runtime, Task
 
 FetchClusterId = Callable[[str, float], Awaitable[str | None]]
 """Returns the cluster id of the node at a URL, or None after the timeout. It sends no token or password."""
 
-_TIMEOUT_S = 2.0
+CHECK_TIMEOUT_S = 2.0
 _MIN_BACKOFF_S = 0.25
 _MAX_BACKOFF_S = 30.0
+
+
+class AddressProblem(NamedTuple):
+    """Why an advertised address must get no credentials."""
+
+    reason: str
+    is_other_cluster: bool = False
 
 
 @dataclass(slots=True)
@@ -119,7 +127,7 @@ class AddressChecker:
         if self is None or self._checks.get(url) is not check:
             return None
         check.failed_at_s = inf
-        if await self._fetch_cluster_id(url, _TIMEOUT_S) in self._cluster_ids:
+        if await self._fetch_cluster_id(url, CHECK_TIMEOUT_S) in self._cluster_ids:
             self._passed.add(url)
             self._checks.pop(url, None)
             self._on_passed(url)

@@ -6,7 +6,7 @@ the membership has changed. The ``retries`` module decides whether another attem
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Iterable
 from contextlib import closing, suppress
 from functools import partial
 
@@ -17,6 +17,7 @@ from raftkv.client.errors import (
     make_invalid_response_error,
 )
 from raftkv.client.http import allowed_endpoints
+from raftkv.client.http.address_checks import CHECK_TIMEOUT_S, AddressProblem
 from raftkv.client.http.attempts import RequestAttempt
 from raftkv.client.http.availability import AvailabilityTracker
 from raftkv.client.http.credentials import Credentials
@@ -43,7 +44,7 @@ from raftkv.client.http.websocket.dispatcher import (
     WebSocketDispatcher,
 )
 from raftkv.client.requests import BufferedResponse, Request, parse_error_response
-from raftkv.client.runtime.interface import Runtime
+from raftkv.client.runtime.interface import Runtime, wait_for_task
 from raftkv.errors import NoQuorum, Outcome, RaftkvError, TimedOut, WrongCluster
 from raftkv.protocol.cluster_id import CLUSTER_HEADER, FORWARDED_HEADER, MEMBERS_HEADER, ClusterIdPin
 from raftkv.protocol.packed_headers import PACKED_PREFERENCE, PREFER_HEADER, unpack_headers
@@ -245,22 +246,57 @@ class RequestSender:
         self.endpoints.record_response(endpoint)
         return BufferedResponse(endpoint, status, unpack_headers(headers), body)
 
+    async def find_unusable_addresses(
+        self, urls: Iterable[str], cluster_id: str, timeout_s: float = CHECK_TIMEOUT_S
+    ) -> dict[str, AddressProblem]:
+        """Check advertised ``urls`` concurrently. Return those where no node of that cluster answers."""
+
+        async def check(url: str) -> AddressProblem | None:
+            try:
+                found_id = await self._ask_for_cluster_id(url, timeout_s)
+            except (RequestNotSent, NoResponse) as failure:
+                return AddressProblem(str(failure))
+            if found_id is None:
+                return AddressProblem("the node belongs to no cluster yet")
+            if found_id != cluster_id:
+                return AddressProblem(f"not a node of cluster {cluster_id}", is_other_cluster=True)
+            return None
+
+        tasks = {url: self.runtime.spawn(check(url)) for url in dict.fromkeys(urls)}
+        try:
+            for task in tasks.values():
+                await wait_for_task(self.runtime, task)
+        finally:
+            for task in tasks.values():
+                self.runtime.cancel(task)
+        return {url: problem for url, task in tasks.items() if (problem := task.result())}
+
     async def _fetch_cluster_id(self, endpoint: str, timeout_s: float) -> str | None:
-        """Implement ``address_checks.FetchClusterId``. This changes nothing in the client's view."""
-        # ``/livez`` comes first, because a secured node counts the other as a failed authentication.
-        for path in ("/livez", _PROBE_REQUEST.path):
+        """Implement ``address_checks.FetchClusterId``."""
+        try:
+            return await self._ask_for_cluster_id(endpoint, timeout_s)
+        except (RequestNotSent, NoResponse):
+            return None
+
+    async def _ask_for_cluster_id(self, endpoint: str, timeout_s: float) -> str | None:
+        """Return the cluster id of a node, if it has one. Raises ``RequestNotSent`` or ``NoResponse``.
+
+        This sends no token or password, and changes nothing in the client's view.
+        """
+
+        async def fetch(path: str) -> str | None:
             # A request that isn't repeatable gets a new connection.
             request = Request("GET", path, headers={"Connection": "close"}, repeatable=False)
-            try:
-                allowed_endpoints.check_allowed(endpoint)
-                _, headers, _ = await self._session.fetch(request, endpoint, timeout_s)
-                return headers.get(_CLUSTER_HEADER)
-            except NonNodeResponseError:
-                # A proxy may forward only the API.
-                continue
-            except (RequestNotSent, NoResponse):
-                break
-        return None
+            _, headers, _ = await self._session.fetch(request, endpoint, timeout_s)
+            return headers.get(_CLUSTER_HEADER)
+
+        allowed_endpoints.check_allowed(endpoint)
+        # ``/livez`` comes first, because a secured node counts the other as a failed authentication.
+        try:
+            return await fetch("/livez")
+        except NonNodeResponseError:
+            # A proxy may forward only the API.
+            return await fetch(_PROBE_REQUEST.path)
 
     def _prepare_request(self, request: Request, endpoint: str) -> Request:
         """Check that the endpoint is allowed, and return the request with the client's headers added."""

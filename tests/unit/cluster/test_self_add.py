@@ -18,6 +18,7 @@ from raftkv.consensus.node import ConsensusNode
 from raftkv.consensus.types import NodeId
 from raftkv.launcher import reserve_ports
 from raftkv.server.driver import Driver
+from tests.support.client.stub import StubNode, make_proxy_response
 from tests.support.cluster.members import (
     add_member,
     fetch_member_roles,
@@ -96,6 +97,22 @@ async def test_node_with_lost_disk_replaces_itself_once_quorum_returns(tmp_path:
         n3.kill()
         await cluster.leader(among=[n1, n2])
         assert (await cluster.get(n1, "key")).raw == b"value"
+
+
+async def test_node_with_lost_disk_only_checks_advertised_url_of_another_program(tmp_path: Path) -> None:
+    async with (
+        launch_cluster(tmp_path) as cluster,
+        StubNode([make_proxy_response(404)], is_node=False) as program,
+    ):
+        n1, n2, n3 = cluster.nodes
+        n3.kill()
+        n3.options = (f"--advertise={program.url}",)
+        n3.start()
+        await cluster.until_serving(n3)
+        start_empty(n1, n2)
+        await cluster.until_logged(n1, "Added this node to the cluster")
+        assert program.address_checks
+        assert not program.requests
 
 
 async def test_node_with_lost_disk_gets_no_snapshot_of_the_former_member(tmp_path: Path) -> None:
