@@ -75,7 +75,7 @@ def save(
     display_path = Path((file_name or "the backup").rpartition("://")[2])
     with (
         open_destination(file) as sink,
-        closing(client.snapshots.download(consistency=consistency)) as download,
+        closing(client.snapshots.download(consistency=consistency, history=False)) as download,
     ):
         if download.group is not None:
             # The store is sharded. Discard this snapshot, and request it again together with the other
@@ -280,7 +280,8 @@ def _download_all_groups(
 
     def download_group(group_name: str) -> None:
         with _annotate_errors_with_group(group_name), translate_os_errors("writing the backup failed"):
-            with closing(readers_by_group[group_name].download_snapshot(consistency)) as download:
+            reader = readers_by_group[group_name]
+            with closing(reader.download_snapshot(consistency)) as download:
                 while chunk := download.read(_CHUNK_BYTES):
                     files_by_group[group_name].write(chunk)
             files_by_group[group_name].flush()

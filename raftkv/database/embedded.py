@@ -100,7 +100,7 @@ class EmbeddedDatabase:
 
     async def backup(self) -> StreamingBackup:
         """Return a backup of this node's state as a stream of chunks. Close it after use."""
-        return await self._database.node_interface.backup()
+        return await self._database.node_interface.backup(with_history=False)
 
 
 def _to_stored_key(key: bytes) -> bytes:

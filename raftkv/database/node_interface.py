@@ -209,8 +209,8 @@ class NodeInterface(UnprivilegedNode, Protocol):
         """
         ...
 
-    async def backup(self) -> StreamingBackup:
-        """Return a backup of the state machine's current state.
+    async def backup(self, *, with_history: bool = True) -> StreamingBackup:
+        """Return a backup of the state machine's current state. Its history has deleted and replaced values.
 
         Raises ``NoQuorum`` if nothing has been applied yet, ``TooManyRequests`` if too many backups are open,
         and ``BadRequest`` if the node runs without the cluster's custom state machine.

@@ -29,6 +29,12 @@ the group that responded.
 SNAPSHOT_GROUP_HEADER = "Raftkv-Snapshot-Group"
 """In a snapshot response that covers only one group of a sharded store: the name of that group."""
 
+SNAPSHOT_HISTORY_HEADER = "Raftkv-Snapshot-History"
+"""In a snapshot request: ``false`` leaves out the history, which has deleted and replaced values.
+
+It isn't a query parameter, because nodes of 0.9.0 would reject that. They ignore the header.
+"""
+
 # The following headers are used between the groups of a sharded store
 # (docs/decisions/requests-between-groups.md).
 

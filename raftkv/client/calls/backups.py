@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from raftkv.base.durations import Duration
 from raftkv.client.http.executor import ApiNamespace, StreamingDownload
 from raftkv.client.requests import Consistency, Request, build_query
-from raftkv.protocol.cluster_id import CLUSTER_HEADER, SNAPSHOT_GROUP_HEADER
+from raftkv.protocol.cluster_id import CLUSTER_HEADER, SNAPSHOT_GROUP_HEADER, SNAPSHOT_HISTORY_HEADER
 
 # A download fails if the node sends no data for this long.
 _STALL_TIMEOUT_S = 30.0
@@ -79,12 +79,14 @@ class AsyncSnapshots(ApiNamespace):
     """``client.snapshots``: snapshot and log downloads, which require the ``admin`` permission."""
 
     async def download(
-        self, *, consistency: Consistency | None = None, timeout: Duration | None = None
+        self, *, consistency: Consistency | None = None, history: bool = True, timeout: Duration | None = None
     ) -> AsyncSnapshotDownload:
         """Start downloading a snapshot. In a sharded store, it covers only one group.
 
         Args:
             consistency: ``linearizable`` (the default), or ``stale`` for a node's data without a quorum.
+            history: Whether to include recently deleted and replaced values. They are needed to replay the
+                log on the snapshot, but not to restore it.
             timeout: The time limit in seconds until the first bytes arrive. Defaults to the client's timeout.
 
         Returns:
@@ -94,7 +96,8 @@ class AsyncSnapshots(ApiNamespace):
             NoQuorum: The cluster had no leader in time.
             TooManyRequests: All nodes are busy with other backups.
         """
-        request = Request("GET", "/v1/snapshot", build_query(consistency=consistency))
+        headers = {} if history else {SNAPSHOT_HISTORY_HEADER: "false"}
+        request = Request("GET", "/v1/snapshot", build_query(consistency=consistency), headers)
         return AsyncSnapshotDownload(
             await self._executor.start_download(request, stall_s=_STALL_TIMEOUT_S, timeout=timeout)
         )

@@ -124,7 +124,11 @@ async function downloadBackup() {
     isStale && " There is no quorum, so it may lack the latest writes.",
   ];
   if (!(await confirmDialog("Download a backup?", consequences))) return;
-  const response = await request("/v1/snapshot", { consistency: isStale ? "stale" : null });
+  const response = await request(
+    "/v1/snapshot",
+    { consistency: isStale ? "stale" : null },
+    { headers: { "Raftkv-Snapshot-History": "false" } },
+  );
   const name = response.headers.get("Content-Disposition").split('"')[1];
   download(
     await response.blob().catch(() => Promise.reject(new Error("The download was interrupted. Try again."))),

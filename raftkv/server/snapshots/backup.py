@@ -67,7 +67,9 @@ class BackupStream(Iterator[bytes]):
         self._chunks.close()
 
 
-def create_backup_stream(owner: OwningNode, replica: Replica, machine: KvMachine) -> BackupStream:
+def create_backup_stream(
+    owner: OwningNode, replica: Replica, machine: KvMachine, *, with_history: bool = True
+) -> BackupStream:
     """Start a backup of the current state of ``machine``, the state machine of ``replica``.
 
     Raises:
@@ -88,7 +90,7 @@ def create_backup_stream(owner: OwningNode, replica: Replica, machine: KvMachine
         )
     meta = replica.node.log.snapshot_meta_at(applied_index)
     try:
-        exporter = machine.export()
+        exporter = machine.export(with_history=with_history)
     except CustomMachineError as error:
         message = f"no backup was made: {error}"
         log_state_machine_error(message, error)

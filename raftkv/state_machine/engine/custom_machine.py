@@ -148,8 +148,8 @@ class CompositeMachine(KvMachine):
     def _execute_custom_command(self, command: bytes) -> Result:
         return apply_custom_command(self.custom_machine, self._custom_time_ms, command)
 
-    def export(self) -> StateExporter:
-        return _CompositeExporter(self)
+    def export(self, *, with_history: bool = True) -> StateExporter:
+        return _CompositeExporter(self, with_history=with_history)
 
     def create_restorer(self) -> StateRestorer[KvMachine]:
         return _CompositeRestorer(self._replace_state, self.custom_machine)
@@ -189,8 +189,8 @@ class _KvOnlyRestorer(StateRestorer[KvMachine]):
 class _CompositeExporter(StateExporter):
     """Exports the custom state machine's chunks, followed by the key-value store's chunks."""
 
-    def __init__(self, machine: CompositeMachine) -> None:
-        super().__init__(machine)
+    def __init__(self, machine: CompositeMachine, *, with_history: bool) -> None:
+        super().__init__(machine, with_history=with_history)
         try:
             self._custom_chunks = encode_custom_state_chunks(
                 snapshot_custom_machine(machine.custom_machine), machine._custom_time_ms

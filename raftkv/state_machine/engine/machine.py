@@ -514,8 +514,8 @@ class KvMachine(MachineState):
 
     # -- snapshots -------------------------------------------------------------------------------------------
 
-    def export(self) -> StateExporter:
-        return StateExporter(self)
+    def export(self, *, with_history: bool = True) -> StateExporter:
+        return StateExporter(self, with_history=with_history)
 
     def create_restorer(self) -> StateRestorer[KvMachine]:
         # Finish freeing the old store, so that the old, current and incoming stores are never all in memory.

@@ -124,8 +124,12 @@ class StateExporter(Iterator[bytes]):
     because an open exporter retains more memory with every write.
     """
 
-    def __init__(self, machine: MachineState) -> None:
-        """Capture the state. Raises ``RuntimeError`` if ``store.MAX_OPEN_SNAPSHOTS`` exports are open."""
+    def __init__(self, machine: MachineState, *, with_history: bool = True) -> None:
+        """Capture the state. Raises ``RuntimeError`` if ``store.MAX_OPEN_SNAPSHOTS`` exports are open.
+
+        Without the history, the snapshot lacks deleted and replaced values, as if they were compacted. That
+        is enough for a restore, but not for applying the log: a command's result may depend on the history.
+        """
         self._store = machine.store
         self._store_snapshot = machine.store.open_snapshot()
         self._pack: Callable[[list[Any]], bytes] = msgpack.Packer().pack
@@ -133,7 +137,10 @@ class StateExporter(Iterator[bytes]):
         self.key_count = self._store_snapshot.key_count
         node_session_chunks = machine.applied_batches.export_rows()
         etcd_values = machine.etcd.to_snapshot_values()
-        header_fields, table_and_history_chunks = _export_tables_and_history(machine, machine.store.history)
+        history = machine.store.history
+        if not with_history:
+            history = ChangeHistory(self.revision, history.checksum)
+        header_fields, table_and_history_chunks = _export_tables_and_history(machine, history)
         version = VERSION if etcd_values else VERSION_WITHOUT_ETCD
         header = list(
             StateHeader(version, self.revision, self.key_count, len(node_session_chunks), **header_fields)

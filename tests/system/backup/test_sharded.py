@@ -121,8 +121,8 @@ def test_backup_that_misses_moving_shard_is_retried_up_to_attempt_limit(
         restoring.feed(chunk)
     restoring.finish()
     groups.move("g1")
-    snapshots = map(FakeService.backup, chain(repeat(early, misses), repeat(service)))
-    monkeypatch.setattr(service, "backup", snapshots.__next__)
+    sources = chain(repeat(early, misses), repeat(service))
+    monkeypatch.setattr(service, "backup", lambda **options: FakeService.backup(next(sources), **options))
     result = run_backup(tmp_path / "b", endpoints=groups.other.url)
     if misses < download.MAX_ATTEMPTS:
         assert summarize_groups(verify_backup(tmp_path / "b")) == [("g2", 0, 0), ("g1", 256, 2)]

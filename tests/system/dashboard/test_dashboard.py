@@ -372,6 +372,9 @@ def test_backup_leader_transfer_and_membership_changes_run_after_confirmation(
     page: Page, cluster: LocalCluster, check_access: Check
 ) -> None:
     target = next(node.name for node in cluster.nodes if node is not cluster.leader())
+    with cluster.client(timeout=DEADLINE_S) as client:
+        for value in ("an old secret", "the current secret"):
+            client.put("password", value)
     page.goto(f"{cluster.nodes[0].url}/ui#operations")
     click(page, "Remove")
     expect_text(page, "2 voters, of which 2 must be up")
@@ -392,6 +395,8 @@ def test_backup_leader_transfer_and_membership_changes_run_after_confirmation(
             click(page, "Confirm")
             expect_text(page, text)
     subprocess.run([*PROGRAM, "snapshot", "verify", download.value.path()], check=True)
+    content = download.value.path().read_bytes()
+    assert (b"an old secret" in content, b"the current secret" in content) == (False, True)
     expect(member).to_contain_text("n4")
     expect(member).to_have_value("n3")
     member.select_option("n4")

@@ -76,6 +76,29 @@ def test_backup_contains_full_state_and_has_metadata_headers(node: RestNode) -> 
     assert get_visible_state(machine) == get_visible_state(node.service.machine)
 
 
+@pytest.mark.parametrize("header", [None, "true", "false"])
+def test_backup_has_old_values_unless_header_leaves_them_out(
+    node: RestNode, client: Connection, header: str | None
+) -> None:
+    for key in ("deleted", "replaced"):
+        client.request("PUT", f"/v1/kv/{key}", body=b"an old secret")
+    client.request("DELETE", "/v1/kv/deleted")
+    client.request("PUT", "/v1/kv/replaced", body=b"new")
+    headers = [] if header is None else [("Raftkv-Snapshot-History", header)]
+    with open_streaming_response(node, "/v1/snapshot", headers) as response:
+        content = response.read()
+    assert (b"an old secret" in content) == (header != "false")
+    machine = restore_from_bytes(content)[1]
+    assert get_visible_state(machine) == get_visible_state(node.service.machine)
+    assert machine.store.history.compacted_revision == (4 if header == "false" else 0)
+    assert len(node.store.history) == 4
+
+
+@pytest.mark.parametrize("header", ["", "no"])
+def test_backup_request_with_invalid_history_header_is_rejected(client: Connection, header: str) -> None:
+    assert client.request("GET", "/v1/snapshot", headers=[("Raftkv-Snapshot-History", header)]).status == 400
+
+
 def test_backup_of_empty_store_restores_to_empty_state(node: RestNode) -> None:
     with request_backup(node) as response:
         assert get_visible_state(restore_from_bytes(response.read())[1]) == get_visible_state(KvMachine())

@@ -23,6 +23,7 @@ async def save_backup(directory: Path, machine: WordListMachine | None, words: l
     (config,) = make_configs(directory / "source", 1)
     path = directory / "backup.snap"
     async with Node(config, machine) as node, node.client() as client:
+        await client.put("key", "an old secret")
         await client.put("key", "value")
         for word in words:
             await node.propose(word.encode())
@@ -41,6 +42,7 @@ async def test_restored_members_have_custom_state_and_keys(tmp_path: Path, words
     source = WordListMachine()
     path = await save_backup(tmp_path, source, words)
     assert backup.verify(path)["custom_state_bytes"] == len(source.snapshot())
+    assert b"an old secret" not in path.read_bytes()
     async with AsyncExitStack() as stack:
         nodes = []
         for config in make_configs(tmp_path, 3):

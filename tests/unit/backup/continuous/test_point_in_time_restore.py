@@ -34,6 +34,18 @@ def world() -> BackupWorld:
     return BackupWorld()
 
 
+def test_extracted_backup_has_no_replaced_values(world: BackupWorld) -> None:
+    world.home.execute(encode_put(b"k", b"secret in the snapshot"))
+    copier = world.create_copier()
+    for value in (b"secret in the log", b"current"):
+        world.home.execute(encode_put(b"k", value))
+    copy_pending(copier)
+    with replay.open_backup_at(world.bucket, None, None) as (file, _):
+        file.seek(0)
+        content = file.read()
+    assert (b"secret" in content, b"current" in content) == (False, True)
+
+
 def prune_and_merge(world: BackupWorld, retain_ms: int) -> None:
     now_ms = world.now_ms
     world.bucket.delete(
