@@ -281,7 +281,7 @@ def _download_all_groups(
     def download_group(group_name: str) -> None:
         with _annotate_errors_with_group(group_name), translate_os_errors("writing the backup failed"):
             reader = readers_by_group[group_name]
-            with closing(reader.download_snapshot(consistency)) as download:
+            with closing(reader.download_snapshot(consistency, history=False)) as download:
                 while chunk := download.read(_CHUNK_BYTES):
                     files_by_group[group_name].write(chunk)
             files_by_group[group_name].flush()

@@ -43,9 +43,9 @@ class GroupReader:
     def fetch_shard_table(self) -> ShardTable:
         return self._request_from_pinned_cluster(lambda client: client.shards.table())
 
-    def download_snapshot(self, consistency: Consistency) -> SnapshotDownload:
+    def download_snapshot(self, consistency: Consistency, *, history: bool = True) -> SnapshotDownload:
         return self._request_from_pinned_cluster(
-            lambda client: client.snapshots.download(consistency=consistency)
+            lambda client: client.snapshots.download(consistency=consistency, history=history)
         )
 
     def read_log(self, after_index: int) -> bytes:

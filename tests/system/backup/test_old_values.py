@@ -11,8 +11,11 @@ import pytest
 
 from raftkv import AsyncClient, Client
 from raftkv.testing import LocalCluster
-from tests.support.backup.commands import run_backup, run_restore
+from tests.support.api.accounts import ROOT_TOKEN
+from tests.support.api.groups import KEY, GroupPair
+from tests.support.backup.commands import run_backup, run_cli, run_restore
 from tests.support.backup.files import load_restored_state
+from tests.support.loop_thread import LoopThread
 from tools.harness.waiting import DEADLINE_S
 
 OLD = b"an old secret"
@@ -54,3 +57,20 @@ def test_backup_has_only_current_values_and_restores_them(
     assert run_restore(path, tmp_path / "n1").exit_code == 0
     store = load_restored_state(tmp_path / "n1").machine.store
     assert (store.get(b"deleted"), store.get(b"replaced").value) == (None, CURRENT)
+
+
+def test_backup_of_secured_sharded_store_has_only_current_values(
+    loop_thread: LoopThread, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("RAFTKV_TOKEN", ROOT_TOKEN)
+    path = tmp_path / "backup.snap"
+    with closing(GroupPair(loop_thread, ROOT_TOKEN)) as groups:
+        for key in (KEY, "stays"):
+            assert groups.request(groups.home, "PUT", f"/v1/kv/{key}", OLD).status == 201
+        groups.move("g2")
+        for key in (KEY, "stays"):
+            assert groups.request(groups.home, "PUT", f"/v1/kv/{key}", CURRENT).status == 200
+        result = run_backup(path, endpoints=groups.home.url)
+    assert result.exit_code == 0, result.output
+    assert (path.read_bytes().count(OLD), path.read_bytes().count(CURRENT)) == (0, 2)
+    assert run_cli("snapshot", "verify", path, "--restore").exit_code == 0
