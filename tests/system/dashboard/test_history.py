@@ -95,6 +95,17 @@ def preview(page: Page, point_in_time: object) -> None:
     click(page, "Preview")
 
 
+@pytest.mark.usefixtures("ada")
+def test_rollback_rejects_local_time_that_occurred_twice(page: Page) -> None:
+    page.context.new_cdp_session(page).send("Emulation.setTimezoneOverride", {"timezoneId": "Europe/Berlin"})
+    click(page, "Undo changes …")
+    preview(page, "2025-10-26 02:30")
+    expect_text(page, "Enter 2025-10-26T00:30:00.000Z or 2025-10-26T01:30:00.000Z.")
+    for text, utc in {"2025-10-26 01:30": "25T23", "2025-10-26T01:30:00.000Z": "26T01"}.items():
+        with page.expect_request(f"**/v1/diff?*2025-10-{utc}*"):
+            preview(page, text)
+
+
 def roll_back(page: Page) -> None:
     click(page, "Roll back")
     click(page, "Confirm")
