@@ -61,6 +61,8 @@ _MAY_REPEAT_WARNING = "raftkv was restored or recovered, so the job %r may repea
 # After a restore, a run that is overdue by more than this gets the warning above.
 _OVERDUE_THRESHOLD = timedelta(seconds=1)
 _RETRY_DELAY = timedelta(seconds=1)
+# A program declares its jobs within this time before or after it starts its scheduler.
+_STARTUP_PERIOD = timedelta(minutes=1)
 # Time limits for claiming a batch, as fractions of the takeover delay: when to stop adding jobs, and when to
 # abandon the whole batch.
 _STOP_CLAIMING_FRACTION = 1 / 4
@@ -100,6 +102,9 @@ class RaftkvJobStore(BaseJobStore):  # type: ignore[misc]
         # The job that ``add_job`` last rejected as a duplicate. With ``replace_existing``, the scheduler
         # passes it to ``update_job`` next.
         self._last_duplicate_job: Job | None = None
+        self._started_at = _EPOCH
+        # The interval jobs that this process has declared at startup. Adding one again resets its timer.
+        self._declared_job_ids: set[str] = set()
         # All index entries, as last reported to ``_on_index_change``.
         self._known_index_entries: set[_KeyAndModRevision] = set()
         # The index entries that are stale, or whose jobs this process can't run.
@@ -111,6 +116,8 @@ class RaftkvJobStore(BaseJobStore):  # type: ignore[misc]
 
     def start(self, scheduler: BaseScheduler, alias: str) -> None:
         super().start(scheduler, alias)
+        self._started_at = datetime.now(UTC)
+        self._declared_job_ids.clear()
         # The scheduler fills in its defaults before a store sees a job, so make this one recognizable.
         if scheduler._job_defaults["misfire_grace_time"] == _DEFAULT_GRACE_S:
             scheduler._job_defaults["misfire_grace_time"] = _UnchosenGraceTime(_DEFAULT_GRACE_S)
@@ -142,12 +149,15 @@ class RaftkvJobStore(BaseJobStore):  # type: ignore[misc]
         ):
             self._last_duplicate_job = job
             raise ConflictingIdError(job.id)
+        if self._is_interval_declared_at_startup(job):
+            self._declared_job_ids.add(job.id)
 
     def update_job(self, job: Job) -> None:
         """Store a changed job. The main loop's call after it has submitted a run completes the claim."""
         if job.id in self._claimed_jobs and self._claimed_jobs[job.id] is job:
             self._complete_claim(job.id, job.next_run_time)
             return
+        is_declaration = job is self._last_duplicate_job and self._is_interval_declared_at_startup(job)
         while True:
             item = self._client.get(self._jobs_prefix + job.id)
             # With ``replace_existing``, the old job may have finished and been removed between ``add_job``
@@ -159,12 +169,17 @@ class RaftkvJobStore(BaseJobStore):  # type: ignore[misc]
             with suppress(Exception):
                 stored_state = _unpickle_job_state(item) if item else {}
             state = _merge_job_state(stored_state, job)
+            if is_declaration and _is_pending_with_interval(stored_state, job.trigger.interval):
+                # Otherwise, a job would never run if processes start more often than it is due.
+                state["next_run_time"] = min(state["next_run_time"], stored_state["next_run_time"])
             due_timestamp = _encode_timestamp(state["next_run_time"])
             # Keep the stored due time unless the job is rescheduled, to preserve any active claim.
             if item and stored_state and due_timestamp == _encode_timestamp(stored_state["next_run_time"]):
                 due_timestamp = _read_due_timestamp(item)
             if self._compare_and_set_job(job.id, item, state, due_timestamp):
-                return
+                break
+        if is_declaration:
+            self._declared_job_ids.add(job.id)
 
     def remove_job(self, job_id: str) -> None:
         """Delete a job. The main loop's call after it has submitted the last run completes the claim."""
@@ -231,6 +246,20 @@ class RaftkvJobStore(BaseJobStore):  # type: ignore[misc]
             return datetime.now(UTC) + _RETRY_DELAY
         self._planned_wakeup_timestamp = first_due_timestamp
         return _decode_timestamp(min(first_due_timestamp, self._earliest_added_timestamp))
+
+    def _is_interval_declared_at_startup(self, job: Job) -> bool:
+        """Return whether a starting process adds this interval job, and hasn't chosen its first run."""
+        trigger = job.trigger
+        if not isinstance(trigger, IntervalTrigger) or job.id in self._declared_job_ids:
+            return False
+        # APScheduler only shows a missing ``start_date`` by its default: an interval after the creation.
+        created_at = trigger.start_date.astimezone(UTC) - trigger.interval
+        return (
+            created_at <= datetime.now(UTC)
+            and abs(created_at - self._started_at) <= _STARTUP_PERIOD
+            and job.next_run_time is not None
+            and _is_first_run_set_by_trigger(job)
+        )
 
     def _try_claim_job(
         self, job_id: str, due_timestamp: str, index_entry: raftkv.Item, claim_expires_at: datetime
@@ -482,6 +511,10 @@ def _merge_job_state(stored_state: JobState, job: Job) -> JobState:
     if stored_run_time <= datetime.now(UTC):
         return state | {"next_run_time": stored_run_time, _REALIGN_FLAG: True}
     return state
+
+
+def _is_pending_with_interval(state: JobState, interval: timedelta) -> bool:
+    return bool(state.get("next_run_time")) and getattr(state["trigger"], "interval", None) == interval
 
 
 def _was_moved_by_hand(job: Job, stored_run_time: datetime) -> bool:

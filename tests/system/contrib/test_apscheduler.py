@@ -8,6 +8,7 @@ import sys
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, suppress
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from typing import Any
 from zoneinfo import ZoneInfo
 
@@ -570,18 +571,55 @@ def test_other_job_store_of_scheduler_keeps_default_grace_time(client: Client) -
     assert pickle.dumps(job.misfire_grace_time).count(b"raftkv") == 0
 
 
-@pytest.mark.parametrize(("start_date", "expected"), [(START, START), (None, START - HOUR + DAY)])
-def test_re_adding_interval_job_postpones_run_only_without_start_date(
-    pair: tuple[SteppedScheduler, SteppedScheduler],
-    monkeypatch: pytest.MonkeyPatch,
-    start_date: Any,
-    expected: datetime,
+def add_interval_job(scheduler: BaseScheduler, **more: Any) -> None:
+    scheduler.add_job(work, "interval", id="job", replace_existing=True, **{"days": 1} | more)
+
+
+@pytest.mark.usefixtures("pair")
+@pytest.mark.parametrize("adds_before_start", [True, False])
+def test_interval_job_without_start_date_runs_although_processes_keep_starting(
+    client: Client, monkeypatch: pytest.MonkeyPatch, adds_before_start: bool
 ) -> None:
     monkeypatch.setattr("apscheduler.triggers.interval.datetime", FakeDatetime)
-    for scheduler, time in zip(pair, (START - DAY, START - HOUR), strict=True):
-        FakeDatetime.time = time
-        scheduler.add_job(work, "interval", days=1, start_date=start_date, id="job", replace_existing=True)
-    assert pair[0].get_job("job").next_run_time == expected
+    run_counts = []
+    for hours in range(0, 60, 10):
+        FakeDatetime.time = START + hours * HOUR
+        scheduler = SteppedScheduler(**options(client))
+        steps = [scheduler.start, partial(add_interval_job, scheduler)]
+        for step in reversed(steps) if adds_before_start else steps:
+            step()
+            FakeDatetime.time += timedelta(seconds=2)
+        scheduler.step(FakeDatetime.time)
+        scheduler.shutdown()
+        run_counts.append(len(runs))
+    assert run_counts == [0, 0, 0, 1, 1, 2]
+
+
+@pytest.mark.parametrize(
+    ("index", "after", "change", "expected"),
+    [
+        pytest.param(0, TAKEOVER, {}, TAKEOVER + DAY, id="same process"),
+        pytest.param(1, HOUR, {}, HOUR + DAY, id="running process"),
+        pytest.param(1, TAKEOVER, {"days": 2}, TAKEOVER + 2 * DAY, id="other interval"),
+        pytest.param(1, TAKEOVER, {"start_date": START + DAY}, HOUR + DAY, id="start date"),
+        pytest.param(1, TAKEOVER, {"next_run_time": START + DAY}, HOUR + DAY, id="next run time"),
+    ],
+)
+def test_interval_job_can_still_be_postponed_on_purpose(
+    pair: tuple[SteppedScheduler, SteppedScheduler],
+    monkeypatch: pytest.MonkeyPatch,
+    *,
+    index: int,
+    after: timedelta,
+    change: dict[str, Any],
+    expected: timedelta,
+) -> None:
+    monkeypatch.setattr("apscheduler.triggers.interval.datetime", FakeDatetime)
+    started_at = FakeDatetime.time
+    add_interval_job(pair[0])
+    FakeDatetime.time += after
+    add_interval_job(pair[index], **change)
+    assert pair[0].get_job("job").next_run_time == started_at + expected
 
 
 def test_job_loaded_from_store_can_be_pickled(pair: tuple[SteppedScheduler, SteppedScheduler]) -> None:
