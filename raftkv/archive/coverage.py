@@ -8,7 +8,7 @@ from functools import partial
 from typing import NamedTuple, TypeVar
 
 from raftkv.archive import filling
-from raftkv.archive.pruning import EVICTION_TARGET_RATIO, ArchivePruner
+from raftkv.archive.pruning import ArchivePruner
 from raftkv.archive.records import (
     BackfillPage,
     KeyGap,
@@ -21,8 +21,6 @@ from raftkv.state_machine.store.row import MAX_REVISION
 
 T = TypeVar("T")
 
-# Evicted changes are refetched only below this fraction of the limit, so that they aren't evicted again.
-_REFETCH_RATIO = 0.8
 # How long a read waits for the backfill. The rest of its timeout is left for trying another node.
 _BACKFILL_WAIT_S = 2.0
 
@@ -42,8 +40,6 @@ class BackfillTracker:
     def __init__(self, writer: ArchiveWriter, pruner: ArchivePruner) -> None:
         self._writer = writer
         self._pruner = pruner
-        # The value of ``backfill_capacity_bytes`` the last time that changes didn't fit.
-        self._capacity_at_shortage_bytes = 0.0
         # Whether the last backfill attempt failed: some members lack the changes, and the rest are silent.
         self._is_backfill_failing = False
         # Set and replaced after each backfill attempt.
@@ -93,8 +89,8 @@ class BackfillTracker:
             await self._writer.run_in_thread(
                 partial(filling.end_backfill, self._writer.file, requested_span.after_revision, page.records)
             )
-            self.record_space_shortage(limit_bytes)
-            if self.has_space_to_refetch:
+            self._pruner.record_space_shortage(limit_bytes)
+            if self._pruner.has_space_to_refetch:
                 # Space was freed in the meantime, so the backfill can continue after all.
                 await self.resume_backfill()
         else:
@@ -116,33 +112,6 @@ class BackfillTracker:
         span = self._writer.state.current_span
         return PeerArchiveReport(self._writer.file.backfill_count, span.after_revision, span.start_history_ms)
 
-    @property
-    def backfill_capacity_bytes(self) -> float:
-        """The number of bytes that can be backfilled without causing eviction."""
-        return self._compute_backfill_capacity(self._writer.size_limit_bytes)
-
-    def _compute_backfill_capacity(self, limit_bytes: float) -> float:
-        return max(0.0, limit_bytes * EVICTION_TARGET_RATIO - self._writer.file.size_bytes)
-
-    @property
-    def has_space_to_refetch(self) -> bool:
-        """Whether significantly more space is available than at the last ``record_space_shortage``."""
-        margin_bytes = self._writer.size_limit_bytes * (EVICTION_TARGET_RATIO - _REFETCH_RATIO)
-        return (
-            self._writer.free_disk_bytes > 0
-            and self.backfill_capacity_bytes > self._capacity_at_shortage_bytes + margin_bytes
-        )
-
-    def record_space_shortage(self, limit_bytes: float) -> None:
-        """Record that some changes didn't fit, so that they aren't refetched until more space is available.
-
-        ``limit_bytes`` is the size limit at the time of the failed attempt, so that any space that has been
-        freed since then counts as new capacity.
-        """
-        self._capacity_at_shortage_bytes = self._compute_backfill_capacity(
-            min(limit_bytes, self._writer.size_limit_bytes)
-        )
-
     async def resume_backfill(self) -> None:
         """Restart the backfill of the changes before the span, unless they would have expired by now."""
         span = self._writer.state.current_span
@@ -161,7 +130,13 @@ class BackfillTracker:
     async def fill_gaps(self, page: BackfillPage, until_revision: int) -> bool:
         """Fill gaps from ``page``, or return False for lack of space. See ``filling.fill_gaps``."""
         return await self._writer.run_in_thread(
-            partial(filling.fill_gaps, self._writer.file, page, until_revision, self.backfill_capacity_bytes)
+            partial(
+                filling.fill_gaps,
+                self._writer.file,
+                page,
+                until_revision,
+                self._pruner.backfill_capacity_bytes,
+            )
         )
 
     async def update_loss_status(

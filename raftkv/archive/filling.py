@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 
 from raftkv.archive import range_gaps, steps
-from raftkv.archive.file import BEFORE_ALL_CHANGES, ArchiveFile
+from raftkv.archive.file import ArchiveFile
 from raftkv.archive.records import (
     NO_PARTIAL_REVISION,
     BackfillPage,
@@ -112,8 +112,7 @@ def apply_backfill_page(file: ArchiveFile, page: BackfillPage, requested_span: R
         file.insert_rows(page.records, may_exist=True)
         file.load_index()
         file.state = file.state.with_added_range_gaps(page.range_gaps)
-        # The page may have added changes that ``evict_low_priority_changes`` hasn't seen.
-        file.low_priority_evicted_until = BEFORE_ALL_CHANGES
+        file.restart_eviction()
         # Reapply the local gaps too, because the page may contain changes within them.
         local_gaps = file.query_key_gaps("revision >= ?", page.after_revision)
         for gap in (*page.key_gaps, *local_gaps):
@@ -219,7 +218,7 @@ def fill_gaps(file: ArchiveFile, page: BackfillPage, until: int, available_bytes
         for key in sorted(new_key_gaps.keys() & affected_keys):
             file.add_gap_and_delete_changes(new_key_gaps[key])
         file.state = file.state._replace(range_gaps=tuple(new_range_gaps))
-        file.low_priority_evicted_until = BEFORE_ALL_CHANGES
+        file.restart_eviction()
         if file.state.current_span.is_backfill_finished:
             file.prune_gaps(file.state.current_span.after_revision)
     file.backfill_count += 1
@@ -276,8 +275,7 @@ def update_loss_status(
     # Release 0.1.0 records no ``loss``, and its gaps stay marked as purged even after a later eviction.
     # Only querying the other members can reveal whether such a gap hides a loss.
     after_revision = max(file.state.current_span.after_revision, start_revision)
-    key_gaps = file.query_key_gaps("revision > ?", after_revision)
-    if key_gaps and file.loss is None and not has_queried_all:
+    if file.loss is None and not has_queried_all and file.query_key_gaps("revision > ?", after_revision):
         return
     loss = None
     last_missing_history_ms = _find_last_missing_change_time(file, start_revision)

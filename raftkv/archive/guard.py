@@ -57,10 +57,8 @@ class FlushBatch(NamedTuple):
 class ArchiveErrorGuard:
     """Runs file operations, and handles their errors. Other threads may read the public attributes."""
 
-    def __init__(self, file: ArchiveFile, max_pending_bytes: int) -> None:
-        """Create the guard. Buffered changes are dropped if they add over ``max_pending_bytes`` of memory."""
+    def __init__(self, file: ArchiveFile) -> None:
         self._file = file
-        self._max_pending_bytes = max_pending_bytes
         # The events that couldn't be written yet, if any.
         self._pending_batch: FlushBatch | None = None
         # Why the archive is blocked, or None. Only a successful write clears it.
@@ -82,25 +80,28 @@ class ArchiveErrorGuard:
         return self._erase_cause is not None
 
     def write_or_buffer(
-        self, batch: FlushBatch, available_bytes: float, skip_event: RevisionSkipEvent
+        self,
+        batch: FlushBatch,
+        has_space_for: Callable[[FlushBatch], bool],
+        write: Callable[[FlushBatch], None],
+        skip_event: RevisionSkipEvent,
     ) -> None:
         """Write any buffered events, followed by ``batch``. File errors aren't raised.
 
-        If the write fails or needs more than ``available_bytes`` of disk space, the events stay buffered for
-        the next call. Key changes that use too much memory, or wait too long for space, are replaced with
-        ``skip_event``.
+        If the write fails or lacks disk space, the events stay buffered for the next call. Key changes that
+        use too much memory, or wait too long for space, are replaced with ``skip_event``.
         """
         pending = batch if self._pending_batch is None else self._pending_batch.merge(batch)
         self._pending_batch = pending
         now_s = batch.submitted_at_s
-        is_over_memory_limit = pending.memory_growth_bytes > self._max_pending_bytes
-        if pending.size_bytes > available_bytes:
+        is_over_memory_limit = pending.memory_growth_bytes > self._file.max_pending_bytes
+        if not has_space_for(pending):
             self._mark_blocked(sqlite.NO_SPACE)
             if is_over_memory_limit or now_s - pending.submitted_at_s > _MAX_WAIT_FOR_SPACE_S:
                 self._drop_key_changes(pending, skip_event, now_s)
             return
         try:
-            self.run_guarded(lambda: self._file.write(pending.events, pending.revision), skip_event)
+            self.run_guarded(lambda: write(pending), skip_event)
         except (RevisionCompacted, TimedOut):
             if is_over_memory_limit:
                 self._drop_key_changes(pending, skip_event, now_s)

@@ -182,18 +182,19 @@ class KeyIndex:
                 start, end = (entries[-1].key, end) if reverse else (start, entries[-1].key + b"\0")
         return sorted(found.values(), reverse=reverse)[:limit]
 
-    def count_by_key(self, more_than: int, limit: int) -> dict[bytes, int]:
-        """Return the number of changes of the ``limit`` keys with the most, if they have ``more_than``."""
+    def count_by_key(self, table: str, more_than: int, limit: int) -> None:
+        """Insert (key, number of changes) into ``table``, for the keys that have ``more_than`` changes.
+
+        Of each level, only the ``limit`` keys with the most changes are inserted.
+        """
         is_live = f"revision > {self._state.stale_revision}"
         top_sql = "GROUP BY key HAVING n > ? ORDER BY n DESC LIMIT ?"
         count_in_file = f"(SELECT count(*) FROM keys WHERE key = recent_keys.key AND {is_live})"
-        counts: dict[bytes, int] = {}
         for query in (
             f"SELECT key, count(*) AS n FROM keys WHERE {is_live} {top_sql}",
             f"SELECT key, count(*) + {count_in_file} AS n FROM recent_keys {top_sql}",
         ):
-            counts.update(self._connection.execute(query, (more_than, limit)))
-        return dict(sorted(counts.items(), key=lambda item: (-item[1], item[0]))[:limit])
+            self._connection.execute(f"INSERT OR REPLACE INTO {table} {query}", (more_than, limit))
 
     # -- following the table ---------------------------------------------------------------------------------
 
@@ -232,9 +233,11 @@ class KeyIndex:
 
     def remove(self, changes_sql: str, values: Sequence[Any]) -> None:
         """Remove the entries of the changes that are about to be deleted by ``DELETE {changes_sql}``."""
-        for table in TABLES:
-            query = f"DELETE FROM {table} WHERE (key, revision) IN (SELECT key, revision {changes_sql})"
-            self._connection.execute(query, values)
+        state = self._state
+        last_id_in_file = state.merged_id if state.merge is None else state.merge.last_id
+        for table, ids_sql in (("recent_keys", f"> {state.merged_id}"), ("keys", f"<= {last_id_in_file}")):
+            entries = f"SELECT key, revision {changes_sql} AND +rowid {ids_sql}"
+            self._connection.execute(f"DELETE FROM {table} WHERE (key, revision) IN ({entries})", values)
 
     def remove_key(self, key: bytes, until_revision: int) -> None:
         for table in TABLES:

@@ -171,6 +171,20 @@ class ArchiveReader:
         """
         return await self._writer.flush_and_read(partial(read, self._writer.file), skip_flush=True)
 
+    async def _read_after(self, revision: int, read: Callable[[], T]) -> T:
+        """Flush, and run ``read`` if the span reaches back to ``revision``.
+
+        Otherwise raises ``RevisionCompacted``, or ``TimedOut`` if the backfill may still get there.
+        """
+
+        def check_and_read() -> T:
+            if revision < self._writer.state.current_span.after_revision:
+                self._backfill.raise_if_backfilling(revision)
+                raise RevisionCompacted(f"the changes after revision {revision} are no longer kept")
+            return read()
+
+        return await self._writer.flush_and_read(check_and_read)
+
     async def read_range_at(
         self, start: bytes, end: bytes | None, revision: int, limit: int, *, reverse: bool = False
     ) -> HistoricalRangePage:
@@ -178,9 +192,9 @@ class ArchiveReader:
 
         The result is limited to ``limit`` keys and about 1 MiB.
         """
-        return await self._writer.flush_and_read(
+        return await self._read_after(
+            revision,
             partial(queries.read_range_at, self._writer.file, start, end, revision, limit, reverse=reverse),
-            after=revision,
         )
 
     async def read_key_history(
@@ -214,11 +228,11 @@ class ArchiveReader:
         """
         # Retry, because a key may change between the file read and the store lookup.
         for _ in range(_MAX_READ_ATTEMPTS):
-            result = await self._writer.flush_and_read(
+            result = await self._read_after(
+                after,
                 partial(
                     queries.read_changes, self._writer.file, start, end, after, with_previous=with_previous
                 ),
-                after,
             )
             if isinstance(result, KeyGap):
                 raise make_versions_removed_error(result.key, result.until_revision)

@@ -10,10 +10,12 @@ All times except ``cluster_ms`` are *history times*: wall-clock times, adjusted 
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from enum import StrEnum
 from typing import NamedTuple
 
 from raftkv.state_machine.store.history import Change
+from raftkv.state_machine.store.row import has_lease
 
 
 class ChangeRecord(NamedTuple):
@@ -40,6 +42,11 @@ class ChangeRecord(NamedTuple):
     # Whether the change creates, updates or deletes a leased key, without adding or removing the lease. Such
     # changes are evicted first.
     is_leased: bool = False
+
+
+def is_leased_change(old_row: bytes | None, new_row: bytes | None) -> bool:
+    """See ``ChangeRecord.is_leased``."""
+    return (new_row is None or has_lease(new_row)) and (old_row is None or has_lease(old_row))
 
 
 class ChangeId(NamedTuple):
@@ -187,6 +194,17 @@ class ChangeEvent(NamedTuple):
     history_ms: int
     cluster_ms: int
     user: str
+    # Their approximate size in memory, which exceeds that in the file.
+    size_bytes: int = 0
+
+
+class DroppedChangesEvent(NamedTuple):
+    """Changes within these gaps were dropped instead of being written."""
+
+    range_gaps: Sequence[RangeGap] = ()
+    key_gaps: Sequence[KeyGap] = ()
+    # The time of the last change in ``key_gaps``.
+    history_ms: int = 0
 
 
 class RevisionSkipEvent(NamedTuple):
@@ -218,4 +236,5 @@ class PurgeEvent(NamedTuple):
     prefix: bytes = b""
 
 
-ArchiveEvent = ChangeEvent | RevisionSkipEvent | HistoryResetEvent | PurgeEvent
+ControlEvent = DroppedChangesEvent | RevisionSkipEvent | HistoryResetEvent | PurgeEvent
+ArchiveEvent = ChangeEvent | ControlEvent

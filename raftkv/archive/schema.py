@@ -18,7 +18,7 @@ which revisions it covers (``RevisionSpan``), and which keys lack changes within
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from contextlib import closing
+from contextlib import closing, suppress
 from functools import cache
 from typing import Any, NamedTuple
 
@@ -38,6 +38,8 @@ from raftkv.base.logs import get_logger
 
 logger = get_logger(__name__)
 
+# Raise this when the format changes, and only then: an earlier release can't use the file after a downgrade.
+# Every version keeps it first in the JSON array in the first row of ``state``, for ``check_version``.
 FORMAT_VERSION = 4
 # Greater than any real position, revision, time or rowid.
 INFINITY = 1 << 62
@@ -51,6 +53,11 @@ IN_RANGE_SQL = "k.key >= ?1 AND k.key < ?2"
 # Matches every key, if the parameter is ``LAST_KEY``. Queries of padded entries need bounds on the key,
 # because comparing with a bound makes SQLite read the whole entry, and so detect zeroed pages.
 ANY_KEY_SQL = "key >= x'' AND key < ?"
+# Ends an INSERT into ``gaps``.
+KEEP_LONGER_GAP_SQL = (
+    "ON CONFLICT (key) DO UPDATE SET revision = excluded.revision, is_purged = excluded.is_purged "
+    "WHERE (excluded.revision, excluded.is_purged) > (revision, is_purged)"
+)
 _SCHEMA = f"""
 CREATE TABLE state (json BLOB NOT NULL);
 CREATE TABLE changes (
@@ -119,6 +126,16 @@ class ArchiveFileMetadata(NamedTuple):
 
 def create(connection: apsw.Connection) -> None:
     connection.execute(_SCHEMA)
+
+
+def check_version(connection: apsw.Connection) -> None:
+    """Raise ``LaterVersionError`` if a later release has written the file. Changes nothing."""
+    # If the version can't be read, the checks that follow find the file corrupt.
+    with suppress(apsw.SQLError, CorruptArchiveError):
+        for (json,) in connection.execute("SELECT json FROM state LIMIT 1").fetchall():
+            match sqlite.decode_json(json, object):
+                case [int(version), *_] if version > FORMAT_VERSION:
+                    raise sqlite.LaterVersionError
 
 
 def migrate_and_check(connection: apsw.Connection) -> None:

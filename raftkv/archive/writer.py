@@ -17,10 +17,11 @@ from functools import partial
 from typing import TypeVar
 
 from raftkv.archive import scrub
+from raftkv.archive.buffer import ChangeBuffer
 from raftkv.archive.file import ArchiveFile
 from raftkv.archive.guard import FILE_ERRORS, ArchiveErrorGuard, FlushBatch, make_blocked_error
+from raftkv.archive.large_deletions import KeyRange, LargeDeletionTracker
 from raftkv.archive.records import (
-    ArchiveEvent,
     ChangeEvent,
     HistoryResetEvent,
     LossCause,
@@ -29,9 +30,9 @@ from raftkv.archive.records import (
     RevisionSpan,
 )
 from raftkv.archive.schema import ArchiveFileMetadata
+from raftkv.archive.size_limit import EVICTION_TARGET_RATIO, Evictor
 from raftkv.archive.watchdog import HANG_TIMEOUT_S, HUNG_REASON, ArchiveThreadExecutor, ArchiveThreadWatchdog
 from raftkv.base.logs import get_logger
-from raftkv.errors import RevisionCompacted
 from raftkv.state_machine.engine.machine import KvMachine
 from raftkv.state_machine.engine.timeline import SKEW_TOLERANCE_MS, Timeline
 from raftkv.state_machine.store.history import Change
@@ -49,17 +50,19 @@ _SMALL_WRITE_BYTES = 256 << 10
 # Differs from every real revision, so that the first flush always writes.
 _NEVER_FLUSHED = -1
 
-# Memory used by a pending change, excluding its key and value.
-_CHANGE_OVERHEAD_BYTES = 200
-# Pending changes are flushed immediately once they exceed this size.
-_EARLY_FLUSH_BYTES = 4 << 20
-# Client writes are delayed once pending changes add this much memory, unless the disk is stalled.
-_BACKPRESSURE_BYTES = 8 << 20
-# If pending changes add more memory than this, the disk is too slow. They are dropped, and backfilled later.
-_MAX_PENDING_BYTES = 64 << 20
+# Pending changes are flushed immediately once they exceed this share of their limit, ``max_pending_bytes``.
+_EARLY_FLUSH_SHARE = 1 / 16
+# Client writes are delayed once pending changes add this share to the memory, unless the disk is stalled.
+_BACKPRESSURE_SHARE = 1 / 8
 # Writes are delayed only if this node's clients sent more than this fraction of the memory growth. It is
-# small because even a write of a few bytes uses ``_CHANGE_OVERHEAD_BYTES``.
+# small because even a write of a few bytes uses 200 in the buffer.
 _MIN_LOCAL_LOAD_FRACTION = 1 / 64
+
+# A flush evicts changes itself once the file exceeds its limit by the smaller of these shares, of the limit
+# and of the usable disk space. It writes as much at a time, so the file stays below 1.4 times the limit, and
+# below 54 % of that space.
+_SLACK_OF_LIMIT = 0.2
+_SLACK_OF_DISK = 0.02
 
 # -- how long client writes, snapshots and shutdown wait for a flush --
 _MAX_FLUSH_WAIT_S = 10.0
@@ -91,6 +94,7 @@ class ArchiveWriter:
         max_bytes: int,
         max_age_ms: float,
         get_cluster_ms: Callable[[], int],
+        low_priority_prefixes: tuple[bytes, ...],
         min_bytes: int,
         get_log_fsync_s: Callable[[], float],
     ) -> None:
@@ -102,13 +106,14 @@ class ArchiveWriter:
         self.max_bytes = max_bytes
         self.max_age_ms = max_age_ms
         self.get_cluster_ms = get_cluster_ms
+        self._low_priority_prefixes = low_priority_prefixes
+        self.evictor = Evictor(file, low_priority_prefixes)
         self._min_bytes = min_bytes
         self._get_log_fsync_s = get_log_fsync_s
-        self.error_guard = ArchiveErrorGuard(file, _MAX_PENDING_BYTES)
+        self.error_guard = ArchiveErrorGuard(file)
 
         # -- inputs that other components update --
-        # Free disk space for client data. Updated by the server.
-        self.free_disk_bytes = float("inf")
+        self._free_disk_bytes = self._size_at_disk_report_bytes = float("inf")
         # Bytes of keys and values that this node's clients have sent since the last flush. ``NodeDatabase``
         # adds to it.
         self.local_write_bytes = 0
@@ -117,12 +122,8 @@ class ArchiveWriter:
         self.get_group_removed_at_ms: Callable[[], int] = lambda: 0
 
         # -- the buffer for the next flush --
-        self._pending_events: list[ArchiveEvent] = []
-        self._pending_bytes = 0
-        # The store's peak memory usage since the last flush.
-        self._peak_store_bytes = self._store_memory_bytes
-        # ``_pending_bytes`` minus the memory that the store has freed since its peak.
-        self._memory_growth_bytes = 0
+        self._buffer = ChangeBuffer(self.store)
+        self._large_deletions = LargeDeletionTracker(self.store)
         # Changes up to this revision may have been skipped, for example by installing a snapshot. The file
         # may not have recorded that yet.
         self.last_skipped_revision = 0
@@ -138,6 +139,7 @@ class ArchiveWriter:
 
         machine.history_listener = self
         machine.store.on_changes = self._buffer_changes
+        machine.store.on_range_deleted = self._on_range_deleted
         # At startup, the store may be ahead of the file, just as after installing a snapshot.
         self.on_snapshot_installed()
 
@@ -157,39 +159,55 @@ class ArchiveWriter:
 
     # -- state machine events --------------------------------------------------------------------------------
 
-    @property
-    def _store_memory_bytes(self) -> int:
-        """The store's memory usage, with the same overhead per key as a buffered change has."""
-        return self.store.size_bytes + _CHANGE_OVERHEAD_BYTES * len(self.store)
-
     def _buffer_changes(self, changes: list[Change]) -> None:
-        """Buffer newly applied changes. If the buffer uses too much memory, drop all changes in it."""
-        machine = self.machine
-        self._pending_events.append(
-            ChangeEvent(
-                changes, machine.timeline.last_entry_history_ms, machine.time_ms, machine.current_user
-            )
+        """Buffer newly applied changes, which consist of whole revisions."""
+        if self.store.revision <= self.file.state.current_span.until_revision:
+            self._skip_replayed_changes()
+            return
+        machine, buffer = self.machine, self._buffer
+        buffer.add_changes(
+            changes, machine.timeline.last_entry_history_ms, machine.time_ms, machine.current_user
         )
-        self._pending_bytes += sum(
-            [
-                len(key) + len(old_row or b"") + _CHANGE_OVERHEAD_BYTES
-                for _revision, key, old_row, _new_row in changes
-            ]
-        )
-        if self._pending_bytes > _EARLY_FLUSH_BYTES:
+        if buffer.size_bytes > _EARLY_FLUSH_SHARE * self.file.max_pending_bytes:
             self._flush_requested.set()
-        # NB: a deleted row only moves from the store to the buffer. Deleting 100 MiB of keys buffers 100 MiB
-        # and frees as much, so memory doesn't grow. If we didn't subtract the freed bytes, a large deletion
-        # would exceed the limit, and drop the pending changes, on all members at once.
-        store_bytes = self._store_memory_bytes
-        self._peak_store_bytes = max(self._peak_store_bytes, store_bytes)
-        freed_store_bytes = self._peak_store_bytes - store_bytes
-        self._memory_growth_bytes = self._pending_bytes - freed_store_bytes
-        if self._memory_growth_bytes > _MAX_PENDING_BYTES:
+        if buffer.memory_growth_bytes > self.file.max_pending_bytes:
+            self._shrink_buffer()
+
+    def _skip_replayed_changes(self) -> None:
+        """Ignore changes that the file has from before a restart. A long replay would overflow the buffer."""
+        # The event does nothing, unless the file is erased first. It then keeps the span from claiming them.
+        events = self._buffer.events
+        self.last_skipped_revision = self.store.revision
+        skip_event = self._make_skip_event(self.last_skipped_revision)
+        if events and type(events[-1]) is RevisionSkipEvent:
+            events.pop()
+        events.append(skip_event)
+        self._buffer.reset_store_peak()
+
+    def _shrink_buffer(self) -> None:
+        """Drop pending changes to halve the buffer, preferably only those of low-priority or busy keys."""
+        buffer = self._buffer
+        buffer.drop_low_priority_changes(self._low_priority_prefixes)
+        excess_bytes = buffer.memory_growth_bytes - self.file.max_pending_bytes / 2
+        if excess_bytes <= 0:
+            logger.info("The archive is behind: dropping the pending history of low-priority keys")
+        elif buffer.drop_busiest_keys(excess_bytes):
+            logger.warning("The disk is too slow for the archive: dropping the history of the busiest keys")
+        else:
             logger.warning("The disk is too slow for the archive: dropping its pending changes")
-            self._pending_events = [event for event in self._pending_events if type(event) is not ChangeEvent]
-            self._pending_bytes = self._memory_growth_bytes = 0
+            buffer.drop_all_changes()
             self._record_skipped_revisions(LossCause.WRITES_BLOCKED)
+
+    def _on_range_deleted(self, key_range: KeyRange) -> None:
+        """Note that the last changes have deleted keys from the start of ``key_range``."""
+        event = self._buffer.events[-1] if self._buffer.events else None
+        if type(event) is not ChangeEvent or event.changes[-1][0] != self.store.revision:
+            return
+        limit_bytes = self.size_limit_bytes
+        page = self._large_deletions.record_page(key_range, event, limit_bytes * EVICTION_TARGET_RATIO)
+        if page is not None and page.size_bytes > max(limit_bytes, _SMALL_WRITE_BYTES):
+            logger.warning("A deletion is larger than the archive, and can't be rolled back")
+            self._buffer.drop_range(page.deleted.start, page.deleted.end)
 
     @property
     def needs_backpressure(self) -> bool:
@@ -199,9 +217,9 @@ class ArchiveWriter:
         earlier history. Backpressure isn't applied if the load comes through another node, because throttling
         this node's clients wouldn't help.
         """
-        if self._memory_growth_bytes <= _BACKPRESSURE_BYTES:
+        if self._buffer.memory_growth_bytes <= _BACKPRESSURE_SHARE * self.file.max_pending_bytes:
             return False
-        is_load_local = self.local_write_bytes > _MIN_LOCAL_LOAD_FRACTION * self._memory_growth_bytes
+        is_load_local = self.local_write_bytes > _MIN_LOCAL_LOAD_FRACTION * self._buffer.memory_growth_bytes
         return (
             is_load_local
             and self.error_guard.blocked_reason is None
@@ -219,8 +237,8 @@ class ArchiveWriter:
     def _record_skipped_revisions(self, cause: LossCause) -> None:
         """Record that the archive may have missed changes up to the store's current revision."""
         self.last_skipped_revision = self.store.revision
-        self._peak_store_bytes = self._store_memory_bytes
-        self._pending_events.append(self._make_skip_event(self.last_skipped_revision, cause))
+        self._buffer.reset_store_peak()
+        self._buffer.events.append(self._make_skip_event(self.last_skipped_revision, cause))
         self._flush_requested.set()
 
     def has_unflushed_skip(self, span: RevisionSpan) -> bool:
@@ -236,7 +254,7 @@ class ArchiveWriter:
         return RevisionSkipEvent(revision, history_ms, timeline.purged_revision, cause)
 
     def on_purge(self, key: bytes, prefix: bytes) -> None:
-        self._pending_events.append(PurgeEvent(key, self.store.revision, prefix))
+        self._buffer.events.append(PurgeEvent(key, self.store.revision, prefix))
         self._flush_requested.set()
 
     # -- flushing, scrubbing and pruning ---------------------------------------------------------------------
@@ -249,37 +267,55 @@ class ArchiveWriter:
         """
         revision = self.store.revision
         self._flush_started_at_s = asyncio.get_running_loop().time()
+        buffer, self._buffer = self._buffer, ChangeBuffer(self.store)
         batch = FlushBatch(
-            self._pending_events,
-            revision,
-            self._pending_bytes,
-            self._memory_growth_bytes,
-            self._flush_started_at_s,
+            buffer.events, revision, buffer.size_bytes, buffer.memory_growth_bytes, self._flush_started_at_s
         )
-        self._pending_events = []
-        self._pending_bytes = self._memory_growth_bytes = self.local_write_bytes = 0
-        self._peak_store_bytes = self._store_memory_bytes
+        self.local_write_bytes = 0
         guard = self.error_guard
         if (start_revision := self.timeline.start_after_revision) > self.state.start_revision:
             # The history was reset, for example by a restore, and the file doesn't know yet.
             batch.events.append(HistoryResetEvent(start_revision))
         has_updates = bool(batch.events) or revision != self._flushed_revision
         self._flushed_revision = revision
-        # ``free_disk_bytes`` excludes the space that is reserved for the log and snapshots.
-        available_bytes = max(self.free_disk_bytes, _SMALL_WRITE_BYTES)
         # The guard needs this event only if it has to drop changes, or to recreate the file.
         skip_event = self._make_skip_event(revision)
+        oversized_deletions = self._large_deletions.find_oversized(
+            self.machine.time_ms, self.size_limit_bytes * EVICTION_TARGET_RATIO
+        )
 
         def write() -> None:
+            self.evictor.set_oversized_deletions(oversized_deletions)
             # Even without updates, try to write to a blocked or erased file, so that it can recover.
             if has_updates or guard.blocked_reason is not None or guard.is_file_erased:
-                guard.write_or_buffer(batch, available_bytes, skip_event)
+                guard.write_or_buffer(batch, self._has_space_for, self._write_within_limit, skip_event)
             guard.update_recovery_status(batch.submitted_at_s)
 
         # Call the thread even if there is nothing to write, in order to wait for earlier writes.
         await self.watchdog.run(write)
         if guard.needs_scrub:
             self._scrub_requested.set()
+
+    def _has_space_for(self, batch: FlushBatch) -> bool:
+        """Return whether ``batch`` fits on the disk, without the space reserved for the log and snapshots."""
+        available_bytes = max(self.free_disk_bytes, _SMALL_WRITE_BYTES)
+        if batch.size_bytes <= available_bytes:
+            return True
+        # Unless the disk is short of space, eviction makes room between the events.
+        return self.free_disk_bytes >= self.size_limit_bytes / 2 and all(
+            event.size_bytes <= available_bytes for event in batch.events if type(event) is ChangeEvent
+        )
+
+    def _write_within_limit(self, batch: FlushBatch) -> None:
+        self.file.ensure_open()
+        limit_bytes = self.size_limit_bytes
+        slack_bytes = min(_SLACK_OF_LIMIT * limit_bytes, _SLACK_OF_DISK * self._usable_disk_bytes)
+        self.evictor.write(batch.events, batch.revision, limit_bytes, max(slack_bytes, _SMALL_WRITE_BYTES))
+
+    async def open(self) -> None:
+        """Find out which changes the file has, unless that stalls. Call this before replaying the log."""
+        with suppress(*FILE_ERRORS):
+            await self._run_unless_stalled(partial(self.run_in_thread, self.file.ensure_open))
 
     async def flush_unless_stalled(self) -> None:
         """Flush, but wait only for a limited time. A write that has started continues in the background."""
@@ -387,13 +423,28 @@ class ArchiveWriter:
                 await asyncio.sleep(_SCRUB_DELAY_S)
 
     @property
+    def free_disk_bytes(self) -> float:
+        """Free disk space for client data. The server updates it."""
+        return self._free_disk_bytes
+
+    @free_disk_bytes.setter
+    def free_disk_bytes(self, free_bytes: float) -> None:
+        self._free_disk_bytes = free_bytes
+        self._size_at_disk_report_bytes = self.file.size_bytes if self.file.is_state_loaded else float("inf")
+
+    @property
+    def _usable_disk_bytes(self) -> float:
+        """The disk space that the archive and client data can use."""
+        # What the file has grown since the last report came out of the free space.
+        return min(self.file.size_bytes, self._size_at_disk_report_bytes) + self._free_disk_bytes
+
+    @property
     def size_limit_bytes(self) -> float:
         """The current size limit: half of the disk space that the archive and client data can use.
 
         The result is clamped between ``min_bytes`` and ``max_bytes``.
         """
-        half_of_usable_bytes = (self.file.size_bytes + self.free_disk_bytes) / 2
-        return min(self.max_bytes, max(self._min_bytes, half_of_usable_bytes))
+        return min(self.max_bytes, max(self._min_bytes, self._usable_disk_bytes / 2))
 
     async def close(self) -> None:
         """Flush and close the file, unless the thread is stalled or takes too long."""
@@ -420,20 +471,11 @@ class ArchiveWriter:
 
     # -- reading ---------------------------------------------------------------------------------------------
 
-    async def flush_and_read(
-        self, read: Callable[[], T], after: int | None = None, *, skip_flush: bool = False
-    ) -> T:
-        """Flush, unless ``skip_flush``, and then run ``read`` in the archive thread.
-
-        If ``after`` is given, raises ``RevisionCompacted`` unless the span reaches back to that revision, or
-        ``TimedOut`` if the backfill may still get there.
-        """
+    async def flush_and_read(self, read: Callable[[], T], *, skip_flush: bool = False) -> T:
+        """Flush, unless ``skip_flush``, and then run ``read`` in the archive thread."""
 
         def check_and_read() -> T:
             self.error_guard.raise_if_blocked()
-            if after is not None and after < self.state.current_span.after_revision:
-                self.backfill.raise_if_backfilling(after)
-                raise RevisionCompacted(f"the changes after revision {after} are no longer kept")
             return read()
 
         # Fail fast, and leave it to the periodic flush to find out whether a blocked archive has recovered.

@@ -22,15 +22,20 @@ from raftkv.database.quota_exemptions import QuotaExemptionPolicy, QuotaExemptWr
 from raftkv.database.types import Quota
 from raftkv.errors import DiskFull, Overloaded, QuotaExceeded, WorkBudgetExceeded
 from raftkv.state_machine.commands import cost
-from raftkv.state_machine.commands.commands import RequestCommand
-from raftkv.state_machine.commands.operations import DeleteRange, Put, Txn
+from raftkv.state_machine.commands.commands import EtcdEnvelope, RequestCommand
+from raftkv.state_machine.commands.etcd import EtcdPut, EtcdRange, EtcdTxn
+from raftkv.state_machine.commands.operations import DeleteRange, Get, GetRange, Put, Txn
 from raftkv.state_machine.engine.machine import KvMachine
 from raftkv.state_machine.store.fair_share import NO_USER
+from raftkv.state_machine.store.row import FIRST_CLIENT_KEY
 
 _CAPACITY_POLL_S = 0.1
 
 # A write that waits for capacity reserves this fraction of its remaining time for the write itself.
 _WRITE_TIME_FRACTION = 0.25
+
+# The maximum size of the keys and values with which a client of etcd's API is assumed to ask for a lock.
+_MAX_ETCD_LOCK_BYTES = 4 << 10
 
 # Shard moves may fill only this fraction of the quota. Above it, the alert for a full store fires.
 _MOVE_QUOTA_FRACTION = 0.9
@@ -91,7 +96,11 @@ class WriteAdmission:
             )
         # ``ensure_capacity`` is inlined here, to save a coroutine per write.
         if adds_bytes and not exempt_write and not self._try_admit_bytes(adds_bytes):
-            await self._wait_for_capacity(adds_bytes, deadline, idempotency_key, user)
+            waits_for_archive = not _may_be_lock_request(command, adds_bytes)
+            if waits_for_archive or not self._try_admit_bytes(adds_bytes, waits_for_archive=False):
+                await self._wait_for_capacity(
+                    adds_bytes, deadline, idempotency_key, user, waits_for_archive=waits_for_archive
+                )
 
         if new_lease_count or exempt_write:
             return self._reserve(new_lease_count, exempt_write)
@@ -129,7 +138,7 @@ class WriteAdmission:
 
     # -- quota and disk space --------------------------------------------------------------------------------
 
-    def _try_admit_bytes(self, adds_bytes: int) -> bool:
+    def _try_admit_bytes(self, adds_bytes: int, *, waits_for_archive: bool = True) -> bool:
         """Return whether ``adds_bytes`` may be written now, and if so, charge them to the disk budget.
 
         The write gets no credit for data that it replaces. In-flight writes don't count towards the quota
@@ -139,7 +148,7 @@ class WriteAdmission:
         is_admitted = (
             self._store.size_bytes + self._quota.overhead_bytes + adds_bytes <= self._quota.limit_bytes
             and not self._quota.is_blocked_by_full_log
-            and not (self._archive and self._archive.needs_backpressure)
+            and not (self._archive and self._archive.needs_backpressure and waits_for_archive)
             and self.disk_budget.try_consume(adds_bytes)
         )
         if is_admitted and self._archive is not None:
@@ -147,7 +156,13 @@ class WriteAdmission:
         return is_admitted
 
     async def _wait_for_capacity(
-        self, adds_bytes: int, deadline: float, idempotency_key: str | None, user: str
+        self,
+        adds_bytes: int,
+        deadline: float,
+        idempotency_key: str | None,
+        user: str,
+        *,
+        waits_for_archive: bool = True,
     ) -> None:
         """Wait until a write that ``_try_admit_bytes`` denied can proceed.
 
@@ -162,12 +177,14 @@ class WriteAdmission:
         await self._executor.node_interface.read_barrier(deadline)
         if self._executor.has_applied(idempotency_key, user):
             return
-        while (bottleneck := self._describe_bottleneck()) is not None:
+        while (bottleneck := self._describe_bottleneck(waits_for_archive=waits_for_archive)) is not None:
             if loop.time() >= wait_deadline:
                 raise Overloaded(
                     f"writes arrive faster than {bottleneck}: retry shortly", retry_after_ms=1000
                 )
             await asyncio.sleep(_CAPACITY_POLL_S)
+        if self._archive is not None:
+            self._archive.local_write_bytes += adds_bytes
         size_bytes = self.used_bytes
         if size_bytes + adds_bytes > self._quota.limit_bytes:
             raise QuotaExceeded(
@@ -178,7 +195,7 @@ class WriteAdmission:
             )
         await self._consume_disk_budget(adds_bytes, wait_deadline)
 
-    def _describe_bottleneck(self) -> str | None:
+    def _describe_bottleneck(self, *, waits_for_archive: bool) -> str | None:
         """Describe what can't keep up with the writes, or return None if nothing is overloaded.
 
         The text completes the error message "writes arrive faster than ...".
@@ -187,7 +204,7 @@ class WriteAdmission:
             return (
                 f"{self._quota.blocking_members_text} can take snapshots, and the memory for the log is full"
             )
-        if self._archive and self._archive.needs_backpressure:
+        if waits_for_archive and self._archive and self._archive.needs_backpressure:
             return "this node can store their history"
         return None
 
@@ -294,6 +311,28 @@ class WriteAdmission:
             + (cost.ROW_VISIT_COST + cost.ROW_FETCH_COST + cost.ROW_DELETE_COST) * key_count
         )
         return total_cost <= self._machine.work_limit
+
+
+def _may_be_lock_request(command: object, adds_bytes: int) -> bool:
+    """Return whether ``command`` could be that of a lock or an election, which never waits for the archive.
+
+    Ours have internal keys, which aren't archived. etcd's are small leased keys that a transaction writes.
+    """
+    match command:
+        case Put():
+            return command.key < FIRST_CLIENT_KEY
+        case Txn():
+            operations = [*command.then, *command.otherwise]
+            return all(
+                isinstance(operation, Get | GetRange) or _may_be_lock_request(operation, adds_bytes)
+                for operation in operations
+            )
+        case EtcdEnvelope(EtcdTxn() as txn):
+            return adds_bytes <= _MAX_ETCD_LOCK_BYTES and all(
+                isinstance(operation, EtcdRange) or (isinstance(operation, EtcdPut) and operation.lease != 0)
+                for operation in (*txn.then, *txn.otherwise)
+            )
+    return False
 
 
 def find_unconditional_range_deletes(command: RequestCommand) -> list[tuple[bytes, bytes | None]]:

@@ -219,6 +219,10 @@ class HistoryServices:
         if self.archive is not None:
             self.archive.free_disk_bytes = free_bytes
 
+    async def open_archive(self) -> None:
+        if self.archive is not None:
+            await self.archive.open()
+
     async def flush_archive(self) -> None:
         """Write the archive's buffered changes to disk, but stop waiting if the disk stalls."""
         if self.archive is not None:

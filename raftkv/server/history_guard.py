@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 import msgspec
 
 from raftkv.archive.archive import Archive
-from raftkv.archive.pruning import EVICTION_TARGET_RATIO
+from raftkv.archive.size_limit import EVICTION_TARGET_RATIO
 from raftkv.base.text import format_size
 from raftkv.consensus.membership import promote_learner
 from raftkv.consensus.types import Membership, NodeId, RemovalBlocker

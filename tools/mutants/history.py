@@ -8,12 +8,14 @@ import apsw
 from msgspec.structs import replace
 
 from raftkv.api.sharding import history as history_range
-from raftkv.archive import filling, range_gaps, sqlite
+from raftkv.archive import eviction, filling, range_gaps, sqlite
+from raftkv.archive.buffer import ChangeBuffer
 from raftkv.archive.coverage import BackfillTracker
 from raftkv.archive.file import ArchiveFile
 from raftkv.archive.guard import ArchiveErrorGuard, FlushBatch
-from raftkv.archive.pruning import ArchivePruner
+from raftkv.archive.large_deletions import LargeDeletionTracker
 from raftkv.archive.reader import ArchiveReader
+from raftkv.archive.size_limit import Evictor
 from raftkv.archive.writer import ArchiveWriter
 from raftkv.database.history import merging, reading
 from raftkv.database.history.merging import attach_history_positions
@@ -22,7 +24,7 @@ from raftkv.server import history_guard
 from raftkv.server.snapshots.erasure import PurgeEraser
 from raftkv.state_machine.engine.timeline import Timeline
 from tools.mutants import history_scenarios as scenarios
-from tools.mutants.mutant import Mutant
+from tools.mutants.mutant import Mutant, edit
 
 
 def _noop(*_: object) -> None:
@@ -44,10 +46,6 @@ async def _always_exact(self: ArchiveReader, revision: int) -> bool:
 
 def _disable_checksums(connection: apsw.Connection) -> None:
     connection.execute("PRAGMA checksum_verification = OFF").fetchall()
-
-
-async def _evict_nothing(self: ArchivePruner, *_: object) -> int:
-    return self._writer.size_bytes
 
 
 async def _async_noop(*_: object, **__: object) -> None:
@@ -118,7 +116,7 @@ ALL = (
     ),
     Mutant(
         "archive not erased after a missed purge",
-        ((ArchiveFile, "_erase_history_if_purge_missed", lambda self, notes: notes),),
+        ((ArchiveFile, "erase_history_if_purge_missed", lambda self, notes: notes),),
         scenario=scenarios.purge_while_member_is_down,
     ),
     Mutant(
@@ -138,8 +136,28 @@ ALL = (
     ),
     Mutant(
         "low-priority history not evicted first",
-        ((ArchivePruner, "_evict_low_priority_changes", _evict_nothing),),
+        ((eviction, "evict_low_priority_changes", lambda *_: False),),
         scenario=scenarios.many_jobs,
+    ),
+    Mutant(
+        "hot keys not evicted first",
+        ((Evictor, "_choose_keys", lambda *_: False),),
+        scenario=scenarios.floods,
+    ),
+    Mutant(
+        "full archive buffer drops all changes",
+        ((ChangeBuffer, "drop_busiest_keys", lambda *_: False),),
+        scenario=scenarios.floods,
+    ),
+    Mutant(
+        "replay fills the archive's buffer",
+        (edit(ArchiveWriter, "_buffer_changes", "if self.store.revision <=", "if 0 >"),),
+        scenario=scenarios.crash_with_long_replay,
+    ),
+    Mutant(
+        "oversized deletion evicts other keys",
+        ((LargeDeletionTracker, "find_oversized", lambda *_: []),),
+        scenario=scenarios.oversized_deletion,
     ),
     Mutant(
         "history eviction records no gap",

@@ -16,6 +16,10 @@ LARGE_ARCHIVE_BYTES = 1 << 30
 MEDIUM_ARCHIVE_BYTES = 4 << 20
 # An archive of this size fits the history of long-lived keys with small values, but not the history of jobs.
 SMALL_ARCHIVE_BYTES = 192 << 10
+# An archive of this size fits the last ten versions of each flooded key, but not a whole flood.
+FLOOD_ARCHIVE_BYTES = 512 << 10
+# The memory for unwritten changes in a plan with floods. One flood overflows it.
+FLOOD_BUFFER_BYTES = 128 << 10
 
 # Clock jumps, and faults that cost a node some of its history. See ``history_faults.py``.
 HISTORY_FAULTS = ("jump_clock", "flip_archive_bits", "lose_archive", "miss_changes")
@@ -44,6 +48,8 @@ class HistoryPlan:
 
     # Whether the workload includes jobs, and keys with a lease.
     has_jobs: bool = False
+    # Whether it has bursts of large writes, which arrive too suddenly to be delayed.
+    has_floods: bool = False
     # Whether the workload purges (erases) the history of some keys.
     has_purges: bool = False
 
@@ -117,6 +123,14 @@ def draw_plan(random: Random) -> HistoryPlan:
         restores_group=chance(0.2),
         replaces_member=chance(0.25),
     )
+
+
+def maybe_add_floods(plan: HistoryPlan, random: Random) -> HistoryPlan:
+    """Add floods to a third of the plans with small values."""
+    if plan.value_bytes != HistoryPlan().value_bytes or random.random() > 1 / 3:
+        return plan
+    limits_bytes = (FLOOD_ARCHIVE_BYTES, random.choice((FLOOD_ARCHIVE_BYTES, LARGE_ARCHIVE_BYTES)))
+    return replace(plan, has_floods=True, archive_limits_bytes=limits_bytes)
 
 
 def maybe_add_transient_faults(plan: HistoryPlan, random: Random) -> HistoryPlan:

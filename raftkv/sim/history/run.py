@@ -20,12 +20,18 @@ from raftkv.consensus.types import InvariantViolation
 from raftkv.database.sharding.shard_admin import HOME_GROUP_NAME
 from raftkv.errors import RaftkvError
 from raftkv.sim.history.clients import HistoryCheckingClient, KeySelector, WallClockReading
-from raftkv.sim.history.groups import HistoryGroupRegistry
+from raftkv.sim.history.groups import HistoryGroupRegistry, HistorySimGroup
 from raftkv.sim.history.model import QueriedPointInTime
 from raftkv.sim.history.operators import SECOND_GROUP, OperatorWorkload
-from raftkv.sim.history.plan import SMALL_ARCHIVE_BYTES, HistoryPlan, draw_plan, maybe_add_transient_faults
+from raftkv.sim.history.plan import (
+    SMALL_ARCHIVE_BYTES,
+    HistoryPlan,
+    draw_plan,
+    maybe_add_floods,
+    maybe_add_transient_faults,
+)
 from raftkv.sim.history.recovery import check_recovery
-from raftkv.sim.history.workload import LONG_LIVED_KEYS, LONG_LIVED_SELECTOR, HistoryWorkload
+from raftkv.sim.history.workload import LONG_LIVED_KEYS, LONG_LIVED_SELECTOR, QUIET_KEY, HistoryWorkload
 from raftkv.sim.node.server import SimServer
 from raftkv.sim.run import LivenessViolation
 from raftkv.sim.world.sockets import SocketFaultRates
@@ -69,6 +75,7 @@ class HistorySimulation:
         """Build the store. If ``only`` is given, only the faults with these numbers are injected."""
         if plan is None:
             plan = draw_plan(Random(f"history of {seed}"))
+            plan = maybe_add_floods(plan, Random(f"floods of {seed}"))
             plan = maybe_add_transient_faults(plan, Random(f"passing faults of {seed}"))
         self.seed = seed
         self.plan = plan
@@ -139,6 +146,7 @@ class HistorySimulation:
     async def run_final_checks(self) -> None:
         """Check that all members have recovered, serve their history, and have erased purged values."""
         await check_recovery(self.clusters, self.workload)
+        self._check_quiet_key_has_history()
         await self._check_members_serve_history()
         await self._check_rollback_works()
         await self._check_purged_files_erased()
@@ -162,6 +170,25 @@ class HistorySimulation:
                 if purged_value := self.model.find_purged_value(content):
                     return f"{path.name} of {server.name} has {purged_value}"
         return None
+
+    def _check_quiet_key_has_history(self) -> None:
+        """Check that some member has each change of the quiet key, whatever the load was."""
+        if self._may_have_lost_any_history():
+            return
+        for group in self.clusters.live_groups.values():
+            assert isinstance(group, HistorySimGroup)
+            start_revision = group.reference_machine.timeline.start_after_revision
+            changes = group.change_bytes_by_revision_and_key
+            lost = {
+                (revision, key) for revision, key in changes if key == QUIET_KEY and revision > start_revision
+            }
+            for server in self.clusters.list_member_servers():
+                if server in group.servers.values() and (summary := server.archive.summarize_contents()):
+                    lost -= summary.changes
+            if lost:
+                raise InvariantViolation(
+                    f"history: all members have lost {sorted(lost)}, although their disks are healthy"
+                )
 
     async def _check_members_serve_history(self) -> None:
         """Query every member for a few diffs, and for the versions of the purged keys."""
@@ -199,11 +226,15 @@ class HistorySimulation:
 
         Return ``inf`` if no history is guaranteed to be retained.
         """
-        has_small_archive = min(self.plan.archive_limits_bytes) < SMALL_ARCHIVE_BYTES
-        may_have_expired = self.plan.archive_retention_ms < self.world.now_ms
-        if has_small_archive or may_have_expired or self._may_have_lost_history_to_faults():
+        # A flood makes eviction trim all frequently written keys.
+        if self.plan.has_floods or self._may_have_lost_any_history():
             return inf
         return max(self.operators.history_discarded_at_ms, 0.0) + _CLOCK_MARGIN_MS
+
+    def _may_have_lost_any_history(self) -> bool:
+        has_small_archive = min(self.plan.archive_limits_bytes) < SMALL_ARCHIVE_BYTES
+        may_have_expired = self.plan.archive_retention_ms < self.world.now_ms
+        return has_small_archive or may_have_expired or self._may_have_lost_history_to_faults()
 
     def _may_have_lost_history_to_faults(self) -> bool:
         """Return whether the only copy of a change may have been in a damaged archive, or been dropped."""

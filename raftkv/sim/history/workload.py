@@ -31,6 +31,11 @@ _SESSIONS_SELECTOR = KeySelector("prefix", b"sessions/", is_evictable=True)
 _SESSION_WRITE_PROBABILITY = 0.2
 _SHORT_LIVED_READ_PROBABILITY = 0.1
 _SHORT_LIVED_VALUE_BYTES = 3_000
+# Written three times, at the start. No load may cost it its history.
+QUIET_KEY = b"quiet"
+FLOOD_KEYS = (b"flood/a", b"flood/b")
+_FLOOD_VALUE_BYTES = 8_000
+_FLOOD_WRITES = 40
 _USER = "ada"
 _WRITE_TIMEOUT_S = 1.0
 
@@ -68,7 +73,10 @@ class HistoryWorkload:
             mean_delays_s[self.write_short_lived_key] = 0.2
         if self._plan.has_purges:
             mean_delays_s[self._purge_random_key] = 5.0
-        return [self._repeat_action(action, delay_s) for action, delay_s in mean_delays_s.items()]
+        if self._plan.has_floods:
+            mean_delays_s[self._flood_random_key] = 4.0
+        loops = [self._repeat_action(action, delay_s) for action, delay_s in mean_delays_s.items()]
+        return [*loops, self.write_quiet_key()]
 
     async def _repeat_action(self, action: Callable[[], Awaitable[None]], mean_delay_s: float) -> None:
         while True:
@@ -127,6 +135,19 @@ class HistoryWorkload:
             puts = [Put(paired_key, self.next_unique_value()) for paired_key in _PAIRED_KEYS]
             command = Txn(compares=[], then=puts, otherwise=[])
         self.submit_write(key, command)
+
+    async def write_quiet_key(self) -> None:
+        for _ in range(3):
+            await asyncio.sleep(1.0)
+            self.submit_write(QUIET_KEY, Put(QUIET_KEY, self.next_unique_value()))
+
+    def flood(self, key: bytes) -> None:
+        """Overwrite ``key`` many times at once."""
+        for _ in range(_FLOOD_WRITES):
+            self.submit_write(key, Put(key, self.next_unique_value(_FLOOD_VALUE_BYTES)))
+
+    async def _flood_random_key(self) -> None:
+        self.flood(self._random.choice((*FLOOD_KEYS, b"queues/{flood}/job")))
 
     async def write_short_lived_key(self) -> None:
         """Create a session key that expires soon, or add job N and delete job N - 1 if it exists."""

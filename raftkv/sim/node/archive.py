@@ -47,6 +47,7 @@ class _FaultyArchiveFile(ArchiveFile):
         self._storage = storage
         # A simulated history is far too short to fill the index's memory.
         self.max_index_memory_bytes = 0
+        self.max_pending_bytes = storage.max_pending_bytes or self.max_pending_bytes
 
     @property
     def db(self) -> apsw.Connection:
@@ -71,6 +72,9 @@ class SimArchiveStorage:
         self.files = files
         self._directory: TemporaryDirectory[str] | None = None
         self._file: ArchiveFile | None = None
+
+        # Lowers the memory limit for unwritten changes, so that a simulated flood reaches it.
+        self.max_pending_bytes: int | None = None
 
         # Extra delay before the archive's thread wakes up from idle to run a call.
         self.wakeup_delay_ms = 0.0

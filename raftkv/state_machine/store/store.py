@@ -88,6 +88,8 @@ class Store:
         self.lock_order = LockQueueIndex()
         # Called with new changes, always for complete revisions.
         self.on_changes: Callable[[list[Change]], None] = lambda changes: None
+        # Called after ``on_changes`` for each range whose first keys, or all of them, a transaction deleted.
+        self.on_range_deleted: Callable[[tuple[bytes, bytes | None]], None] = lambda key_range: None
         # Called before a client's compaction or purge discards history. It must not change the store.
         self.before_compaction: Callable[[], None] = lambda: None
 

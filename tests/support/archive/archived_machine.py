@@ -8,9 +8,10 @@ from pathlib import Path
 from typing import Any
 from unittest import mock
 
-from raftkv.archive import backfill
+from raftkv.archive import backfill, eviction
 from raftkv.archive.archive import Archive
 from raftkv.archive.file import ArchiveFile
+from raftkv.archive.range_gaps import prefix_range
 from raftkv.archive.records import PeerArchiveReport
 from raftkv.archive.watchdog import ArchiveThreadExecutor
 from raftkv.consensus.types import NodeId
@@ -42,6 +43,19 @@ def merge_whole_index(file: ArchiveFile) -> None:
     with mock.patch.object(file.index, "_max_memory_bytes", 0):
         while file.merge_index(force=True):
             pass
+
+
+def evict_prefix(file: ArchiveFile, prefix: bytes, step_bytes: float = NEVER) -> bool:
+    """Do one step of eviction in which ``prefix`` is low-priority."""
+    return eviction.evict_low_priority_changes(
+        file, [eviction.LowPriorityRange(*prefix_range(prefix))], step_bytes
+    )
+
+
+def evict_hot_keys(file: ArchiveFile, retained_count: int, step_bytes: float = NEVER) -> bool:
+    """Do one step of eviction in which keys with more than ``retained_count`` changes are hot."""
+    with mock.patch.object(eviction, "MIN_RETAINED_VERSIONS", retained_count):
+        return eviction.choose_hot_keys(file) and eviction.evict_hot_key_changes(file, step_bytes)
 
 
 class ArchivedMachine(StateMachineHarness):

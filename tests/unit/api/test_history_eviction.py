@@ -14,12 +14,13 @@ import pytest
 
 from raftkv.api.http.cursors import PageCursor
 from raftkv.api.rest import rollback
-from raftkv.archive import eviction, range_gaps
+from raftkv.archive import range_gaps
 from raftkv.database.history.point_in_time import PointInTime
 from raftkv.database.history.reading import KeyChangesQuery, KeyStatesPageQuery
 from tests.support.api.accounts import create_accounts
 from tests.support.api.client import Reply
 from tests.support.api.history import HistoryStore
+from tests.support.archive.archived_machine import evict_prefix
 from tests.support.scale import sample_cases
 from tests.support.virtual_time import MemoryLoop
 from tools.harness.api_limits import LIMITS
@@ -40,7 +41,7 @@ def evict_history(store: HistoryStore, step_bytes: float = float("inf")) -> None
         archive = node.service.archive
         assert archive is not None
         node.run(archive.flush())
-        eviction.evict_low_priority_changes(archive.file, [JOBS_PREFIX.encode()], step_bytes)
+        evict_prefix(archive.file, JOBS_PREFIX.encode(), step_bytes)
 
 
 def skipped_by_rollback(store: HistoryStore, **query: str) -> dict[str, str]:
@@ -92,7 +93,7 @@ def test_keys_whose_history_is_evicted_during_rollback_are_skipped_as_gone(
 
     async def fail_conditions(_: object, transactions: Sequence[object]) -> list[bool]:
         assert archive is not None
-        eviction.evict_low_priority_changes(archive.file, [JOBS_PREFIX.encode()], float("inf"))
+        evict_prefix(archive.file, JOBS_PREFIX.encode(), float("inf"))
         return [False] * len(transactions)
 
     monkeypatch.setattr(rollback._RollbackExecutor, "_apply_transactions", fail_conditions)

@@ -210,7 +210,7 @@ async def test_hot_key_that_changes_during_eviction_does_not_cost_quiet_keys_the
     async def flush_after_first_count(work: Any) -> Any:
         nonlocal has_flushed
         result = await run_in_thread(work)
-        if getattr(work, "func", None) is eviction.find_hot_keys and not has_flushed:
+        if node.file.hot_keys_evicted_until is not None and not has_flushed:
             has_flushed = True
             node.run(*[Put(b"busy", bytes(5000))] * 100)
             await node.archive.flush()
@@ -314,12 +314,10 @@ async def test_corrupt_archive_file_is_rebuilt_by_backfill(node: ArchivedMachine
     task.cancel()
 
 
-async def test_history_waiting_to_be_archived_is_dropped_over_memory_limit(
-    node: ArchivedMachine, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(writer, "_MAX_PENDING_BYTES", 10_000)
-    node.run(*[Put(b"k", bytes(1000))] * 50, Tick())
-    assert len(node.archive._pending_events) < 20
+async def test_history_waiting_to_be_archived_is_dropped_over_memory_limit(node: ArchivedMachine) -> None:
+    node.file.max_pending_bytes = 10_000
+    node.run(*(Put(b"k%d" % number, b"") for number in range(60)), Tick())
+    assert len(node.archive._buffer.events) < 20
     node.trim()
     with pytest.raises(TimedOut, match="still fetching"):
         await node.values(1)
@@ -330,7 +328,7 @@ async def test_backpressure_delays_puts_until_archive_catches_up_or_stalls(
     node: ArchivedMachine, monkeypatch: pytest.MonkeyPatch, is_stalled: bool
 ) -> None:
     """Otherwise, a bulk load would lose all earlier history. But a hung disk must not block writes."""
-    monkeypatch.setattr(writer, "_BACKPRESSURE_BYTES", 10_000)
+    monkeypatch.setattr(writer, "_BACKPRESSURE_SHARE", 10_000 / (64 << 20))
     database = FakeService().database
     database.admission._archive = node.archive
     await node.archive.flush()
@@ -352,7 +350,7 @@ async def test_backpressure_delays_puts_until_archive_catches_up_or_stalls(
 async def test_backpressure_ends_when_archive_thread_stalls(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(writer, "_BACKPRESSURE_BYTES", 10_000)
+    monkeypatch.setattr(writer, "_BACKPRESSURE_SHARE", 10_000 / (64 << 20))
     thread = FakeIoThread()
     node = ArchivedMachine(tmp_path / "archive", thread=thread)
     await node.archive.flush()
@@ -374,7 +372,7 @@ async def test_deletion_larger_than_archive_write_buffer_limit_is_still_archived
     node: ArchivedMachine, monkeypatch: pytest.MonkeyPatch, are_keys_new: bool
 ) -> None:
     """If it were mistaken for a slow disk's backlog, every member would drop it and all earlier history."""
-    monkeypatch.setattr(writer, "_MAX_PENDING_BYTES", 20_000)
+    node.file.max_pending_bytes = 20_000
     monkeypatch.setattr(file, "_MAX_INSERT_BYTES", 12_000)
     values = {b"k%d" % number: bytes(5000) for number in range(10)}
     before = node.run(*(Put(*item) for item in values.items()))

@@ -13,7 +13,13 @@ from raftkv.archive import eviction, schema, steps
 from raftkv.archive.file import ArchiveFile
 from raftkv.archive.records import ChangeEvent
 from raftkv.state_machine.commands.operations import Put
-from tests.support.archive.archived_machine import NEVER, START_MS, ArchivedMachine
+from tests.support.archive.archived_machine import (
+    NEVER,
+    START_MS,
+    ArchivedMachine,
+    evict_hot_keys,
+    evict_prefix,
+)
 
 
 @pytest.fixture
@@ -71,7 +77,7 @@ def test_expiry_and_eviction_do_not_fetch_each_deleted_row(archive: ArchiveFile)
     assert eviction.delete_expired_changes(archive, 101)
     assert not eviction.delete_expired_changes(archive, 101)
     assert archive.state.current_span.after_revision == 100
-    assert eviction.evict_hot_key_changes(archive, [(b"k", 100)], NEVER) == {b"k": 100}
+    assert evict_hot_keys(archive, 100)
     assert archive.state.evicted_cluster_ms == 200
     assert len(returned) < 20
 
@@ -84,8 +90,10 @@ def test_expiry_and_eviction_delete_in_batches_bounded_by_rows_and_bytes(
     write(archive, 30)
     assert eviction.delete_expired_changes(archive, NEVER)
     assert archive.state.current_span.after_revision == 4
-    assert eviction.evict_hot_key_changes(archive, [(b"k", 9), (b"k", 9)], NEVER) == {b"k": 4}
-    assert eviction.evict_low_priority_changes(archive, [b"k"], NEVER)
+    monkeypatch.setattr(eviction, "_SCAN_STEP_FACTOR", 1)
+    assert evict_hot_keys(archive, 10)
+    assert archive.fetch_value("SELECT min(revision) FROM changes") == 9
+    assert evict_prefix(archive, b"k", NEVER)
     assert archive.fetch_value("SELECT min(revision) FROM changes") == 13
 
 

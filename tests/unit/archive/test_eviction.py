@@ -94,16 +94,16 @@ async def test_writes_during_pruning_do_not_evict_history_of_rarely_written_key(
     node: ArchivedMachine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     good = overwrite_setting(node)
-    find_hot_keys = eviction.find_hot_keys
+    choose_hot_keys = eviction.choose_hot_keys
     node.run(*[Put(b"counter", bytes(5000))] * 50)
 
-    def write_then_find(_) -> dict[bytes, int]:
+    def write_then_find(_) -> bool:
         node.run(*[Put(b"busy/k%d" % (number % 20), bytes(5000)) for number in range(100)])
-        node.file.write(node.archive._pending_events, node.store.revision)
-        return find_hot_keys(node.file)
+        node.file.write(node.archive._buffer.events, node.store.revision)
+        return choose_hot_keys(node.file)
 
     await node.archive.flush()
-    monkeypatch.setattr(eviction, "find_hot_keys", write_then_find)
+    monkeypatch.setattr(eviction, "choose_hot_keys", write_then_find)
     await node.archive.pruner.prune()
     node.trim()
     assert await node.values(good, b"config/", b"config0") == {b"config/db": b"good"}
@@ -115,8 +115,10 @@ async def test_node_warns_while_history_is_shorter_than_configured(
 ) -> None:
     overwrite_setting(node)
     node.run(*(Put(b"k%d" % (0 if is_one_key else number % 30), bytes(5000)) for number in range(90)))
+    node.archive.max_bytes = NEVER
     await node.archive.flush()
     assert not warnings(node)
+    node.archive.max_bytes = LIMIT_BYTES
     await node.archive.pruner.prune()
     (warning,) = warnings(node)
     assert re.match(

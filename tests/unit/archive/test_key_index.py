@@ -25,7 +25,14 @@ from raftkv.archive.records import (
 from raftkv.state_machine.commands.commands import BatchCommand, PurgeKeyHistory
 from raftkv.state_machine.commands.operations import Put
 from raftkv.state_machine.store.row import pack_row
-from tests.support.archive.archived_machine import DAY_MS, NEVER, ArchivedMachine, merge_whole_index
+from tests.support.archive.archived_machine import (
+    DAY_MS,
+    NEVER,
+    ArchivedMachine,
+    evict_hot_keys,
+    evict_prefix,
+    merge_whole_index,
+)
 from tests.support.scale import sample_cases
 from tests.support.virtual_time import advance
 
@@ -70,9 +77,7 @@ def read_everything(archive: ArchiveFile) -> list[Any]:
         queries.read_deletions(archive, b"a", None, 4),
         queries.read_latest_changes(archive, b"b", b"c", span.after_revision, end, limit=99),
         queries.read_changes(archive, b"b", b"c", middle, with_previous=True),
-        eviction.find_hot_keys(
-            archive,
-        ),
+        eviction.choose_hot_keys(archive) and archive.fetch_all("SELECT * FROM hot_keys"),
     ]
 
 
@@ -133,13 +138,13 @@ class ArchivePair:
             eviction.evict_oldest_changes(archive, step_bytes)
 
     def evict_hot_key(self) -> None:
-        counts = [(self.rng.choice(KEYS), self.rng.randint(1, 5))]
+        retained_count, step_bytes = self.rng.randint(1, 5), self.rng.choice((100, 500))
         for archive in self.archives:
-            eviction.evict_hot_key_changes(archive, counts, NEVER)
+            evict_hot_keys(archive, retained_count, step_bytes)
 
     def evict_prefix(self) -> None:
         for archive in self.archives:
-            eviction.evict_low_priority_changes(archive, [b"c/"], 500)
+            evict_prefix(archive, b"c/", 500)
 
     def backfill(self) -> None:
         for archive in self.archives:

@@ -18,7 +18,13 @@ from raftkv.errors import RevisionCompacted
 from raftkv.state_machine.commands.commands import Compact, PurgeKeyHistory
 from raftkv.state_machine.commands.operations import Put
 from tests.support.api.node import FakeService
-from tests.support.archive.archived_machine import NEVER, START_MS, ArchivedMachine, start_backfill
+from tests.support.archive.archived_machine import (
+    NEVER,
+    START_MS,
+    ArchivedMachine,
+    evict_hot_keys,
+    start_backfill,
+)
 from tests.support.state_machine.harness import copy_via_snapshot, export_chunks
 from tests.support.virtual_time import advance
 
@@ -81,7 +87,7 @@ async def test_point_in_time_from_member_with_evictions_reads_full_state_on_othe
     thinned = member()
     moment = PointInTime(START_MS + 4000)
     await thinned.archive.flush()
-    eviction.evict_hot_key_changes(thinned.file, [(b"busy", 5)], NEVER)
+    evict_hot_keys(thinned.file, 2)
     partial = await page_at(thinned, moment)
     complete = await page_at(node, moment)
     assert (values_in(partial), partial.revisions) == ({b"busy": None, b"quiet": b"1"}, [0])

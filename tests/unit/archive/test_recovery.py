@@ -6,7 +6,7 @@ import asyncio
 import errno
 import random
 from collections.abc import Callable, Iterator
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
@@ -224,7 +224,7 @@ async def test_archive_with_failing_writes_bounds_memory_and_later_refetches_dro
 ) -> None:
     node.run(Put(b"secret", b"hunter2"), Put(b"secret", b"new"))
     await node.archive.flush()
-    node.archive.error_guard._max_pending_bytes = 10_000
+    node.file.max_pending_bytes = 10_000
     with failing_commits(node, apsw.BusyError()):
         node.run(PurgeKeyHistory(b"secret"))
         for _ in range(50):
@@ -698,7 +698,7 @@ async def test_nearly_full_archive_does_not_report_purged_changes_as_missing(
     task = start_backfill(full, node)
     await advance(1000)
     task.cancel()
-    assert not full.archive.backfill.has_space_to_refetch
+    assert not full.archive.pruner.has_space_to_refetch
     assert (contents(full), warnings(full)) == (contents(node), {})
 
 
@@ -717,3 +717,34 @@ async def test_purging_key_with_evicted_history_clears_warning(
     await advance(1000)
     task.cancel()
     assert warnings(node) == {}
+
+
+@pytest.mark.parametrize("is_log_waiting", [False, True])
+async def test_file_of_later_release_is_left_untouched_unless_the_log_needs_its_space(
+    node: ArchivedMachine, monkeypatch: pytest.MonkeyPatch, is_log_waiting: bool
+) -> None:
+    node.run(Put(b"k", b"1"), Put(b"k", b"2"))
+    await node.archive.flush()
+    later_state = msgspec.json.encode([schema.FORMAT_VERSION + 1, {"a new": "layout"}])
+    node.file.fetch_all("DROP INDEX by_time; UPDATE state SET json = ?", later_state)
+    node.file.close()
+    content = node.file.path.read_bytes()
+
+    downgraded = ArchivedMachine(node.file.path, node.machine)
+    downgraded.seq, downgraded.time_ms = node.seq, node.time_ms
+    await downgraded.archive.open()
+    downgraded.run(Put(b"k", b"3"), PurgeKeyHistory(b"k"))
+    await downgraded.archive.flush()
+    assert not downgraded.archive.needs_backpressure
+    with pytest.raises(TimedOut, match="a later release"):
+        await downgraded.archive.reader.read_key_history(b"k", 9, 9, NEVER)
+    assert "A purge is pending" in (warning := warnings(downgraded)["n1/archive_blocked"])
+    assert "Upgrade again to keep it. Otherwise, stop n1, delete archive.sqlite*" in warning
+
+    monkeypatch.setattr(downgraded.archive.pruner, "_is_log_waiting_for_space", lambda: is_log_waiting)
+    downgraded.archive.free_disk_bytes = 0
+    with suppress(TimedOut):
+        await downgraded.archive.pruner.prune()
+    assert node.file.path.exists() != is_log_waiting
+    assert is_log_waiting or node.file.path.read_bytes() == content
+    assert downgraded.archive.corruption_count == 0

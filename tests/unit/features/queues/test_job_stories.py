@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from raftkv.archive import eviction, file, queries, steps
+from raftkv.archive import file, queries, steps
 from raftkv.archive.file import ArchiveFile
 from raftkv.archive.records import ChangeRecord
 from raftkv.features.queues import rest_stories as job_stories
@@ -19,6 +19,7 @@ from tests.support.api.accounts import ROOT_TOKEN, bearer
 from tests.support.api.history import HistoryStore
 from tests.support.api.paused_call import PausedCall
 from tests.support.api.queues import RestQueueClient
+from tests.support.archive.archived_machine import evict_prefix
 from tests.support.virtual_time import MemoryLoop
 
 PREFIX = "queues/{k}/"
@@ -91,7 +92,7 @@ def get_archive_file(store: HistoryStore, node_index: int = 0) -> ArchiveFile:
 
 
 def evict(store: HistoryStore, node_index: int = 0, step_bytes: float = float("inf")) -> None:
-    eviction.evict_low_priority_changes(get_archive_file(store, node_index), [b"queues/{"], step_bytes)
+    evict_prefix(get_archive_file(store, node_index), b"queues/{", step_bytes)
 
 
 @single

@@ -1,0 +1,120 @@
+"""Keeps the archive file within its size limit. This code runs in the archive thread.
+
+Eviction usually runs in the background (``pruning.py``). If writes outrun it, each flush evicts as much as it
+adds. Flushes then take longer, and the node delays its clients, as it does for a slow disk.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+
+from raftkv.archive import eviction
+from raftkv.archive.eviction import LowPriorityRange
+from raftkv.archive.file import ArchiveFile
+from raftkv.archive.range_gaps import prefix_range
+from raftkv.archive.records import ArchiveEvent, ChangeEvent, ChangeId
+
+# Eviction shrinks the archive to this fraction of its size limit.
+EVICTION_TARGET_RATIO = 0.9
+# Small changes are kept in this fraction of the limit, although later ones with large values are evicted.
+_SPARED_SHARE = 0.01
+
+
+class Evictor:
+    """Evicts changes in steps.
+
+    It first removes the changes of low-priority keys (see ``range_gaps.py``) and of oversized deletions, then
+    the older changes of the most frequently changed ("hot") keys, then the oldest large values, and only then
+    the oldest changes of all keys.
+    """
+
+    def __init__(self, file: ArchiveFile, low_priority_prefixes: Sequence[bytes]) -> None:
+        self._file = file
+        self._prefix_ranges = [LowPriorityRange(*prefix_range(prefix)) for prefix in low_priority_prefixes]
+        self._oversized_deletions: Sequence[LowPriorityRange] = ()
+        # Whether the file has exceeded its limit, and eviction hasn't finished since.
+        self.is_evicting = False
+        # What hot keys, and then all keys, have yet to give up. Flushes don't raise the amount: if a new
+        # flood did, it would cost other keys their history before it was found to be hot.
+        self._due_bytes: float | None = None
+        self._has_hot_keys = True
+
+    def set_oversized_deletions(self, deletions: Sequence[LowPriorityRange]) -> None:
+        """Set the deletions whose changes are low-priority (``large_deletions.py``)."""
+        known = {deletion.first_revision for deletion in self._oversized_deletions}
+        for deletion in deletions:
+            if deletion.first_revision not in known:
+                before_it = ChangeId(deletion.first_revision, position=-1)
+                self._file.low_priority_evicted_until = min(self._file.low_priority_evicted_until, before_it)
+        self._oversized_deletions = deletions
+
+    def write(
+        self, events: Sequence[ArchiveEvent], revision: int, limit_bytes: float, slack_bytes: float
+    ) -> None:
+        """Do the same as ``ArchiveFile.write``, but exceed the limit by at most twice ``slack_bytes``.
+
+        A file that is larger already, as after the limit was lowered, only stops growing. So writes don't
+        wait until it has shrunk.
+        """
+        file = self._file
+        events = file.erase_history_if_purge_missed(events)
+        max_bytes = max(limit_bytes + slack_bytes, file.size_bytes)
+        for part, part_revision in _split_events(events, revision, slack_bytes):
+            file.write(part, part_revision)
+            while file.size_bytes > max_bytes and self.step(limit_bytes):
+                pass
+
+    def step(self, limit_bytes: float) -> bool:
+        """Do one step of eviction, aiming somewhat below ``limit_bytes``. Return False if none was due."""
+        is_due = self.is_evicting or self._file.size_bytes > limit_bytes
+        self.is_evicting = is_due and self._evict(limit_bytes)
+        if not self.is_evicting:
+            self._due_bytes = None
+        return self.is_evicting
+
+    def _evict(self, limit_bytes: float) -> bool:
+        file = self._file
+        excess_bytes = file.size_bytes - limit_bytes * EVICTION_TARGET_RATIO
+        if excess_bytes <= 0:
+            return False
+        ranges = [*self._prefix_ranges, *self._oversized_deletions]
+        if eviction.evict_low_priority_changes(file, ranges, excess_bytes):
+            return True
+        if self._due_bytes is None or self._due_bytes <= 0:
+            if file.size_bytes <= limit_bytes:
+                return False
+            # If a round wasn't enough, the space of its changes' index entries is needed now.
+            if self._due_bytes is not None and file.merge_index(force=True):
+                return True
+            self._due_bytes = excess_bytes
+            self._has_hot_keys = self._choose_keys(limit_bytes)
+        live_bytes = file.live_bytes
+        if not self._has_hot_keys:
+            if not eviction.evict_oldest_changes(file, self._due_bytes):
+                return file.merge_index(force=True)
+        elif not eviction.evict_hot_key_changes(file, self._due_bytes):
+            self._has_hot_keys = self._choose_keys(limit_bytes)
+        self._due_bytes -= live_bytes - file.live_bytes
+        return True
+
+    def _choose_keys(self, limit_bytes: float) -> bool:
+        return eviction.choose_hot_keys(self._file) or eviction.choose_oldest_large_values(
+            self._file, _SPARED_SHARE * limit_bytes
+        )
+
+
+def _split_events(
+    events: Sequence[ArchiveEvent], revision: int, part_bytes: float
+) -> Iterator[tuple[Sequence[ArchiveEvent], int]]:
+    """Yield parts of about ``part_bytes``, each with the revision up to which it certainly has all changes.
+
+    That is 0 except for the last part, because writing a change extends the span to its revision anyway.
+    """
+    start = size_bytes = 0
+    for index, event in enumerate(events):
+        if type(event) is ChangeEvent:
+            if size_bytes and size_bytes + event.size_bytes > part_bytes:
+                yield events[start:index], 0
+                start, size_bytes = index, 0
+            size_bytes += event.size_bytes
+    yield events[start:], revision
