@@ -93,6 +93,10 @@ class Log:
         """
         return self.term_at(index) == term
 
+    def contains(self, entry: SnapshotMeta) -> bool:
+        """Return whether the log has an entry with this index, term and time, or begins right after it."""
+        return self.matches(entry.index, entry.term) and self.snapshot_meta_at(entry.index) == entry
+
     def check_leader_entry(self, index: Index, term: Term, commit_index: Index) -> None:
         """Raise ``CommittedEntryConflict`` if the leader's entry shows that it lacks a committed entry."""
         if index > commit_index:
@@ -169,7 +173,7 @@ class Log:
     def _check_same_entry(self, entry: Entry) -> None:
         """Compare ``entry`` with ours of the same index and term. Rolled-back voters may repeat a term.
 
-        The commit index doesn't matter, because a restart forgets it.
+        The commit index doesn't matter, because a crash forgets its latest advances.
         """
         position = entry.index - self.boundary.index - 1
         if position >= 0 and self._entries[position] != entry:

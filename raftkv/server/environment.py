@@ -229,6 +229,9 @@ class TaskIntervals:
     # The interval between checks of the free disk space.
     disk_space_s: float = 0.25
 
+    # The interval at which the commit index is stored while it advances. A crash forgets later commits.
+    commit_index_s: float = 1.0
+
 
 @dataclass(frozen=True, slots=True)
 class NodeContext:

@@ -126,6 +126,7 @@ PROBES = (
     "append refused",
     "batch proposed to a follower",
     "command postponed",  # it must be proposed again, because its log entry did too much work
+    "commit index known from before a restart",
     "condition refused",  # a conditional write fails
     "conflicting suffix cut",
     "connection lost with notice",  # at least one end learns of the loss

@@ -67,7 +67,7 @@ def _format_conflict_message(directory: Path, marker: ConflictMarker, detail: st
             "recover on this node. (2) To give them up, start a node with a new id, an empty data directory "
             "and --join, and run raftkv member replace. (3) If the others' latest data still exists, start "
             f"them with that, and only then delete {directory / marker} and start this node. While a copy "
-            "runs, that would lose those writes"
+            "runs, that may lose those writes"
         )
     return (
         f"this node bootstrapped a new cluster because {directory} was empty, but its id belongs to a member "

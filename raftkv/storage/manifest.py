@@ -122,19 +122,22 @@ def write_manifest(files: FileSystem, directory: Path, owner: OwningNode, manife
         manifest.max_term,
         *manifest.max_log_end,
     )
-    data = encode_file_header(_LAYOUT, _MAGIC, owner, fields)
-    path = directory / MANIFEST_NAME
-    if MANIFEST_NAME in files.list_directory(directory):
-        with closing(files.open_and_overwrite(path, data)) as file:
+    write_header_file(files, directory / MANIFEST_NAME, encode_file_header(_LAYOUT, _MAGIC, owner, fields))
+
+
+def write_header_file(files: FileSystem, path: Path, header: bytes) -> None:
+    """Durably write a file that consists of one header, as the manifest does. Raises ``OSError``."""
+    if path.name in files.list_directory(path.parent):
+        with closing(files.open_and_overwrite(path, header)) as file:
             file.sync()
         return
-    # Create the first manifest under a temporary name, so that it appears atomically.
-    temp_path = path.with_name(MANIFEST_NAME + TEMPORARY_SUFFIX)
+    # Create the file under a temporary name, so that it appears atomically.
+    temp_path = path.with_name(path.name + TEMPORARY_SUFFIX)
     with closing(files.create(temp_path)) as file:
-        file.append(data)
+        file.append(header)
         file.sync()
     files.rename(temp_path, path)
-    files.sync_directory(directory)
+    files.sync_directory(path.parent)
 
 
 def check_log_not_truncated(

@@ -33,7 +33,7 @@ _INSTALLING_NAME = "installing"
 _REPLACED_PREFIX = "replaced-by-"
 # Matches the start of a node's data file names. ``restored`` is ``bootstrap.RESTORED_DIRECTORY_NAME``.
 _NODE_FILE_PATTERN = re.compile(
-    r"IDENTITY|MANIFEST|CLUSTER_CONFLICT|LOG_CONFLICT|CUSTOM_STATE|DISCARDING"
+    r"IDENTITY|MANIFEST|COMMIT_INDEX|CLUSTER_CONFLICT|LOG_CONFLICT|CUSTOM_STATE|DISCARDING"
     r"|PURGED\.\d|wal-\d{10}|snapshot-\d{20}|archive\.sqlite|restored$"
 )
 

@@ -8,6 +8,7 @@ from raftkv.consensus.types import (
     MAX_NUMBER,
     NO_SNAPSHOT,
     NOTHING_LOST,
+    DurableCommit,
     Entry,
     HardState,
     Index,
@@ -30,6 +31,7 @@ class Disk(NamedTuple):
     entries: tuple[Entry, ...] = ()
     # Where the log ended before a corruption, until it has caught up again.
     lost_log_end: LogEnd = NOTHING_LOST
+    stored_commit: DurableCommit | None = None
 
     @property
     def log_end(self) -> LogEnd:

@@ -103,6 +103,10 @@ def _log_is_truncated(step: Step, history: History) -> bool:
     )
 
 
+def _relies_on_stored_commit(step: Step) -> bool:
+    return step.before.node.known_commit_index > step.before.node.commit_index
+
+
 def _write_is_overwritten_at_n2(step: Step, history: History) -> bool:
     """n2 can only have the write from n1, so a majority had it."""
     return step.before.name == N2 and any(
@@ -314,6 +318,18 @@ SCOPES = {
         setup=N3_LAGS,
         budget={"timeout": 2, "snapshot": 1, "heartbeat": 1, "restart": 1},
         max_term=2,
+    ),
+    "stored-commits": Scope(
+        goal=Goal(
+            "a restarted node replaces the entries after its stored commit index",
+            lambda step, history: _log_is_truncated(step, history) and _relies_on_stored_commit(step),
+        ),
+        setup=DIVERGED,
+        budget={"timeout": 2, "store": 1, "restart": 1},
+        only_at={"store": "n1 n2", "restart": "n1 n2"},
+        max_term=4,
+        algorithms=("paxos", "raft", "zab"),
+        limits=ONE_ENTRY_PER_MESSAGE,
     ),
     "repair": _REPAIR,
     "repair-snapshot": Scope(

@@ -52,6 +52,7 @@ EventKind = Literal[
     "snapshot",  # The node replaces its committed entries with a snapshot.
     "slow disk",  # From now on, each write waits for an event "fsync".
     "fsync",  # The oldest unfinished write becomes durable.
+    "store",  # The node stores its commit index.
     "restart",  # The process crashes, loses its unfinished writes, and starts again.
     "corruption",  # The same, but the log loses entries. The argument is (intact entries, is the end known).
 ]
@@ -127,6 +128,7 @@ class Server:
             limits=self.limits,
             election=ELECTIONS[self.algorithm],
             lost_log_end=self.disk.lost_log_end,
+            stored_commit=self.disk.stored_commit,
         )
         self.is_disk_slow = False
         self.unfinished_writes: list[UnfinishedWrite] = []
@@ -153,6 +155,8 @@ class Server:
             yield Event("fsync")
         if node.commit_index > node.log.boundary.index:
             yield Event("snapshot")
+        if node.durable_commit is not None:
+            yield Event("store")
         if self.is_leader:
             yield from (Event("write"), Event("heartbeat"))
             yield from (Event("transfer", peer) for peer in peers)
@@ -206,6 +210,8 @@ class Server:
                 self.is_disk_slow = True
             case "fsync":
                 self._finish_write(output)
+            case "store":
+                self.disk = self.disk._replace(stored_commit=node.durable_commit)
             case "restart":
                 self._start_process()
             case "corruption":

@@ -150,6 +150,7 @@ def _describe_event(step: Step) -> str:
         "snapshot": f"{name} takes a snapshot.",
         "slow disk": f"{name}'s disk becomes slow, so new entries stay in memory for a while.",
         "fsync": f"{name}'s disk finishes a write.",
+        "store": f"{name} stores its commit index.",
         "restart": f"{name} crashes, and restarts from its disk. (That resets its |, which is harmless.)",
         "corruption": f"{name} restarts, and finds its log corrupt.",
     }[kind]

@@ -155,5 +155,5 @@ class PaxosElection(PaxosAwareElection):
 
 
 def _last_committed_position(state: RaftState) -> tuple[Index, Term]:
-    meta = state.log.snapshot_meta_at(state.commit_index)
+    meta = state.log.snapshot_meta_at(state.known_commit_index)
     return meta.index, meta.term

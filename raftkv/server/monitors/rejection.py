@@ -175,8 +175,7 @@ class NodeRejectionMonitor:
     def _stop_if_others_rolled_back(self) -> bool:
         """Stop this node if copies that lack acknowledged entries can lead. Return whether it is stopping.
 
-        A former leader rejects such copies, so it never sees their entries conflict with its own. After a
-        restart, it would have forgotten the acknowledgements, and follow them.
+        A former leader rejects such copies, so it never sees their entries conflict with its own.
         """
         node = self._node
         if node.leader is not None:

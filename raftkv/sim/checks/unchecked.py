@@ -18,6 +18,7 @@ class NullSafetyChecker(SafetyChecker):
     record_and_check_identity = _noop
     check_and_record_restart = _noop
     check_repair = _noop
+    check_stored_commit = _noop
     check_sent_messages = _noop
     check_durability_after_log_rewrite = _noop
 

@@ -12,6 +12,7 @@ from random import Random
 
 from raftkv.consensus.types import RaftLimits, RaftTiming
 from raftkv.replica.pending import ReplicaLimits
+from raftkv.server.environment import TaskIntervals
 from raftkv.sim.world.plan import (
     FAULTS,
     FeaturesPlan,
@@ -153,6 +154,8 @@ def draw_base_plan(random: Random) -> SimulationPlan:
         conditional_write_fraction=pick((0.0, 0.3, 0.8)),
         max_value_bytes=pick((0, 20, 2000)),
         has_replication_ack_client=random.random() < 0.25,
+        # Often enough for the faults of a short run to hit it.
+        intervals=TaskIntervals(commit_index_s=0.1),
     )
 
 

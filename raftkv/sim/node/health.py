@@ -5,7 +5,10 @@ from __future__ import annotations
 from collections.abc import Collection
 
 from raftkv.server.warnings import build_resignation_warning
+from raftkv.sim.node.bootstrap import DATA_DIRECTORY
 from raftkv.sim.node.server import SimServer
+from raftkv.storage.commit_index import read_commit_index
+from raftkv.storage.segment import OwningNode
 
 
 def find_health_problems(server: SimServer, allowed_warnings: Collection[str] = ()) -> list[str]:
@@ -44,3 +47,10 @@ def find_health_problems(server: SimServer, allowed_warnings: Collection[str] = 
     if not server.node.database.admission.disk_budget.may_grow:
         problems.append("it rejects writes for lack of space")
     return problems
+
+
+def has_stored_commit_index(server: SimServer, index: int) -> bool:
+    """Return whether ``server`` would know after a restart that ``index`` is committed."""
+    disk = server.expected_disk
+    commit = read_commit_index(server.files, DATA_DIRECTORY, OwningNode(disk.cluster_id, server.name))
+    return index <= max(disk.newest_snapshot_index, commit.entry.index if commit else 0)

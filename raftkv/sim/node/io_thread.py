@@ -37,7 +37,8 @@ class SimIoThread:
         self._transfers_snapshots = "reader" in name
         self._writes_snapshots = name == "raftkv-snapshots"
         self._uses_history_archive = "archive" in name
-        self._may_trigger_snapshot_faults = "data-dir" not in name
+        self._stores_commit_index = name == "raftkv-commit-index"
+        self._may_trigger_snapshot_faults = name not in ("raftkv-data-dir", "raftkv-commit-index")
         self._queue: deque[_QueuedIoCall] = deque()
         self._is_busy = False
 
@@ -82,7 +83,11 @@ class SimIoThread:
         """Call ``on_done`` after the duration of the fsyncs, or later if a fault makes the I/O hang."""
         duration_ms = 0.0
         if fsync_count:
-            duration_ms = sum([self._host.draw_fsync_ms() for _ in range(fsync_count)])
+            if self._stores_commit_index:
+                # Nothing waits for this thread, so a random duration would add no new interleavings.
+                duration_ms = fsync_count * self._host.context.plan.fsync_ms
+            else:
+                duration_ms = sum([self._host.draw_fsync_ms() for _ in range(fsync_count)])
             on_done = partial(self._host.fsync_gate.call_when_unblocked, on_done)
         if self._writes_snapshots:
             on_done = partial(self._host.snapshot_gate.call_when_unblocked, on_done)

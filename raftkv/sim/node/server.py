@@ -229,6 +229,7 @@ class SimServer:
         )
         self.node.attach_to_server(self)
         self.consensus = self.node.replica.node
+        self.context.safety_checker.check_stored_commit(self.consensus, startup.stored_commit)
         self.check_state_machine(full_state=True)
         await self.node.run()
         return self.node.must_rejoin

@@ -139,13 +139,15 @@ def start_cluster(loop: MemoryLoop, tmp_path: Path, processes_in_memory: None) -
     """Provide a function that starts a cluster with one key. With ``has_relays``, its links can be cut."""
     stack = AsyncExitStack()
 
-    def start(size: int, *, has_relays: bool = False) -> Operator:
+    def start(size: int, *, has_relays: bool = False, options: Sequence[str] = ()) -> Operator:
         if has_relays:
-            cluster, network = loop.run(stack.enter_async_context(running_with_relays(tmp_path, size)))
+            relayed = running_with_relays(tmp_path, size, options=options)
+            cluster, network = loop.run(stack.enter_async_context(relayed))
             operator = Operator(loop, cluster)
             operator.network = network
         else:
-            operator = Operator(loop, loop.run(stack.enter_async_context(launch_cluster(tmp_path, size))))
+            direct = launch_cluster(tmp_path, size, options=options)
+            operator = Operator(loop, loop.run(stack.enter_async_context(direct)))
         operator.write("first")
         return operator
 

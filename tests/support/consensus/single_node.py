@@ -15,6 +15,7 @@ from raftkv.consensus.messages import (
 )
 from raftkv.consensus.roles import Candidate, Leader, PreCandidate
 from raftkv.consensus.types import (
+    DurableCommit,
     Entry,
     HardState,
     Index,
@@ -46,6 +47,7 @@ class NodeHarness:
         timing: RaftTiming = RaftTiming(),
         instant_disk: bool = True,
         avoids_leadership: bool = False,
+        stored_commit: DurableCommit | None = None,
     ) -> None:
         self.names = [f"n{i}" for i in range(1, size + 1)]
         self.peers = self.names[1:]
@@ -62,6 +64,7 @@ class NodeHarness:
             timing=timing,
             limits=limits,
             avoids_leadership=avoids_leadership,
+            stored_commit=stored_commit,
         )
         self.now_ms = 0.0
         self.ready = self.node.take_ready()

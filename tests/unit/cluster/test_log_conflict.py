@@ -96,3 +96,64 @@ def test_one_copy_stops_the_former_leader_only_if_it_leads(
         operator.start(n1)
     operator.settle()
     assert n3.exit_status == (65 if does_copy_lead else None)
+
+
+def start_with_algorithm(start_cluster: StartCluster, consensus: str, leader: str) -> Operator:
+    operator = start_cluster(3, options=("--consensus", consensus))
+    operator.must_run(f"transfer {leader}")
+    operator.settle()
+    return operator
+
+
+@pytest.mark.parametrize("consensus", ["raft", "paxos", "zab"])
+@pytest.mark.parametrize(("leader", "is_graceful"), [("n1", False), ("n1", True), ("n3", False)])
+def test_restarted_node_stops_and_a_recovery_keeps_its_writes(
+    start_cluster: StartCluster, consensus: str, leader: str, is_graceful: bool
+) -> None:
+    operator = start_with_algorithm(start_cluster, consensus, leader)
+    n1, n2, n3 = operator.nodes
+    copies = {node: shutil.copytree(node.data_dir, node.data_dir.with_suffix(".copy")) for node in (n1, n2)}
+    for number in range(5):
+        operator.write(f"after-the-copy-{number}")
+    if is_graceful:
+        operator.loop.run(n3.terminate())
+        operator.kill(n1, n2)
+    else:
+        operator.settle()
+        operator.kill(n1, n2, n3)
+    for node, copy in copies.items():
+        node.data_dir = copy
+    operator.start(n1, n2)
+    operator.settle()
+    operator.start(n3)
+    operator.settle()
+    assert n3.exit_status == 65
+    assert (n3.data_dir / ConflictMarker.LOG).exists()
+
+    operator.kill(n1, n2)
+    operator.recover(n3)
+    operator.assert_serves()
+
+
+@pytest.mark.parametrize("consensus", ["raft", "paxos", "zab"])
+@pytest.mark.parametrize("is_graceful", [False, True])
+def test_restarted_former_leader_drops_its_uncommitted_entries(
+    start_cluster: StartCluster, consensus: str, is_graceful: bool
+) -> None:
+    operator = start_with_algorithm(start_cluster, consensus, "n3")
+    n1, n2, n3 = operator.nodes
+    operator.kill(n1, n2)
+    assert operator.request("PUT", n3, "/v1/kv/uncommitted?timeout=100ms", data=b"1").status >= 500
+    operator.settle()
+    status = operator.loop.run(operator.cluster.require_status(n3))
+    assert status["last_index"] > status["commit_index"]
+    if is_graceful:
+        operator.loop.run(n3.terminate())
+    else:
+        operator.kill(n3)
+    operator.start(n1, n2)
+    operator.settle()
+    operator.start(n3)
+    operator.settle()
+    operator.assert_healthy()
+    assert operator.request("GET", n3, "/v1/kv/uncommitted").status == 404

@@ -87,6 +87,7 @@ DETECTED = [
     ("empty AppendEntries acknowledged before earlier fsyncs", "slow-terms", COMPLETENESS),
     ("snapshot acknowledged before its fsync", "slow-snapshots", CRASH),
     ("installed snapshot boundary not persisted", "snapshots", CRASH),
+    ("uncommitted entries stored as committed", "stored-commits", COMPLETENESS),
     ("corrupt node's vote ignores its lost entries", "repair", COMPLETENESS),
     ("corrupt node campaigns during repair", "repair", COMPLETENESS),
     ("any snapshot ends a repair", "repair-snapshot", COMPLETENESS),
