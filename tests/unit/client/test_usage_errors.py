@@ -9,6 +9,7 @@ import pytest
 from pydantic import BaseModel
 
 from raftkv import AsyncClient, check_schedule
+from raftkv.client.schedules.cron import parse_expression
 from tests.support.client.mistakes import MISTAKES
 
 
@@ -70,13 +71,14 @@ async def test_scheduled_function_without_awaitable_is_not_retried(client: Async
         ("0 0 * * */{}", 7),
     ],
 )
-async def test_cron_step_above_field_size_warns(
-    template: str, size: int, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_cron_step_above_field_size_is_rejected(template: str, size: int) -> None:
     check_schedule(template.format(size))
-    assert not caplog.text
-    check_schedule(template.format(size + 1))
-    assert template.format(size + 1) in caplog.text
+    oversized = template.format(size + 1)
+    with pytest.raises(ValueError, match=r"exceeds its field.*@every") as rejection:
+        check_schedule(oversized)
+    assert oversized in str(rejection.value)
+    # A stored schedule may have such an expression, and its runs can still be repeated.
+    assert parse_expression(oversized, "UTC").next_due_after(0) > 0
 
 
 @pytest.mark.slow

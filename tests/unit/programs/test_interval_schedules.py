@@ -56,24 +56,6 @@ def test_invalid_interval_is_rejected_with_advice(interval: str | timedelta, mes
 
 
 @pytest.mark.parametrize(
-    ("oversized", "fitting"),
-    [
-        ("*/90 * * * *", "*/60 * * * *"),
-        ("*/61 * * * * *", "*/60 * * * * *"),
-        ("0 */48 * * *", "0 */24 * * *"),
-        ("0 0 1,2-31/45 * *", "0 0 1,2-31/15 * *"),
-        ("0 0 * * */14", "0 0 * * */7"),
-    ],
-)
-def test_cron_step_that_exceeds_its_field_is_rejected(oversized: str, fitting: str) -> None:
-    with pytest.raises(ValueError, match=r"exceeds its field.*@every"):
-        check_schedule(oversized)
-    check_schedule(fitting)
-    # A stored schedule may have such an expression, and its runs can still be repeated.
-    assert parse_expression(oversized, "UTC").next_due_after(0) > 0
-
-
-@pytest.mark.parametrize(
     ("instant", "last_due", "next_due"), [(97, 97, 194), (193.999, 97, 194), (97e7 + 0.5, 97e7, 97e7 + 97)]
 )
 def test_interval_is_due_at_its_multiples_since_epoch(instant: float, last_due: int, next_due: int) -> None:
