@@ -151,14 +151,13 @@ def test_retries_show_in_overview_and_with_error_and_attempts_in_lists(
 
 @pytest.mark.parametrize(
     ("name", "result", "waiting"),
-    [("Retry all", "Retried 59 of 60 jobs.", 60), ("Delete all", "Deleted 60 jobs.", 1)],
+    [("Retry all", "Retried 60 of 60 jobs.", 61), ("Delete all", "Deleted 60 jobs.", 1)],
 )
 def test_retry_all_and_delete_all_cover_every_page_of_dead_letters(
     page: Page, client: Client, name: str, result: str, waiting: int
 ) -> None:
     ids = [f"job-{number:02}" for number in range(61)]
     add_dead_letters(client, "mail", dict.fromkeys(ids, "x"))
-    client.queue("mail").put("a new job", id="job-01")
     visit(page, client)
     click(page, "mail")
     for start, link in ((0, "Next page"), (25, "Next page"), (50, "First page")):
@@ -166,7 +165,10 @@ def test_retry_all_and_delete_all_cover_every_page_of_dead_letters(
         click(page, link)
     click(page, name)
     click(page, "Go back")
-    confirm(page, "Delete job-01", "a job with this id is waiting now")
+    click(page, "Delete job-01")
+    client.queue("mail").put("a new job", id="job-01")
+    click(page, "Confirm")
+    expect_text(page, "a job with this id is waiting now")
     confirm(page, "Delete job-00", "Deleted job-00.")
     confirm(page, name, result)
     assert client.queue("mail").stats().waiting == waiting
