@@ -12,7 +12,7 @@ from pydantic import BaseModel, field_validator
 from pydantic_settings import BaseSettings
 
 from raftkv import Client, Put, RaftkvError
-from raftkv.base.setting_types import LITERAL_CONTENT_TYPE
+from raftkv.base.setting_types import LITERAL_CONTENT_TYPE, TEXT_CONTENT_TYPE
 from raftkv.settings import LiveSettings
 from tests.support.api.groups import KEY, GroupPair
 from tests.support.api.node import RestNode
@@ -168,7 +168,7 @@ def test_change_of_only_content_type_is_applied_and_cached(client: Client, tmp_p
         proxy: bool | str
         version: str
 
-    client.put("shop/proxy", "false")
+    client.put("shop/proxy", "false", content_type=TEXT_CONTENT_TYPE)
     client.put("shop/version", "3.10", content_type=LITERAL_CONTENT_TYPE)
     settings = LiveSettings(Typed, client, "shop", cache=tmp_path / "cache")
     assert settings.current.proxy == "false"
