@@ -50,7 +50,12 @@ def test_node_stays_stopped_and_a_recovery_keeps_its_writes(
     error = n3.log_tail(1)
     for advice in ("older copies", "raftkv recover", "member replace", f"{n3.data_dir / ConflictMarker.LOG}"):
         assert advice in error
-    assert "n3. Its log may name the cause" in operator.read_advice(Verdict.MEMBER_DOWN, 0)
+    # The advice depends on whether n3 has rejected the new leader before it stopped.
+    new_leader = operator.loop.run(operator.cluster.leader(among=[n1, n2]))
+    if "n3" in operator.loop.run(operator.cluster.require_status(new_leader))["rejected_by"]:
+        assert "only n3 has the writes" in operator.read_advice(Verdict.MEMBER_OUTDATED, 0)
+    else:
+        assert "n3. Its log may name the cause" in operator.read_advice(Verdict.MEMBER_DOWN, 0)
 
     operator.kill(n1, n2)
     assert "even if another log ends later" in operator.run_recover(n3, "").stderr
