@@ -12,7 +12,7 @@ from typing import NamedTuple
 from raftkv.archive.eviction import LowPriorityRange
 from raftkv.archive.range_gaps import LAST_KEY
 from raftkv.archive.records import ChangeEvent
-from raftkv.archive.schema import ROW_OVERHEAD_BYTES
+from raftkv.archive.schema import estimate_change_bytes
 from raftkv.state_machine.store.row import FIRST_CLIENT_KEY
 from raftkv.state_machine.store.store import Store
 
@@ -57,11 +57,12 @@ class LargeDeletionTracker:
         start = max(key_range[0], FIRST_CLIENT_KEY)
         end = LAST_KEY if key_range[1] is None else key_range[1]
         is_whole = key_range not in self._unfinished and not self._store.count(start, end)
-        if is_whole and event.size_bytes <= max_bytes:
+        # Changes take at most twice as much space in the file as in memory.
+        if is_whole and 2 * event.size_bytes <= max_bytes:
             return None
         now_ms = event.cluster_ms
         sizes = {
-            key: len(key) + len(old or b"") + ROW_OVERHEAD_BYTES
+            key: estimate_change_bytes(key, old)
             for _, key, old, new in event.changes
             if new is None and start <= key < end
         }

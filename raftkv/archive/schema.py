@@ -46,9 +46,12 @@ INFINITY = 1 << 62
 COLUMNS = ", ".join([*ChangeRecord._fields, "checksum"])
 COLUMN_COUNT = len(ChangeRecord._fields) + 1
 ROW_PLACEHOLDERS = "(?,?,?,?,?,?,?,?,?,?)"  # One for each of ``COLUMNS``.
-# File space used by a change, excluding its old value.
+# File space used by a change, excluding its key and its old value.
 ROW_OVERHEAD_BYTES = 100
-ROW_SIZE_SQL = f"(ifnull(length(old), 0) + {ROW_OVERHEAD_BYTES})"
+# Its parts: the other columns, and the entries in the three indexes.
+_ROW_HEADER_BYTES = 45
+_INDEX_ENTRIES_BYTES = ROW_OVERHEAD_BYTES - _ROW_HEADER_BYTES
+ROW_SIZE_SQL = f"(length(key) + ifnull(length(old), 0) + {ROW_OVERHEAD_BYTES})"
 IN_RANGE_SQL = "k.key >= ?1 AND k.key < ?2"
 # Matches every key, if the parameter is ``LAST_KEY``. Queries of padded entries need bounds on the key,
 # because comparing with a bound makes SQLite read the whole entry, and so detect zeroed pages.
@@ -122,6 +125,15 @@ class ArchiveFileMetadata(NamedTuple):
             if gap.until_revision > after_revision
             and max(start, gap.start) < min(to_upper_bound(end), gap.end)
         )
+
+
+def estimate_change_bytes(key: bytes, old: bytes | None) -> int:
+    """Return the file space that a change takes among others of its size, including its index entries.
+
+    That can be twice its own size: for example, a page holds only one row of 2,100 bytes.
+    """
+    row_bytes = len(key) + len(old or b"") + _ROW_HEADER_BYTES
+    return sqlite.estimate_row_space(row_bytes) + len(key) + _INDEX_ENTRIES_BYTES
 
 
 def create(connection: apsw.Connection) -> None:

@@ -12,7 +12,7 @@ from raftkv.archive import eviction
 from raftkv.archive.eviction import LowPriorityRange
 from raftkv.archive.file import ArchiveFile
 from raftkv.archive.range_gaps import prefix_range
-from raftkv.archive.records import ArchiveEvent, ChangeEvent, ChangeId
+from raftkv.archive.records import ArchiveEvent, ChangeEvent, ChangeId, DroppedChangesEvent
 
 # Eviction shrinks the archive to this fraction of its size limit.
 EVICTION_TARGET_RATIO = 0.9
@@ -109,12 +109,18 @@ def _split_events(
     """Yield parts of about ``part_bytes``, each with the revision up to which it certainly has all changes.
 
     That is 0 except for the last part, because writing a change extends the span to its revision anyway.
+
+    NB: the gaps of dropped changes follow the events that lack them, so the first part has them too. After a
+    crash between two parts, the span would otherwise claim those changes, and the replay would skip them.
     """
     start = size_bytes = 0
     for index, event in enumerate(events):
         if type(event) is ChangeEvent:
             if size_bytes and size_bytes + event.size_bytes > part_bytes:
-                yield events[start:index], 0
+                part = list(events[start:index])
+                if not start:
+                    part += [later for later in events[index:] if type(later) is DroppedChangesEvent]
+                yield part, 0
                 start, size_bytes = index, 0
             size_bytes += event.size_bytes
     yield events[start:], revision

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
@@ -109,6 +110,40 @@ async def test_full_buffer_drops_only_the_flood_and_backfills_it(
     assert node.file.fetch_all(query) == peer.file.fetch_all(query)
     assert await node.values(7) == await peer.values(7)
     assert node.file.loss is None
+
+
+@pytest.mark.parametrize("key", [b"queues/{a}/job", b"large"])
+async def test_crash_within_a_flush_does_not_hide_that_changes_were_dropped(
+    make_node: NodeFactory, monkeypatch: pytest.MonkeyPatch, key: bytes
+) -> None:
+    node = make_node(2 * MIB)
+    first = node.run(Put(key, b"first"))
+    node.run(*[Put(b"other", bytes(100_000))] * 2)
+    await node.archive.flush()
+    node.file.max_pending_bytes = 2 * MIB
+    node.run(Put(key, bytes(500_000)))
+    node.run(*[Put(b"other", bytes(100_000))] * 6)
+    node.run(*[Put(key, bytes(500_000))] * 4)
+    node.run(Put(key, b"last"))
+    write = node.file.write
+
+    def write_one_part(*arguments) -> None:
+        write(*arguments)
+        raise asyncio.CancelledError
+
+    monkeypatch.setattr(node.file, "write", write_one_part)
+    with pytest.raises(asyncio.CancelledError):
+        await node.archive.flush()
+    node.file.close()
+
+    restarted = ArchivedMachine(node.file.path)
+    await restarted.archive.open()
+    assert first + 3 < restarted.archive.state.current_span.until_revision < node.store.revision
+    replay(node, restarted)
+    assert await has_quiet_history(restarted)
+    with pytest.raises(RevisionCompacted):
+        await restarted.values(first, key, key + b"\0")
+    restarted.file.close()
 
 
 async def test_locks_and_lease_renewals_do_not_wait_for_the_archive(make_node: NodeFactory) -> None:
@@ -275,3 +310,41 @@ async def test_deletion_of_only_the_first_pages_of_a_large_range_can_be_undone(
     await node.archive.pruner.prune()
     assert node.file.loss is not None, "the archive was full"
     assert len(await node.values(before, b"large/", b"large0")) == 99
+
+
+@pytest.mark.parametrize("page_percent", [0, 8])
+@pytest.mark.parametrize(
+    ("key_bytes", "value_bytes", "count", "fits"),
+    [
+        (9, 2100, 320, False),
+        (9, 2100, 200, True),
+        (9, 980, 820, False),
+        (9, 980, 600, True),
+        (9, 6200, 140, False),
+        (9, 6200, 100, True),
+        (100, 10, 3600, False),
+        (100, 10, 2400, True),
+        (1500, 10, 470, False),
+        (600, 10, 1390, False),
+    ],
+)
+async def test_size_of_a_deletion_includes_partly_filled_pages_and_the_index(
+    make_node: NodeFactory, *, key_bytes: int, value_bytes: int, count: int, fits: bool, page_percent: int
+) -> None:
+    node = make_node(MIB)
+    keys = [(b"large/%04d" % number).ljust(key_bytes) for number in range(count)]
+    for chunk in (keys[start : start + 500] for start in range(0, count, 500)):
+        node.run(BatchCommand([Put(key, bytes(value_bytes)) for key in chunk]))
+    await node.archive.flush()
+    await node.archive.pruner.prune()
+    before = node.run(Put(b"quiet", b"recent"))
+    node.run(Put(b"quiet", b"bad"))
+    while node.store.count(b"large/", b"large0"):
+        node.run(DeleteRange(b"large/", b"large0", limit=count * page_percent // 100))
+        await node.archive.flush()
+        await node.archive.pruner.prune()
+    node.trim()
+    assert node.file.size_bytes <= MIB
+    assert await node.values(before, b"quiet", b"quiet\0") == {b"quiet": b"recent"}
+    if fits:
+        assert len(await node.values(before, b"large/", b"large0")) == count
