@@ -16,6 +16,7 @@ from typing import NamedTuple
 import aiohttp
 
 from raftkv.base.addresses import Address
+from raftkv.base.tls_contexts import create_tls_context
 from raftkv.consensus.quorum import majority_size
 from raftkv.consensus.types import Membership, NodeId
 from raftkv.errors import format_error_line
@@ -123,7 +124,7 @@ async def _query(
 async def _speaks_tls(address: str) -> bool:
     """Tell a node that wants other credentials from a proxy whose node is down. Both just disconnect."""
     # Nothing is sent after the handshake, so the server needn't be trusted.
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context = create_tls_context(ssl.SSLContext, ca=None)
     context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE
     target = Address.parse(address, "a voter's address")
