@@ -23,11 +23,13 @@ CLUSTER = "n1=127.0.0.1:9001,n2=127.0.0.1:9002,n3=127.0.0.1:9003"
 SAMPLE_KEY_COUNT = 3_000
 
 
-def encode_backup(machine: KvMachine, membership: Membership | None = None) -> bytes:
+def encode_backup(
+    machine: KvMachine, membership: Membership | None = None, *, with_history: bool = True
+) -> bytes:
     """Return a backup of ``machine``."""
     encoder = SnapshotEncoder(OWNER, BACKUP_META)
     parts = [encoder.encode_header(encode_membership(membership) if membership else b"")]
-    parts += [encoder.encode_chunk(chunk) for chunk in machine.export() if chunk]
+    parts += [encoder.encode_chunk(chunk) for chunk in machine.export(with_history=with_history) if chunk]
     return b"".join([*parts, encoder.encode_trailer()])
 
 

@@ -72,7 +72,7 @@ def test_backup_writes_snapshot_to_private_file_and_prints_summary(node: RestNod
     size = path.stat().st_size
     summary = f"{path}: 3,000 keys at revision 3000, {size / 1024:.1f} KiB, from {node.url}\n"
     assert (result.exit_code, result.output) == (0, summary)
-    assert path.read_bytes() == encode_backup(node.service.machine)
+    assert path.read_bytes() == encode_backup(node.service.machine, with_history=False)
     assert path.stat().st_mode & 0o777 == 0o600, "all values are in it"
     assert list(tmp_path.iterdir()) == [path]
 
@@ -92,7 +92,7 @@ def test_backup_json_output_matches_snapshot_verify(node: RestNode, tmp_path: Pa
 def test_backup_to_stdout_prints_summary_on_stderr(node: RestNode) -> None:
     result = run_cli("backup", "-", "--endpoints", node.url)
     assert result.exit_code == 0
-    assert result.stdout_bytes == encode_backup(node.service.machine)
+    assert result.stdout_bytes == encode_backup(node.service.machine, with_history=False)
     assert result.stderr.startswith("standard output: 3,000 keys")
 
 
@@ -103,7 +103,7 @@ def test_existing_file_is_overwritten_only_with_force(node: RestNode, tmp_path: 
     assert (result.exit_code, path.read_bytes()) == (1, b"yesterday's")
     assert "--force" in result.output
     assert run_backup(path, "--force", endpoints=node.url).exit_code == 0
-    assert path.read_bytes() == encode_backup(node.service.machine)
+    assert path.read_bytes() == encode_backup(node.service.machine, with_history=False)
 
 
 def test_backup_tries_next_endpoint_on_failure_before_first_byte(
@@ -193,6 +193,6 @@ def test_scheduled_backup_locks_directory_and_exits_0_on_sigterm(node: RestNode,
             process.kill()
     (path,) = directory.glob("raftkv-*")
     assert summary.startswith(f"{path}: 3,000 keys at revision 3000")
-    assert path.read_bytes() == encode_backup(node.service.machine)
+    assert path.read_bytes() == encode_backup(node.service.machine, with_history=False)
     assert second.exit_code == 1
     assert f"in use by another raftkv backup, process {process.pid}" in second.output

@@ -33,5 +33,5 @@ def test_save_writes_backup_to_file_object(node: RestNode) -> None:
     file = io.BytesIO()
     with Client(node.url, timeout=DEADLINE_S) as client:
         saved = backup.save(client, file)
-    assert file.getvalue() == encode_backup(node.service.machine)
+    assert file.getvalue() == encode_backup(node.service.machine, with_history=False)
     assert (saved["file"], saved["keys"], saved["bytes"]) == (None, SAMPLE_KEY_COUNT, file.tell())
