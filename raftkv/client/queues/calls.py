@@ -19,7 +19,7 @@ from raftkv.base.durations import Duration
 from raftkv.client.encoding import build_path, decode_bytes_field, decode_key, encode_bytes_field, encode_key
 from raftkv.client.http.executor import RequestExecutor
 from raftkv.client.requests import Request, build_json_request, build_query
-from raftkv.errors import Outcome, RaftkvError
+from raftkv.errors import BadRequest, Outcome, RaftkvError
 
 JobState = Literal["waiting", "delayed", "running", "dead"]
 
@@ -106,7 +106,8 @@ class DeadLetter(_ValueDecodingMixin):
     """A job that has used up its attempts.
 
     Attributes:
-        id: The id of the job.
+        id: The id of the job. For ``cancel`` and ``retry_dead_letter``, it means only this dead letter, even
+            if a new job has reused it since. ``str(id)`` is a plain id.
         value: The payload.
         error: The error of the last attempt, in up to 1,000 characters.
         time: When it became a dead letter, in UTC. None if its record in the store was deleted.
@@ -193,10 +194,20 @@ def parse_queue_stats(document: Mapping[str, Any]) -> QueueStats:
     )
 
 
+class _DeadLetterId(str):
+    """The id of a listed dead letter. It still means that one if a new job reuses the id."""
+
+    letter: str
+
+
 def parse_job_info(document: Mapping[str, Any]) -> JobInfo:
     time = document["time"]
+    job_id = decode_key(decode_bytes_field(document, "id"))
+    if "letter" in document:
+        job_id = _DeadLetterId(job_id)
+        job_id.letter = document["letter"]
     return JobInfo(
-        id=decode_key(decode_bytes_field(document, "id")),
+        id=job_id,
         value=decode_bytes_field(document, "value"),
         state=document["state"],
         priority=document["priority"],
@@ -284,6 +295,21 @@ class QueueApiClient:
         return await self.send(
             Request(method, path, accepts_idempotency_key=True, idempotency_key=idempotency_key), timeout
         )
+
+    async def send_job_write(
+        self, method: str, job_id: str, action: str, idempotency_key: str | None, timeout: Duration | None
+    ) -> dict[str, Any]:
+        """Send a write for one job, or for exactly the listed dead letter. ``action`` ends the path."""
+        path = self.build_job_path(job_id) + action
+        request = Request(method, path, accepts_idempotency_key=True, idempotency_key=idempotency_key)
+        if isinstance(job_id, _DeadLetterId):
+            try:
+                return await self.send(request._replace(query=build_query(letter=job_id.letter)), timeout)
+            except BadRequest as error:
+                # During an upgrade, the request may reach a node of 0.9.0.
+                if "unknown query parameter 'letter'" not in str(error):
+                    raise
+        return await self.send(request, timeout)
 
     async def get_json(
         self, path: str, timeout: Duration | None, **query: str | int | None

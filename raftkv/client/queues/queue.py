@@ -264,11 +264,11 @@ class AsyncQueue:
             IdempotencyKeyReused: The idempotency key was used with other arguments. Nothing was changed.
             RaftkvError: The call failed. Its ``outcome`` says whether the job may have been removed.
         """
-        path = self._api.build_job_path(validate_job_id(id))
+        validate_job_id(id)
         request_numbers = count()
         while True:
             request_key = self._api.derive_idempotency_key(idempotency_key, "remove", next(request_numbers))
-            response = await self._api.send_bodyless_write("DELETE", path, request_key, timeout)
+            response = await self._api.send_job_write("DELETE", id, "", request_key, timeout)
             # "more" means that the node couldn't finish, and that the request must be repeated.
             if not response["more"]:
                 return bool(response["deleted"])
@@ -521,10 +521,10 @@ class AsyncQueue:
             IdempotencyKeyReused: The idempotency key was used with other arguments. Nothing was changed.
             RaftkvError: The call failed. Its ``outcome`` says whether the job may have been requeued.
         """
-        path = f"{self._api.build_job_path(validate_job_id(id))}/retry"
+        validate_job_id(id)
         # The label "return" (to the queue) makes the key differ from those of other operations.
         request_key = self._api.derive_idempotency_key(idempotency_key, "return")
-        return bool((await self._api.send_bodyless_write("POST", path, request_key, timeout))["retried"])
+        return bool((await self._api.send_job_write("POST", id, "/retry", request_key, timeout))["retried"])
 
     async def dead_letter_groups(self, *, timeout: Duration | None = None) -> tuple[DeadLetterGroup, ...]:
         """Count the dead letters by task and error type, without downloading them.

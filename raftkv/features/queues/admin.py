@@ -39,6 +39,12 @@ _MAX_SCAN_BYTES = 16 << 20
 _MAX_DEAD_LETTER_REMOVALS = 16
 
 
+def _has_deleted_keys(result: TxnResult) -> bool:
+    return any(
+        isinstance(op_result, DeleteResult) and op_result.deleted for op_result in result.results or ()
+    )
+
+
 class QueueAdmin:
     """Serves a queue's operators."""
 
@@ -46,8 +52,12 @@ class QueueAdmin:
         self._executor = executor
         self._ordering = ordering
 
-    async def cancel(self, job_id: bytes, request: QueueRequestContext) -> CancelJobResult:
+    async def cancel(
+        self, job_id: bytes, request: QueueRequestContext, own_id: bytes | None = None
+    ) -> CancelJobResult:
         """Remove the job with this id and its successor, or else the dead letter.
+
+        With ``own_id``, remove only that dead letter.
 
         If the job changes concurrently, try again. With an idempotency key, the client must retry instead.
         """
@@ -57,33 +67,33 @@ class QueueAdmin:
             # Otherwise, a dead letter would get this id back, and a repeated call would remove it.
             await try_rename_dead_letter(self._executor, job_id, request)
             view = self._executor.make_view()
-            id_entry = view.get_id_entry(job_id)
-            letter = view.get_dead_letter(job_id)
+            id_entry = view.get_id_entry(job_id) if own_id is None else None
+            letter = view.get_dead_letter(own_id or job_id)
             if id_entry is None and letter is None and request.idempotency_key is None:
                 # There is nothing to remove, and no stored result of an earlier attempt to fetch.
                 return CancelJobResult(is_removed=False, should_retry=False)
+            if letter is None and own_id is not None:
+                result = await self._executor.fetch_stored_result(request)
+                return CancelJobResult(_has_deleted_keys(result), should_retry=False)
             if letter is None:
                 txn = self._executor.transitions.cancel(job_id, view.get_job_by_id(job_id), id_entry)
             else:
                 txn = self._executor.transitions.delete_dead_letters([letter])
             result = await self._executor.commit(txn, request)
             if result.succeeded or request.idempotency_key is not None:
-                is_removed = any(
-                    isinstance(op_result, DeleteResult) and op_result.deleted
-                    for op_result in result.results or ()
-                )
-                return CancelJobResult(is_removed, should_retry=not result.succeeded)
+                return CancelJobResult(_has_deleted_keys(result), should_retry=not result.succeeded)
 
-    async def retry(self, job_id: bytes, request: QueueRequestContext) -> bool:
+    async def retry(self, job_id: bytes, request: QueueRequestContext, own_id: bytes | None = None) -> bool:
         """Requeue a dead letter as a new job, or else make a job that awaits its next attempt due now.
 
-        Return False if there is neither, or if it changes concurrently.
+        With ``own_id``, requeue only that dead letter. Return False if there is nothing to retry, or if it
+        changes concurrently.
         """
         self._executor.require_permissions(Action.WRITE)
         await self._executor.node_interface.read_barrier(request.deadline)
         view = self._executor.make_view()
-        dead_letter = view.get_dead_letter(job_id)
-        job = view.get_job_by_id(job_id)
+        dead_letter = view.get_dead_letter(own_id or job_id)
+        job = view.get_job_by_id(job_id) if own_id is None else None
         if dead_letter is not None:
             result = await self._delete_or_requeue_dead_letters([dead_letter], request, requeue=True)
         elif job is not None and job.attempts and job.claim is None and job.successor is None:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import json
+import pickle
 from collections.abc import Awaitable, Callable
 
 import pytest
@@ -36,7 +38,7 @@ def reuse(request: pytest.FixtureRequest, queue: AsyncQueue, monkeypatch: pytest
         await queue.put("February", id=job_id)
         (letter,) = await queue.dead_letters()
         assert letter.id != job_id
-        return letter.id
+        return str(letter.id)
 
     return reuse
 
@@ -150,3 +152,42 @@ async def test_dead_letter_keeps_id_that_no_other_job_has_used(queue: AsyncQueue
     assert await list_letters(queue) == {ID: "old"}
     await queue.put("new", id=ID, if_duplicate="replace")
     assert (await list_letters(queue), await list_jobs(queue)) == ({}, {ID: "new"})
+
+
+async def list_then_reuse(queue: AsyncQueue, job_id: str = ID) -> str:
+    """Return the id of the dead letter January, as it was listed before February took that id."""
+    await queue.put("January", id=job_id)
+    await fail_next(queue)
+    (letter,) = await queue.dead_letters()
+    assert json.dumps(letter.id) == json.dumps(job_id)
+    await queue.put("February", id=job_id)
+    return letter.id
+
+
+@pytest.mark.usefixtures("reuse")
+@pytest.mark.parametrize("job_id", [ID, "ü" * MAX_JOB_ID_CHARACTERS], ids=["short", "longest"])
+async def test_id_listed_before_reuse_cancels_only_dead_letter(queue: AsyncQueue, job_id: str) -> None:
+    listed_id = pickle.loads(pickle.dumps(await list_then_reuse(queue, job_id)))
+    results = [await queue.cancel(listed_id, idempotency_key=key) for key in ("once", "once", None)]
+    assert results == [True, True, False]
+    assert (await list_letters(queue), await list_jobs(queue)) == ({}, {job_id: "February"})
+    assert await queue.cancel(str(listed_id))
+
+
+@pytest.mark.usefixtures("reuse")
+async def test_id_listed_before_reuse_retries_only_its_dead_letter(queue: AsyncQueue) -> None:
+    listed_id = await list_then_reuse(queue)
+    await fail_next(queue)
+    assert [await queue.retry_dead_letter(listed_id) for _ in range(2)] == [True, False]
+    assert not await queue.cancel(listed_id)
+    assert await list_letters(queue) == {ID: "February"}
+    assert list((await list_jobs(queue)).values()) == ["January"]
+
+
+async def test_listed_dead_letter_is_retried_under_its_id_and_then_not_cancelled(queue: AsyncQueue) -> None:
+    await queue.put("January", id=ID)
+    await fail_next(queue)
+    (letter,) = await queue.dead_letters()
+    assert await queue.retry_dead_letter(letter.id)
+    assert not await queue.cancel(letter.id)
+    assert await list_jobs(queue) == {ID: "January"}
