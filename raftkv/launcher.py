@@ -29,6 +29,8 @@ PROGRAM = (sys.executable, "-P", "-m", "raftkv")
 # A node's peer port is this much higher than its client port.
 PEER_PORT_OFFSET = 1_000
 STOP_TIMEOUT_S = 15.0
+# Marks a node of a test cluster. The security variables that it inherits are meant for another cluster.
+TEST_NODE_VARIABLE = "RAFTKV_TEST_NODE"
 # Below the ephemeral port range, so that an outgoing connection can't occupy the port of a node that is down.
 _PORT_RANGE = range(20_000, 32_000)
 # How many earlier reservations a process retains when it reserves more ports. The oldest are released first.
@@ -72,6 +74,8 @@ class NodeProcess:
     process: subprocess.Popen[bytes] | None = field(init=False, default=None)
     # The process group that the node joins. None means a session of its own.
     _process_group: int | None = field(init=False, default=None, repr=False)
+    # Variables that the node gets in addition to those of this process.
+    _variables: dict[str, str] = field(init=False, default_factory=dict, repr=False)
 
     def __post_init__(self) -> None:
         self.program = PROGRAM
@@ -176,6 +180,7 @@ class NodeProcess:
             stdin=subprocess.DEVNULL,
             stdout=output,
             stderr=subprocess.STDOUT,
+            env=os.environ | self._variables,
             start_new_session=self._process_group is None,
             process_group=self._process_group,
         )

@@ -14,7 +14,7 @@ from typing import Any, Self
 
 from raftkv.client.async_client import AsyncClient
 from raftkv.client.sync.client import Client
-from raftkv.launcher import NodeProcess, kill_all
+from raftkv.launcher import TEST_NODE_VARIABLE, NodeProcess, kill_all
 from raftkv.testing import isolation
 from raftkv.testing.watchdog import run_watchdog
 
@@ -52,6 +52,8 @@ class LocalCluster:
         self.directory = Path(tempfile.mkdtemp(prefix="raftkv-")) if directory is None else directory
         self.directory.mkdir(parents=True, exist_ok=True)
         self.nodes = NodeProcess.plan_cluster(self.directory, nodes, options=options)
+        for node in self.nodes:
+            node._variables[TEST_NODE_VARIABLE] = "1"
         self._watchdog: ExitStack | None = None
         self._creator_pid = os.getpid()
 

@@ -96,3 +96,12 @@ def test_passing_simulated_test_prints_no_tracebacks(tmp_path: Path) -> None:
     output = run("pytest", *options, file)
     assert "Traceback" not in output
     assert "1 passed" in output
+
+
+def test_local_cluster_starts_with_security_variables_of_another_cluster(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setenv("RAFTKV_ROOT_TOKEN", "for the deployment scripts")
+    monkeypatch.setenv("RAFTKV_TLS_CERT", "")
+    with LocalCluster(1) as cluster, cluster.client() as client:
+        assert client.get("greeting") is None

@@ -32,9 +32,9 @@ def find_unknown(variables: set[str], value: str = "1") -> list[str]:
 
 
 def test_unknown_variables_are_logged_without_values(caplog: pytest.LogCaptureFixture) -> None:
-    run_serve(RAFTKV_AUDIT_LOGS="secret", RAFTKV_YES="secret", RAFTKV_QUOTA_BYTES="1GiB")
+    run_serve(RAFTKV_LOG_LEVELS="secret", RAFTKV_YES="secret", RAFTKV_QUOTA_BYTES="1GiB")
     assert [set(re.findall(r"RAFTKV_\w+", message)) for message in caplog.messages] == [
-        {"RAFTKV_AUDIT_LOGS", "RAFTKV_AUDIT_LOG"},
+        {"RAFTKV_LOG_LEVELS", "RAFTKV_LOG_LEVEL"},
         {"RAFTKV_YES"},
     ]
     assert "secret" not in caplog.text
@@ -56,6 +56,9 @@ def test_unknown_variables_are_logged_without_values(caplog: pytest.LogCaptureFi
         ("RAFTKV_KEY_FILE", "secret", "PEM files"),
         ("RAFTKV_CLIENT_CERT_AUTH", "", "true or false"),
         ("RAFTKV_CLIENT_AUTH", "true", "true or false"),
+        ("RAFTKV_AUDIT_LOG", "", "RAFTKV_AUDIT_LOG to"),
+        ("RAFTKV_AUDIT_LOGS", "secret", "RAFTKV_AUDIT_LOG to"),
+        ("RAFTKV_AUDIT_LOG_FILE", "secret", "RAFTKV_AUDIT_LOG to"),
     ],
 )
 def test_node_refuses_to_start_if_security_variable_has_no_effect(
@@ -80,7 +83,12 @@ def test_node_starts_if_protection_is_configured_elsewhere(tmp_path: Path) -> No
 
 def test_node_starts_with_variables_that_ask_for_no_protection() -> None:
     run_serve(RAFTKV_TOKEN="secret", RAFTKV_TOKEN_FILE="", RAFTKV_CA="", RAFTKV_CLIENT_CERT="app.crt")
-    run_serve(RAFTKV_TLS="false", RAFTKV_CLIENT_CERT_AUTH="false", RAFTKV_TLS_PORT="tcp://192.0.2.1:8000")
+    run_serve(
+        RAFTKV_TLS="false",
+        RAFTKV_AUDIT="off",
+        RAFTKV_CLIENT_CERT_AUTH="false",
+        RAFTKV_TLS_PORT="tcp://192.0.2.1:8000",
+    )
 
 
 def test_variables_of_all_commands_are_known() -> None:
