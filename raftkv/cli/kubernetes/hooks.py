@@ -11,7 +11,7 @@ import click
 from raftkv import RaftkvError, backup
 from raftkv.backup.errors import BackupError, OnlyOneGroup
 from raftkv.base.restore_fingerprint import compute_restore_fingerprint
-from raftkv.base.timestamps import parse_time_or_age
+from raftkv.base.timestamps import parse_past_time
 from raftkv.cli.kubernetes.api import InClusterKubernetesClient
 from raftkv.cli.kubernetes.release import HelmReleaseChange, HelmReleasePreparer
 from raftkv.cli.options import combine_options, connect, parse_endpoints
@@ -94,7 +94,7 @@ def verify_backup(restore_from: str, restore_at: str, restore_name: str, endpoin
             click.echo("The cluster was already restored from this backup")
             return
     try:
-        restore_time = None if restore_at in ("", "latest") else parse_time_or_age(restore_at)
+        restore_time = None if restore_at in ("", "latest") else parse_past_time(restore_at)
         # A release is one cluster, so it restores only one group anyway.
         with suppress(OnlyOneGroup):
             backup.verify(restore_from, moment=restore_time)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from contextlib import nullcontext
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -219,6 +220,15 @@ def test_restore_is_rejected_if_backup_is_missing_or_time_is_invalid(
     assert result.exit_code == 1
     assert "Restore refused" in result.output
     assert reason in result.output
+
+
+def test_restore_is_rejected_if_local_time_occurred_twice(tmp_path: Path) -> None:
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("TZ", "CET-1CEST,M3.5.0,M10.5.0/3")
+        time.tzset()
+        result = verify_backup(tmp_path, "2025-10-26T02:30")
+    time.tzset()
+    assert "Restore refused: 2025-10-26T02:30 occurred twice" in result.output
 
 
 def test_verify_backup_hook_passes_without_backup_once_restore_has_finished(
