@@ -140,6 +140,11 @@ ALL = (
         scenario=scenarios.many_jobs,
     ),
     Mutant(
+        "removed group keeps its log",
+        (edit(PurgeEraser, "_purged_revision", "machine.shards is None", "True"),),
+        scenario=scenarios.purge_while_group_is_removed,
+    ),
+    Mutant(
         "hot keys not evicted first",
         ((Evictor, "_choose_keys", lambda *_: False),),
         scenario=scenarios.floods,

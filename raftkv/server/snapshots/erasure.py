@@ -89,7 +89,10 @@ class PurgeEraser:
 
     @property
     def _purged_revision(self) -> int:
-        return self._context.machine.timeline.purged_revision
+        """The last purge. A group that was out of its store may miss some, so its history's reset counts."""
+        machine = self._context.machine
+        timeline = machine.timeline
+        return max(timeline.purged_revision, 0 if machine.shards is None else timeline.start_after_revision)
 
     def check(self) -> None:
         """Request a round if the state has a new purge. Call this regularly."""
@@ -106,7 +109,7 @@ class PurgeEraser:
         while True:
             await self._has_new_purge.wait()
             await poll_until(self._is_batch_complete)
-            await self._wait_for_archive(self._noticed_revision)
+            await self._wait_for_archive(self._context.machine.timeline.purged_revision)
             await poll_until(self._can_take_snapshot)
             self.check()
             revision = self._noticed_revision
