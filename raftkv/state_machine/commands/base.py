@@ -60,7 +60,10 @@ class CommandStruct(Struct, array_like=True, forbid_unknown_fields=True, frozen=
 
     @property
     def feature_level(self) -> int:
-        """The feature level that introduced this class. Nested structs may need a higher level."""
+        """The feature level that introduced this class. Nested structs may need a higher level.
+
+        Override this if a later level has allowed more values in a field, such as a new enum member.
+        """
         return COMMAND_LEVELS[type(self).__name__]
 
     def walk(self) -> Iterator[CommandStruct]:

@@ -16,7 +16,7 @@ from collections.abc import Mapping
 # The level of a new state machine. Also assumed for a member that doesn't report its level.
 OLDEST_LEVEL = 1
 # The highest level that this release supports.
-FEATURE_LEVEL = 1
+FEATURE_LEVEL = 2
 
 # The structs that the first release understands. Never add to this list.
 _FIRST_RELEASE_COMMANDS = """

@@ -11,14 +11,14 @@ from tools.harness.encoded import encode_level
 
 
 class StateMachineHarness:
-    """A state machine at the latest feature level. Each call applies one batch and records it in ``log``."""
+    """A state machine at a feature level. Each call applies one batch and records it in ``log``."""
 
-    def __init__(self) -> None:
+    def __init__(self, level: int | None = None) -> None:
         self.machine = KvMachine()
         self.seq = 0
         self.time_ms = 0
         self.log: list[tuple[int, bytes]] = []
-        self.execute(encode_level(FEATURE_LEVEL))
+        self.execute(encode_level(level or FEATURE_LEVEL))
 
     def execute(self, command: bytes) -> Any:
         return self.execute_batch([command])[0]
