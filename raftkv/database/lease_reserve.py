@@ -1,9 +1,9 @@
-"""A reserve of leases for locks, services and workers, which keys with a TTL may not use.
+"""Admission control for keys with a TTL, each of which has an implicit lease.
 
-Each key with a TTL has an implicit lease, so such keys could otherwise exhaust the lease table.
+From ``KEY_TTL_LEVEL``, only the quota limits these leases. Before, they count towards ``MAX_LEASES``, except
+for a reserve for locks, services and workers, which keys with a TTL may not use.
 
-The reserve is checked before a command is proposed, because the state machine's results must stay the same as
-in raftkv 0.1.0. As a consequence, in-flight writes on other nodes may use part of the reserve.
+Both are checked before a command is proposed, so in-flight writes on other nodes may exceed them a little.
 """
 
 from __future__ import annotations
@@ -11,8 +11,10 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 
+from raftkv.database.types import Quota
 from raftkv.errors import TooManyLeases
 from raftkv.state_machine.commands.commands import BatchCommand, RequestCommand
+from raftkv.state_machine.commands.feature_levels import KEY_TTL_LEVEL
 from raftkv.state_machine.commands.operations import Put, Txn
 from raftkv.state_machine.engine.machine import KvMachine
 from raftkv.state_machine.store.fair_share import NO_USER
@@ -25,8 +27,9 @@ RESERVED_LEASES = 20_000
 class TtlLeaseLimiter:
     """Admission control for the keys with a TTL that are written through this node."""
 
-    def __init__(self, machine: KvMachine) -> None:
+    def __init__(self, machine: KvMachine, quota: Quota) -> None:
         self._machine = machine
+        self._quota = quota
 
         # The number of leases that in-flight writes will add.
         self._pending_lease_count = 0
@@ -54,8 +57,18 @@ class TtlLeaseLimiter:
         lease = None if row is None else self._machine.leases.get(unpack_lease_id(row))
         return lease is not None and lease.is_implicit
 
+    def estimate_quota_bytes(self, new_lease_count: int) -> int:
+        """Return how much of the quota the new leases will use, together with those of in-flight writes."""
+        if not new_lease_count or self._machine.feature_level < KEY_TTL_LEVEL:
+            return 0
+        current_count = self._machine.leases.key_ttl_count
+        future_count = current_count + self._pending_lease_count + new_lease_count
+        return self._quota.key_ttl_bytes(future_count) - self._quota.key_ttl_bytes(current_count)
+
     def can_admit(self, new_lease_count: int, user: str) -> bool:
         """Return whether the new leases fit outside the reserve, and within the user's fair share."""
+        if self._machine.feature_level >= KEY_TTL_LEVEL:
+            return True
         shares = self._machine.leases.count_by_user
         # ``has_capacity`` checks for only one more lease. Ask it about the last new lease, and deduct the
         # leases that precede it from the capacity.
@@ -71,7 +84,7 @@ class TtlLeaseLimiter:
         lease_pool = "the leases" if user == NO_USER else f"the leases that user {user} may have"
         return TooManyLeases(
             f"each key with a TTL needs a lease, and the rest of {lease_pool} is reserved for locks and "
-            "workers (a fixed limit). Let many keys share one lease, give them shorter TTLs, or delete some",
+            "workers. Upgrade all members, which lifts this limit, or delete some keys with a TTL",
             extra={"reserved_leases": RESERVED_LEASES},
         )
 

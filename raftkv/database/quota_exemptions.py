@@ -40,8 +40,10 @@ from raftkv.state_machine.commands.operations import (
     Txn,
 )
 from raftkv.state_machine.engine.etcd.state import ACCOUNTS_CHANGED_MARKER
-from raftkv.state_machine.store.row import pack_row
-from raftkv.state_machine.store.store import Store
+from raftkv.state_machine.engine.state import MachineState
+from raftkv.state_machine.store.fair_share import NO_USER
+from raftkv.state_machine.store.locks import ELECTION, LOCK
+from raftkv.state_machine.store.row import pack_row, unpack_lease_id
 
 # Exemption limits are computed as if the quota were at least this large.
 _MIN_QUOTA_BYTES = 16 << 20
@@ -55,7 +57,7 @@ class QuotaExemptionKind(IntEnum):
     Kinds that help to free space have higher limits, so that the others can't block them.
     """
 
-    # Granting a lease, or registering a queue worker as waiting for a job.
+    # Granting a lease, requesting a lock, or registering a queue worker as waiting for a job.
     LEASES_AND_WAITERS = 2
     # Claiming a queue's job, which stores a marker key, or moving a value from one key to another.
     CLAIMS_AND_MOVED_VALUES = 4
@@ -86,8 +88,9 @@ class QuotaExemptWrite(NamedTuple):
 class QuotaExemptionPolicy:
     """Decides which writes may exceed the quota, and tracks those that are in flight on this node."""
 
-    def __init__(self, store: Store, quota: Quota) -> None:
-        self._store = store
+    def __init__(self, machine: MachineState, quota: Quota) -> None:
+        self._machine = machine
+        self._store = machine.store
         self._quota = quota
         # The smallest store size seen by an exempt write since a write last fit in the quota, if any.
         self._min_bytes_while_full: int | None = None
@@ -102,22 +105,28 @@ class QuotaExemptionPolicy:
         return self._store.size_bytes + self._quota.overhead_bytes
 
     def observe_size_and_find_exemption(
-        self, command: RequestCommand, adds_bytes: int
+        self, command: RequestCommand, adds_bytes: int, lease_bytes: int
     ) -> QuotaExemptWrite | None:
         """Return the exemption that ``command`` needs, or None to leave it to the ordinary quota check.
 
         ``adds_bytes`` is the size of the client keys and values that the command may store. It doesn't
-        include leases, job claims or accounts. If the command fits, this also records that the store is no
-        longer full.
+        include leases, job claims or accounts. ``lease_bytes`` is for the leases of its keys with a TTL. If
+        the command fits, this also records that the store is no longer full.
         """
         # ``_used_bytes`` is inlined here, because this is on the hot path of writes.
-        if self._store.size_bytes + self._quota.overhead_bytes + adds_bytes <= self._quota.limit_bytes:
+        needed_bytes = self._store.size_bytes + self._quota.overhead_bytes + adds_bytes + lease_bytes
+        if needed_bytes <= self._quota.limit_bytes:
             self._min_bytes_while_full = None
             return None
         if adds_bytes:
             # Client data is only exempt in a transaction that also frees space.
             txn = _unwrap_single_txn(command, adds_bytes)
-            return None if txn is None else self._find_space_freeing_exemption(txn, adds_bytes)
+            exemption = txn and self._find_space_freeing_exemption(txn, adds_bytes, lease_bytes)
+            if exemption is None and _is_lock_request(command):
+                return QuotaExemptWrite(
+                    QuotaExemptionKind.LEASES_AND_WAITERS, self._estimate_stored_bytes(command)
+                )
+            return exemption
         # Every change of users, roles or tokens includes the marker write ``ACCOUNTS_CHANGED_MARKER``.
         if isinstance(command, Txn) and ACCOUNTS_CHANGED_MARKER in command.then:
             return self._find_account_exemption(command)
@@ -127,7 +136,7 @@ class QuotaExemptionPolicy:
             return None
         return QuotaExemptWrite(strictest_kind, self._estimate_stored_bytes(command))
 
-    def observe_size_and_check_limit(self, write: QuotaExemptWrite) -> bool:
+    def observe_size_and_check_limit(self, write: QuotaExemptWrite, user: str) -> bool:
         """Record the full store's size, and return whether ``write`` is within its exemption's limit."""
         used_bytes = self._used_bytes
         quota_bytes = self._quota.limit_bytes
@@ -136,16 +145,16 @@ class QuotaExemptionPolicy:
         # that workers can still drain the store.
         baseline_bytes = max(self._min_bytes_while_full, quota_bytes)
         projected_bytes = used_bytes + self._pending_growth_bytes + write.growth_bytes
-        return projected_bytes <= baseline_bytes + self._allowed_excess_bytes(write)
+        return projected_bytes <= baseline_bytes + self._allowed_excess_bytes(write, user)
 
-    def make_quota_error(self, write: QuotaExemptWrite) -> QuotaExceeded:
+    def make_quota_error(self, write: QuotaExemptWrite, user: str) -> QuotaExceeded:
         """Build the error for a write that ``observe_size_and_check_limit`` has denied."""
         quota = self._quota
         exemption_name = write.kind.name.lower().replace("_", " ")
         return QuotaExceeded(
             f"the store holds {format_size(self._used_bytes)}. "
             f"Its quota of {format_size(quota.limit_bytes)} and "
-            f"its reserve of {format_size(self._allowed_excess_bytes(write))} for {exemption_name} "
+            f"its reserve of {format_size(self._allowed_excess_bytes(write, user))} for {exemption_name} "
             f"are used up: delete keys, revoke leases, or {quota.limit_increase_advice}",
             extra={"size_bytes": self._used_bytes, "quota_bytes": quota.limit_bytes},
         )
@@ -161,11 +170,18 @@ class QuotaExemptionPolicy:
             self._pending_growth_bytes -= write.growth_bytes
             self._pending_freed_keys -= write.freed_keys
 
-    def _allowed_excess_bytes(self, write: QuotaExemptWrite) -> int:
+    def _allowed_excess_bytes(self, write: QuotaExemptWrite, user: str) -> int:
         quota_bytes = int(max(self._quota.limit_bytes, _MIN_QUOTA_BYTES))
-        return quota_bytes * write.kind.limit_percent // 100
+        reserve_bytes = quota_bytes * write.kind.limit_percent // 100
+        if write.kind is not QuotaExemptionKind.LEASES_AND_WAITERS or user == NO_USER:
+            return reserve_bytes
+        # As in ``FairShareQuota``, a user's leases count twice, but half of the reserve is open to everyone.
+        held_bytes = LEASE_OVERHEAD_BYTES * self._machine.leases.count_by_user[user]
+        return reserve_bytes - min(held_bytes, reserve_bytes // 2)
 
-    def _find_space_freeing_exemption(self, txn: Txn, adds_bytes: int) -> QuotaExemptWrite | None:
+    def _find_space_freeing_exemption(
+        self, txn: Txn, adds_bytes: int, lease_bytes: int
+    ) -> QuotaExemptWrite | None:
         """Return the exemption that ``txn`` qualifies for by deleting or replacing keys, or None.
 
         Only puts and single-key deletes in the ``then`` branch count as freeing space. The ``otherwise``
@@ -182,9 +198,13 @@ class QuotaExemptionPolicy:
                     freed_bytes_by_key[operation.key] = existing_bytes
         freed_keys = frozenset(freed_bytes_by_key)
         freed_overhead_bytes = self._overhead_charged_to_quota(KEY_OVERHEAD_BYTES) * len(freed_keys)
+        freed_overhead_bytes += self._next_key_ttl_bytes * sum(map(self._has_key_ttl, freed_keys))
         freed_bytes = sum(freed_bytes_by_key.values()) + freed_overhead_bytes
 
         growth_bytes = self._estimate_stored_bytes(txn) - freed_bytes
+        if not self._next_key_ttl_bytes:
+            # The estimate has omitted the leases, but only the first ones may be free.
+            growth_bytes += lease_bytes
         unused_quota_bytes = max(0, self._quota.limit_bytes - self._used_bytes - self._pending_growth_bytes)
         if growth_bytes <= unused_quota_bytes:
             return QuotaExemptWrite(
@@ -225,7 +245,7 @@ class QuotaExemptionPolicy:
         key_overhead = self._overhead_charged_to_quota(KEY_OVERHEAD_BYTES)
         match command:
             case Put(key=key, value=value, content_type=content_type, lease=lease, ttl_ms=ttl_ms):
-                lease_bytes = self._overhead_charged_to_quota(LEASE_OVERHEAD_BYTES) if ttl_ms else 0
+                lease_bytes = self._next_key_ttl_bytes if ttl_ms else 0
                 row_bytes = _estimate_row_bytes(key, value, content_type, is_leased=bool(lease or ttl_ms))
                 return row_bytes + key_overhead + lease_bytes
             case Increment():
@@ -255,6 +275,16 @@ class QuotaExemptionPolicy:
             case _:
                 assert_never(command)
 
+    @property
+    def _next_key_ttl_bytes(self) -> int:
+        count = self._machine.leases.key_ttl_count
+        return self._quota.key_ttl_bytes(count + 1) - self._quota.key_ttl_bytes(count)
+
+    def _has_key_ttl(self, key: bytes) -> bool:
+        row = self._store.get_row(key)
+        lease = None if row is None else self._machine.leases.get(unpack_lease_id(row))
+        return lease is not None and lease.is_key_ttl
+
     def _existing_row_bytes(self, key: bytes) -> int:
         return 0 if (row := self._store.get_row(key)) is None else len(key) + len(row)
 
@@ -262,6 +292,12 @@ class QuotaExemptionPolicy:
         """Return how much of ``size_bytes`` of Python object overhead counts towards the quota."""
         is_quota_based_on_memory = self._quota.limiting_member is not None
         return size_bytes if is_quota_based_on_memory else 0
+
+
+def _is_lock_request(command: RequestCommand) -> bool:
+    """Return whether ``command`` writes an entry of a lock or an election. Clients can't name such keys."""
+    operations = command.then if isinstance(command, Txn) else [command]
+    return any(isinstance(put, Put) and put.key.startswith((LOCK, ELECTION)) for put in operations)
 
 
 def _unwrap_single_txn(command: RequestCommand, adds_bytes: int) -> Txn | None:

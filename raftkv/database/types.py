@@ -12,6 +12,9 @@ KEY_OVERHEAD_BYTES = 150
 # The memory used per lease, including the set of its keys.
 LEASE_OVERHEAD_BYTES = 600
 
+# This many keys with a TTL don't pay for their leases in a quota that ``--quota-bytes`` sets.
+FREE_KEY_TTLS = 200_000
+
 
 class LeaseState(NamedTuple):
     lease: int
@@ -33,6 +36,18 @@ class Quota:
     # The members whose logs have reached their memory limit and block writes, or "" if there are none. It is
     # formatted for error messages, such as "n1 (the leader)".
     blocking_members_text: str = ""
+
+    def update_overhead(self, key_count: int, lease_count: int, key_ttl_count: int) -> None:
+        """Set ``overhead_bytes`` for a store of this size. ``lease_count`` includes the key TTLs."""
+        self.overhead_bytes = self.key_ttl_bytes(key_ttl_count)
+        if self.limiting_member is not None:
+            other_lease_count = lease_count - key_ttl_count
+            self.overhead_bytes += KEY_OVERHEAD_BYTES * key_count + LEASE_OVERHEAD_BYTES * other_lease_count
+
+    def key_ttl_bytes(self, key_ttl_count: int) -> int:
+        """Return how much the leases of a store's keys with a TTL count towards the limit."""
+        free_count = FREE_KEY_TTLS if self.limiting_member is None else 0
+        return LEASE_OVERHEAD_BYTES * max(0, key_ttl_count - free_count)
 
     @property
     def is_blocked_by_full_log(self) -> bool:

@@ -19,7 +19,7 @@ from raftkv.database.auth.permissions import KeyRangeSet
 from raftkv.database.executor import CommandExecutor
 from raftkv.database.lease_reserve import TtlLeaseLimiter
 from raftkv.database.quota_exemptions import QuotaExemptionPolicy, QuotaExemptWrite
-from raftkv.database.types import Quota
+from raftkv.database.types import LEASE_OVERHEAD_BYTES, Quota
 from raftkv.errors import DiskFull, Overloaded, QuotaExceeded, WorkBudgetExceeded
 from raftkv.state_machine.commands import cost
 from raftkv.state_machine.commands.commands import EtcdEnvelope, RequestCommand
@@ -60,8 +60,8 @@ class WriteAdmission:
         self._store = machine.store
         self._quota = quota
         self._archive = archive
-        self._exemption_policy = QuotaExemptionPolicy(machine.store, quota)
-        self._ttl_lease_limiter = TtlLeaseLimiter(machine)
+        self._exemption_policy = QuotaExemptionPolicy(machine, quota)
+        self._ttl_lease_limiter = TtlLeaseLimiter(machine, quota)
 
     async def admit(
         self,
@@ -83,16 +83,20 @@ class WriteAdmission:
         elif ranges := find_unconditional_range_deletes(command):
             await self._check_deletion_cost(KeyRangeSet(ranges), deadline, idempotency_key, user)
 
-        # Each key with a TTL needs its own lease, and the number of leases is limited.
-        new_lease_count = self._ttl_lease_limiter.count_new_ttl_leases(command)
-        if new_lease_count and not self._ttl_lease_limiter.can_admit(new_lease_count, user):
-            new_lease_count = await self._recheck_lease_limit(command, deadline, idempotency_key, user)
+        # Each key with a TTL needs its own lease, which takes much more memory than a short key.
+        limiter = self._ttl_lease_limiter
+        lease_bytes = 0
+        if new_lease_count := limiter.count_new_ttl_leases(command):
+            if not limiter.can_admit(new_lease_count, user):
+                new_lease_count = await self._recheck_lease_limit(command, deadline, idempotency_key, user)
+            lease_bytes = limiter.estimate_quota_bytes(new_lease_count)
 
         # Check the quota and disk space. Some writes, such as a job's ack, may exceed the quota.
-        exempt_write = self._exemption_policy.observe_size_and_find_exemption(command, adds_bytes)
-        if exempt_write and not self._exemption_policy.observe_size_and_check_limit(exempt_write):
+        policy = self._exemption_policy
+        exempt_write = policy.observe_size_and_find_exemption(command, adds_bytes, lease_bytes)
+        if exempt_write and not policy.observe_size_and_check_limit(exempt_write, user):
             exempt_write = await self._recheck_quota_exemption(
-                command, adds_bytes, deadline, idempotency_key, user
+                command, adds_bytes, deadline, idempotency_key, user, lease_bytes=lease_bytes
             )
         # ``ensure_capacity`` is inlined here, to save a coroutine per write.
         if adds_bytes and not exempt_write and not self._try_admit_bytes(adds_bytes):
@@ -101,6 +105,9 @@ class WriteAdmission:
                 await self._wait_for_capacity(
                     adds_bytes, deadline, idempotency_key, user, waits_for_archive=waits_for_archive
                 )
+
+        if lease_bytes and not exempt_write and not self._fits_with_leases(adds_bytes, new_lease_count):
+            await self._recheck_quota_for_leases(adds_bytes, new_lease_count, deadline, idempotency_key, user)
 
         if new_lease_count or exempt_write:
             return self._reserve(new_lease_count, exempt_write)
@@ -185,15 +192,17 @@ class WriteAdmission:
             await asyncio.sleep(_CAPACITY_POLL_S)
         if self._archive is not None:
             self._archive.local_write_bytes += adds_bytes
-        size_bytes = self.used_bytes
-        if size_bytes + adds_bytes > self._quota.limit_bytes:
-            raise QuotaExceeded(
-                f"the store holds {format_size(size_bytes)}, and this write doesn't fit into its quota of "
-                f"{format_size(self._quota.limit_bytes)}: delete keys, "
-                f"or {self._quota.limit_increase_advice}",
-                extra={"size_bytes": size_bytes, "quota_bytes": self._quota.limit_bytes},
-            )
+        if self.used_bytes + adds_bytes > self._quota.limit_bytes:
+            raise self._make_quota_error("this write")
         await self._consume_disk_budget(adds_bytes, wait_deadline)
+
+    def _make_quota_error(self, write_description: str) -> QuotaExceeded:
+        return QuotaExceeded(
+            f"the store holds {format_size(self.used_bytes)}, and {write_description} doesn't fit into its "
+            f"quota of {format_size(self._quota.limit_bytes)}: delete keys, "
+            f"or {self._quota.limit_increase_advice}",
+            extra={"size_bytes": self.used_bytes, "quota_bytes": self._quota.limit_bytes},
+        )
 
     def _describe_bottleneck(self, *, waits_for_archive: bool) -> str | None:
         """Describe what can't keep up with the writes, or return None if nothing is overloaded.
@@ -250,6 +259,20 @@ class WriteAdmission:
             raise self._ttl_lease_limiter.make_limit_error(user)
         return new_lease_count
 
+    def _fits_with_leases(self, adds_bytes: int, new_lease_count: int) -> bool:
+        lease_bytes = self._ttl_lease_limiter.estimate_quota_bytes(new_lease_count)
+        return self.used_bytes + adds_bytes + lease_bytes <= self._quota.limit_bytes
+
+    async def _recheck_quota_for_leases(
+        self, adds_bytes: int, new_lease_count: int, deadline: float, idempotency_key: str | None, user: str
+    ) -> None:
+        """Catch up with the log, in case keys have expired, and check again. Raises ``QuotaExceeded``."""
+        await self._executor.node_interface.read_barrier(deadline)
+        if not self._fits_with_leases(adds_bytes, new_lease_count) and not self._executor.has_applied(
+            idempotency_key, user
+        ):
+            raise self._make_quota_error(f"this write, with {LEASE_OVERHEAD_BYTES} bytes for each new TTL,")
+
     async def _recheck_quota_exemption(
         self,
         command: RequestCommand,
@@ -257,20 +280,24 @@ class WriteAdmission:
         deadline: float,
         idempotency_key: str | None,
         user: str,
+        *,
+        lease_bytes: int,
     ) -> QuotaExemptWrite | None:
         """Catch up with the log, in case keys were deleted, and check the quota exemption again.
 
         Returns the exemption for ``command``, if any. Raises ``QuotaExceeded``.
         """
         await self._executor.node_interface.read_barrier(deadline)
-        exempt_write = self._exemption_policy.observe_size_and_find_exemption(command, adds_bytes)
+        exempt_write = self._exemption_policy.observe_size_and_find_exemption(
+            command, adds_bytes, lease_bytes
+        )
         if (
             exempt_write is None
-            or self._exemption_policy.observe_size_and_check_limit(exempt_write)
+            or self._exemption_policy.observe_size_and_check_limit(exempt_write, user)
             or self._executor.has_applied(idempotency_key, user)
         ):
             return exempt_write
-        raise self._exemption_policy.make_quota_error(exempt_write)
+        raise self._exemption_policy.make_quota_error(exempt_write, user)
 
     # -- the work budget -------------------------------------------------------------------------------------
 

@@ -19,7 +19,7 @@ from raftkv.base.logs import get_logger
 from raftkv.consensus.quorum import majority_size
 from raftkv.consensus.types import Index, Membership, NodeId
 from raftkv.database.status import LogMemoryReport, MemoryStatus
-from raftkv.database.types import KEY_OVERHEAD_BYTES, LEASE_OVERHEAD_BYTES, Quota
+from raftkv.database.types import Quota
 from raftkv.replica.interfaces import PeerView
 from raftkv.server.environment import NodeContext
 from raftkv.server.housekeeping import LeaderHousekeeper
@@ -96,13 +96,8 @@ class MemoryMonitor:
 
     def refresh_usage(self) -> None:
         """Update the quota's overhead estimate and the backpressure, after entries have been applied."""
-        quota = self.quota
         machine = self._context.machine
-        # Overhead counts only towards a quota that is derived from memory, not towards ``--quota-bytes``.
-        if quota.limiting_member is not None:
-            key_overhead = KEY_OVERHEAD_BYTES * len(machine.store)
-            lease_overhead = LEASE_OVERHEAD_BYTES * len(machine.leases)
-            quota.overhead_bytes = key_overhead + lease_overhead
+        self.quota.update_overhead(len(machine.store), len(machine.leases), machine.leases.key_ttl_count)
         if self._is_log_at_limit or self._snapshots.is_log_over_soft_limit:
             self._update_backpressure()
 

@@ -51,6 +51,7 @@ from raftkv.state_machine.commands.commands import (
 )
 from raftkv.state_machine.commands.cost import (
     CHANGE_COST,
+    KEY_TTL_EXPIRY_COST,
     LEASE_GRANT_COST,
     OPERATION_COST,
     PLAIN_OPERATION_COST,
@@ -59,6 +60,7 @@ from raftkv.state_machine.commands.cost import (
     SHORT_COMMAND_COST,
     WRITE_KIB_COST,
 )
+from raftkv.state_machine.commands.feature_levels import KEY_TTL_LEVEL
 from raftkv.state_machine.commands.operations import (
     Claim,
     Compare,
@@ -139,6 +141,8 @@ class ModelLease(NamedTuple):
     # Whether a put with a TTL created the lease. An implicit lease is removed as soon as no key uses it.
     is_implicit: bool
     user: str
+    # Whether it is an implicit lease from ``KEY_TTL_LEVEL`` on. Simulated clients use no internal keys.
+    is_key_ttl: bool
 
 
 class ModelStateSummary(NamedTuple):
@@ -214,23 +218,25 @@ class StoreModel:
         return value in self._written_values
 
     def begin_entry(self, time_ms: int, work_limit: int) -> None:
-        """Start a log entry with the cluster time ``time_ms``, and revoke expired leases."""
+        """Start a log entry with the cluster time ``time_ms``, and revoke expired leases, key TTLs last."""
         if time_ms < self._time_ms:
             raise InvariantViolation(f"cluster time goes back from {self._time_ms} to {time_ms}")
         self._work_limit = work_limit
         self._entry_steps_used = 0
         self._time_ms = time_ms
         expired = [
-            (lease.expires_at_ms, lease_id)
+            (lease.is_key_ttl, lease.expires_at_ms, lease_id)
             for lease_id, lease in self._leases.items()
             if lease.expires_at_ms <= time_ms
         ]
         expiry_threshold = min(work_limit, SHORT_COMMAND_COST) // _EXPIRY_WORK_DIVISOR
-        for _, lease_id in sorted(expired):
+        for is_key_ttl, _, lease_id in sorted(expired):
             if self._entry_steps_used >= expiry_threshold:
                 break
+            steps_before = self._entry_steps_used
             self._entry_steps_used += OPERATION_COST
-            self._revoke_lease(lease_id)
+            if self._revoke_lease(lease_id) == 1 and is_key_ttl:
+                self._entry_steps_used = steps_before + KEY_TTL_EXPIRY_COST
             self.on_lease_expired(lease_id)
 
     def _revoke_lease(self, lease_id: int) -> int:
@@ -570,9 +576,10 @@ class StoreModel:
         if lease_id == _AUTO_LEASE_ID:
             lease_id = self._next_lease_id
         self._next_lease_id = max(self._next_lease_id, lease_id + 1)
+        is_key_ttl = is_implicit and self._feature_level >= KEY_TTL_LEVEL
         self._leases = {
             **self._leases,
-            lease_id: ModelLease(ttl_ms, self._time_ms + ttl_ms, is_implicit, self._user),
+            lease_id: ModelLease(ttl_ms, self._time_ms + ttl_ms, is_implicit, self._user, is_key_ttl),
         }
         return lease_id
 

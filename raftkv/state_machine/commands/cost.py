@@ -34,6 +34,8 @@ OPERATION_COST = 8
 CHANGE_COST = 16
 # Extra cost of granting a lease, including the implicit lease of a key with a TTL.
 LEASE_GRANT_COST = 8
+# Deleting a key whose own TTL has expired, and its lease. This is done in bulk.
+KEY_TTL_EXPIRY_COST = 4
 # Fixed cost of a range, on top of its rows, because part of the store may have to be sorted.
 RANGE_COST = 150
 # Visiting one row.

@@ -17,6 +17,8 @@ from collections.abc import Mapping
 OLDEST_LEVEL = 1
 # The highest level that this release supports.
 FEATURE_LEVEL = 2
+# From this level, the leases of new keys with a TTL are *key TTLs* (``store/lease.py``).
+KEY_TTL_LEVEL = 2
 
 # The structs that the first release understands. Never add to this list.
 _FIRST_RELEASE_COMMANDS = """

@@ -25,6 +25,8 @@ Puts and deletes without a lease or TTL take fast paths that need no budget.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from itertools import groupby, islice
+from math import ceil
 from typing import assert_never
 
 from raftkv.base.exit_codes import EXIT_CONFIG
@@ -56,6 +58,7 @@ from raftkv.state_machine.commands.commands import (
 )
 from raftkv.state_machine.commands.cost import (
     DEFAULT_WORK_LIMIT,
+    KEY_TTL_EXPIRY_COST,
     OPERATION_COST,
     PLAIN_OPERATION_COST,
     BudgetExceeded,
@@ -98,6 +101,7 @@ from raftkv.state_machine.engine.sharding import moves
 from raftkv.state_machine.engine.snapshot import StateExporter, StateRestorer
 from raftkv.state_machine.engine.state import MachineState
 from raftkv.state_machine.engine.txn import TxnExecutor, TxnFailed, make_no_such_lease_result
+from raftkv.state_machine.store.expiry_index import ExpiryIndex
 from raftkv.state_machine.store.fair_share import NO_USER
 from raftkv.state_machine.store.ordered import Bucket
 from raftkv.state_machine.store.row import unpack_item
@@ -398,7 +402,9 @@ class KvMachine(MachineState):
 
     def _execute_atomically(self, command: _AtomicCommand, budget: WorkBudget) -> Sliced[Result]:
         """Execute a command atomically: commit all of its effects, or roll them back on failure."""
-        txn = TxnExecutor(self.store, self.leases, self.time_ms, budget, self.current_user)
+        txn = TxnExecutor(
+            self.store, self.leases, self.time_ms, budget, self.current_user, feature_level=self.feature_level
+        )
         try:
             if isinstance(command, GrantLease):
                 return txn.grant_lease(command.ttl_ms, command.lease, command.key)
@@ -454,7 +460,7 @@ class KvMachine(MachineState):
     # -- time and leases -------------------------------------------------------------------------------------
 
     def _advance_time_and_expire_leases(self, time_ms: int) -> Sliced[None]:
-        """Advance the clocks, and remove expired leases together with their keys.
+        """Advance the clocks, and remove expired leases together with their keys. Key TTLs come last.
 
         Expiry stops at half of the postponement threshold, to leave room for the entry's commands. Later
         entries remove the remaining expired leases, which can still be renewed until then. A lease is removed
@@ -466,15 +472,40 @@ class KvMachine(MachineState):
         self.time_ms = time_ms
         self.store.history.time_ms = time_ms
         self.store.history.free_compacted()
-        while (
-            self.leases.next_expiry_at_ms <= time_ms
-            and self._entry_cost < postponement_threshold_steps(self._command_work_limit) // 2
-        ):
-            lease_id = self.leases.find_first_expired(time_ms)
-            if lease_id is None:
+        if self.leases.next_expiry_at_ms <= time_ms:
+            yield from self._expire_leases(self.leases.other_expiries, self._expire_one_by_one)
+            yield from self._expire_leases(self.leases.key_ttl_expiries, self._expire_key_ttls)
+
+    @property
+    def _steps_left_for_expiry(self) -> int:
+        return postponement_threshold_steps(self._command_work_limit) // 2 - self._entry_cost
+
+    def _expire_leases(self, index: ExpiryIndex, expire: Callable[[list[int]], Sliced[None]]) -> Sliced[None]:
+        """Pass the expired leases of ``index`` to ``expire``, oldest first, while steps are left."""
+        while index.next_expiry_at_ms <= self.time_ms and (steps := self._steps_left_for_expiry) > 0:
+            # No lease costs less than this, and the last one may overshoot.
+            limit = ceil(steps / KEY_TTL_EXPIRY_COST)
+            yield from expire((yield from index.list_expired(self.time_ms, limit)))
+
+    def _expire_one_by_one(self, lease_ids: list[int]) -> Sliced[None]:
+        for lease_id in lease_ids:
+            if self._steps_left_for_expiry <= 0:
                 return
             self._entry_cost += OPERATION_COST
             yield from self._delete_lease_and_keys(lease_id)
+
+    def _expire_key_ttls(self, lease_ids: list[int]) -> Sliced[None]:
+        """Delete keys in bulk, each in its own revision. A lease with more keys is deleted as usual."""
+        leased_keys = self.store.leased_keys
+        for has_one_key, run in groupby(lease_ids, lambda lease: leased_keys.key_counts.get(lease) == 1):
+            if not has_one_key:
+                yield from self._expire_one_by_one(list(run))
+                continue
+            affordable = islice(run, max(0, ceil(self._steps_left_for_expiry / KEY_TTL_EXPIRY_COST)))
+            if deletions := [(leased_keys.get_first_key(lease), None, None) for lease in affordable]:
+                self._entry_cost += KEY_TTL_EXPIRY_COST * len(deletions)
+                self.store.apply_writes(deletions)
+                yield from self._remove_empty_implicit_leases()
 
     def _revoke_lease(self, lease_id: int) -> Sliced[Result]:
         if self.leases.get(lease_id) is None:

@@ -40,6 +40,10 @@ class LeasedKeyIndex:
         index_end = _pack_index_bound(lease, _END) if end is None else prefix + end
         return map(_get_attached_key, self._keys.iter_ascending(prefix + start, index_end))
 
+    def get_first_key(self, lease: int) -> bytes:
+        """Return the smallest key of a lease that has keys."""
+        return next(self.iter_keys(lease))
+
     def add(self, lease: int, key: bytes) -> None:
         self._keys.add(_pack_index_bound(lease, _START) + key, key)
         self.key_counts[lease] = self.key_counts.get(lease, 0) + 1

@@ -1,4 +1,4 @@
-"""Tests for the lease reserve: keys with a TTL can't use up the leases that locks and workers need."""
+"""Tests that at feature level 1, keys with a TTL can't use up the leases that locks and workers need."""
 
 from __future__ import annotations
 
@@ -27,6 +27,12 @@ def few_leases(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(lease_reserve, "RESERVED_LEASES", 8)
 
 
+@pytest.fixture
+def node(node: RestNode) -> RestNode:
+    node.service.machine.feature_level = 1
+    return node
+
+
 def ttl_puts(*keys: object) -> list[object]:
     return [{"put": {"key": str(key), "value": "", "ttl": "1h"}} for key in keys]
 
@@ -47,6 +53,7 @@ def test_locks_services_and_workers_get_leases_after_ttl_keys_hit_limit(
     loop: MemoryLoop, write: str, *, has_user: bool
 ) -> None:
     with closing(RestNode(loop, root_token=ROOT_TOKEN if has_user else None)) as node:
+        node.service.machine.feature_level = 1
         curl = RestQueueClient(node)
         if has_user:
             curl = replace(curl, headers=tuple(create_accounts(node).headers["everywhere"]))
@@ -79,3 +86,14 @@ def test_ttl_renewal_and_idempotent_retry_succeed_at_ttl_key_limit(node: RestNod
     assert curl.request_error_code("PUT /v1/kv/new?ttl=1h") == TOO_MANY_LEASES
     curl.request_ok("PUT /v1/kv/0?ttl=1h")
     assert curl.with_idempotency_key("key").request_ok("PUT /v1/kv/gone?ttl=1h") == first
+
+
+def test_next_feature_level_lifts_the_limit_and_keeps_the_reserve(node: RestNode) -> None:
+    curl = RestQueueClient(node)
+    curl.request_ok("POST /v1/txn", then=ttl_puts(*range(12)))
+    assert curl.request_error_code("PUT /v1/kv/new?ttl=1h") == TOO_MANY_LEASES
+    node.service.machine.feature_level = 2
+    curl.request_ok("POST /v1/txn", then=ttl_puts(*range(12, 50)))
+    for _ in range(8):
+        curl.request_ok("POST /v1/leases", ttl="1h")
+    assert curl.request_error_code("POST /v1/leases", ttl="1h") == TOO_MANY_LEASES

@@ -15,14 +15,12 @@ import pytest
 
 from raftkv.config import parse_cluster_members
 from raftkv.consensus.types import Index, Learner, Membership, NodeId
-from raftkv.database.types import Quota
+from raftkv.database.types import KEY_OVERHEAD_BYTES, LEASE_OVERHEAD_BYTES, Quota
 from raftkv.errors import Overloaded, QuotaExceeded
 from raftkv.replica.interfaces import PeerView
 from raftkv.server import memory
 from raftkv.server.housekeeping import LeaderHousekeeper
 from raftkv.server.monitors.memory import (
-    KEY_OVERHEAD_BYTES,
-    LEASE_OVERHEAD_BYTES,
     MemoryMonitor,
     members_blocking_writes,
 )

@@ -15,10 +15,12 @@ from raftkv.state_machine.store.lease import (
     Lease,
     LeaseTable,
 )
+from raftkv.state_machine.store.slices import run_to_completion
 
 FIRST_SHARDED = 256
 SHARD_OF = {MIN_ID: NO_SHARD, -1: NO_SHARD, 1: NO_SHARD, 256: 0, 257: 1, 513: 1, 769: 1, MAX_ID: 255}
-IMPLICIT_IDS = {1, 257, 769}  # implicit leases, each created for one key's TTL
+IMPLICIT_IDS = {1, 256, 257, 769}  # implicit leases, each created for one key
+KEY_TTL_IDS = {1, 257, 769}
 _STEPS = [*["grant", "resume"] * 2, "renew", "remove", "remove own", "hold", "restart", "restore", "wait"]
 
 
@@ -33,7 +35,7 @@ def _restarted(rows: dict[int, Lease]) -> LeaseTable:
 def _paused_lease(lease: int, ttl_ms: int) -> Lease:
     """Return a paused lease with its full TTL remaining."""
     expires_ms = PAUSED_UNSHARDED_EXPIRY_MS if SHARD_OF[lease] == NO_SHARD else PAUSE_OFFSET_MS + ttl_ms
-    return Lease(ttl_ms, expires_ms, lease in IMPLICIT_IDS)
+    return Lease(ttl_ms, expires_ms, lease in IMPLICIT_IDS, is_key_ttl=lease in KEY_TTL_IDS)
 
 
 def _shift_expiry(row: Lease, by_ms: int) -> Lease:
@@ -64,8 +66,9 @@ def test_lease_expiry_matches_model_across_pause_resume_and_restart(
             leases.add(lease, _paused_lease(lease, ttl_ms))
             expected[lease] = _paused_lease(lease, ttl_ms)
         elif step == "grant" and lease not in expected:
-            leases.grant(ttl_ms, now_ms, is_implicit=lease in IMPLICIT_IDS, lease_id=lease)
-            expected[lease] = Lease(ttl_ms, now_ms + ttl_ms, lease in IMPLICIT_IDS)
+            is_implicit, is_key_ttl = lease in IMPLICIT_IDS, lease in KEY_TTL_IDS
+            leases.grant(ttl_ms, now_ms, is_implicit=is_implicit, is_key_ttl=is_key_ttl, lease_id=lease)
+            expected[lease] = Lease(ttl_ms, now_ms + ttl_ms, is_implicit, is_key_ttl=is_key_ttl)
         elif step == "renew" and shard not in paused and leases.keep_alive(lease, now_ms):
             expected[lease] = expected[lease]._replace(expires_at_ms=now_ms + expected[lease].ttl_ms)
         elif step == "remove":
@@ -101,9 +104,17 @@ def test_lease_expiry_matches_model_across_pause_resume_and_restart(
         expiries = [
             (row.expires_at_ms, each) for each, row in expected.items() if SHARD_OF[each] not in paused
         ]
-        first_ms, first = min(expiries, default=(float("inf"), 0))
-        assert leases.next_expiry_at_ms <= first_ms
-        assert leases.find_first_expired(now_ms) == (first if first_ms <= now_ms else None)
+        assert all(leases.next_expiry_at_ms <= at_ms for at_ms, _ in expiries)
+        assert leases.key_ttl_count == len(expected.keys() & KEY_TTL_IDS)
+        expired = [each for at_ms, each in sorted(expiries) if at_ms <= now_ms]
+        limit = 1 + ttl_ms % 3
+        for index, ids in (
+            (leases.key_ttl_expiries, KEY_TTL_IDS),
+            (leases.other_expiries, SHARD_OF.keys() - KEY_TTL_IDS),
+        ):
+            listed = run_to_completion(index.list_expired(now_ms, limit))
+            assert listed == [each for each in expired if each in ids][:limit]
+            assert (index.next_expiry_at_ms <= now_ms) == bool(listed)
 
 
 def test_lease_snapshot_iterator_ignores_later_changes() -> None:
