@@ -121,7 +121,9 @@ class QuotaExemptionPolicy:
         if adds_bytes:
             # Client data is only exempt in a transaction that also frees space.
             txn = _unwrap_single_txn(command, adds_bytes)
-            exemption = txn and self._find_space_freeing_exemption(txn, adds_bytes, lease_bytes)
+            exemption = (
+                None if txn is None else self._find_space_freeing_exemption(txn, adds_bytes, lease_bytes)
+            )
             if exemption is None and _is_lock_request(command):
                 return QuotaExemptWrite(
                     QuotaExemptionKind.LEASES_AND_WAITERS, self._estimate_stored_bytes(command)
