@@ -118,7 +118,8 @@ class LeaderHousekeeper:
             if level > machine.feature_level:
                 return RaiseFeatureLevel(level)
         if _next_tick_at_ms(machine) <= cluster_time_ms:
-            return Tick()
+            # Any entry expires leases. A mass expiry takes many entries, and its deletions fill the history.
+            return self._next_trim_command(cluster_time_ms) or Tick()
 
         # Revisions are dated by the wall-clock time in log entries. Even an idle cluster sometimes needs a
         # new entry for that, such as after a clock was set back.

@@ -114,6 +114,16 @@ async def test_mass_lease_expiry_uses_several_log_entries_within_one_housekeepin
     await asyncio.gather(running, return_exceptions=True)
 
 
+async def test_history_is_trimmed_while_leases_are_overdue() -> None:
+    table = FakeLockNode()
+    await table.propose(encode_put(b"key", b"", ttl_ms=1000), float("inf"))
+    await advance(1001)
+    housekeeper = housekeeping(table)
+    assert housekeeper._next_command() == Tick()
+    housekeeper.min_trim_revision = 1
+    assert housekeeper._next_command() == TrimHistory(1)
+
+
 @pytest.mark.parametrize(("ttl_ms", "due_ms"), [(4_000, 1_000), (3_600_000, 10_000), (None, None)])
 async def test_periodic_clock_tick_command_is_due_only_while_leases_exist(
     ttl_ms: int | None, due_ms: int | None
