@@ -71,7 +71,7 @@ class CallErrorTracker:
 
     @property
     def _is_write(self) -> bool:
-        return self._request.method != "GET"
+        return self._request.is_write
 
     def record_outcome_or_raise_if_applied(self, error: RaftkvError) -> RaftkvError:
         """Record an attempt's outcome, and return the error as the application should see it.

@@ -364,7 +364,7 @@ class RequestSender:
 
 
 def _make_wrong_cluster_error(request: Request, endpoint: str) -> WrongCluster:
-    outcome = Outcome.NOT_APPLIED if request.method == "GET" else Outcome.UNKNOWN
+    outcome = Outcome.UNKNOWN if request.is_write else Outcome.NOT_APPLIED
     return WrongCluster(
         f"{endpoint} belongs to a different cluster than the first node that responded", outcome=outcome
     )
@@ -375,6 +375,6 @@ def _to_client_error(failure: RequestNotSent | NoResponse, request: Request, end
     if isinstance(failure, NonNodeResponseError):
         return make_invalid_response_error(endpoint, failure.status)
     error_type = StaleConnection if isinstance(failure, IdleConnectionClosed) else Unreachable
-    if isinstance(failure, RequestNotSent) or request.method == "GET":
+    if isinstance(failure, RequestNotSent) or not request.is_write:
         return error_type(f"{endpoint}: {failure}")
     return error_type(f"{endpoint}: {failure}. {UNKNOWN_OUTCOME_MESSAGE}", outcome=Outcome.UNKNOWN)

@@ -210,7 +210,7 @@ async def _observe_recipe_request(
         return await original(executor, request, *args, **options)
     run = get_program_run(process_loop)
     request_text = f"{request.method} {request.path}"
-    is_write = request.method != "GET"
+    is_write = request.is_write
     write_id = object()
     await run.faults.maybe_inject_fault_around_request(process_loop)
     # An idle long poll would attract the faults that are aimed at other processes' commits.

@@ -43,6 +43,7 @@ ARGUMENTS: dict[str, Any] = {
     **dict.fromkeys(("part", "body"), b"{}"),
     **dict.fromkeys(("user", "node", "old", "new", "peer", "address", "url"), "a:1"),
     "error": "a",
+    "keys": ["a"],
     "parties": 2,
     "txn": Txn(then=(Put("a", "1"),)),
     "operations": [Put("a", "1")],
