@@ -174,7 +174,7 @@ class RequestTimeout(RaftkvError):
 
 
 class NotANumber(RaftkvError):
-    """The key can't be incremented, because its value isn't a decimal integer."""
+    """A value can't be incremented or compared with an integer, because it isn't a decimal integer."""
 
     status = 409
     code = "not_a_number"
@@ -187,6 +187,14 @@ class NumberTooLarge(RaftkvError):
     status = 409
     code = "number_too_large"
     title = "Number is too large"
+
+
+class OutOfBounds(RaftkvError):
+    """An increment would take the counter below its ``min`` or above its ``max``, so nothing was changed."""
+
+    status = 409
+    code = "out_of_bounds"
+    title = "Counter would be out of bounds"
 
 
 class RevisionCompacted(RaftkvError):

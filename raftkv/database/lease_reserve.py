@@ -15,7 +15,7 @@ from raftkv.database.types import Quota
 from raftkv.errors import TooManyLeases
 from raftkv.state_machine.commands.commands import BatchCommand, RequestCommand
 from raftkv.state_machine.commands.feature_levels import KEY_TTL_LEVEL
-from raftkv.state_machine.commands.operations import Put, Txn
+from raftkv.state_machine.commands.operations import BoundedIncrement, Put, Txn
 from raftkv.state_machine.engine.machine import KvMachine
 from raftkv.state_machine.store.fair_share import NO_USER
 from raftkv.state_machine.store.lease import MAX_LEASES
@@ -42,6 +42,8 @@ class TtlLeaseLimiter:
                 if command.ttl_ms and command.key >= FIRST_CLIENT_KEY and not self._has_ttl(command.key):
                     return 1
                 return 0
+            case BoundedIncrement() if command.ttl_ms:
+                return int(self._machine.store.get_row(command.key) is None)
             case Txn():
                 return max(
                     sum(map(self.count_new_ttl_leases, command.then)),

@@ -30,6 +30,7 @@ from raftkv.state_machine.commands.etcd import EtcdGrant
 from raftkv.state_machine.commands.operations import (
     CLAIM_SUFFIX,
     MAX_RECEIPT_BYTES,
+    BoundedIncrement,
     Claim,
     Delete,
     DeleteRange,
@@ -250,6 +251,10 @@ class QuotaExemptionPolicy:
                 lease_bytes = self._next_key_ttl_bytes if ttl_ms else 0
                 row_bytes = _estimate_row_bytes(key, value, content_type, is_leased=bool(lease or ttl_ms))
                 return row_bytes + key_overhead + lease_bytes
+            case BoundedIncrement() if command.ttl_ms:
+                return self._estimate_stored_bytes(
+                    Put(command.key, _LONGEST_INCREMENT_VALUE, ttl_ms=command.ttl_ms)
+                )
             case Increment():
                 return _estimate_row_bytes(command.key, _LONGEST_INCREMENT_VALUE) + key_overhead
             case Claim():

@@ -101,7 +101,14 @@ _FAULT_KINDS = (
     THROTTLE_UPLINK,
 )
 _OPERATOR_REQUESTS = ("membership change", "compaction", "snapshot", "transfer")
-_COMMAND_REJECTIONS = ("lease_exists", "no_such_lease", "not_a_number", "too_costly")
+_COMMAND_REJECTIONS = (
+    "lease_exists",
+    "no_such_lease",
+    "not_a_number",
+    "not_comparable",
+    "out_of_bounds",
+    "too_costly",
+)
 
 # All probes, in the order in which ``raftkv simulate`` prints them.
 PROBES = (

@@ -100,6 +100,7 @@ def check_keys(shell: Shell) -> None:
     shell.run("exec --prefix config/ true")
     shell.run("txn -", stdin='{"then": [{"put": {"key": "a", "value": "1"}}]}')
     shell.run("batch -", stdin='{"ops": [{"put": {"key": "b", "value": "2"}}]}')
+    shell.run("increment visits --max 10")
     shell.run("du")
     (shell.directory / "keys.jsonl").write_text(shell.run("export"))
     shell.run("import keys keys.jsonl")

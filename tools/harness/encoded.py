@@ -69,6 +69,12 @@ def encode_increment(key: bytes, by: int) -> bytes:
     return _pack(8, key, by)
 
 
+def encode_bounded_increment(
+    key: bytes, by: int, minimum: int | None = None, maximum: int | None = None, ttl_ms: int = 0
+) -> bytes:
+    return _pack(30, key, by, minimum, maximum, ttl_ms)
+
+
 def encode_claim(start: bytes, end: bytes | None, lease: int = 0, waiter: bytes = b"") -> bytes:
     return _pack(20, start, end, lease, waiter)
 

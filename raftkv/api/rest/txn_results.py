@@ -39,6 +39,7 @@ from raftkv.state_machine.commands.results import (
     PutResult,
     RangeResult,
     RejectedResult,
+    RejectionCode,
     TxnResult,
 )
 from raftkv.state_machine.store.row import to_stored_key
@@ -191,6 +192,9 @@ def add_keys_to_increment_error(error: RaftkvError, operation: AnyOperation) -> 
     The state machine knows the exact key, but must not add it: the message is stored for idempotent retries
     and counts toward their storage limit, so it must be identical in all releases.
     """
+    # The error of a comparison already names its key.
+    if isinstance(error.result, RejectedResult) and error.result.reason is RejectionCode.NOT_COMPARABLE:
+        return
     if isinstance(error, NotANumber | NumberTooLarge):
         keys = list(dict.fromkeys(_iter_incremented_keys(operation)))
         quoted_keys = [repr(key.decode("utf-8", "backslashreplace")) for key in keys[:_MAX_KEYS_IN_ERROR]]

@@ -155,8 +155,10 @@ def _iter_argument_phrases(command: Mapping[str, Any]) -> Iterator[str]:
     # An import from etcd is split into parts, and each command wraps one of them.
     if "part" in command:
         yield f"[{format_commands([command['part']])}]"
-    # Show all non-zero integer fields. The exact type check excludes booleans.
-    yield from (f"{name}={value}" for name, value in command.items() if type(value) is int and value)
+    # Show the integer fields, but 0 only as a bound. The exact type check excludes booleans.
+    for name, value in command.items():
+        if type(value) is int and (value or name in ("min", "max")):
+            yield f"{name}={value}"
     if "compares" in command:
         yield f"if {format_count(len(command['compares']), 'comparison')}"
     for name in _NESTED_COMMAND_FIELDS:

@@ -34,6 +34,7 @@ from raftkv.state_machine.commands.commands import (
     SequencedCommand,
 )
 from raftkv.state_machine.commands.operations import (
+    BoundedIncrement,
     Compare,
     CompareOperator,
     CompareTarget,
@@ -325,9 +326,17 @@ class CommandGenerator:
 
     def _draw_increment(self) -> Operation:
         """Return an increment, usually of a key that only ever holds numbers."""
-        use_counter_key = self._random.random() < 0.85
-        key = self._draw_counter_key() if use_counter_key else self.draw_key()
-        return Increment(key, by=_INCREMENT_AMOUNT)
+        random = self._random
+        key = self._draw_counter_key() if random.random() < 0.85 else self.draw_key()
+        if random.random() < 0.5:
+            return Increment(key, by=_INCREMENT_AMOUNT)
+        return BoundedIncrement(
+            key,
+            by=_INCREMENT_AMOUNT * random.choice((-2, -1, -1, 0, 1, 1)),
+            min=random.choice((None, 0, _INCREMENT_AMOUNT)),
+            max=random.choice((None, _INCREMENT_AMOUNT, 4 * _INCREMENT_AMOUNT)),
+            ttl_ms=random.choice((0, random.choice(self._plan.features.ttl_choices_ms))),
+        )
 
     def _draw_delete_range(self) -> Operation:
         start = self.draw_key()
@@ -336,13 +345,16 @@ class CommandGenerator:
     def _draw_compare(self, mod_revisions: dict[bytes, int]) -> Compare:
         random = self._random
         key = self.draw_key()
-        target = random.choice(list(CompareTarget))
+        target = random.choice((CompareTarget.VALUE, CompareTarget.VALUE, *CompareTarget))
         operator = random.choice((CompareOperator.EQUAL, *CompareOperator))
         operand: int | bytes = mod_revisions.get(key, 0) if random.random() < 0.7 else random.randrange(4)
         if target is CompareTarget.VALUE:
             # Compare a counter with a value that it can actually reach.
-            key = self._draw_counter_key()
-            operand = b"%d" % (_INCREMENT_AMOUNT * random.randrange(9))
+            number = _INCREMENT_AMOUNT * random.randrange(-1, 9)
+            operand = random.choice((number, b"%d" % number))
+            # The other keys rarely hold integers.
+            if random.random() < 0.7:
+                key = self._draw_counter_key()
         elif target is CompareTarget.EXISTS:
             operand = random.randrange(2)
         # None compares a single key, and b"" a range without an upper bound.

@@ -62,6 +62,7 @@ from raftkv.state_machine.commands.cost import (
 )
 from raftkv.state_machine.commands.feature_levels import KEY_TTL_LEVEL
 from raftkv.state_machine.commands.operations import (
+    BoundedIncrement,
     Claim,
     Compare,
     CompareOperator,
@@ -131,6 +132,8 @@ _COMPARISON_FUNCTIONS: dict[int, Callable[[Any, Any], bool]] = {
     CompareOperator.NOT_EQUAL: operator.ne,
     CompareOperator.LESS: operator.lt,
     CompareOperator.GREATER: operator.gt,
+    CompareOperator.LESS_OR_EQUAL: operator.le,
+    CompareOperator.GREATER_OR_EQUAL: operator.ge,
 }
 
 
@@ -409,6 +412,9 @@ class StoreModel:
             case DeleteRange(start, end, limit):
                 self._budget.spend(OPERATION_COST + RANGE_COST)
                 return self._execute_delete_range(start, end, limit)
+            case BoundedIncrement(key, by, minimum, maximum, ttl_ms):
+                self._budget.spend(OPERATION_COST + CHANGE_COST + (LEASE_GRANT_COST if ttl_ms else 0))
+                return self._execute_increment(key, by, minimum if by < 0 else maximum, ttl_ms)
             case Increment(key, by):
                 self._budget.spend(OPERATION_COST + CHANGE_COST)
                 return self._execute_increment(key, by)
@@ -464,16 +470,23 @@ class StoreModel:
             self._stage_delete(key)
         return DeleteResult(delete_count, self._current_revision, more=delete_count < len(rows))
 
-    def _execute_increment(self, key: bytes, by: int) -> IncrementResult:
+    def _execute_increment(
+        self, key: bytes, by: int, bound: int | None = None, ttl_ms: int = 0
+    ) -> IncrementResult:
+        """Add to a counter. ``bound`` is the limit in the direction of ``by``."""
         current = self._get_key_state(key)
         self._budget.spend(compute_read_cost([current]))
-        digits = b"0" if current.value is None else current.value
-        if len(digits) > _MAX_NUMBER_CHARACTERS or not digits.removeprefix(b"-").isdigit():
+        if not _is_counter(current):
             raise self._make_abort_error(RejectionCode.NOT_A_NUMBER)
-        value = int(digits) + by
+        value = int(current.value or 0) + by
+        if bound is not None and (value - bound) * by > 0:
+            raise self._make_abort_error(RejectionCode.OUT_OF_BOUNDS)
         if abs(value) >= _NUMBER_LIMIT:
             raise self._make_abort_error(RejectionCode.NUMBER_TOO_LARGE)
-        version = self._stage_write(key, b"%d" % value, current.lease)
+        lease_id = current.lease
+        if ttl_ms and current.value is None:
+            lease_id = self._grant_lease(_AUTO_LEASE_ID, ttl_ms, is_implicit=True)
+        version = self._stage_write(key, b"%d" % value, lease_id)
         return IncrementResult(value, self.keys.revision + 1, version)
 
     def _execute_claim(
@@ -619,7 +632,12 @@ class StoreModel:
         current = self._get_key_state(compare.key)
         if compare.target == CompareTarget.VALUE:
             self._budget.spend(compute_read_cost([current]))
+        self._abort_if_not_comparable(current, compare)
         return _is_comparison_true(current, compare)
+
+    def _abort_if_not_comparable(self, key_state: ModelKeyState, compare: Compare) -> None:
+        if not _is_comparable(key_state, compare):
+            raise self._make_abort_error(RejectionCode.NOT_COMPARABLE)
 
     def _evaluate_range_compare(self, compare: Compare) -> bool:
         """Return whether the comparison holds for every key of its range. An empty ``end`` is unbounded."""
@@ -632,12 +650,14 @@ class StoreModel:
             holds = _is_comparison_true(ABSENT, compare)
         for _, key_state in rows:
             visited.append(key_state)
-            holds = _is_comparison_true(key_state, compare)
+            holds = _is_comparable(key_state, compare) and _is_comparison_true(key_state, compare)
             # For EXISTS, the first row decides, because all other rows exist, too.
             if not holds or compare.target == CompareTarget.EXISTS:
                 break
         read_cost = compute_read_cost(visited) if compare.target == CompareTarget.VALUE else 0
         self._budget.spend_on_range_scan(ROW_VISIT_COST * len(visited) + read_cost)
+        if visited:
+            self._abort_if_not_comparable(visited[-1], compare)
         return holds
 
 
@@ -648,9 +668,22 @@ def _encode_job_assignment(job_key: bytes, job_value: bytes) -> bytes:
     return b"%d:" % len(job_key) + job_key + job_value
 
 
+def _is_counter(key_state: ModelKeyState) -> bool:
+    digits = b"0" if key_state.value is None else key_state.value
+    return len(digits) <= _MAX_NUMBER_CHARACTERS and digits.removeprefix(b"-").isdigit()
+
+
+def _compares_counter(compare: Compare) -> bool:
+    return compare.target == CompareTarget.VALUE and isinstance(compare.operand, int)
+
+
+def _is_comparable(key_state: ModelKeyState, compare: Compare) -> bool:
+    return not _compares_counter(compare) or _is_counter(key_state)
+
+
 def _is_comparison_true(key_state: ModelKeyState, compare: Compare) -> bool:
     actual: Any = {
-        CompareTarget.VALUE: key_state.value,
+        CompareTarget.VALUE: int(key_state.value or 0) if _compares_counter(compare) else key_state.value,
         CompareTarget.VERSION: key_state.version,
         CompareTarget.CREATE_REVISION: key_state.create_revision,
         CompareTarget.MOD_REVISION: key_state.mod_revision,

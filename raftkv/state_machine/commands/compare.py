@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterable
 from typing import Any
 
 from raftkv.state_machine.commands.cost import ROW_VISIT_COST, SCAN_PAGE_ROWS, WorkBudget, read_cost
+from raftkv.state_machine.commands.counters import NotComparableError, parse_counter
 from raftkv.state_machine.commands.operations import Compare, CompareOperator, CompareTarget
 from raftkv.state_machine.store.row import unpack_header, unpack_item, unpack_lease_id
 from raftkv.state_machine.store.slices import Sliced
@@ -28,16 +29,26 @@ _OPERATORS: dict[int, Callable[[Any, Any], bool]] = {
     CompareOperator.NOT_EQUAL: operator.ne,
     CompareOperator.LESS: operator.lt,
     CompareOperator.GREATER: operator.gt,
+    CompareOperator.LESS_OR_EQUAL: operator.le,
+    CompareOperator.GREATER_OR_EQUAL: operator.ge,
 }
+
+
+def _read_counter(key: bytes, row: bytes) -> int:
+    if (number := parse_counter(unpack_item(row).value)) is None:
+        raise NotComparableError(key)
+    return number
 
 
 def row_satisfies_comparison(row: bytes | None, compare: Compare) -> bool:
     """Return whether the comparison holds for one key. ``row`` is None if the key doesn't exist.
 
-    For a missing key, all numeric targets are 0, and any comparison of the value is false.
+    A missing key counts as 0, and fails any comparison with bytes. Raises ``NotComparableError``.
     """
     if row is None:
-        return compare.target != CompareTarget.VALUE and _OPERATORS[compare.relation](0, compare.operand)
+        return not isinstance(compare.operand, bytes) and _OPERATORS[compare.relation](0, compare.operand)
+    if compare.reads_value_as_integer:
+        return _OPERATORS[compare.relation](_read_counter(compare.key, row), compare.operand)
     return _OPERATORS[compare.relation](_TARGET_GETTERS[compare.target](row), compare.operand)
 
 
@@ -47,13 +58,15 @@ def range_satisfies_comparison(
     """Return whether the comparison holds for every row in a range, given as pages of ``(key, row)``.
 
     An empty range is treated as one missing key. This generator may yield between pages, so that a long scan
-    doesn't block the node. Raises ``BudgetExceeded`` if the scan costs more than remains in ``budget``.
+    doesn't block the node. Raises ``BudgetExceeded`` if the scan costs more than remains in ``budget``, and
+    ``NotComparableError``.
     """
     target = compare.target
     operand = compare.operand
     get_target = _TARGET_GETTERS[target]
     apply_operator = _OPERATORS[compare.relation]
     reads_values = target == CompareTarget.VALUE
+    reads_counters = compare.reads_value_as_integer
     # Every row in the range exists, so all rows would give the same answer.
     first_row_decides = target == CompareTarget.EXISTS
     max_cost = budget.remaining_steps
@@ -62,14 +75,21 @@ def range_satisfies_comparison(
     read_bytes = 0
     for page in pages:
         values_cost_before_page = values_cost
-        for _, row in page:
+        for key, row in page:
             rows_cost += ROW_VISIT_COST
             if reads_values:
                 read_bytes += len(row)
                 values_cost = read_cost(read_bytes)
             if rows_cost + values_cost > max_cost:
                 raise budget.exhaust_and_make_error()
-            holds = apply_operator(get_target(row), operand)
+            try:
+                holds = apply_operator(
+                    _read_counter(key, row) if reads_counters else get_target(row), operand
+                )
+            except NotComparableError:
+                # Otherwise, later commands that share the budget could repeat this scan for free.
+                budget.spend(rows_cost + values_cost)
+                raise
             if not holds or first_row_decides:
                 budget.spend(rows_cost + values_cost)
                 return holds

@@ -19,6 +19,8 @@ OLDEST_LEVEL = 1
 FEATURE_LEVEL = 2
 # From this level, the leases of new keys with a TTL are *key TTLs* (``store/lease.py``).
 KEY_TTL_LEVEL = 2
+# From this level, a ``Compare`` may compare a value with an integer, and may use ``<=`` and ``>=``.
+INTEGER_COMPARE_LEVEL = 2
 
 # The structs that the first release understands. Never add to this list.
 _FIRST_RELEASE_COMMANDS = """
@@ -33,6 +35,7 @@ _FIRST_RELEASE_COMMANDS = """
 
 COMMAND_LEVELS: Mapping[str, int] = {
     **dict.fromkeys(_FIRST_RELEASE_COMMANDS.split(), OLDEST_LEVEL),
+    "BoundedIncrement": 2,
 }
 """The level that introduced each ``CommandStruct``, by class name. Defining an unlisted subclass fails."""
 

@@ -24,6 +24,7 @@ from raftkv.state_machine.commands.cost import (
     RANGE_COST,
     write_cost,
 )
+from raftkv.state_machine.commands.feature_levels import INTEGER_COMPARE_LEVEL
 from raftkv.state_machine.store.lease import MAX_TTL_MS
 from raftkv.state_machine.store.store import prefix_end
 
@@ -71,7 +72,7 @@ class Condition(CommandStruct, frozen=True):
 
 
 class CompareTarget(IntEnum):
-    """The key attribute to compare. For a missing key, numeric targets are 0 and value comparisons fail."""
+    """The key attribute to compare. A missing key counts as 0, and fails any comparison with bytes."""
 
     VALUE = 1
     VERSION = 2
@@ -87,14 +88,18 @@ class CompareOperator(IntEnum):
     NOT_EQUAL = 2
     LESS = 3
     GREATER = 4
+    LESS_OR_EQUAL = 5
+    GREATER_OR_EQUAL = 6
 
 
 class Compare(CommandStruct, frozen=True):
     """A transaction condition that compares the ``target`` attribute of ``key`` with ``operand``.
 
-    ``operand`` is bytes for the VALUE target, and a number otherwise. If ``end`` is given, every key in
-    ``[key, end)`` must satisfy the comparison; an empty ``end`` means no upper bound. As in etcd, an empty
-    range is treated as one missing key.
+    ``operand`` is a number, or bytes for the VALUE target. If a value is compared with a number, it is read
+    as for ``Increment``.
+
+    If ``end`` is given, every key in ``[key, end)`` must satisfy the comparison; an empty ``end`` means no
+    upper bound. As in etcd, an empty range is treated as one missing key.
     """
 
     key: bytes
@@ -104,8 +109,17 @@ class Compare(CommandStruct, frozen=True):
     end: bytes | None = None
 
     def __post_init__(self) -> None:
-        if isinstance(self.operand, bytes) != (self.target == CompareTarget.VALUE):
-            raise ValueError("a value can only be compared with bytes, and a number with a number")
+        if isinstance(self.operand, bytes) and self.target != CompareTarget.VALUE:
+            raise ValueError("only a value can be compared with bytes")
+
+    @property
+    def reads_value_as_integer(self) -> bool:
+        return self.target == CompareTarget.VALUE and not isinstance(self.operand, bytes)
+
+    @property
+    def feature_level(self) -> int:
+        or_equal = self.relation in (CompareOperator.LESS_OR_EQUAL, CompareOperator.GREATER_OR_EQUAL)
+        return INTEGER_COMPARE_LEVEL if or_equal or self.reads_value_as_integer else super().feature_level
 
     @property
     def span(self) -> KeySpan:
@@ -219,6 +233,22 @@ class Increment(CommandStruct, frozen=True, tag=8):
         return OPERATION_COST + CHANGE_COST
 
 
+class BoundedIncrement(Increment, frozen=True, tag=30):
+    """An increment with limits on the counter's value or lifetime.
+
+    It fails if a decrease would end below ``min``, or an increase above ``max``. If it creates the key,
+    ``ttl_ms`` gives that key an implicit lease.
+    """
+
+    min: int | None = None
+    max: int | None = None
+    ttl_ms: Annotated[int, Meta(ge=0, le=MAX_TTL_MS)] = 0
+
+    @property
+    def cost(self) -> int:
+        return OPERATION_COST + CHANGE_COST + (LEASE_GRANT_COST if self.ttl_ms else 0)
+
+
 class Claim(CommandStruct, frozen=True, tag=20):
     """Claim the first unclaimed key in ``[start, end)``, such as the next job in a queue.
 
@@ -316,7 +346,7 @@ class Txn(CommandStruct, frozen=True, tag=9):
         return OPERATION_COST * (1 + len(self.compares))
 
 
-Operation = Put | Delete | Get | GetRange | DeleteRange | Increment | Claim | Txn
+Operation = Put | Delete | Get | GetRange | DeleteRange | Increment | BoundedIncrement | Claim | Txn
 
 
 def min_cost(operation: Operation) -> int:

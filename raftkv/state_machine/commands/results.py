@@ -78,6 +78,10 @@ class RejectionCode(StrEnum):
     TOO_MANY_LEASES = "too_many_leases"
     NOT_A_NUMBER = "not_a_number"
     NUMBER_TOO_LARGE = "number_too_large"
+    # A ``BoundedIncrement`` would pass its ``min`` or ``max``.
+    OUT_OF_BOUNDS = "out_of_bounds"
+    # A ``Compare`` has an integer operand, but the value isn't an integer.
+    NOT_COMPARABLE = "not_comparable"
     # The idempotency key was already used for a different request.
     IDEMPOTENCY_KEY_REUSED = "token_reused"
     FUTURE_REVISION = "future_revision"

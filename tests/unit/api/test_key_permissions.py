@@ -48,6 +48,7 @@ OPERATIONS = st.recursive(
         st.fixed_dictionaries({"get": KEY | RANGES}),
         st.fixed_dictionaries({"delete": KEY | RANGES}),
         st.fixed_dictionaries({"increment": KEY}),
+        st.fixed_dictionaries({"increment": KEY.map(lambda key: {**key, "max": 5, "ttl": "1h"})}),
     ),
     lambda inner: st.fixed_dictionaries({"txn": transactions(inner)}),
     max_leaves=4,

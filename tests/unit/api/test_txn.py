@@ -189,7 +189,7 @@ for _ in range(9):
         {"then": [{"increment": {"key": "k", "by": True}}]},
         {"then": [{"increment": {"key": "k", "by": 1 << 63}}]},
         {"if": [{"key": "k"}]},
-        {"if": [{"key": "k", "value": 1}]},
+        {"if": [{"key": "k", "value": 1.5}]},
         {"if": [{"key": "k", "target": "version", "value": "1"}]},
         {"if": [{"key": "k", "target": "version", "value": -1}]},
         {"if": [{"key": "k", "target": "version"}]},

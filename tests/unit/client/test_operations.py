@@ -134,8 +134,10 @@ def test_invalid_comparisons_and_ranges_raise_on_client_side() -> None:
         bool(Value("k") == "v")
     with pytest.raises(TypeError, match="compared with a number"):
         assert Version("k") == "3"
-    with pytest.raises(TypeError, match="compared with bytes or text"):
-        assert Value("k") == 3
+    with pytest.raises(TypeError, match="compared with bytes, text or an integer"):
+        assert Value("k") == 3.0
+    with pytest.raises(TypeError, match="compared with bytes, text or an integer"):
+        assert Value("k") >= True
     with pytest.raises(ValueError, match="either prefix, or start and end"):
         GetRange(prefix="a", start="b").document()
     with pytest.raises(ValueError, match="either prefix, or start and end"):
