@@ -16,7 +16,17 @@ from collections import defaultdict
 from collections.abc import Callable, Collection, Iterator
 from dataclasses import dataclass, field
 
-from raftkv.verify.history import Cas, ConditionNotMet, Delete, Item, ListResult, Operation, Put, ReadResult
+from raftkv.verify.history import (
+    Cas,
+    ConditionNotMet,
+    Delete,
+    Increment,
+    Item,
+    ListResult,
+    Operation,
+    Put,
+    ReadResult,
+)
 from raftkv.verify.verdict import LinearizabilityViolation
 
 
@@ -189,6 +199,11 @@ def _match_observed_puts(
     for operation in sorted(unknown_writes, key=lambda op: op.call):
         if isinstance(operation.action, Put | Cas):
             unknown_puts_by_key[operation.action.key].append(operation)
+    first_increment_called_at_s = {
+        op.key: op.call
+        for op in sorted(unknown_writes, key=lambda op: op.call, reverse=True)
+        if isinstance(op.action, Increment)
+    }
     matched_ids: set[int] = set()
     # Puts whose value wasn't observed match any value, so they choose last.
     revisions_with_value = sorted(
@@ -199,6 +214,9 @@ def _match_observed_puts(
     )
     for revision in revisions_with_value + revisions_without_value:
         observed = observed_puts[revision]
+        if first_increment_called_at_s.get(observed.key, math.inf) <= observed.call_deadline_s:
+            # An increment may result in any value. The search decides which write this was.
+            continue
         candidates = unknown_puts_by_key[observed.key]
         matching_indexes = [
             index

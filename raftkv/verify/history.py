@@ -11,11 +11,23 @@ at which it was created and last changed.
 from __future__ import annotations
 
 import math
+import operator
+import re
 from bisect import bisect_left, bisect_right
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from enum import StrEnum
 from types import MappingProxyType
+
+_COUNTER = re.compile(rb"-[0-9]{1,19}|[0-9]{1,20}")
+_RELATIONS = {
+    "==": operator.eq,
+    "!=": operator.ne,
+    "<": operator.lt,
+    "<=": operator.le,
+    ">": operator.gt,
+    ">=": operator.ge,
+}
 
 
 class RecordedOutcome(StrEnum):
@@ -86,6 +98,39 @@ class Cas:
 
 
 @dataclass(frozen=True, slots=True)
+class Increment:
+    """An addition to a decimal integer. ``min`` limits a decrease, and ``max`` an increase.
+
+    With ``if_op``, such as ">=", it is in a transaction that first compares the counter with ``if_value``.
+    """
+
+    key: bytes
+    by: int = 1
+    min: int | None = None
+    max: int | None = None
+    if_op: str | None = None
+    if_value: int = 0
+
+    def __post_init__(self) -> None:
+        if self.if_op not in (None, *_RELATIONS):
+            raise ValueError(f"'if_op' can't be {self.if_op!r}; it is one of {', '.join(_RELATIONS)}")
+
+    def apply(self, value: bytes | None) -> bytes | None:
+        """Return the value that follows ``value`` (None: the key is absent), or None if it is refused."""
+        if value is not None and not _COUNTER.fullmatch(value):
+            return None
+        old = int(value or 0)
+        new = old + self.by
+        is_refused = (
+            (self.if_op is not None and not _RELATIONS[self.if_op](old, self.if_value))
+            or (self.min is not None and new < min(old, self.min))
+            or (self.max is not None and new > max(old, self.max))
+            or abs(new) >= 2**63
+        )
+        return None if is_refused else b"%d" % new
+
+
+@dataclass(frozen=True, slots=True)
 class List:
     """A read of one page: up to ``limit`` keys with ``start <= key < end``. ``end=None`` is unbounded."""
 
@@ -96,7 +141,7 @@ class List:
     stale: bool = False
 
 
-Action = Put | Delete | Get | Cas | List
+Action = Put | Delete | Get | Cas | Increment | List
 
 
 # -- results; ``revision`` is the store's revision when the operation took effect ----------------------------
@@ -126,6 +171,13 @@ class WriteResult:
 
 
 @dataclass(frozen=True, slots=True)
+class IncrementResult(WriteResult):
+    """The increment was applied, and resulted in ``value``."""
+
+    value: int | None = None
+
+
+@dataclass(frozen=True, slots=True)
 class DeleteResult:
     """The result of a delete. ``deleted`` is 1 if it deleted the key, and 0 if there was none."""
 
@@ -135,7 +187,7 @@ class DeleteResult:
 
 @dataclass(frozen=True, slots=True)
 class ConditionNotMet:
-    """The condition didn't hold for the key's ``mod_revision`` (0: it doesn't exist)."""
+    """The condition failed for the key's ``mod_revision`` (0: absent), or an increment was refused."""
 
     mod_revision: int | None = None
     revision: int | None = None
@@ -166,6 +218,7 @@ RESULT_TYPES: Mapping[type[Action], tuple[type[Result], ...]] = MappingProxyType
         Put: (WriteResult, ConditionNotMet),
         Delete: (DeleteResult, ConditionNotMet),
         Cas: (WriteResult, ConditionNotMet),
+        Increment: (IncrementResult, ConditionNotMet),
         Get: (ReadResult,),
         List: (ListResult,),
     }

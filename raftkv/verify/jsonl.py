@@ -35,6 +35,8 @@ _NUMBER_TYPES = (int, float)
 _REQUIRED = object()
 # The action classes, by their name in the "op" field.
 _ACTION_TYPES_BY_NAME = {cls.__name__.lower(): cls for cls in RESULT_TYPES}
+# The integer fields that may be negative: those of an increment and its result.
+_SIGNED_FIELDS = ("by", "min", "max", "if_value", "value")
 _LONE_SURROGATE = re.compile("[\ud800-\udfff]")
 
 
@@ -151,6 +153,10 @@ def _parse_field(field: dataclasses.Field[Any], reader: _JsonFieldReader) -> Any
     match str(field.type).removesuffix(" | None"):
         case "bytes":
             return reader.pop_bytes(field.name, default)
+        case "int" if field.name in _SIGNED_FIELDS:
+            return reader.pop(field.name, int, default)
+        case "str":
+            return reader.pop(field.name, str, default)
         case "int":
             return reader.pop_non_negative_int(field.name, default)
         case "bool":
@@ -209,8 +215,8 @@ def _result_to_json(result: Result) -> dict[str, Any]:
 
 def _dataclass_to_json(value: Any) -> dict[str, Any]:
     document: dict[str, Any] = {}
-    for name in type(value).__slots__:
-        document |= _field_to_json(name, getattr(value, name))
+    for field in dataclasses.fields(value):
+        document |= _field_to_json(field.name, getattr(value, field.name))
     return document
 
 

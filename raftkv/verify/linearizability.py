@@ -34,6 +34,7 @@ from raftkv.verify.history import (
     Action,
     Cas,
     Get,
+    Increment,
     Item,
     List,
     ListResult,
@@ -130,8 +131,10 @@ def _mark_observed_puts_completed(operations: list[Operation]) -> list[Operation
 
     All ``operations`` are on one key. A read of the value proves that the put was applied, which saves the
     search most of its guesses (etcd's robustness tests do the same). This is only sound if no other put to
-    the key has that value, and the read isn't stale.
+    the key has that value, no increment may have produced it, and the read isn't stale.
     """
+    if _has_increments(operations):
+        return operations
     first_reads = _find_first_reads_of_unique_values(operations)
     updated_operations = []
     for op in operations:
@@ -147,6 +150,10 @@ def _mark_observed_puts_completed(operations: list[Operation]) -> list[Operation
                 op = replace(op, outcome=RecordedOutcome.OK, end=end, result=result)  # noqa: PLW2901
         updated_operations.append(op)
     return updated_operations
+
+
+def _has_increments(operations: Iterable[Operation]) -> bool:
+    return any(isinstance(operation.action, Increment) for operation in operations)
 
 
 def _find_first_reads_of_unique_values(operations: list[Operation]) -> dict[bytes, tuple[float, Item]]:
@@ -290,12 +297,18 @@ class _LinearizationSearch:
         observed_values |= {
             op.action.expected for op in (*self.completed, *self.unknown_writes) if isinstance(op.action, Cas)
         }
+        # An increment depends on the previous value, without showing it.
+        all_values_matter = _has_increments((*self.completed, *self.unknown_writes))
         last_bit_by_effect: dict[tuple[Action, bool], int] = {}
         earlier_write_bits = []
         for index, operation in enumerate(self.unknown_writes):
             action = operation.action
             has_unobserved_value = False
-            if isinstance(action, Put | Cas) and action.value not in observed_values:
+            if (
+                isinstance(action, Put | Cas)
+                and not all_values_matter
+                and action.value not in observed_values
+            ):
                 has_unobserved_value = True
                 action = replace(action, value=b"")
             effect = (action, has_unobserved_value)

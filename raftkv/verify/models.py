@@ -26,6 +26,8 @@ from raftkv.verify.history import (
     Delete,
     DeleteResult,
     Get,
+    Increment,
+    IncrementResult,
     Operation,
     Put,
     ReadResult,
@@ -57,7 +59,7 @@ class Model(Protocol):
 
 
 class Register:
-    """A model of a single value with put, get, delete and compare-and-set.
+    """A model of a single value with put, get, delete, increment and compare-and-set.
 
     The state is ``(value,)``, or ``()`` if the key is absent. Revisions are ignored, so a put or delete with
     a ``Condition`` raises ValueError.
@@ -74,6 +76,11 @@ class Register:
                 if state == (expected,):
                     return None if isinstance(result, ConditionNotMet) else (value,)
                 return state if isinstance(result, ConditionNotMet) else None
+            case Increment() as increment, result:
+                new_value = increment.apply(state[0] if state else None)
+                if isinstance(result, ConditionNotMet):
+                    return state if new_value is None else None
+                return (new_value,) if new_value and _is_sum_as_observed(new_value, result) else None
             case Delete(condition=None), None:
                 return () if state else None
             case Delete(condition=None), DeleteResult(deleted):
@@ -87,6 +94,10 @@ class Register:
 
     def can_be_followed_by(self, state: tuple[bytes, ...], following: Operation) -> bool:
         return True
+
+
+def _is_sum_as_observed(new_value: bytes, result: object) -> bool:
+    return not isinstance(result, IncrementResult) or result.value in (None, int(new_value))
 
 
 def _encode_lower_bound(revision: int) -> int:
@@ -134,7 +145,7 @@ _INITIAL_STATE = KeyState(value=b"", create_revision=0, mod_revision=0, version=
 
 
 class KeyValue:
-    """A model of a raftkv key: conditional puts and deletes, and reads with revisions.
+    """A model of a raftkv key: conditional puts and deletes, increments, and reads with revisions.
 
     All keys share the store's revision, so this model only requires it to grow with each change;
     ``revisions.py`` checks that it grows by 1. ``used_revisions`` are the revisions of completed writes to
@@ -179,6 +190,15 @@ class KeyValue:
                 if refined is None:
                     return None
                 return _apply_delete(refined, delete_result, self._next_free_revision)
+            case Increment(), ConditionNotMet():
+                if action.apply(None if state.is_absent else state.value) is not None:
+                    return None
+                return _refine_mod_revision(state, result.mod_revision, result.revision)
+            case Increment(), (IncrementResult() | None) as increment_result:
+                new_value = action.apply(None if state.is_absent else state.value)
+                if new_value is None or not _is_sum_as_observed(new_value, increment_result):
+                    return None
+                return _apply_put(state, new_value, increment_result, self._next_free_revision)
         raise ValueError(f"not an operation of a key-value store: {action}")
 
     def can_be_followed_by(self, state: KeyState, following: Operation) -> bool:

@@ -18,6 +18,8 @@ from raftkv.verify.history import (
     Delete,
     DeleteResult,
     Get,
+    Increment,
+    IncrementResult,
     Item,
     List,
     ListResult,
@@ -157,6 +159,14 @@ def format_operation(operation: Operation) -> str:
             return f"get {_format_bytes(key)}" + (" (stale)" if stale else "")
         case Cas(key, expected, value):
             return f"cas {_format_bytes(key)}: {_format_bytes(expected)} to {_format_bytes(value)}"
+        case Increment(key, by, minimum, maximum, if_op, if_value):
+            words = [
+                f"increment {_format_bytes(key)} by {by}",
+                _format_labeled_number("min ", minimum),
+                _format_labeled_number("max ", maximum),
+                if_op and f"if {if_op} {if_value}",
+            ]
+            return " ".join(filter(None, words))
         case List(start, end, limit, reverse, stale):
             end_text = "" if end is None else _format_bytes(end)
             text = f"list {_format_bytes(start)}..{end_text} limit {limit}"
@@ -175,6 +185,8 @@ def format_result(operation: Operation) -> str:
     match operation.result:
         case None:
             return f"{operation.outcome.value}"
+        case IncrementResult(revision, version, value):
+            words = ["done", _format_labeled_number("=", value), _format_labeled_number("v", version)]
         case WriteResult(revision, version):
             words = ["done", _format_labeled_number("v", version)]
         case DeleteResult(deleted, revision):

@@ -28,6 +28,8 @@ from raftkv.verify.history import (
     ConditionNotMet,
     Delete,
     DeleteResult,
+    Increment,
+    IncrementResult,
     Item,
     List,
     ListResult,
@@ -163,9 +165,16 @@ class _HistoryReplayer:
         self._set_key_state(put.key, item, revision, put.observed_by)
 
     def apply_completed_write(self, revision: int, operation: Operation) -> None:
-        """Check and apply a put or delete whose own response reported ``revision``."""
+        """Check and apply a write whose own response reported ``revision``."""
         action = operation.action
         result = operation.result
+        if isinstance(action, Increment) and isinstance(result, IncrementResult):
+            # The search checks the sum.
+            value = None if result.value is None else b"%d" % result.value
+            item = Item(value, mod_revision=revision, version=result.version)
+            item = self._check_version_and_infer_metadata(action.key, item, revision, operation)
+            self._set_key_state(action.key, item, revision, operation)
+            return
         if not isinstance(action, Put | Delete):
             raise ValueError(f"not an operation of a key-value store: {action}")
         state = self._get_key_state(action.key)
@@ -231,6 +240,9 @@ class _HistoryReplayer:
         if mod_revision is not None:
             item = None if mod_revision == 0 else Item(mod_revision=mod_revision)
             self._check_and_record_key_state(key, item, revision, operation)
+        if isinstance(operation.action, Increment):
+            # The search checks the refusal.
+            return
         state = self._get_key_state(key)
         condition = getattr(operation.action, "condition", None)
         may_have_changed = self._may_have_changed(key, up_to_revision=revision)

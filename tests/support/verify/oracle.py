@@ -14,6 +14,8 @@ from raftkv.verify.history import (
     Delete,
     DeleteResult,
     Get,
+    Increment,
+    IncrementResult,
     Item,
     List,
     ListResult,
@@ -22,7 +24,9 @@ from raftkv.verify.history import (
     Result,
     WriteResult,
 )
-from tools.harness.encoded import encode_delete, encode_put
+from tools.harness.encoded import encode_bounded_increment, encode_delete, encode_put, encode_txn
+
+_OPERATORS = dict(zip(("==", "!=", "<", ">", "<=", ">="), operations.CompareOperator, strict=True))
 
 
 class SequentialOracle:
@@ -45,6 +49,11 @@ class SequentialOracle:
                 return ListResult(
                     tuple((k, _convert_item(i)) for k, i in page.items), page.more, store.revision
                 )
+            case Increment(key, by, minimum, maximum, if_op, if_value):
+                target = operations.CompareTarget.VALUE
+                compares = [operations.Compare(key, target, _OPERATORS[if_op], if_value)] if if_op else []
+                increment = encode_bounded_increment(key, by, minimum, maximum)
+                return self._write(encode_txn(compares, [increment], []))
             case Cas():
                 raise AssertionError("raftkv has none")
 
@@ -61,6 +70,10 @@ class SequentialOracle:
                 return DeleteResult(deleted, revision)
             case results.ConditionNotMet(mod, revision):
                 return ConditionNotMet(mod, revision)
+            case results.TxnResult(results=[results.IncrementResult(value, revision, version)]):
+                return IncrementResult(revision, version, value)
+            case results.TxnResult(revision=revision) | results.RejectedResult(revision=revision):
+                return ConditionNotMet(revision=revision)
         raise AssertionError(applied)
 
 

@@ -61,7 +61,7 @@ def test_handwritten_line_is_parsed_and_blank_lines_are_skipped() -> None:
 
 INVALID_FIELDS: list[tuple[dict[str, object], str]] = [
     ({"client": None}, "has no 'client'"),
-    ({"op": "increment"}, "'op' can't be 'increment'"),
+    ({"op": "append"}, "'op' can't be 'append'"),
     ({"key": 3}, "'key' can't be 3"),
     ({"key": None, "key_base64": "&"}, "base64"),
     ({"call": True}, "'call' can't be true"),
