@@ -19,7 +19,7 @@ from tools.bench.common.document import describe_environment, write_section
 from tools.bench.common.etcd import find_etcd
 from tools.bench.common.harness import RunError, echo, make_parser, report_verdict, run_main
 from tools.bench.common.old_build import cached_build, run_step
-from tools.bench.workloads import busy, catch_up, client, etcd_api, rest, small
+from tools.bench.workloads import busy, catch_up, client, counters, etcd_api, rest, small
 from tools.bench.workloads.store import ETCD, NEW, OLD, running_store
 from tools.bench.workloads.table import format_header
 
@@ -27,6 +27,7 @@ from tools.bench.workloads.table import format_header
 GROUPS = {
     "client": (3, client.make_rows),
     "secured": (3, client.make_secured_rows),
+    "counters": (3, counters.make_rows),
     "rest": (3, rest.make_rows),
     "etcd": (3, etcd_api.make_rows),
     "small": (3, small.make_rows),

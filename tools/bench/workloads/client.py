@@ -52,7 +52,7 @@ def measure_grpcio(operation: str, callers: str, store: StoreUnderTest) -> float
 
 
 async def measure_async_grpcio(operation: str, store: StoreUnderTest) -> float:
-    async with _async_channel(store) as channel:
+    async with async_channel(store) as channel:
         await _make_call(channel, "put")()
         return await measure_in_tasks(_make_call(channel, operation), TASKS, store.options.seconds)
 
@@ -62,7 +62,7 @@ def _make_call(channel: Any, operation: str) -> Callable[[], Any]:
     return partial(channel.unary_unary(f"/{method}"), request, timeout=DEADLINE_S)
 
 
-def _async_channel(store: StoreUnderTest) -> Any:
+def async_channel(store: StoreUnderTest) -> Any:
     return grpc.aio.insecure_channel(f"{store.leader.host}:{store.leader.port}")
 
 
@@ -75,7 +75,7 @@ async def measure_steady_p99_ms(store: StoreUnderTest) -> float:
 
     value = os.urandom(OBJECT_BYTES)
     requests = [encode(PUT, key=b"steady/%d" % number, value=value) for number in range(STEADY_KEYS)]
-    async with _async_channel(store) as channel:
+    async with async_channel(store) as channel:
         await _make_call(channel, "put")()
         put = channel.unary_unary(f"/{PUT}")
         tasks = []

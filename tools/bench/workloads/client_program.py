@@ -15,8 +15,10 @@ from concurrent.futures import ThreadPoolExecutor
 
 import raftkv
 
+BUYERS = 200
 CONTENDERS = 16
 JOBS_PER_PUT = 100
+STOCK = 10**9
 TTL_S = 10
 THREADS = 16
 TASKS = 50
@@ -66,11 +68,13 @@ async def measure_async_client(url: str, operation: str, seconds: float) -> floa
             "get": lambda: client.get("key"),
             "put": lambda: client.put("key", VALUE),
             "lock": lock,
+            "increment": lambda: client.increment("stock", -1),
+            "buy": lambda: client.increment("stock", -1, min=0),
         }
         await actions["put"]()
-        return await measure_in_tasks(
-            actions[operation], CONTENDERS if operation == "lock" else TASKS, seconds
-        )
+        await client.put("stock", str(STOCK))
+        tasks = {"lock": CONTENDERS, "increment": BUYERS, "buy": BUYERS}.get(operation, TASKS)
+        return await measure_in_tasks(actions[operation], tasks, seconds)
 
 
 def measure(url: str, operation: str, callers: str, seconds: float) -> float:
