@@ -397,6 +397,14 @@ class NoSuchLease(RaftkvError):
     title = "No such lease"
 
 
+class NoTtl(RaftkvError):
+    """The key can't be touched, because it is permanent and no TTL was given, or it belongs to a lease."""
+
+    status = 409
+    code = "no_ttl"
+    title = "Key has no TTL of its own"
+
+
 class LeaseExists(RaftkvError):
     """A lease with the requested id already exists."""
 

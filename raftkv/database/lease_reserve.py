@@ -15,7 +15,7 @@ from raftkv.database.types import Quota
 from raftkv.errors import TooManyLeases
 from raftkv.state_machine.commands.commands import BatchCommand, RequestCommand
 from raftkv.state_machine.commands.feature_levels import KEY_TTL_LEVEL
-from raftkv.state_machine.commands.operations import BoundedIncrement, Put, Txn
+from raftkv.state_machine.commands.operations import BoundedIncrement, Put, Touch, Txn
 from raftkv.state_machine.engine.machine import KvMachine
 from raftkv.state_machine.store.fair_share import NO_USER
 from raftkv.state_machine.store.lease import MAX_LEASES
@@ -44,6 +44,9 @@ class TtlLeaseLimiter:
                 return 0
             case BoundedIncrement() if command.ttl_ms:
                 return int(self._machine.store.get_row(command.key) is None)
+            case Touch() if command.ttl_ms:
+                row = self._machine.store.get_row(command.key)
+                return int(row is not None and not unpack_lease_id(row))
             case Txn():
                 return max(
                     sum(map(self.count_new_ttl_leases, command.then)),

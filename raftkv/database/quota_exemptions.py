@@ -38,6 +38,7 @@ from raftkv.state_machine.commands.operations import (
     GetRange,
     Increment,
     Put,
+    Touch,
     Txn,
 )
 from raftkv.state_machine.engine.etcd.state import ACCOUNTS_CHANGED_MARKER
@@ -257,6 +258,8 @@ class QuotaExemptionPolicy:
                 )
             case Increment():
                 return _estimate_row_bytes(command.key, _LONGEST_INCREMENT_VALUE) + key_overhead
+            case Touch():
+                return self._next_key_ttl_bytes if command.ttl_ms else 0
             case Claim():
                 # A claim stores one key: a marker next to the job or, if there is no job, an entry for the
                 # waiting worker. The job isn't known yet, so estimate with the first key in the range.

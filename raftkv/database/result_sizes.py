@@ -11,7 +11,7 @@ from itertools import islice
 from raftkv.state_machine.commands.commands import BatchCommand, EtcdEnvelope
 from raftkv.state_machine.commands.cost import MAX_READ_BYTES
 from raftkv.state_machine.commands.etcd import EtcdDelete, EtcdPut, EtcdRange, EtcdTxn
-from raftkv.state_machine.commands.operations import Claim, Get, GetRange, Put, Txn
+from raftkv.state_machine.commands.operations import Claim, Get, GetRange, Put, Touch, Txn
 from raftkv.state_machine.store.store import Store
 
 # The budget of rows (stored values with their metadata) to sample per command. A range's further rows are
@@ -47,7 +47,7 @@ class _ResultSizeEstimator:
                 if command.count_only:
                     return 0
                 return self._estimate_range_bytes(command.start, command.end, max(0, command.limit))
-            case Get():
+            case Get() | Touch():
                 return len(self._store.get_row(command.key) or b"")
             case BatchCommand():
                 return sum(map(self.estimate, command.commands))

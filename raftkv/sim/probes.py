@@ -103,7 +103,9 @@ _FAULT_KINDS = (
 _OPERATOR_REQUESTS = ("membership change", "compaction", "snapshot", "transfer")
 _COMMAND_REJECTIONS = (
     "lease_exists",
+    "no_such_key",
     "no_such_lease",
+    "no_ttl",
     "not_a_number",
     "not_comparable",
     "out_of_bounds",

@@ -102,6 +102,8 @@ def check_keys(shell: Shell) -> None:
     shell.run("batch -", stdin='{"ops": [{"put": {"key": "b", "value": "2"}}]}')
     shell.run("increment visits --max 10")
     shell.run("du")
+    shell.run("put login ada --ttl 1h")
+    shell.run("touch login")
     (shell.directory / "keys.jsonl").write_text(shell.run("export"))
     shell.run("import keys keys.jsonl")
     shell.run("delete a")

@@ -96,6 +96,8 @@ _OTHER_COMMANDS: list[commands.Command] = [
     operations.DeleteRange(start=b"a", end=b"z", limit=5),
     operations.Increment(key=b"key", by=-3),
     operations.BoundedIncrement(key=b"key", by=-3, min=-5, max=7, ttl_ms=6_000),
+    operations.PutKeepingTtl(key=b"key", value=b"value", content_type="text/plain", condition=PUT.condition),
+    operations.Touch(key=b"key", ttl_ms=6_000),
     operations.Claim(start=b"q/", end=b"q0", lease=5, waiter=b"waiter"),
     operations.Txn(compares=[_COMPARE], then=[PUT], otherwise=[_GET]),
     commands.GrantLease(lease=5, ttl_ms=6_000, key=b"key"),

@@ -58,7 +58,7 @@ class PutOpResult(ApiDocument):
 
 
 class GetOpResult(ApiDocument):
-    """The result of a `get` of one key, or of a `claim`. `item` is `null` if no key was found."""
+    """The result of a `get` of one key, a `touch` or a `claim`. `item` is `null` if no key was found."""
 
     item: KeyValueItem | None
 
@@ -107,6 +107,7 @@ class OperationResponse(ApiDocument):
     get: Annotated[Any, any_of(GetOpResult, RangeOpResult)] = UNSET
     delete: DeleteOpResult | UnsetType = UNSET
     increment: IncrementOpResult | UnsetType = UNSET
+    touch: GetOpResult | UnsetType = UNSET
     claim: GetOpResult | UnsetType = UNSET
     txn: NestedTxnResult | UnsetType = UNSET
     error: OperationError | UnsetType = UNSET
@@ -158,11 +159,11 @@ def _serialize_result(
         case OperationResponse():
             return result
         case GetResult(item=item):
-            assert isinstance(operation.get, GetOperation)
-            key = to_stored_key(operation.get.decoded_key or b"")
-            return OperationResponse(
-                get=GetOpResult(None if item is None else KeyValueItem.from_item(key, item))
-            )
+            selector = operation.get or operation.touch
+            assert selector is not UNSET
+            key = to_stored_key(selector.decoded_key or b"")
+            found = GetOpResult(None if item is None else KeyValueItem.from_item(key, item))
+            return OperationResponse(get=found) if operation.get else OperationResponse(touch=found)
         case RangeResult(items=items, more=more):
             assert isinstance(operation.get, GetOperation)
             listed_items = build_listed_items(items, keys_only=operation.get.keys_only is True)

@@ -101,6 +101,8 @@ def _format_result(operation_name: str, result: Mapping[str, Any]) -> str:
             return f"delete: {result.get('deleted')} deleted"
         case "increment":
             return f"increment: now {result.get('value')}"
+        case "touch":
+            return f"touch: {len(_get_result_items(result))} touched"
         case "claim":
             return f"claim: {len(_get_result_items(result))} claimed"
         case "txn":

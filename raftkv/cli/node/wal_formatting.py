@@ -145,7 +145,7 @@ def _iter_argument_phrases(command: Mapping[str, Any]) -> Iterator[str]:
         if name in command or f"{name}_base64" in command:
             key_text = escape_bytes(decode_bytes_field(command, name))
             yield f"to {key_text}" if name == "end" else key_text
-    if command["op"] == "put":
+    if command["op"] in ("put", "put_keeping_ttl"):
         value_size = len(decode_bytes_field(command, "value"))
         yield f"({value_size} B)"
     if condition := command.get("condition"):

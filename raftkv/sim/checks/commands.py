@@ -47,6 +47,8 @@ from raftkv.state_machine.commands.operations import (
     Increment,
     Operation,
     Put,
+    PutKeepingTtl,
+    Touch,
     Txn,
 )
 from raftkv.state_machine.idempotency.numbered_keys import make_idempotent
@@ -260,6 +262,8 @@ class CommandGenerator:
                 return Txn(compares, then, otherwise)
             case "put":
                 return self._draw_put(self._draw_unique_value())
+            case "keep_alive" if random.random() < 0.3:
+                return self._draw_touch()
             case "increment":
                 return self._draw_increment()
             case "delete_range":
@@ -298,7 +302,7 @@ class CommandGenerator:
             case 4:
                 return Delete(self.draw_key())
             case 5:
-                return Get(self.draw_key())
+                return Get(self.draw_key()) if random.random() < 0.5 else self._draw_touch()
             case 6:
                 limit = random.choice((1, 2, 100))
                 flags = {"reverse": random.random() < 0.5, "keys_only": random.random() < 0.3}
@@ -321,8 +325,15 @@ class CommandGenerator:
                 return Put(key, value, ttl_ms=self._random.choice(self._plan.features.ttl_choices_ms))
             case 1:
                 return Put(key, value, lease=self._random.choice(self.recent_leases))
+            case _ if self._random.random() < 0.3:
+                condition = self._random.choice((None, None, Condition(ConditionKind.EXISTS)))
+                return PutKeepingTtl(key, value, condition=condition)
             case _:
                 return Put(key, value)
+
+    def _draw_touch(self) -> Operation:
+        new_ttl_ms = self._random.choice(self._plan.features.ttl_choices_ms)
+        return Touch(self.draw_key(), self._random.choice((0, new_ttl_ms)))
 
     def _draw_increment(self) -> Operation:
         """Return an increment, usually of a key that only ever holds numbers."""

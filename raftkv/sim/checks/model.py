@@ -76,6 +76,8 @@ from raftkv.state_machine.commands.operations import (
     Increment,
     Operation,
     Put,
+    PutKeepingTtl,
+    Touch,
     Txn,
 )
 from raftkv.state_machine.commands.results import (
@@ -181,6 +183,8 @@ class StoreModel:
 
         # Called with the id of each lease that expires.
         self.on_lease_expired: Callable[[int], None] = lambda lease_id: None
+        # Called with the id of each lease whose TTL a touch shortens, even if its transaction then fails.
+        self.on_ttl_shortened: Callable[[int], None] = lambda lease_id: None
         self._feature_level = 1
         self._time_ms = 0
         self._compacted_revision = 0
@@ -384,6 +388,12 @@ class StoreModel:
 
     def _execute_operation(self, command: Operation | GrantLease) -> Any:
         match command:
+            case PutKeepingTtl(key=key, value=value, condition=condition):
+                self._budget.spend(OPERATION_COST + CHANGE_COST + WRITE_KIB_COST * size_in_kib(value))
+                return self._execute_put_keeping_ttl(key, value, condition)
+            case Touch(key, ttl_ms):
+                self._budget.spend(OPERATION_COST + LEASE_GRANT_COST)
+                return GetResult(self._execute_touch(key, ttl_ms), self._current_revision)
             case Put(key=key, value=value, condition=condition, lease=lease_id, ttl_ms=ttl_ms):
                 self._budget.spend(
                     OPERATION_COST
@@ -446,6 +456,40 @@ class StoreModel:
         self._pending_values.append(value)
         version = self._stage_write(key, value, lease_id)
         return PutResult(self.keys.revision + 1, version, lease_id)
+
+    def _execute_put_keeping_ttl(self, key: bytes, value: bytes, condition: Condition | None) -> PutResult:
+        if self._is_alive(key):
+            return self._execute_put(key, value, condition, self._get_key_state(key).lease, ttl_ms=0)
+        if condition is None or _is_condition_met(condition.kind, condition.revisions, mod_revision=0):
+            raise self._make_abort_error(RejectionCode.NO_SUCH_KEY)
+        raise _CommandAborted(ConditionNotMet(0, self.keys.revision))
+
+    def _execute_touch(self, key: bytes, ttl_ms: int) -> Item | None:
+        current = self._get_key_state(key)
+        self._budget.spend(compute_read_cost([current]))
+        if current.value is None or not self._is_alive(key):
+            return None
+        if ttl_ms and not current.lease:
+            self._budget.spend(CHANGE_COST + WRITE_KIB_COST * size_in_kib(current.value))
+            self._stage_write(key, current.value, self._grant_lease(_AUTO_LEASE_ID, ttl_ms, is_implicit=True))
+            return _key_state_to_item(self._get_key_state(key))
+        lease = self._leases.get(current.lease)
+        key_states = (*self.keys.current.items(), *self._pending_changes.items())
+        keys_of_lease = {other for other, key_state in key_states if key_state.lease == current.lease}
+        if lease is None or not lease.is_implicit or keys_of_lease != {key}:
+            raise self._make_abort_error(RejectionCode.NO_TTL)
+        if 0 < ttl_ms < lease.ttl_ms:
+            self.on_ttl_shortened(current.lease)
+        self._leases = {**self._leases, current.lease: lease._replace(ttl_ms=ttl_ms or lease.ttl_ms)}
+        self._renew_lease(current.lease)
+        return _key_state_to_item(current)
+
+    def _is_alive(self, key: bytes) -> bool:
+        """Return whether a key exists, and its lease, if any, isn't overdue."""
+        current = self._get_key_state(key)
+        if current.lease:
+            return self._leases[current.lease].expires_at_ms > self._time_ms
+        return current.value is not None
 
     def _execute_get_range(
         self, start: bytes, end: bytes | None, limit: int, *, reverse: bool, keys_only: bool

@@ -264,6 +264,6 @@ def size_in_kib(value: bytes) -> int:
 
 def is_budget_exempt(command: Command) -> TypeGuard[Put | Delete]:
     """Return whether ``command`` is free: a delete, or a put without a lease or TTL."""
-    if isinstance(command, Put):
+    if type(command) is Put:
         return command.lease == 0 and command.ttl_ms == 0
     return isinstance(command, Delete)

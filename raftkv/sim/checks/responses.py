@@ -74,6 +74,9 @@ class ResponseChecker:
         # When each lease actually expired.
         self._expired_at_ms: dict[int, float] = {}
         reference.model.on_lease_expired = self._on_lease_expired
+        # A touch has shortened these leases, which voids their earlier guarantees.
+        self._shortened_leases: set[int] = set()
+        reference.model.on_ttl_shortened = self._shortened_leases.add
         # The revision of each node's latest listing.
         self._listing_revisions: dict[NodeId, int] = {}
 
@@ -172,6 +175,8 @@ class ResponseChecker:
         self._check_no_early_expiry(lease)
 
     def _check_no_early_expiry(self, lease: int) -> None:
+        if lease in self._shortened_leases:
+            return
         expired_at_ms = self._expired_at_ms.get(lease)
         until_ms = self._guaranteed_until_ms.get(lease)
         if expired_at_ms is not None and until_ms is not None and expired_at_ms < until_ms:

@@ -84,7 +84,9 @@ def _find_untracked_ranges(call: RecordedClientCall) -> Iterator[KeyRange]:
     arguments = call.arguments
     match call.method:
         # The history represents plain puts and deletes.
-        case "put" | "delete" if not any(arguments.get(name) for name in ("ttl", "lease", "idempotency_key")):
+        case "put" | "delete" if not any(
+            arguments.get(name) for name in ("ttl", "keep_ttl", "lease", "idempotency_key")
+        ):
             pass
         # These methods change no keys.
         case "get" | "read" | "poll" | "grant":

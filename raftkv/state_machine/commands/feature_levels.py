@@ -35,6 +35,8 @@ _FIRST_RELEASE_COMMANDS = """
 
 COMMAND_LEVELS: Mapping[str, int] = {
     **dict.fromkeys(_FIRST_RELEASE_COMMANDS.split(), OLDEST_LEVEL),
+    "PutKeepingTtl": 2,
+    "Touch": 2,
     "BoundedIncrement": 2,
 }
 """The level that introduced each ``CommandStruct``, by class name. Defining an unlisted subclass fails."""

@@ -155,6 +155,31 @@ class Put(CommandStruct, frozen=True, tag=1):
         return OPERATION_COST + write_cost(self.value) + (LEASE_GRANT_COST if self.ttl_ms else 0)
 
 
+class PutKeepingTtl(Put, frozen=True, tag=35):
+    """Replace an existing key's value, and keep its lease, if any. An overdue key counts as missing."""
+
+    def __post_init__(self) -> None:
+        if self.lease or self.ttl_ms:
+            raise ValueError("a put that keeps the key's TTL can't have a lease or TTL")
+
+
+class Touch(CommandStruct, frozen=True, tag=36):
+    """Restart a key's own TTL, and read the key. A key whose lease is overdue is missing.
+
+    ``ttl_ms`` replaces the TTL. That makes no revision either, unless the key had no TTL.
+    """
+
+    key: bytes
+    ttl_ms: Annotated[int, Meta(ge=0, le=MAX_TTL_MS)] = 0
+
+    def spans(self) -> Iterator[KeySpan]:
+        yield KeySpan.for_key(self.key, reads=True, writes=True)
+
+    @property
+    def cost(self) -> int:
+        return OPERATION_COST + LEASE_GRANT_COST
+
+
 class Delete(CommandStruct, frozen=True, tag=2):
     """Delete a key, if it exists."""
 
@@ -346,7 +371,19 @@ class Txn(CommandStruct, frozen=True, tag=9):
         return OPERATION_COST * (1 + len(self.compares))
 
 
-Operation = Put | Delete | Get | GetRange | DeleteRange | Increment | BoundedIncrement | Claim | Txn
+Operation = (
+    Put
+    | Delete
+    | Get
+    | GetRange
+    | DeleteRange
+    | Increment
+    | BoundedIncrement
+    | PutKeepingTtl
+    | Touch
+    | Claim
+    | Txn
+)
 
 
 def min_cost(operation: Operation) -> int:

@@ -99,6 +99,8 @@ class RejectionCode(StrEnum):
     # A sharding step isn't valid in the current state.
     INVALID_SHARDING_STEP = "wrong_step"
     NO_SUCH_KEY = "no_such_key"
+    # A touch found a key that has no TTL of its own to renew.
+    NO_TTL = "no_ttl"
     # A running import from etcd blocks the write, or a part of an import can't be applied.
     IMPORTING = "importing"
 
