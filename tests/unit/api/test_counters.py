@@ -12,6 +12,7 @@ from raftkv import (
     BadRequest,
     UpgradeUnfinished,
 )
+from tests.support.api.accounts import ROOT_TOKEN, create_accounts
 from tests.support.api.client import Connection
 from tests.support.api.groups import KEY, GroupPair
 from tests.support.api.node import RestNode
@@ -72,3 +73,30 @@ def test_errors_and_results_reach_client_from_another_group(loop: MemoryLoop) ->
     assert results[2]["txn"]["succeeded"]
     assert results[4]["error"] == {"code": "not_a_number", "detail": failed["detail"]}
     assert failed["detail"].endswith("is compared with one")
+
+
+@pytest.mark.parametrize(
+    ("document", "allowed"),
+    [
+        ({"then": [{"increment": {"key": "k", "max": 5, "ttl": "1h"}}]}, {"everywhere"}),
+        ({"if": [{"key": "k", "op": ">=", "value": 1}]}, {"reader", "everywhere"}),
+    ],
+)
+def test_bounds_and_comparisons_reveal_nothing_without_read_permission(
+    loop: MemoryLoop, document: object, allowed: set[str]
+) -> None:
+    with closing(RestNode(loop, root_token=ROOT_TOKEN)) as node, Connection(node) as http:
+        headers = create_accounts(node).headers
+        for user in ("reader", "writer", "elsewhere", "everywhere"):
+            reply = http.request("POST", "/v1/txn", headers[user], json.dumps(document).encode())
+            assert reply.status == (200 if user in allowed else 403)
+
+
+def test_quota_limits_new_counters_with_ttl(node: RestNode) -> None:
+    quota = node.service.database.quota
+    quota.limit_bytes = 2_000
+    with Connection(node) as http:
+        bodies = (json.dumps({"then": [{"increment": {"key": str(n), "ttl": "1h"}}]}) for n in range(200))
+        statuses = [http.request("POST", "/v1/txn", body=body.encode()).status for body in bodies]
+    assert (statuses[0], statuses[-1]) == (200, 507)
+    assert len(node.service.machine.leases) == statuses.count(200)

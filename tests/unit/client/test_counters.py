@@ -20,8 +20,15 @@ from raftkv import (
     Value,
     Version,
 )
+from raftkv.state_machine.commands import operations
 from tests.support.state_machine.harness import StateMachineHarness
-from tools.harness.encoded import encode_bounded_increment, encode_tick
+from tools.harness.encoded import (
+    encode_batch_command,
+    encode_bounded_increment,
+    encode_put,
+    encode_tick,
+    encode_txn,
+)
 
 MAX_INT64 = 2**63 - 1
 
@@ -160,3 +167,14 @@ def test_later_increments_do_not_extend_ttl() -> None:
     harness.execute(encode_tick())
     assert harness.machine.store.get(b"n") is None
     assert len(harness.machine.leases) == 0
+
+
+def test_failed_scans_use_up_work_budget_of_their_batch() -> None:
+    harness = StateMachineHarness()
+    harness.execute_batch([*(encode_put(b"a%d" % n, b"1") for n in range(1000)), encode_put(b"b", b"text")])
+    harness.machine.work_limit = 2_000
+    all_positive = operations.Compare(
+        b"a", operations.CompareTarget.VALUE, operations.CompareOperator.GREATER, 0, end=b""
+    )
+    batch = harness.execute(encode_batch_command([encode_txn([all_positive], [], [])] * 2))
+    assert [result.reason for result in batch.results] == ["not_comparable", "too_costly"]
