@@ -22,7 +22,7 @@ _FLAGS = (*_PREVIEW_OPTIONS, "if_absent")
 
 # The commands that write the user's keys. Conditions apply only to them.
 _KEY_WRITING_COMMANDS = {
-    *("put", "delete", "txn", "batch", "sync", "rollback", "purge"),
+    *("put", "delete", "increment", "touch", "txn", "batch", "sync", "rollback", "purge"),
     *("import keys", "import etcd", "import etcd-snapshot"),
 }
 STORE_CHANGING_COMMANDS = _KEY_WRITING_COMMANDS | {

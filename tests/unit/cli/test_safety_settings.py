@@ -58,7 +58,7 @@ def test_every_command_is_classified() -> None:
             "DRY_RUN=true",
             ["put app/a 2", "purge app/a", "queue put q job", "lock l -- true", "cron c --pause"],
         ),
-        ("DRY_RUN=maybe", ["put app/a 2"]),
+        ("DRY_RUN=maybe", ["put app/a 2", "increment app/a", "touch app/a --ttl 1s"]),
         ("CHECK=1", ["delete app/a", "rollback app/a --to 1 --yes", "user set ada", "member remove n2"]),
         ("IF_ABSENT=true", ["delete app/a", "txn -", "batch -"]),
         ("IF_REVISION=0", ["import keys -", "purge app/a"]),
