@@ -278,7 +278,7 @@ class TooManyIdempotencyKeys(RaftkvError):
 
 
 class TooManyLeases(RaftkvError):
-    """The cluster, or the user, has the maximum number of leases. Each key with a TTL counts as one."""
+    """The cluster, or the user, has the maximum number of leases."""
 
     status = 429
     code = "too_many_leases"
