@@ -83,8 +83,8 @@ class RateLimited(RaftkvError):
 class ResultsNotKept(RaftkvError):
     """The operations were applied, but their results are lost.
 
-    The first response didn't arrive, and the results were too large to be kept for the retry. ``extra`` has
-    the ``revision`` and, for a transaction, whether it ``succeeded``.
+    The first response didn't arrive, and the results were too large to be kept for the retry, or were purged.
+    ``extra`` has the ``revision`` and, for a transaction, whether it ``succeeded``.
     """
 
     code = "results_not_kept"

@@ -188,12 +188,14 @@ async def _sample_move_rpcs(caller: _GroupCaller, home_id: str, epoch: int) -> N
     await caller.call("report", cluster_id, home_id, urls)
     await caller.call("fence", home_id)
     await caller.call("received", "upload")
+    level = await caller.call("level")
 
-    _, _, revision, *_ = await caller.call("rows", [_SHARD], b"")
+    _, _, revision, *_ = await caller.call("rows", [_SHARD], b"", level)
     changes = [{"increment": {"key": b"x{a}/leased"}}, {"delete": {"key": b"x{a}/purged"}}]
     await caller.forward("POST /v1/batch", {"ops": changes}, variant="during a move")
     await caller.call("changes", [_SHARD], [revision, 0])
     await caller.call("steps", home_id, [msgpack.packb([_FREEZE_STEP_TAG, _SHARD, epoch])])
-    await caller.call("freeze", home_id, [[_SHARD, epoch]], [revision, 0], 0)
-    await caller.call("rest", [[_SHARD, epoch]], 0, [])
+    await caller.call("freeze", home_id, [[_SHARD, epoch]], [revision, 0], 0, [level, None])
+    await caller.call("rest", [[_SHARD, epoch]], 0, [], level)
+    await caller.call("results", [_SHARD], [], True)
     await caller.call("left", [_SHARD], b"")

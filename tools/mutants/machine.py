@@ -18,7 +18,6 @@ from raftkv.state_machine.engine import snapshot as snapshot_module
 from raftkv.state_machine.engine.machine import KvMachine
 from raftkv.state_machine.engine.txn import TxnExecutor
 from raftkv.state_machine.idempotency.keys import IdempotencyTable
-from raftkv.state_machine.idempotency.stored_result import StoredResult
 from raftkv.state_machine.store.history import ChangeHistory
 from raftkv.state_machine.store.lease import LeaseTable
 from raftkv.state_machine.store.range_reader import RangeReader
@@ -34,8 +33,17 @@ Patch = tuple[Any, str, Any]
 # -- snapshots ---------------------------------------------------------------------------------------------
 
 
-def _export_no_results(self: IdempotencyTable) -> list[tuple[str, StoredResult]]:
-    return []
+def _omit_idempotency_keys_from_snapshot() -> Patch:
+    original = snapshot_module._export_tables_and_history
+
+    def export_tables_and_history(
+        machine: Any, history: ChangeHistory
+    ) -> tuple[dict[str, int], Iterator[list[Any]]]:
+        without_keys = copy(machine)
+        without_keys.idempotency_keys = IdempotencyTable()
+        return original(without_keys, history)
+
+    return snapshot_module, "_export_tables_and_history", export_tables_and_history
 
 
 def _omit_leases_from_snapshot() -> Patch:
@@ -146,7 +154,7 @@ def _omit_deleted_keys() -> Patch:
 
 
 ALL: dict[str, tuple[Patch, ...]] = {
-    "idempotency keys omitted from snapshots": ((IdempotencyTable, "export_results", _export_no_results),),
+    "idempotency keys omitted from snapshots": (_omit_idempotency_keys_from_snapshot(),),
     "leases omitted from snapshots": (_omit_leases_from_snapshot(),),
     "history omitted from snapshots": (_omit_history_from_snapshot(),),
     "snapshot restore resets the history checksum": (

@@ -110,6 +110,9 @@ _OTHER_COMMANDS: list[commands.Command] = [
     commands.CustomCommand(data=b"data"),
     commands.BatchCommand(commands=[PUT, _GET]),
     commands.IdempotentCommand(idempotency_key="payment", fingerprint=b"fingerprint", command=PUT),
+    commands.IdempotentCommandWithCapacity(
+        idempotency_key="payment", fingerprint=b"fingerprint", command=PUT, capacity_bytes=9
+    ),
     commands.SequencedCommand(
         client="client", seq=9, oldest_pending_seq=8, fingerprint=b"fingerprint", command=PUT
     ),

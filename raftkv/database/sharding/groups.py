@@ -24,8 +24,9 @@ from raftkv.database.node_interface import NodeInterface
 from raftkv.database.sharding.locator import GroupTransport, MoverStatus, ShardLocator
 from raftkv.database.types import GroupRpcChannel
 from raftkv.database.write_admission import WriteAdmission
-from raftkv.errors import BadRequest, InvalidMoveStep, NoQuorum
+from raftkv.errors import BadRequest, InvalidMoveStep, NoQuorum, UpgradeUnfinished
 from raftkv.state_machine.commands.commands import ShardingCommand, decode_sharding_step, encode
+from raftkv.state_machine.commands.feature_levels import OLDEST_LEVEL
 from raftkv.state_machine.commands.operations import Compare, CompareOperator, CompareTarget, Delete, Put, Txn
 from raftkv.state_machine.commands.steps import FenceGroup, FreezeShard, ImportShardChunk
 from raftkv.state_machine.engine.machine import KvMachine
@@ -79,6 +80,11 @@ class GroupStateResponse(NamedTuple):
             else None
         )
 
+
+_FreezeResult = (
+    tuple[copying.ShardRowChunk, copying.ShardMetadataPage]
+    | tuple[copying.ShardRowChunk, copying.ShardMetadataPage, copying.ShardResultPage]
+)
 
 TableUpdater = Callable[[Callable[[ShardOwnerTable], ShardOwnerTable], float], Awaitable[ShardOwnerTable]]
 """``(change, deadline)``: apply ``change`` to the home cluster's current table, and return the result."""
@@ -212,10 +218,27 @@ class GroupRpcHandler:
 
     # -- shard moves: see ``state_machine.engine.sharding.copying`` ----------------------------------------
 
+    async def get_feature_level(self, *, deadline: float) -> int:
+        """Return the group's feature level. Nodes that only support ``OLDEST_LEVEL`` lack this method."""
+        return self._machine.feature_level
+
+    def _check_target_level(self, target_level: int) -> None:
+        """Raise ``UpgradeUnfinished`` if a move's target may be unable to read or continue this group's data.
+
+        The source checks this itself, because its level can rise during a move, and because a mover that
+        only supports ``OLDEST_LEVEL`` doesn't compare levels. Such a mover passes no ``target_level``.
+        """
+        if target_level < self._machine.feature_level:
+            raise UpgradeUnfinished(
+                f"the shard's group has reached feature level {self._machine.feature_level}: upgrade all "
+                "members of the home cluster and of the target group. The move then continues"
+            )
+
     async def read_rows(
-        self, shards: Sequence[int], after: bytes, /, *, deadline: float
+        self, shards: Sequence[int], after: bytes, target_level: int = OLDEST_LEVEL, /, *, deadline: float
     ) -> copying.ShardRowChunk:
         """Return the next chunk of the shards' keys, values and metadata, from the cursor ``after``."""
+        self._check_target_level(target_level)
         return copying.read_rows(self._machine, frozenset(shards), after)
 
     async def list_pinned_shards(self, shards: Sequence[int], /, *, deadline: float) -> list[int]:
@@ -238,23 +261,33 @@ class GroupRpcHandler:
         """Return the next chunk of changes to the shards, from the cursor ``since``."""
         return copying.read_changed_rows(self._machine, frozenset(shards), since)
 
+    async def read_results(
+        self, shards: Sequence[int], after: copying.ResultCursor, are_frozen: bool, /, *, deadline: float
+    ) -> copying.ShardResultPage:
+        """Return the next page of the shards' idempotency keys. Needs ``IDEMPOTENCY_CAPACITY_LEVEL``."""
+        return copying.read_result_page(self._machine, shards, after, are_frozen=are_frozen)
+
     async def freeze_shards(
         self,
         home_cluster_id: str,
         shard_epochs: Sequence[tuple[int, int]],
         since: Sequence[int],
         copy_started_at_ms: int,
+        level_and_cursor: tuple[int, copying.ResultCursor | None] = (OLDEST_LEVEL, None),
         /,
         *,
         deadline: float,
-    ) -> tuple[copying.ShardRowChunk, copying.ShardMetadataPage]:
+    ) -> _FreezeResult:
         """Stop serving the shards in ``shard_epochs``, a list of (shard, sequence number of its move).
 
         To save round trips, return the first results of ``read_changes`` (from the cursor ``since``) and of
-        ``read_shard_metadata``.
+        ``read_shard_metadata``. ``level_and_cursor`` has the target's feature level and, optionally, a cursor
+        for which a page of ``read_results`` is returned, in place of the metadata's idempotency keys.
 
         Raises ``InvalidMoveStep`` if another group might be serving one of the shards.
         """
+        target_level, result_cursor = level_and_cursor
+        self._check_target_level(target_level)
         await self.apply_steps(
             home_cluster_id,
             [encode(FreezeShard(*shard_epoch)) for shard_epoch in shard_epochs],
@@ -262,14 +295,22 @@ class GroupRpcHandler:
         )
         shards = frozenset(shard for shard, _ in shard_epochs)
         # This raises if a shard isn't frozen, so the steps' results need no check.
-        metadata = copying.read_metadata_page(self._machine, dict(shard_epochs), copy_started_at_ms)
-        return copying.read_changed_rows(self._machine, shards, since), metadata
+        metadata = await self.read_shard_metadata(
+            shard_epochs, copy_started_at_ms, (), target_level, result_cursor is None, deadline=deadline
+        )
+        changes = copying.read_changed_rows(self._machine, shards, since)
+        if result_cursor is None:
+            return changes, metadata
+        results = copying.read_result_page(self._machine, sorted(shards), result_cursor, are_frozen=True)
+        return changes, metadata, results
 
     async def read_shard_metadata(
         self,
         shard_epochs: Sequence[tuple[int, int]],
         copy_started_at_ms: int,
         after: Sequence[Any],
+        target_level: int = OLDEST_LEVEL,
+        with_results: bool = True,
         /,
         *,
         deadline: float,
@@ -277,9 +318,12 @@ class GroupRpcHandler:
         """Return the next page of the frozen shards' metadata, such as leases and idempotency keys.
 
         ``copy_started_at_ms`` is this group's cluster time when the first rows were read, and ``after`` is
-        the previous page's cursor.
+        the previous page's cursor. A mover that calls ``read_results`` passes False as ``with_results``.
         """
-        return copying.read_metadata_page(self._machine, dict(shard_epochs), copy_started_at_ms, after)
+        self._check_target_level(target_level)
+        return copying.read_metadata_page(
+            self._machine, dict(shard_epochs), copy_started_at_ms, after, with_results
+        )
 
     async def list_leftover_keys(
         self, shards: Sequence[int], after: bytes, /, *, deadline: float
@@ -430,6 +474,8 @@ _RPC_METHODS: dict[str, Callable[..., Awaitable[Any]]] = {
     "pins": GroupRpcHandler.get_pin_details,
     "rows": GroupRpcHandler.read_rows,
     "changes": GroupRpcHandler.read_changes,
+    "level": GroupRpcHandler.get_feature_level,
+    "results": GroupRpcHandler.read_results,
     "freeze": GroupRpcHandler.freeze_shards,
     "rest": GroupRpcHandler.read_shard_metadata,
     "left": GroupRpcHandler.list_leftover_keys,
@@ -484,9 +530,9 @@ def _decode_pins_result(result: Any) -> dict[int, ShardPinSummary]:
     return {shard: ShardPinSummary._make(fields) for shard, fields in result.items()}
 
 
-def _decode_freeze_result(result: Any) -> tuple[copying.ShardRowChunk, copying.ShardMetadataPage]:
-    changes, metadata = result
-    return copying.ShardRowChunk._make(changes), copying.ShardMetadataPage._make(metadata)
+def _decode_freeze_result(result: Any) -> _FreezeResult:
+    pages = copying.ShardRowChunk._make(result[0]), copying.ShardMetadataPage._make(result[1])
+    return pages if len(result) == len(pages) else (*pages, copying.ShardResultPage._make(result[2]))
 
 
 class GroupClient:
@@ -506,6 +552,8 @@ class GroupClient:
     get_pin_details = _make_rpc_stub(GroupRpcHandler.get_pin_details, _decode_pins_result)
     read_rows = _make_rpc_stub(GroupRpcHandler.read_rows, copying.ShardRowChunk._make)
     read_changes = _make_rpc_stub(GroupRpcHandler.read_changes, copying.ShardRowChunk._make)
+    get_feature_level = _make_rpc_stub(GroupRpcHandler.get_feature_level)
+    read_results = _make_rpc_stub(GroupRpcHandler.read_results, copying.ShardResultPage._make)
     freeze_shards = _make_rpc_stub(GroupRpcHandler.freeze_shards, _decode_freeze_result)
     read_shard_metadata = _make_rpc_stub(GroupRpcHandler.read_shard_metadata, copying.ShardMetadataPage._make)
     list_leftover_keys = _make_rpc_stub(GroupRpcHandler.list_leftover_keys)

@@ -98,6 +98,7 @@ def draw_plan(seed: int, random: Random, consensus: str = "raft") -> SimulationP
     plan = maybe_add_low_memory(plan, make_random(salt="memory"))
     plan = maybe_add_throttled_uplinks(plan, make_random(salt="uplinks"))
     plan = maybe_add_avoided_leadership(plan, make_random(salt="priorities"))
+    plan = maybe_add_upgrade(plan, make_random(salt="upgrade"))
     return maybe_add_snapshot_entry_limit(plan, make_random(salt="snapshot entries"))
 
 
@@ -463,6 +464,13 @@ def maybe_add_scrambled_elections(plan: SimulationPlan, random: Random) -> Simul
         return plan
     per_second = _draw_fault_rate(random, plan.timing, per_timeout=(0.3, 1))
     return replace(plan, fault_rates=(*plan.fault_rates, (SCRAMBLED_ELECTION_FAULT, per_second)))
+
+
+def maybe_add_upgrade(plan: SimulationPlan, random: Random) -> SimulationPlan:
+    """Let some clusters start at the oldest feature level, and raise it while faults occur."""
+    if plan.bootstrap_window_ms or random.random() >= 0.2:
+        return plan
+    return replace(plan, upgraded_at_ms=random.uniform(0.1, 0.7) * plan.duration_ms)
 
 
 def maybe_add_snapshot_entry_limit(plan: SimulationPlan, random: Random) -> SimulationPlan:

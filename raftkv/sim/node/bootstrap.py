@@ -17,7 +17,7 @@ from raftkv.server.bootstrap.rules import InitialMemberMessage, build_initial_cl
 from raftkv.sim.world.durable import ExpectedDiskState
 from raftkv.sim.world.files import SimFileSystem
 from raftkv.sim.world.plan import SimulationPlan
-from raftkv.state_machine.commands.feature_levels import FEATURE_LEVEL
+from raftkv.state_machine.commands.feature_levels import FEATURE_LEVEL, OLDEST_LEVEL
 from raftkv.storage.bootstrap import initialize_log, load_or_create_identity
 
 DATA_DIRECTORY = Path("/data")
@@ -99,7 +99,7 @@ def bootstrap_cluster(
             address=f"{name}:{_PEER_PORT}",
             initial_members=voters,
             checksum="",
-            feature_level=FEATURE_LEVEL,
+            feature_level=OLDEST_LEVEL if plan.upgraded_at_ms else FEATURE_LEVEL,
         )
         for name in voters
     ]

@@ -28,6 +28,7 @@ from raftkv.consensus.types import Incarnation, InvariantViolation, NodeId
 from raftkv.replica.interfaces import PeerView
 from raftkv.sim.node.host import SimServerProtocol
 from raftkv.sim.world.loop import resolve_future
+from raftkv.state_machine.commands.feature_levels import OLDEST_LEVEL
 from raftkv.transport.events import IncomingSnapshot, PeerCallbacks
 from raftkv.transport.hello import CloseCode
 from raftkv.transport.peers import LinkDirection, PeerRegistry
@@ -209,6 +210,8 @@ class SimPeerTransport:
     def publish_status(self, status: Mapping[str, Any]) -> None:
         name = self.server.name
         network = self._context.network
+        if self._context.world.now_ms < self._context.plan.upgraded_at_ms:
+            status = {**status, "supported_level": OLDEST_LEVEL}
         for peer in self._addresses:
             if peer in self.server.servers:
                 receive = partial(self.server.servers[peer].receive_status, name, status)

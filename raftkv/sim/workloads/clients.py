@@ -20,7 +20,7 @@ from itertools import groupby
 from typing import NamedTuple
 
 from raftkv.consensus.types import InvariantViolation, NodeId
-from raftkv.errors import Outcome, RaftkvError
+from raftkv.errors import Outcome, RaftkvError, UpgradeUnfinished
 from raftkv.sim.checks.commands import CommandGenerator, GeneratedCommand
 from raftkv.sim.checks.reference import decode_row
 from raftkv.sim.checks.responses import ResponseChecker
@@ -82,6 +82,9 @@ class ClientRequest:
 
     # Set only for writes other than plain puts and deletes.
     generated_command: GeneratedCommand | None = None
+
+    # Whether the request was rejected because it needs a higher feature level.
+    awaits_upgrade: bool = False
 
     # "ok", "not_applied" or "unknown"; empty while the request is pending.
     outcome: str = ""
@@ -297,6 +300,7 @@ class KeyValueWorkload:
                 return "unknown"
             case RaftkvError():
                 self._world.probes["request not applied"] += 1
+                request.awaits_upgrade = isinstance(result, UpgradeUnfinished)
                 return "not_applied"
             case None if request.is_read:
                 # A read barrier completes without a result.

@@ -223,6 +223,10 @@ class SimulationPlan:
 
     archive_retention_ms: float = 86_400_000.0
 
+    # Until this time, the members report only the oldest feature level, at which the cluster starts. With 0,
+    # it starts at the newest.
+    upgraded_at_ms: float = 0.0
+
     @property
     def cluster_id(self) -> str:
         """An arbitrary, fixed id."""

@@ -21,6 +21,11 @@ FEATURE_LEVEL = 2
 KEY_TTL_LEVEL = 2
 # From this level, a ``Compare`` may compare a value with an integer, and may use ``<=`` and ``>=``.
 INTEGER_COMPARE_LEVEL = 2
+# From this level, user-supplied idempotency keys may take more than their default capacity, and their table
+# is append-only (``idempotency/keys.py``).
+IDEMPOTENCY_CAPACITY_LEVEL = 2
+# From this level, a purge also removes the key's values from the results that are stored for retries.
+PURGED_RESULTS_LEVEL = 2
 
 # The structs that the first release understands. Never add to this list.
 _FIRST_RELEASE_COMMANDS = """
@@ -38,6 +43,7 @@ COMMAND_LEVELS: Mapping[str, int] = {
     "PutKeepingTtl": 2,
     "Touch": 2,
     "BoundedIncrement": 2,
+    "IdempotentCommandWithCapacity": IDEMPOTENCY_CAPACITY_LEVEL,
 }
 """The level that introduced each ``CommandStruct``, by class name. Defining an unlisted subclass fails."""
 

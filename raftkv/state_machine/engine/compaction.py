@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Protocol
 
 from raftkv.state_machine.commands.commands import Compact, TrimHistory
+from raftkv.state_machine.commands.feature_levels import PURGED_RESULTS_LEVEL
 from raftkv.state_machine.commands.results import (
     CompactResult,
     EmptyResult,
@@ -13,6 +14,7 @@ from raftkv.state_machine.commands.results import (
     Result,
 )
 from raftkv.state_machine.engine.state import MachineState
+from raftkv.state_machine.store.slices import Sliced
 
 
 class HistoryListener(Protocol):
@@ -49,8 +51,14 @@ def compact(state: MachineState, command: Compact | TrimHistory) -> Result:
 
 def purge_key_history(
     state: MachineState, key: bytes, prefix: bytes, listener: HistoryListener | None
-) -> Result:
-    """Discard all in-memory history, and have the listener erase the keys' old versions from disk."""
+) -> Sliced[Result]:
+    """Discard all in-memory history, and have the listener erase the keys' old versions from disk.
+
+    The key's values are also removed from the results that are stored for retries.
+    """
+    if state.feature_level >= PURGED_RESULTS_LEVEL:
+        yield from state.idempotency_keys.remove_values(key)
+        yield from state.client_sessions.remove_values(key)
     state.store.before_compaction()
     state.store.history.compact(state.store.revision)
     # Each purge gets its own revision, so that readers of the history can detect it by a change of

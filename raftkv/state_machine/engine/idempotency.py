@@ -12,8 +12,10 @@ from typing import Any
 
 from raftkv.protocol.numbered_keys import SequencedKey
 from raftkv.state_machine.commands.commands import BatchCommand, RequestCommand, SequencedCommand
+from raftkv.state_machine.commands.feature_levels import IDEMPOTENCY_CAPACITY_LEVEL, PURGED_RESULTS_LEVEL
 from raftkv.state_machine.commands.results import (
     BatchResult,
+    PutResult,
     RejectedResult,
     RejectionCode,
     RejectionReason,
@@ -23,6 +25,7 @@ from raftkv.state_machine.commands.results import (
 )
 from raftkv.state_machine.engine.plain_writes import as_plain_write
 from raftkv.state_machine.engine.state import MachineState
+from raftkv.state_machine.idempotency.revealed_keys import hash_revealed_keys
 from raftkv.state_machine.idempotency.stored_result import StoredResult
 from raftkv.state_machine.store.slices import Sliced
 from raftkv.state_machine.store.store import PlainWrite
@@ -68,19 +71,26 @@ def execute_once(
     request_fingerprint: bytes,
     command: RequestCommand,
     execute: Callable[[RequestCommand], Sliced[Result]],
+    *,
+    capacity_bytes: int = 0,
 ) -> Sliced[Result]:
     """Execute ``command`` and store its result, or return the stored result if this is a retry.
 
-    Like ``execute``, this is a generator that pauses between the slices of a long command.
+    Like ``execute``, this is a generator that pauses between the slices of a long command. ``capacity_bytes``
+    replaces the default capacity for user-supplied keys.
     """
     # The two tables have the same methods, but different key types.
     table: Any = state.idempotency_keys if isinstance(idempotency_key, str) else state.client_sessions
     scoped_key = table.scope_key(state.current_user, idempotency_key)
-    admission: StoredResult | RejectionReason | None = table.admit_write(scoped_key, state.time_ms)
+    admission: StoredResult | RejectionReason | None
+    if capacity_bytes:
+        admission = table.admit_write(scoped_key, state.time_ms, capacity_bytes)
+    else:
+        admission = table.admit_write(scoped_key, state.time_ms)
     revision = state.store.revision
     if isinstance(admission, RejectionReason):
         return RejectedResult(*admission, revision)
-    stored = admission  # None if the key is new
+    stored: StoredResult | None = admission  # None if the key is new
 
     shard = None if state.shards is None else state.shards.shard_of_command(command)
     # A sharded store splits a batch request into one ``BatchCommand`` per shard, all with the same key. Each
@@ -97,11 +107,22 @@ def execute_once(
         # There is no previous result if the batch has so far been executed only for other shards.
         if (previous_result := stored.decode_for_retry(batch_shard)) is not None:
             return previous_result
-    result = yield from execute(command)
+    result: Result = yield from execute(command)
     if batch_shard is None:
         packed = pack_for_idempotency_cache(result, state.store.revision)
-        table.add(scoped_key, StoredResult.for_command(state.time_ms, request_fingerprint, shard, packed))
-    # Any result but a ``BatchResult`` means that none of the batch's operations ran, so nothing is stored.
+        record = StoredResult.for_command(state.time_ms, request_fingerprint, shard, packed)
     elif isinstance(result, BatchResult):
-        table.add(scoped_key, StoredResult.for_batch(state.time_ms, request_fingerprint, batch_shard, result))
+        record = StoredResult.for_batch(state.time_ms, request_fingerprint, batch_shard, result)
+    else:
+        # None of the batch's operations ran, so nothing is stored.
+        return result
+    if type(result) is not PutResult and state.feature_level >= PURGED_RESULTS_LEVEL:
+        # The stored result may have lost the values, if it was too large.
+        retry_result = record.decode_for_retry(batch_shard)
+        assert retry_result is not None
+        record = record.with_key_hashes(hash_revealed_keys(command, retry_result))
+    if table is state.idempotency_keys:
+        table.add(scoped_key, record, is_append_only=state.feature_level >= IDEMPOTENCY_CAPACITY_LEVEL)
+    else:
+        table.add(scoped_key, record)
     return result

@@ -42,6 +42,7 @@ from raftkv.state_machine.commands.commands import (
     EtcdEnvelope,
     GrantLease,
     IdempotentCommand,
+    IdempotentCommandWithCapacity,
     KeepAlive,
     PurgeKeyHistory,
     RaiseFeatureLevel,
@@ -68,7 +69,7 @@ from raftkv.state_machine.commands.cost import (
     read_cost,
     revocation_cost,
 )
-from raftkv.state_machine.commands.feature_levels import FEATURE_LEVEL
+from raftkv.state_machine.commands.feature_levels import FEATURE_LEVEL, IDEMPOTENCY_CAPACITY_LEVEL
 from raftkv.state_machine.commands.interface import ApplyResult
 from raftkv.state_machine.commands.operations import Delete, Get, Operation, Put
 from raftkv.state_machine.commands.results import (
@@ -172,6 +173,8 @@ class KvMachine(MachineState):
 
         is_new = self._record_batch_if_new(batch_id)
         yield from self._advance_time_and_expire_leases(time_ms)
+        if self.feature_level >= IDEMPOTENCY_CAPACITY_LEVEL:
+            self.idempotency_keys.evict_expired(time_ms)
         if not is_new:
             return ApplyResult(batch_id, None, self._entry_cost)
         results = yield from self._execute_commands(
@@ -372,9 +375,17 @@ class KvMachine(MachineState):
                 )
             case IdempotentCommand():
                 key = command.idempotency_key
+                capacity_bytes = (
+                    command.capacity_bytes if type(command) is IdempotentCommandWithCapacity else 0
+                )
                 return (
                     yield from execute_once(
-                        self, key, command.fingerprint, command.command, self._execute_command
+                        self,
+                        key,
+                        command.fingerprint,
+                        command.command,
+                        self._execute_command,
+                        capacity_bytes=capacity_bytes,
                     )
                 )
             case UserCommand():
@@ -559,6 +570,7 @@ class KvMachine(MachineState):
         self.leases = restored.leases
         self.applied_batches = restored.applied_batches
         self.feature_level = restored.feature_level
+        self._buckets_to_free += self.idempotency_keys.results.list_dicts()
         self.idempotency_keys = restored.idempotency_keys
         self.client_sessions = restored.client_sessions
         self.time_ms = restored.time_ms
@@ -582,7 +594,9 @@ class KvMachine(MachineState):
             case CustomCommand():
                 return self._execute_custom_command(command.data)
             case PurgeKeyHistory():
-                return purge_key_history(self, command.key, command.prefix, self.history_listener)
+                return (
+                    yield from purge_key_history(self, command.key, command.prefix, self.history_listener)
+                )
             case _:
                 assert_never(command)
 

@@ -10,7 +10,8 @@ writes. The conversion ensures that nothing a client remembers takes on a differ
 - The *sessions*, which detect duplicate log entries from each node, are dropped, because the new nodes have
   proposed nothing yet, and may have the same names as the old nodes.
 
-The state of a custom state machine is copied unchanged.
+The state of a custom state machine is copied unchanged. So is the feature level: the new cluster raises it
+once all of its members support more.
 
 A snapshot's chunks are in this order: custom state, header, etcd state, sessions, leases, results stored for
 retries, history, keys. The header has the number of *records* in each section (``snapshot.py``).
@@ -24,7 +25,6 @@ from itertools import islice
 import msgpack
 
 from raftkv.protocol.revision_time import revision_from_time
-from raftkv.state_machine.commands.feature_levels import FEATURE_LEVEL
 from raftkv.state_machine.engine.custom_chunks import is_custom_state_chunk
 from raftkv.state_machine.engine.snapshot import (
     TARGET_CHUNK_VALUES,
@@ -74,7 +74,6 @@ def convert_for_new_cluster(chunks: Iterable[bytes], min_revision: int) -> Itera
     next_lease_after_skip = min(old_header.next_lease_id + skipped_revisions, MAX_CLIENT_CHOSEN_ID)
     new_header = old_header._replace(
         version=VERSION_WITHOUT_ETCD,
-        feature_level=FEATURE_LEVEL,
         revision=revision,
         compacted_revision=revision,
         restored_revision=revision,

@@ -180,7 +180,7 @@ def _export_tables_and_history(
 ) -> tuple[dict[str, int], Iterator[list[Any]]]:
     """Return header fields, and the chunks for the leases, idempotency keys, clients and history."""
     leases = machine.leases.iter_snapshot()
-    idempotency_keys = machine.idempotency_keys.export_results()
+    idempotency_keys = machine.idempotency_keys.results.iter_snapshot()
     history_blocks = deque(history.export_blocks())
     client_sessions = machine.client_sessions.export_sessions()
     header_fields = {
@@ -190,7 +190,7 @@ def _export_tables_and_history(
         "checksum": history.checksum,
         "next_lease_id": machine.leases.next_id,
         "lease_count": len(machine.leases),
-        "idempotency_key_count": len(idempotency_keys),
+        "idempotency_key_count": len(machine.idempotency_keys),
         "change_count": len(history),
         "restored_revision": machine.store.restored_revision,
         "client_count": len(client_sessions),

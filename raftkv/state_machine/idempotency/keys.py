@@ -11,19 +11,31 @@ modules are indexed by *scoped keys*: keys prefixed with the user's name.
 
 from __future__ import annotations
 
-from collections import OrderedDict
 from collections.abc import Container
+from math import inf
 
+from raftkv.state_machine.commands.feature_levels import IDEMPOTENCY_CAPACITY_LEVEL
 from raftkv.state_machine.commands.results import RejectionCode, RejectionReason
+from raftkv.state_machine.idempotency.result_log import ResultLog
 from raftkv.state_machine.idempotency.stored_result import StoredResult
 from raftkv.state_machine.store.fair_share import NO_USER, FairShareQuota, format_share_exhausted_message
+from raftkv.state_machine.store.slices import SLICE_ROWS, Sliced, batched
 
 RETENTION_MS = 3_600_000
-# Enough for about 120,000 keys of 32 characters with small results.
+# The capacity, unless a command names a larger one. Enough for about 120,000 UUIDs with small results.
 MAX_BYTES = 32 << 20
+# The table may take this fraction of the quota, in addition to it.
+_QUOTA_DIVISOR = 8
 _MAX_EVICTIONS_PER_CALL = 1_000
 # Separates the user from the key in a scoped key. Keys are printable, so they can't contain it.
 _USER_SEPARATOR = "\n"
+
+
+def compute_capacity_bytes(quota_bytes: float, feature_level: int) -> int:
+    """Return the capacity that a node with this quota grants to the commands that it proposes."""
+    if feature_level < IDEMPOTENCY_CAPACITY_LEVEL or quota_bytes == inf:
+        return MAX_BYTES
+    return max(MAX_BYTES, int(quota_bytes) // _QUOTA_DIVISOR)
 
 
 def resolve_scoped_key(table: Container[str], quota: FairShareQuota, user: str, key: str) -> str:
@@ -61,42 +73,57 @@ class IdempotencyTable:
     """
 
     def __init__(self) -> None:
-        # In a plain dict, finding the first element would be slow after many deletions at the front.
-        self._results: OrderedDict[str, StoredResult] = OrderedDict()
+        # Only this class may change it.
+        self.results = ResultLog()
         self._bytes_by_user = FairShareQuota()
 
     def __len__(self) -> int:
-        return len(self._results)
+        return len(self.results)
 
     @property
     def size_bytes(self) -> int:
-        """The size that counts towards ``MAX_BYTES``. It includes expired keys that aren't evicted yet."""
+        """The size that counts towards the capacity. It includes expired keys that aren't evicted yet."""
         return self._bytes_by_user.total_usage
+
+    def estimate_fill_ratio(self, capacity_bytes: int, time_ms: int) -> float:
+        """Return how full the table is, for the user who is closest to being rejected."""
+        if not self.results:
+            return 0.0
+        total_bytes = self.size_bytes
+        user_bytes = max((self._bytes_by_user[user] for user in self._bytes_by_user.users()), default=0)
+        # A user's share is half of what the others leave.
+        share_bytes = max(1, capacity_bytes - (total_bytes - user_bytes)) / 2
+        ratio = min(1.0, max(total_bytes / capacity_bytes, user_bytes / share_bytes))
+        # An idle cluster evicts nothing.
+        expired_count = self.results.estimate_count_until(time_ms - RETENTION_MS)
+        return ratio * (1 - expired_count / len(self.results))
 
     def scope_key(self, user: str, key: str) -> str:
         """Return the scoped key that the other methods expect for ``user``'s key."""
-        return resolve_scoped_key(self._results, self._bytes_by_user, user, key)
+        return resolve_scoped_key(self.results, self._bytes_by_user, user, key)
 
-    def admit_write(self, scoped_key: str, time_ms: int) -> StoredResult | RejectionReason | None:
+    def admit_write(
+        self, scoped_key: str, time_ms: int, capacity_bytes: int = 0
+    ) -> StoredResult | RejectionReason | None:
         """Evict expired keys, and decide how to handle a command with this key. Return one of:
 
         - The stored result, if the command is a retry.
         - None, if the key is new. The caller should apply the command, and ``add`` its result.
         - A rejection reason, if the key is new but there is no capacity for it.
         """
-        self._evict_expired(time_ms)
-        stored = self._results.get(scoped_key)
+        self.evict_expired(time_ms)
+        stored = self.results.get(scoped_key)
         user = user_of_scoped_key(scoped_key)
         if stored is not None and stored.time_ms + RETENTION_MS <= time_ms:
             self._remove(scoped_key)
             stored = None
-        if stored is not None or self._bytes_by_user.has_capacity(user, MAX_BYTES):
+        if stored is not None or self._bytes_by_user.has_capacity(user, capacity_bytes or MAX_BYTES):
             return stored
         if self._bytes_by_user[user]:
             reason = f"{format_share_exhausted_message(user, 'space for them')}. Each is stored for an hour"
         else:
-            oldest = next(iter(self._results.values()))
-            minutes = max(1, round((oldest.time_ms + RETENTION_MS - time_ms) / 60_000))
+            _, oldest_ms = self.results.get_first() or ("", time_ms)
+            minutes = max(1, round((oldest_ms + RETENTION_MS - time_ms) / 60_000))
             reason = (
                 f"{len(self)} are stored, for an hour each, and the oldest expires in about {minutes} min"
             )
@@ -105,45 +132,68 @@ class IdempotencyTable:
 
     def get(self, scoped_key: str) -> StoredResult | None:
         """Return the key's result, even if it has expired."""
-        return self._results.get(scoped_key)
+        return self.results.get(scoped_key)
 
-    def add(self, scoped_key: str, result: StoredResult) -> None:
+    def add(self, scoped_key: str, result: StoredResult, *, is_append_only: bool = False) -> None:
         """Store a command's result.
 
         A batch that spans shards is applied in parts under one key, so the result may extend an existing one.
+        See ``_store`` for ``is_append_only``.
         """
-        if (existing := self._results.get(scoped_key)) is not None:
-            self._bytes_by_user.add(user_of_scoped_key(scoped_key), -len(scoped_key) - existing.size_bytes)
-            result = existing.merge(result)
-        self._results[scoped_key] = result
-        self._bytes_by_user.add(user_of_scoped_key(scoped_key), len(scoped_key) + result.size_bytes)
+        if (existing := self.results.get(scoped_key)) is not None:
+            merged = existing.merge(result)
+            result = merged._replace(time_ms=result.time_ms) if is_append_only else merged
+        self._store(scoped_key, result, existing)
 
-    def import_result(self, scoped_key: str, result: StoredResult) -> None:
+    def import_result(self, scoped_key: str, result: StoredResult, *, is_append_only: bool = False) -> None:
         """Store a result that arrived with a moved shard.
 
         If the key already has a result, the newer takes precedence. If both are parts of one batch, they are
-        combined, unless the older had expired by then.
+        combined, unless the older had expired by then. See ``_store`` for ``is_append_only``.
         """
-        if scoped_key in self._results:
-            existing = self._remove(scoped_key)
+        if (existing := self.results.get(scoped_key)) is not None:
             older, newer = sorted([result, existing], key=lambda stored: stored.time_ms)
             had_older_expired = older.time_ms + RETENTION_MS <= newer.time_ms
             result = newer if had_older_expired else newer.merge(older)
-        self.add(scoped_key, result)
+            if not is_append_only:
+                self._remove(scoped_key)
+                existing = None
+        self._store(scoped_key, result, existing)
 
-    def _remove(self, scoped_key: str) -> StoredResult:
-        result = self._results.pop(scoped_key)
+    def _store(self, scoped_key: str, result: StoredResult, existing: StoredResult | None) -> None:
+        """Store ``result`` in the place of ``existing`` if they have the same time, or else at the end.
+
+        From ``IDEMPOTENCY_CAPACITY_LEVEL``, the table is *append-only*: a result moves to the end exactly
+        when its time changes, as it does when a batch is extended later. A shard move can thus copy the table
+        in order while it is in use (``copying.read_result_page``).
+        """
+        added_bytes = result.size_bytes + (len(scoped_key) if existing is None else -existing.size_bytes)
+        if existing is not None and existing.time_ms != result.time_ms:
+            self.results.pop(scoped_key)
+        self.results.put(scoped_key, result)
+        self._bytes_by_user.add(user_of_scoped_key(scoped_key), added_bytes)
+
+    def _remove(self, scoped_key: str) -> None:
+        result = self.results.pop(scoped_key)
         self._bytes_by_user.add(user_of_scoped_key(scoped_key), -len(scoped_key) - result.size_bytes)
-        return result
 
-    def _evict_expired(self, time_ms: int) -> None:
+    def evict_expired(self, time_ms: int) -> None:
         """Remove a limited number of expired keys. The limit is high enough to outpace insertion."""
         for _ in range(_MAX_EVICTIONS_PER_CALL):
-            oldest = next(iter(self._results.values()), None)
-            if oldest is None or oldest.time_ms + RETENTION_MS > time_ms:
+            oldest = self.results.get_first()
+            if oldest is None or oldest[1] + RETENTION_MS > time_ms:
                 return
-            self._remove(next(iter(self._results)))
+            self._remove(oldest[0])
+
+    def remove_values(self, key: bytes) -> Sliced[None]:
+        """Abridge the results that may contain a value of ``key``. Their idempotency keys stay."""
+        for index, pairs in enumerate(batched(self.results.iter_snapshot(), SLICE_ROWS)):
+            if index:
+                yield
+            for scoped_key, stored in pairs:
+                if stored.may_reveal(key):
+                    self._store(scoped_key, stored.without_values(), stored)
 
     def export_results(self) -> list[tuple[str, StoredResult]]:
-        """Return a copy of all (scoped key, result) pairs, in insertion order."""
-        return list(self._results.items())
+        """Return a copy of all (scoped key, result) pairs, in order. This is slow if there are many."""
+        return list(self.results.iter_after(None))

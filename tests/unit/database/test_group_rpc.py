@@ -48,9 +48,10 @@ class RecordingChannel:
 
 @pytest.mark.parametrize("name", RELEASED_METHODS)
 def test_rpc_method_keeps_released_positional_arguments(name: str) -> None:
-    """Arguments are sent by position, so they must be positional-only."""
+    """Arguments are sent by position, so they must be positional-only. Later ones must be optional."""
     _, *arguments, deadline = inspect.signature(_RPC_METHODS[name]).parameters.values()
-    assert [argument.name for argument in arguments] == RELEASED_METHODS[name].split()
+    required = [argument.name for argument in arguments if argument.default is argument.empty]
+    assert required == RELEASED_METHODS[name].split()
     assert all(argument.kind is argument.POSITIONAL_ONLY for argument in arguments)
     assert deadline.name == "deadline"
     assert hasattr(GroupClient, _RPC_METHODS[name].__name__)

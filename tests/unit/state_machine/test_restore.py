@@ -5,11 +5,12 @@ from __future__ import annotations
 import pytest
 
 from raftkv.state_machine.commands.commands import BatchId
-from raftkv.state_machine.commands.feature_levels import FEATURE_LEVEL
+from raftkv.state_machine.commands.feature_levels import FEATURE_LEVEL, OLDEST_LEVEL
 from raftkv.state_machine.commands.results import PutResult
 from raftkv.state_machine.engine.restore import choose_unused_revision, convert_for_new_cluster
 from raftkv.state_machine.store.row import MAX_REVISION
 from tests.support.state_machine.dump import get_visible_state
+from tests.support.state_machine.harness import StateMachineHarness
 from tests.support.state_machine.snapshots import (
     bump_format_version,
     export_chunks,
@@ -71,13 +72,18 @@ def test_second_restore_updates_restored_revision() -> None:
     assert twice.store.restored_revision == once.store.revision + 1_000
 
 
-def test_restored_cluster_starts_at_newest_feature_level_and_requested_revision() -> None:
+@pytest.mark.parametrize("level", [OLDEST_LEVEL, FEATURE_LEVEL])
+def test_restore_keeps_feature_level_so_that_members_of_both_releases_start_alike(level: int) -> None:
+    chunks = export_chunks(StateMachineHarness(level).machine)
+    assert restore_from_chunks(convert_for_new_cluster(chunks, 5)).feature_level == level
+
+
+def test_restored_cluster_starts_at_requested_revision() -> None:
     new = restore_from_chunks(
         convert_for_new_cluster(
             export_chunks(make_machine_with_keys(10)), make_machine_with_keys(10).store.revision + 5
         )
     )
-    assert new.feature_level == FEATURE_LEVEL
     assert new.store.restored_revision == new.store.revision == make_machine_with_keys(10).store.revision + 5
 
 

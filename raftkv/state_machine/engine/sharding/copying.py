@@ -3,7 +3,8 @@
 1. ``read_rows`` scans all rows (packed values and revisions), while the source still accepts writes.
 2. ``read_changed_rows`` reads the rows that have changed since, and is repeated until few remain.
 3. Once the shards are frozen, ``read_metadata_page`` reads their leases, idempotency keys and client
-   sessions.
+   sessions. From ``IDEMPOTENCY_CAPACITY_LEVEL``, there may be too many idempotency keys for that, so
+   ``read_result_page`` reads most of them earlier.
 4. After the move, ``read_keys_to_delete`` finds the keys that the source must delete.
 
 All times are in the source's cluster time.
@@ -19,6 +20,7 @@ from raftkv.state_machine.commands.steps import MAX_SWEEP_ITEMS, MovedLease, Mov
 from raftkv.state_machine.engine.sharding.state import ShardStage, StateForSharding
 from raftkv.state_machine.idempotency.keys import RETENTION_MS
 from raftkv.state_machine.idempotency.numbered_keys import ClientSessionRecord, pack_client_session
+from raftkv.state_machine.idempotency.stored_result import StoredResult
 from raftkv.state_machine.store.lease import MAX_UNPAUSED_TIME_MS, PAUSE_OFFSET_MS
 from raftkv.state_machine.store.locks import shard_of_stored_key
 from raftkv.state_machine.store.row import format_stored_key, unpack_lease_id, unpack_mod_revision
@@ -33,6 +35,11 @@ _MAX_DELETED_ROW_BYTES = 16 << 20
 # The size of a metadata page, which holds several chunks. Pages are large because reading each one sorts all
 # idempotency keys.
 _PAGE_BYTES = 4 << 20
+_RESULT_PAGE_BYTES = 1 << 20
+# The maximum number of idempotency keys scanned for one ``ShardResultPage``, which takes about 10 ms.
+_MAX_SCANNED_RESULTS = 10_000
+# The number of positions in a ``ResultCursor``.
+_CURSOR_POSITIONS = 8
 # The nominal size of a lease or an idempotency key, excluding its result. It accounts for processing time.
 _ITEM_OVERHEAD_BYTES = 200
 # The metadata sections, in reading order.
@@ -47,6 +54,13 @@ _NO_SEQ = 0
 # - ``(_IDEMPOTENCY_KEYS, key)``
 # - ``(_SESSIONS, client id, sequence number)``
 _MetadataPosition = tuple[Any, ...]
+
+
+ResultCursor = Sequence[Sequence[Any]]
+"""The (key, time) of the last result of recent pages, newest first. Empty before the first page.
+
+A result may expire or move to the end of the table. Reading then resumes from an earlier position.
+"""
 
 
 class _MetadataItem(NamedTuple):
@@ -108,6 +122,17 @@ class ShardMetadataPage(NamedTuple):
     next_lease_id: int
 
 
+class ShardResultPage(NamedTuple):
+    """A page of the results that are stored under user-supplied idempotency keys."""
+
+    # As in ``ShardMetadataPage``.
+    chunks: list[tuple[int, list[Any], list[Any], list[Any]]]
+    revision: int
+    next_cursor: ResultCursor
+    # Whether there is nothing more to read for now.
+    is_last: bool
+
+
 class ShardNotFrozenError(Exception):
     """A shard isn't frozen for this move, so its final state can't be copied yet."""
 
@@ -163,6 +188,38 @@ def read_changed_rows(
     return _build_row_chunk(state, changed_rows.items(), (state.store.revision, 0), is_last=True)
 
 
+def read_result_page(
+    state: StateForSharding, shards: Sequence[int], cursor: ResultCursor, *, are_frozen: bool
+) -> ShardResultPage:
+    """Read the shards' next idempotency keys, in the order of the append-only table."""
+    results = state.idempotency_keys.results
+    positions = [
+        (key, time_ms)
+        for key, time_ms in cursor
+        if (stored := results.get(key)) is not None and stored.time_ms == time_ms
+    ]
+    moving_shards = dict.fromkeys(shards)  # an ordered set
+    items: list[_MetadataItem] = []
+    page_bytes = 0
+    last_position = None
+    is_last = True
+    for scanned_count, (key, stored) in enumerate(results.iter_after(positions[0][0] if positions else None)):
+        age_ms = state.time_ms - stored.time_ms
+        if age_ms == 0 and not are_frozen:
+            # A batch that is extended in the same millisecond keeps its place, so the change would be missed.
+            break
+        if scanned_count == _MAX_SCANNED_RESULTS or page_bytes >= _RESULT_PAGE_BYTES:
+            is_last = False
+            break
+        last_position = key, stored.time_ms
+        if age_ms < RETENTION_MS and (shard := stored.find_owning_shard(moving_shards)) is not None:
+            items.append(_make_result_item(key, stored, age_ms, shard))
+            page_bytes += _ITEM_OVERHEAD_BYTES + items[-1].size_bytes
+    if last_position is not None:
+        positions.insert(0, last_position)
+    return ShardResultPage(_build_chunks(items), state.store.revision, positions[:_CURSOR_POSITIONS], is_last)
+
+
 def read_keys_to_delete(
     state: StateForSharding, shards: Collection[int], start: bytes
 ) -> tuple[dict[int, list[bytes]], bytes | None]:
@@ -193,11 +250,12 @@ def read_metadata_page(
     epoch_by_shard: Mapping[int, int],
     copy_started_at_ms: int,
     cursor: Sequence[Any] = (),
+    with_results: bool = True,
 ) -> ShardMetadataPage:
     """Read a page of metadata: the state that is missing from the row chunks, or may be outdated in them.
 
     ``copy_started_at_ms`` is when the first rows were read. ``cursor`` is the previous page's
-    ``next_cursor``, or empty for the first page.
+    ``next_cursor``, or empty for the first page. ``with_results`` includes the idempotency keys.
 
     Raises ``ShardNotFrozenError`` unless each shard is frozen at its epoch in ``epoch_by_shard``.
     """
@@ -209,35 +267,47 @@ def read_metadata_page(
             raise ShardNotFrozenError("the source still serves a shard, or has frozen it for another move")
         frozen_at_by_shard[shard] = (shard_state.frozen_revision, shard_state.frozen_at_ms)
 
-    builders: list[_MetadataChunkBuilder] = []
-    current_builder_by_shard: dict[int, _MetadataChunkBuilder] = {}
+    items: list[_MetadataItem] = []
     page_bytes = 0
     next_cursor: _MetadataPosition | None = None
-    for item in _iter_metadata(state, list(epoch_by_shard), copy_started_at_ms, tuple(cursor)):
+    for item in _iter_metadata(state, list(epoch_by_shard), copy_started_at_ms, tuple(cursor), with_results):
         if page_bytes >= _PAGE_BYTES:
             next_cursor = item.position
             break
+        items.append(item)
+        page_bytes += _ITEM_OVERHEAD_BYTES + item.size_bytes
+    return ShardMetadataPage(_build_chunks(items), next_cursor, frozen_at_by_shard, state.leases.next_id)
+
+
+def _build_chunks(items: Iterable[_MetadataItem]) -> list[tuple[int, list[Any], list[Any], list[Any]]]:
+    """Group items by shard, into chunks of about ``CHUNK_BYTES`` at most."""
+    builders: list[_MetadataChunkBuilder] = []
+    current_builder_by_shard: dict[int, _MetadataChunkBuilder] = {}
+    for item in items:
         builder = current_builder_by_shard.get(item.shard)
         if builder is None or builder.size_bytes >= CHUNK_BYTES:
             builder = current_builder_by_shard[item.shard] = _MetadataChunkBuilder(item.shard)
             builders.append(builder)
         builder.add(item)
-        page_bytes += _ITEM_OVERHEAD_BYTES + item.size_bytes
-    chunks = [
+    return [
         (builder.shard, builder.leases, builder.idempotency_keys, builder.sessions) for builder in builders
     ]
-    return ShardMetadataPage(chunks, next_cursor, frozen_at_by_shard, state.leases.next_id)
 
 
 def _iter_metadata(
-    state: StateForSharding, shards: Sequence[int], copy_started_at_ms: int, start: _MetadataPosition
+    state: StateForSharding,
+    shards: Sequence[int],
+    copy_started_at_ms: int,
+    start: _MetadataPosition,
+    with_results: bool,
 ) -> Iterator[_MetadataItem]:
     """Yield the shards' metadata items in order, from the position ``start``.
 
     Positions have the same order on all nodes, regardless of concurrent changes in other shards.
     """
     yield from _iter_renewed_or_empty_leases(state, shards, copy_started_at_ms, start)
-    yield from _iter_idempotency_keys(state, shards, start)
+    if with_results:
+        yield from _iter_idempotency_keys(state, shards, start)
     yield from _iter_client_sessions(state, shards, start)
 
 
@@ -271,10 +341,14 @@ def _iter_idempotency_keys(
         if (first_shard := stored.find_owning_shard(moving_shards)) is not None
         and (_IDEMPOTENCY_KEYS, key) >= start
     ]
-    for key, shard, (stored_at_ms, fingerprint_and_shards, result) in sorted(results):
-        if (age_ms := state.time_ms - stored_at_ms) < RETENTION_MS:
-            values = (key, age_ms, fingerprint_and_shards, result)
-            yield _MetadataItem((_IDEMPOTENCY_KEYS, key), shard, values, len(key) + len(result))
+    for key, shard, stored in sorted(results):
+        if (age_ms := state.time_ms - stored.time_ms) < RETENTION_MS:
+            yield _make_result_item(key, stored, age_ms, shard)
+
+
+def _make_result_item(key: str, stored: StoredResult, age_ms: int, shard: int) -> _MetadataItem:
+    values = (key, age_ms, stored.fingerprint_and_shards, stored.result)
+    return _MetadataItem((_IDEMPOTENCY_KEYS, key), shard, values, len(key) + len(stored.result))
 
 
 def _iter_client_sessions(

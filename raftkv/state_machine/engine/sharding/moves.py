@@ -15,6 +15,7 @@ from __future__ import annotations
 from typing import assert_never
 
 from raftkv.state_machine.commands import steps
+from raftkv.state_machine.commands.feature_levels import IDEMPOTENCY_CAPACITY_LEVEL
 from raftkv.state_machine.commands.results import (
     EmptyResult,
     MalformedResult,
@@ -163,8 +164,9 @@ def _import_chunk(state: StateForSharding, group: GroupShardState, chunk: steps.
     ]
 
     _import_leases_and_rows(state, chunk)
+    is_append_only = state.feature_level >= IDEMPOTENCY_CAPACITY_LEVEL
     for idempotency_key, result in stored_results:
-        state.idempotency_keys.import_result(idempotency_key, result)
+        state.idempotency_keys.import_result(idempotency_key, result, is_append_only=is_append_only)
     for session in client_sessions:
         state.client_sessions.merge_session(session)
     group.set_shard_state(shard, shard_state._replace(last_chunk_number=number))
