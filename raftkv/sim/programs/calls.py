@@ -22,6 +22,7 @@ from functools import cache, partial, wraps
 from itertools import tee
 from typing import Any
 
+from raftkv.client import transact
 from raftkv.client.async_client import AsyncClient, AsyncTxnBuilder
 from raftkv.client.calls.leases import AsyncKeptLease
 from raftkv.client.http.executor import RequestExecutor
@@ -57,6 +58,8 @@ _HOLDING_LOCK_TRIGGER = "holding"
 # These methods aren't recorded as calls, because they aren't single requests for the store's data.
 _IGNORED_METHODS = {
     "close",
+    "transact",
+    "update",
     "partition_table",
     "status",
     "cluster",
@@ -72,6 +75,9 @@ _IGNORED_METHODS = {
 }
 # These methods run a recipe, whose requests trigger faults individually.
 _WORKER_METHODS = {"work", "schedule", "run_as_leader"}
+
+# The gets and commits of ``transact`` and ``update`` are recorded as if the program had made them.
+_TRANSACT_MODULE = transact.__name__
 
 # Background lease requests are so frequent that they would draw most faults away from the program's steps.
 _LEASES_PATH = "/v1/leases"
@@ -132,7 +138,8 @@ def _wrap_with_observer(method: Method, observer: Method) -> Method:
     def wrapper(*args: Any, **options: Any) -> Any:
         loop = get_running_loop_or_none()
         caller_module = str(sys._getframe(1).f_globals.get("__name__"))
-        is_internal_request = observer is _observe_request and caller_module.startswith("raftkv.client.")
+        is_from_library = caller_module.startswith("raftkv.client.") and caller_module != _TRANSACT_MODULE
+        is_internal_request = observer is _observe_request and is_from_library
         if not isinstance(loop, ProgramLoop) or is_internal_request:
             return method(*args, **options)
         coroutine = observer(loop, method, *args, **options)

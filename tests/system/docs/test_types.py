@@ -58,6 +58,10 @@ def blocking(client: raftkv.Client, config: raftkv.Config, event: raftkv.Event, 
     client.put("k", 1)  # type: ignore[arg-type]
     assert_type(client.view("").value("k"), bytes | None)
     assert_type(client.view("").value("k", b""), bytes)
+    assert_type(client.get_many(["k"]), dict[str, raftkv.Item])
+    assert_type(client.transact(lambda transaction: transaction.get("k")), raftkv.Item | None)
+    assert_type(client.update("k", lambda item: item.text if item else ""), str)
+    client.update("k", lambda item: 1)  # type: ignore[type-var]
     assert_type(client.queue("q").get(), raftkv.Job)
     assert_type(client.queue("q").get(wait=1), raftkv.Job | None)
 
@@ -65,6 +69,8 @@ def blocking(client: raftkv.Client, config: raftkv.Config, event: raftkv.Event, 
 async def asynchronous(client: raftkv.AsyncClient) -> None:
     await client.get("k", consistency="stael")  # type: ignore[arg-type]
     assert_type(client.view("").value("k", b""), bytes)
+    assert_type(await client.transact(lambda transaction: transaction.get("k")), raftkv.Item | None)
+    assert_type(await client.update("k", lambda item: item.text if item else ""), str)
     assert_type(await client.queue("q").get(), raftkv.AsyncJob)
     assert_type(await client.queue("q").get(wait=1), raftkv.AsyncJob | None)
 """

@@ -33,6 +33,8 @@ WITHOUT_TIMEOUT = {
     # These send no request.
     *("Client.close", "View.close", "View.stop", "Watch.close", "Watch.aclose"),
     *("SnapshotDownload.read", "SnapshotDownload.close"),
+    # It has the timeout of ``transact``.
+    "Transaction.get",
 }
 
 # Arguments for all calls, by parameter name.
@@ -44,6 +46,7 @@ ARGUMENTS: dict[str, Any] = {
     **dict.fromkeys(("user", "node", "old", "new", "peer", "address", "url"), "a:1"),
     "error": "a",
     "keys": ["a"],
+    "function": lambda transaction: transaction.get("a"),
     "parties": 2,
     "txn": Txn(then=(Put("a", "1"),)),
     "operations": [Put("a", "1")],
@@ -112,11 +115,12 @@ async def test_blocking_and_async_types_have_same_attributes_and_parameters(loop
         async_api["SnapshotDownload"] = await client.snapshots.download()
         await async_api["SnapshotDownload"].close()
         await async_api["Job"].ack()
+        async_api["Transaction"] = await client.transact(lambda transaction: asyncio.sleep(0, transaction))
     with Client(node.url) as blocking:
         sync_api = create_api_objects(blocking)
     sync_api |= {
         kind: getattr(raftkv, kind)(CoroutineRunner(), async_api[kind])
-        for kind in ("Job", "SnapshotDownload")
+        for kind in ("Job", "SnapshotDownload", "Transaction")
     }
     assert set(async_api) == set(sync_api) == set(TYPES_BY_NAME)
 
