@@ -18,7 +18,7 @@ BLOCK = re.compile(r'(```\w+ title="examples/(.+?)"\n).*?```', re.DOTALL)
 
 def test_framework_guides_quote_every_py_and_conf_example_verbatim(rewrite: bool) -> None:
     shown = {name for page in PAGES for _, name in BLOCK.findall(page.read_text())}
-    assert shown | TUTORIAL_EXAMPLES | CONSENSUS_EXAMPLES >= {
+    assert shown | TUTORIAL_EXAMPLES | CONSENSUS_EXAMPLES | {"shop.py"} >= {
         path.name for path in EXAMPLES.iterdir() if path.suffix in (".py", ".conf")
     }
     for page in PAGES:
@@ -34,3 +34,9 @@ def test_framework_guides_quote_every_py_and_conf_example_verbatim(rewrite: bool
 def test_tutorial_blocks_add_up_to_example(name: str) -> None:
     blocks = re.findall(f'```py title="{name}"\n(.*?)```', read_doc_page("docs/guide/tutorial.md"), re.DOTALL)
     assert "\n\n".join(blocks) == (EXAMPLES / name).read_text()
+
+
+def test_blocks_of_application_data_guide_add_up_to_shop_without_its_main_part() -> None:
+    page = read_doc_page("docs/guide/app-data.md")
+    blocks = re.findall('```py title="shop.py"\n(.*?)```', page, re.DOTALL)
+    assert "\n\n".join(blocks) == (EXAMPLES / "shop.py").read_text().partition("\n\nif __name__")[0]
