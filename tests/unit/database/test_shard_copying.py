@@ -133,6 +133,34 @@ async def test_many_leases_without_keys_are_moved_in_bounded_chunks() -> None:
     assert store.services["g2"].machine.leases.list_ids_in_shard(SHARD) == leases
 
 
+@pytest.mark.slow
+@pytest.mark.usefixtures("small_chunks")
+async def test_keys_with_a_ttl_are_scanned_in_pages_and_keep_their_renewals() -> None:
+    store = await start_sharded_store()
+    leases = [
+        (await store.execute(Put(b"{job}%d" % number, b"", ttl_ms=3_600_000))).lease
+        for number in range(1_500)
+    ]
+    store.services[HOME_GROUP_NAME].time_ms += 60_000
+    await store.execute(Put(KEY, b""))
+    pages: list[object] = []
+
+    async def count_page(*arguments: Any) -> None:
+        pages.append(arguments)
+
+    async def renew_some() -> None:
+        for lease in leases[::100]:
+            await store.execute(KeepAlive(lease))
+
+    intercept_rpc(store, HOME_GROUP_NAME, "rest", count_page)
+    await move_in_chunks(store, renew_some)
+    assert len(pages) > 1
+    target = store.services["g2"].machine
+    assert target.leases.key_ttl_count == len(leases)
+    remaining_ms = {lease: row.expires_at_ms - target.time_ms for lease, row in target.leases.iter_snapshot()}
+    assert [lease for lease in leases if remaining_ms[lease] > 3_590_000] == leases[::100]
+
+
 @pytest.mark.usefixtures("small_chunks")
 async def test_move_finishes_when_clients_write_faster_than_copy() -> None:
     store = await start_sharded_store()

@@ -42,6 +42,8 @@ _MAX_SCANNED_RESULTS = 10_000
 _CURSOR_POSITIONS = 8
 # The nominal size of a lease or an idempotency key, excluding its result. It accounts for processing time.
 _ITEM_OVERHEAD_BYTES = 200
+# This many leases that needn't be sent count as one item, so that reading a page never takes long.
+_SKIPPED_LEASES_PER_PLACEHOLDER = 2
 # The metadata sections, in reading order.
 _LEASES, _IDEMPOTENCY_KEYS, _SESSIONS = range(3)
 # Stands in for the sequence number of a session that has no results to move. Real numbers start at 1.
@@ -68,7 +70,7 @@ class _MetadataItem(NamedTuple):
 
     position: _MetadataPosition
     shard: int
-    # A ``MovedLease``, ``MovedResult`` or ``MovedClient``, depending on the section.
+    # A ``MovedLease``, ``MovedResult`` or ``MovedClient``, depending on the section. Empty in a placeholder.
     values: Sequence[Any]
     # Its size in addition to ``_ITEM_OVERHEAD_BYTES``.
     size_bytes: int
@@ -274,7 +276,8 @@ def read_metadata_page(
         if page_bytes >= _PAGE_BYTES:
             next_cursor = item.position
             break
-        items.append(item)
+        if item.values:
+            items.append(item)
         page_bytes += _ITEM_OVERHEAD_BYTES + item.size_bytes
     return ShardMetadataPage(_build_chunks(items), next_cursor, frozen_at_by_shard, state.leases.next_id)
 
@@ -317,17 +320,19 @@ def _iter_renewed_or_empty_leases(
     """Yield the leases that were renewed during the copy, or have no keys. The others were sent with rows."""
     start_section_and_shard = start[:2]
     remaining_shards = sorted(shard for shard in shards if (_LEASES, shard) >= start_section_and_shard)
+    skipped_count = 0
     for shard in remaining_shards:
-        for lease_id in state.leases.list_ids_in_shard(shard):
+        first_id = start[2] if (_LEASES, shard) == start_section_and_shard else 0
+        for lease_id in state.leases.iter_ids_in_frozen_shard(shard, first_id):
             position = (_LEASES, shard, lease_id)
-            if position < start:
-                continue
             lease = _export_lease(state, lease_id)
             _id, ttl_ms, expires_at_ms, _metadata = lease
             # A renewal changes no row, so ``read_changed_rows`` misses it.
             renewed_at_ms = expires_at_ms - ttl_ms
             if renewed_at_ms >= copy_started_at_ms or not state.store.count_leased_keys(lease_id):
                 yield _MetadataItem(position, shard, lease, size_bytes=0)
+            elif (skipped_count := skipped_count + 1) % _SKIPPED_LEASES_PER_PLACEHOLDER == 0:
+                yield _MetadataItem(position, shard, values=(), size_bytes=0)
 
 
 def _iter_idempotency_keys(
