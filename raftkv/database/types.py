@@ -16,6 +16,14 @@ LEASE_OVERHEAD_BYTES = 600
 FREE_KEY_TTLS = 200_000
 
 
+class KeyExpiry(NamedTuple):
+    """When a key with a TTL or a lease expires. It is computed for a response, and never stored."""
+
+    remaining_ms: int
+    # None unless the key has its own TTL, which a touch can renew.
+    ttl_ms: int | None
+
+
 class LeaseState(NamedTuple):
     lease: int
     ttl_ms: int

@@ -36,17 +36,21 @@ class PageCursor(NamedTuple):
     # then returns to ``boundary_key``.
     lookahead_key: bytes | None = None
 
+    # Only for listings: whether the client has chosen ``revision``, so that all pages are reads of the past.
+    is_past_revision: bool = False
+
     def encode(self) -> str:
         """Encode the cursor as ``POSITION[~LOOKAHEAD_KEY][.POINT_IN_TIME]...``.
 
         The position consists of the direction (F or R), the 8-byte revision and the boundary key. The
-        position and the lookahead key are in URL-safe base64, without padding.
+        position and the lookahead key are in URL-safe base64, without padding. A ``~`` without a key
+        stands for ``is_past_revision``.
         """
         direction = b"R" if self.reverse else b"F"
         position = direction + self.revision.to_bytes(_REVISION_BYTES, "big") + self.boundary_key
         encoded = _encode_base64(position)
-        if self.lookahead_key is not None:
-            encoded += "~" + _encode_base64(self.lookahead_key)
+        if self.lookahead_key is not None or self.is_past_revision:
+            encoded += "~" + _encode_base64(self.lookahead_key or b"")
         return ".".join([encoded, *(point.encode() for point in self.points_in_time)])
 
     @staticmethod
@@ -69,7 +73,8 @@ class PageCursor(NamedTuple):
             reverse=direction == b"R",
             revision=int.from_bytes(position[1:_HEADER_BYTES], "big"),
             points_in_time=points,
-            lookahead_key=lookahead_keys[0] if lookahead_keys else None,
+            lookahead_key=lookahead_keys[0] if any(lookahead_keys) else None,
+            is_past_revision=lookahead_keys == [b""],
         )
 
     def clamped_boundary_key(self, start: bytes, end: bytes | None) -> bytes:

@@ -101,7 +101,7 @@ def _try_decode_bytes_in_bulk(documents: list[Any]) -> list[Any] | None:
     if len(classes) != 1:
         return None
     cls = classes.pop()
-    fields_to_convert = _find_fields_to_convert(cls)
+    fields_to_convert = _find_fields_that_may_contain_bytes(cls)
     if not fields_to_convert:
         return None
     rows = map(msgspec.structs.astuple, documents)
@@ -127,6 +127,13 @@ def _find_fields_to_convert(cls: Any) -> tuple[str, ...]:
     hints = get_type_hints(cls)
     names = [field.name for field in msgspec.structs.fields(cls)]
     return tuple(name for name in names if not _is_scalar_type(hints[name]))
+
+
+@cache
+def _find_fields_that_may_contain_bytes(cls: Any) -> tuple[str, ...]:
+    """Like ``_find_fields_to_convert``, but without the fields that only need to be omitted if unset."""
+    names = _find_fields_to_convert(cls)
+    return tuple(name for name in names if _type_may_contain_bytes(get_type_hints(cls)[name]))
 
 
 def _is_scalar_type(hint: Any) -> bool:

@@ -41,7 +41,7 @@ EXPOSED_HEADERS = (
     "ETag, Location, Retry-After, Raftkv-Cluster, Raftkv-Consistency, Raftkv-Create-Revision, Raftkv-Keys, "
     "Raftkv-Leader, Raftkv-Lease, Raftkv-Mod-Revision, Raftkv-Node, Raftkv-Revision, Raftkv-Staleness-Ms, "
     "Raftkv-Members, Raftkv-Packed, Raftkv-Snapshot-Group, Raftkv-Version, Content-Disposition, "
-    "WWW-Authenticate"
+    "Raftkv-Remaining-Ms, WWW-Authenticate"
 )
 _ALLOWED_METHODS = "GET, HEAD, PUT, POST, DELETE"
 

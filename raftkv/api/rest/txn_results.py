@@ -10,6 +10,7 @@ from msgspec import UNSET, UnsetType
 from raftkv.api.http.documents import (
     ApiDocument,
     ErrorCode,
+    ExpiryLookup,
     KeyValueItem,
     LeaseId,
     ListedItem,
@@ -114,7 +115,7 @@ class OperationResponse(ApiDocument):
 
 
 def serialize_txn_result(
-    txn_request: TxnRequest, result: TxnResult, revision: int | None = None
+    txn_request: TxnRequest, result: TxnResult, get_expiry: ExpiryLookup, revision: int | None = None
 ) -> NestedTxnResult:
     """Serialize the results of the branch that ran.
 
@@ -127,19 +128,22 @@ def serialize_txn_result(
     # transaction ends up changing nothing, the next write gets that revision.
     txn_revision = result.revision if revision is None else revision
     return NestedTxnResult(
-        result.succeeded, serialize_operation_results(operations, result.results, txn_revision)
+        result.succeeded, serialize_operation_results(operations, result.results, get_expiry, txn_revision)
     )
 
 
 def serialize_operation_results(
-    operations: Sequence[OperationRequest], results: Sequence[Any], revision: int | None = None
+    operations: Sequence[OperationRequest],
+    results: Sequence[Any],
+    get_expiry: ExpiryLookup,
+    revision: int | None = None,
 ) -> list[OperationResponse]:
     """Serialize the result of each operation.
 
     ``revision`` is the revision that all operations share, or None if each has its own, as in a batch.
     """
     return [
-        _serialize_result(operation, result, revision)
+        _serialize_result(operation, result, get_expiry, revision)
         for operation, result in zip(operations, results, strict=True)
     ]
 
@@ -147,6 +151,7 @@ def serialize_operation_results(
 def _serialize_result(
     operation: OperationRequest,
     result: OperationResult | FailureResult | OperationResponse,
+    get_expiry: ExpiryLookup,
     revision: int | None,
 ) -> OperationResponse:
     match result:
@@ -162,11 +167,11 @@ def _serialize_result(
             selector = operation.get or operation.touch
             assert selector is not UNSET
             key = to_stored_key(selector.decoded_key or b"")
-            found = GetOpResult(None if item is None else KeyValueItem.from_item(key, item))
+            found = GetOpResult(None if item is None else KeyValueItem.from_item(key, item, get_expiry))
             return OperationResponse(get=found) if operation.get else OperationResponse(touch=found)
         case RangeResult(items=items, more=more):
             assert isinstance(operation.get, GetOperation)
-            listed_items = build_listed_items(items, keys_only=operation.get.keys_only is True)
+            listed_items = build_listed_items(items, get_expiry, keys_only=operation.get.keys_only is True)
             return OperationResponse(get=RangeOpResult(listed_items, more))
         case DeleteResult(deleted=deleted):
             return OperationResponse(delete=DeleteOpResult(deleted))
@@ -174,11 +179,11 @@ def _serialize_result(
             return OperationResponse(increment=IncrementOpResult(value, version))
         case ClaimResult(claimed=claimed):
             return OperationResponse(
-                claim=GetOpResult(None if claimed is None else KeyValueItem.from_item(*claimed))
+                claim=GetOpResult(None if claimed is None else KeyValueItem.from_item(*claimed, get_expiry))
             )
         case TxnResult():
             assert isinstance(operation.txn, TxnRequest)
-            return OperationResponse(txn=serialize_txn_result(operation.txn, result, revision))
+            return OperationResponse(txn=serialize_txn_result(operation.txn, result, get_expiry, revision))
         case ConditionNotMet() | MalformedResult() | RejectedResult():
             error = rejection_to_error(result)
             add_keys_to_increment_error(error, operation.operation)

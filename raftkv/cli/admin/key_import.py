@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import json
+import time
 from base64 import b64decode
 from collections import Counter
 from collections.abc import Iterator, Sequence
+from datetime import datetime
 from typing import IO, Any, NamedTuple
 
 import click
@@ -17,11 +19,12 @@ from raftkv.cli.options import pass_client
 from raftkv.cli.output import CliError, escape_bytes, print_result, translate_client_errors
 from raftkv.cli.progress import show_progress_bar
 from raftkv.client.requests import encode_json
+from raftkv.protocol.limits import MIN_TTL_MS
 
 _MAX_BATCH_KEYS = 1_000
 _MAX_BATCH_BYTES = 512 << 10
 
-_EXPORT_FIELDS = frozenset({"key", "key_base64", "value", "value_base64", "content_type"})
+_EXPORT_FIELDS = frozenset({"key", "key_base64", "value", "value_base64", "content_type", "expires_at"})
 
 # Maximum number of keys to list in a warning or an error.
 _MAX_SHOWN_KEYS = 5
@@ -42,6 +45,9 @@ class ExportEntry(NamedTuple):
     # Only Consul's exports have flags.
     flags: int = 0
 
+    # A Unix time, or None for a permanent key.
+    expires_at_s: float | None = None
+
 
 @click.command("keys")
 @click.argument("file", type=click.File("rb"))
@@ -52,21 +58,30 @@ def import_keys(*, file: IO[bytes], dry_run: bool, if_absent: bool, client: Clie
     """Write the keys in FILE, from raftkv export or consul kv export.
 
     If FILE is "-", it is read from standard input. Existing keys are overwritten, unless you give
-    --if-absent, and all others stay. The whole file is checked first. An interrupted import can be run again.
+    --if-absent, and all others stay. Keys that have expired since the export are skipped. The whole file
+    is checked first. An interrupted import can be run again.
     """
     entries = _parse_export(file.read())
     warnings = list(_iter_consul_flag_warnings(entries))
     for warning in warnings:
         click.echo(f"Warning: {warning}.", err=True)
     if dry_run:
-        count = len(entries)
+        count = unexpired_count = sum(_to_put(entry) is not None for entry in entries)
         text = f"would import {format_count(count, 'key')}{', except those that exist' if if_absent else ''}"
     else:
-        count = _write_entries(client, entries, output, if_absent=if_absent)
+        count, unexpired_count = _write_entries(client, entries, output, if_absent=if_absent)
         text = f"imported {format_count(count, 'key')}"
         if if_absent:
-            text += f", and skipped {format_count(len(entries) - count, 'existing key')}"
-    document = {"keys": count, "skipped": len(entries) - count, "dry_run": dry_run, "warnings": warnings}
+            text += f", and skipped {format_count(unexpired_count - count, 'existing key')}"
+    if expired_count := len(entries) - unexpired_count:
+        text += f", and {'skip' if dry_run else 'skipped'} {format_count(expired_count, 'expired key')}"
+    document = {
+        "keys": count,
+        "skipped": len(entries) - count,
+        "expired": expired_count,
+        "dry_run": dry_run,
+        "warnings": warnings,
+    }
     print_result(document, output, text)
 
 
@@ -150,10 +165,18 @@ def _parse_raftkv_entry(fields: Any) -> ExportEntry:
     # Reject unknown fields, because the line may come from Consul or etcd, whose values are base64-encoded.
     if unknown := sorted(fields.keys() - _EXPORT_FIELDS):
         raise ValueError(
-            f"raftkv export writes no field {unknown[0]!r}. A line has key, value, and perhaps content_type. "
-            "If the key or the value is in base64, name it key_base64 or value_base64"
+            f"raftkv export writes no field {unknown[0]!r}. A line has key, value, and perhaps content_type "
+            "and expires_at. If the key or the value is in base64, name it key_base64 or value_base64"
         )
-    return ExportEntry(key, value, fields.get("content_type"))
+    expires_at_s = _parse_expiry_time(fields) if "expires_at" in fields else None
+    return ExportEntry(key, value, fields.get("content_type"), expires_at_s=expires_at_s)
+
+
+def _parse_expiry_time(fields: Any) -> float:
+    expires_at = datetime.fromisoformat(_require_string_field(fields, "expires_at").decode())
+    if expires_at.tzinfo is None:
+        raise ValueError("expires_at needs a time zone, as in 2027-01-05T09:20:00Z")
+    return expires_at.timestamp()
 
 
 def _require_string_field(fields: Any, name: str) -> bytes:
@@ -186,8 +209,10 @@ def _format_key_list(keys: Sequence[bytes]) -> str:
     return f"{format_count(len(keys), 'key')} ({names}{', ...' if len(keys) > _MAX_SHOWN_KEYS else ''})"
 
 
-def _write_entries(client: Client, entries: Sequence[ExportEntry], output: str, *, if_absent: bool) -> int:
-    """Write the entries, and return how many weren't skipped."""
+def _write_entries(
+    client: Client, entries: Sequence[ExportEntry], output: str, *, if_absent: bool
+) -> tuple[int, int]:
+    """Write the entries. Return how many were written, and how many hadn't expired."""
     done_count = written_count = 0
     try:
         with (
@@ -198,11 +223,12 @@ def _write_entries(client: Client, entries: Sequence[ExportEntry], output: str, 
                 written_count += _write_batch(client, puts, if_absent=if_absent)
                 done_count += len(puts)
                 advance(len(puts))
+            advance(len(entries) - done_count)
     except BaseException:
         if done_count:
             click.echo(f"The first {done_count:,} of {len(entries):,} keys are imported.", err=True)
         raise
-    return written_count
+    return written_count, done_count
 
 
 def _write_batch(client: Client, puts: Sequence[Put], *, if_absent: bool) -> int:
@@ -211,7 +237,8 @@ def _write_batch(client: Client, puts: Sequence[Put], *, if_absent: bool) -> int
     # limit.
     if len(puts) == 1:
         try:
-            client.put(puts[0].key, puts[0].value, content_type=puts[0].content_type, if_absent=if_absent)
+            [put] = puts
+            client.put(put.key, put.value, content_type=put.content_type, ttl=put.ttl, if_absent=if_absent)
         except ConditionFailed:
             return 0
         return 1
@@ -222,16 +249,28 @@ def _write_batch(client: Client, puts: Sequence[Put], *, if_absent: bool) -> int
     return sum(not isinstance(result, TxnResult) or result.succeeded for result in results)
 
 
+def _to_put(entry: ExportEntry) -> Put | None:
+    """Return the put for an entry, with the TTL that remains now, or None if the entry has expired."""
+    if entry.expires_at_s is None:
+        return Put(entry.key, entry.value, entry.content_type)
+    remaining_ms = round((entry.expires_at_s - time.time()) * 1000)
+    if remaining_ms <= 0:
+        return None
+    return Put(entry.key, entry.value, entry.content_type, ttl=f"{max(remaining_ms, MIN_TTL_MS)}ms")
+
+
 def _to_operation(put: Put, *, if_absent: bool) -> Put | Txn:
     return Txn(when=(absent(put.key),), then=(put,)) if if_absent else put
 
 
 def _split_into_batches(entries: Sequence[ExportEntry], *, if_absent: bool) -> Iterator[list[Put]]:
-    """Yield batches with a limited key count and size. An oversized entry gets its own batch."""
+    """Yield batches with a limited key count and size. An oversized entry gets its own batch.
+
+    Each batch is built just before it is sent, so that a long import doesn't extend the TTLs.
+    """
     puts: list[Put] = []
     size_bytes = 0
-    for key, value, content_type, _ in entries:
-        put = Put(key, value, content_type)
+    for put in filter(None, map(_to_put, entries)):
         put_bytes = len(encode_json(_to_operation(put, if_absent=if_absent).document()))
         if puts and (len(puts) == _MAX_BATCH_KEYS or size_bytes + put_bytes > _MAX_BATCH_BYTES):
             yield puts

@@ -7,6 +7,7 @@ are omitted for the same reason.
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping
 from copy import deepcopy
 from dataclasses import dataclass
@@ -16,12 +17,14 @@ from typing import Any
 from raftkv.client import operations, results
 from raftkv.client.encoding import encode_key, encode_value
 from raftkv.database import prefix_end
-from raftkv.errors import ConditionFailed, Outcome, RaftkvError
+from raftkv.errors import ConditionFailed, KeyNotFound, Outcome, RaftkvError
 from raftkv.sim.world.world import SimWorld
 from raftkv.verify import history
 
 # (inclusive start, exclusive end). An end of None means that the range is unbounded.
 KeyRange = tuple[bytes, bytes | None]
+
+_KEY_EXISTS = history.Condition(history.ConditionKind.EXISTS)
 
 
 @dataclass(slots=True, eq=False)
@@ -61,12 +64,36 @@ class CallHistory:
         """Convert the calls to the checker's operations, omitting invalid calls and untracked keys."""
         calls = [call for call in self._calls if not isinstance(call.result, TypeError | ValueError)]
         untracked = {key_range for call in calls for key_range in _find_untracked_ranges(call)}
-        return [
-            _to_history_operation(call, action)
-            for call in calls
-            if (action := _parse_requested_action(call)) is not None
-            and not _is_in_ranges(action.key, untracked)
-        ]
+        untracked |= set(map(_single_key_range, _find_untracked_ttl_keys(calls)))
+        recorded = []
+        for call in calls:
+            action = _parse_requested_action(call)
+            if action is not None and not _is_in_ranges(action.key, untracked):
+                recorded.append(_to_history_operation(call, action))
+                if call.arguments.get("ttl") and recorded[-1].outcome is not history.RecordedOutcome.FAIL:
+                    # An expiry is a delete that nobody observes, and that may happen at any later time.
+                    expiry = history.Delete(action.key)
+                    unknown = history.RecordedOutcome.UNKNOWN
+                    recorded.append(
+                        history.Operation(f"expiry {len(recorded)}", expiry, call.started_at_s, inf, unknown)
+                    )
+        return recorded
+
+
+def _find_untracked_ttl_keys(calls: Iterable[RecordedClientCall]) -> set[bytes]:
+    """Return the keys whose TTL keeps them out of the history.
+
+    Each expiry makes the check slower, so a key with a TTL is only tracked if it is touched or keeps its TTL.
+    A touch counts as a read, which it isn't if it may have given a permanent key a TTL.
+    """
+    keys_by_use: defaultdict[tuple[str, bool], set[bytes]] = defaultdict(set)
+    for call in calls:
+        if call.method in ("put", "touch"):
+            method = "keep" if call.arguments.get("keep_ttl") else call.method
+            keys_by_use[method, bool(call.arguments.get("ttl"))].add(encode_key(call.arguments["key"]))
+    touched_or_kept = keys_by_use["touch", False] | keys_by_use["touch", True] | keys_by_use["keep", False]
+    may_be_written_by_touch = keys_by_use["touch", True] & keys_by_use["put", False]
+    return (keys_by_use["put", True] - touched_or_kept) | may_be_written_by_touch
 
 
 def _is_in_ranges(key: bytes, ranges: Iterable[KeyRange]) -> bool:
@@ -83,9 +110,9 @@ def _find_untracked_ranges(call: RecordedClientCall) -> Iterator[KeyRange]:
     """Yield the key ranges that ``call`` may change in a way that the history can't represent."""
     arguments = call.arguments
     match call.method:
-        # The history represents plain puts and deletes.
-        case "put" | "delete" if not any(
-            arguments.get(name) for name in ("ttl", "keep_ttl", "lease", "idempotency_key")
+        # The history represents puts, deletes and touches, within the limits of ``_find_untracked_ttl_keys``.
+        case "put" | "delete" | "touch" if not any(
+            arguments.get(name) for name in ("lease", "idempotency_key")
         ):
             pass
         # These methods change no keys.
@@ -119,15 +146,19 @@ def _iter_written_ranges(ops: Iterable[object]) -> Iterator[KeyRange]:
 
 
 def _parse_requested_action(call: RecordedClientCall) -> history.Get | history.Put | history.Delete | None:
-    """Return what ``call`` requested, or None unless it is a linearizable read, a put or a delete."""
+    """Return what ``call`` requested, or None unless it is a linearizable read, touch, put or delete."""
     arguments = call.arguments
     condition = None
     if arguments.get("if_absent"):
         condition = history.Condition(history.ConditionKind.ABSENT)
     elif arguments.get("if_revision") is not None:
         condition = history.Condition(history.ConditionKind.REVISION_IN, (arguments["if_revision"],))
+    elif arguments.get("keep_ttl"):
+        condition = _KEY_EXISTS
     match call.method:
         case "get" | "read" if set(arguments.get("freshness", {}).values()) <= {None, "linearizable"}:
+            return history.Get(encode_key(arguments["key"]))
+        case "touch":
             return history.Get(encode_key(arguments["key"]))
         case "put":
             return history.Put(encode_key(arguments["key"]), encode_value(arguments["value"]), condition)
@@ -155,6 +186,8 @@ def _to_history_operation(call: RecordedClientCall, action: history.Action) -> h
         case results.DeleteResult():
             result = history.DeleteResult(returned.deleted)
         case ConditionFailed():
+            result = history.ConditionNotMet()
+        case KeyNotFound() if isinstance(action, history.Put) and action.condition == _KEY_EXISTS:
             result = history.ConditionNotMet()
         case RaftkvError(outcome=Outcome.NOT_APPLIED):
             return history.Operation(

@@ -13,6 +13,8 @@ import pytest
 from raftkv import (
     BadRequest,
     Client,
+    Get,
+    GetRange,
     KeyNotFound,
     NoTtl,
     Permission,
@@ -24,6 +26,7 @@ from raftkv import (
 )
 from tests.support.api.accounts import ROOT_TOKEN
 from tests.support.api.client import Connection
+from tests.support.api.groups import GroupPair
 from tests.support.api.node import RestNode
 from tests.support.cli.run_commands import run
 from tests.support.virtual_time import MemoryLoop
@@ -123,3 +126,77 @@ def test_touch_needs_permission_to_read_and_to_write(command_loop: MemoryLoop, a
             else:
                 with pytest.raises(PermissionDenied):
                     client.touch("login")
+
+
+# -- the remaining time --------------------------------------------------------------------------------------
+
+
+def test_reads_of_the_present_have_the_remaining_time(client: Client) -> None:
+    item = client.get("login")
+    assert (item.remaining_s, item.ttl_s) == (6, 10)
+    for results in (
+        client.batch([Get("login"), GetRange("log")]).results,
+        client.commit(Txn(then=(Get("login"), GetRange("log")))).results,
+    ):
+        assert [results[0].remaining_s, results[1].items[0].remaining_s] == [6, 6]
+    touched = client.touch("login")
+    assert (touched.remaining_s, touched, hash(touched)) == (10, item, hash(item))
+    client.put("granted", "", lease=client.grant(7).lease)
+    client.put("permanent", "")
+    expiries = [(item.remaining_s, item.ttl_s) for item in client.scan()]
+    assert expiries == [(7, None), (10, 10), (None, None)]
+    assert "remaining_ms" not in client.page().document["items"][-1]
+
+
+def test_views_watches_and_reads_of_the_past_have_no_remaining_time(client: Client) -> None:
+    revision = client.put("other", "", ttl=10).revision
+    first_page = client.page(limit=1, revision=revision)
+    items = [client.get("login", revision=revision), *first_page.items]
+    items += client.page(cursor=first_page.cursor).items
+    with client.view("log") as view, client.watch(prefix="log", from_revision=1) as watch:
+        items += [view["login"], next(watch).item]
+    assert [(item.remaining_s, item.ttl_s) for item in items] == [(None, None)] * 5
+
+
+def test_later_pages_have_the_keys_current_remaining_time(client: Client) -> None:
+    for key in ("m-deleted", "n-rewritten", "o-permanent", "p-unchanged"):
+        client.put(key, "", ttl=10)
+    cursor = client.page(limit=1).cursor
+    client.delete("m-deleted")
+    client.put("n-rewritten", "", ttl=30)
+    client.put("o-permanent", "")
+    assert [item.remaining_s for item in client.page(cursor=cursor).items] == [0, 30, None, 10]
+
+
+def test_no_cache_keeps_an_outdated_remaining_time(node: RestNode, client: Client) -> None:
+    client.put("permanent", "")
+    with Connection(node) as http:
+
+        def revalidate(target: str) -> Any:
+            etag = http.request("GET", target).headers["etag"]
+            node.service.time_ms += 1_000
+            return http.request("GET", target, [("If-None-Match", etag)])
+
+        raw = revalidate("/v1/kv/login")
+        assert (raw.status, raw.headers["raftkv-remaining-ms"]) == (304, "5000")
+        envelope = revalidate("/v1/kv/login?format=json")
+        assert (envelope.json["remaining_ms"], envelope.headers["cache-control"]) == (4_000, "no-store")
+        assert revalidate("/v1/kv/permanent?format=json").status == 304
+        assert revalidate("/v1/kv/login?format=json&revision=1").status == 304
+        assert http.request("GET", "/v1/kv/login?format=json", [("If-Match", '"9"')]).status == 412
+        assert http.request("PUT", "/v1/kv/login", [("If-Match", envelope.headers["etag"])]).status == 200
+
+
+def test_ttl_moves_with_its_shard_and_is_reported_by_any_group(command_loop: MemoryLoop) -> None:
+    with closing(GroupPair(command_loop)) as groups, Client(groups.home.url, learn=False) as client:
+        client.put("a", "", ttl=5)
+        client.put("k", "", ttl=5)
+        client.touch("k", ttl=20)
+        groups.move("g2")
+        groups.other.service.time_ms += 2_000
+        client.put("k", "new", keep_ttl=True)
+        assert groups.other.store.get(b"k").value == b"new"
+        assert client.get("k").remaining_s == 18
+        assert [(item.remaining_s, item.ttl_s) for item in client.scan()] == [(5, 5), (18, 20)]
+        results = client.batch([Get("k"), Touch("a", 6), Txn(then=(Touch("k"),)), Touch("k")]).results
+        assert [item.remaining_s for item in (results[1], *results[2].results, results[3])] == [6, 20, 20]

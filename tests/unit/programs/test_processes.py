@@ -231,6 +231,35 @@ def test_recorded_history_is_linearizable_and_tampered_history_is_not(tmp_path: 
 
 
 @pytest.mark.slow
+def test_history_covers_touches_and_puts_that_keep_the_ttl() -> None:
+    @simulate(seeds=scaled(6))
+    async def run(sim: Sim) -> None:
+        async def worker(client: AsyncClient) -> None:
+            for _ in range(3):
+                with suppress(RaftkvError):
+                    if await client.touch("login", ttl=0.5) is None:
+                        await client.put("login", str(sim.rng.random()), ttl=0.3)
+                    await asyncio.sleep(sim.rng.random())
+                    await client.put("login", str(sim.rng.random()), keep_ttl=True)
+            with suppress(RaftkvError):
+                await client.put("made temporary", "")
+                await client.touch("made temporary", ttl=5)
+
+        for name in "ab":
+            sim.process(name, worker)
+
+        @sim.eventually
+        async def is_linearizable() -> None:
+            await sim.client().touch("login")
+            *earlier, last = sim.history
+            assert last.key == b"login"
+            assert verify.check([*earlier, last])
+            assert not verify.check([*earlier, replace(last, result=ReadResult(Item(b"never written")))])
+
+    run()
+
+
+@pytest.mark.slow
 def test_failure_caused_by_state_shared_across_seeds_includes_hint() -> None:
     seeds = []
 

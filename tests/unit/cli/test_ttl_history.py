@@ -1,0 +1,149 @@
+"""Keys with a TTL in exports, imports and rollbacks."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+
+from raftkv import Client
+from raftkv.cli.admin import key_import
+from raftkv.cli.backup import export
+from raftkv.database.database import NodeDatabase
+from tests.support.api.history import HistoryStore
+from tests.support.cli.shell import CliShell
+from tests.support.virtual_time import MemoryLoop
+
+
+@pytest.fixture(params=["single", "sharded"])
+def shell(request: pytest.FixtureRequest, command_loop: MemoryLoop, tmp_path: Path) -> Iterator[CliShell]:
+    with closing(HistoryStore(command_loop, tmp_path, is_sharded=request.param == "sharded")) as store:
+        store.move("g2")
+        yield CliShell(store)
+
+
+@pytest.fixture
+def client(shell: CliShell) -> Iterator[Client]:
+    with shell.client() as client:
+        yield client
+
+
+@pytest.fixture
+def clock(monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
+    """The wall clock of the commands, which starts at the Unix epoch."""
+    clock = SimpleNamespace(now_s=0, time=lambda: clock.now_s)
+    for module in (export, key_import):
+        monkeypatch.setattr(module, "time", clock)
+    return clock
+
+
+def test_import_restores_the_remaining_time_and_skips_expired_keys(
+    shell: CliShell, client: Client, clock: SimpleNamespace, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(export, "_PAGE_KEYS", 2)
+    client.put("brief", "1", ttl=10)
+    client.put("granted", "2", lease=client.grant(60, key="granted").lease)
+    client.put("permanent", "3")
+    client.put("{k}", "4", content_type="a/b", ttl=60)
+    exported = shell.run("export --with-ttl")
+    assert "Left out 1 key with a lease" in exported.stderr
+    assert list(map(json.loads, exported.stdout.splitlines())) == [
+        {"key": "brief", "value": "1", "expires_at": "1970-01-01T00:00:10.000Z"},
+        {"key": "permanent", "value": "3"},
+        {"key": "{k}", "value": "4", "content_type": "a/b", "expires_at": "1970-01-01T00:01:00.000Z"},
+    ]
+    for key in ("brief", "granted", "permanent", "{k}"):
+        client.delete(key)
+
+    clock.now_s = 10
+    dry_run = shell.run("import keys - --dry-run", exported.stdout)
+    assert dry_run.stdout == "would import 2 keys, and skip 1 expired key\n"
+    assert (
+        shell.run("import keys -", exported.stdout).stdout == "imported 2 keys, and skipped 1 expired key\n"
+    )
+    assert [(item.key, item.remaining_s) for item in client.scan()] == [("permanent", None), ("{k}", 50)]
+    again = json.loads(shell.run("import keys - --if-absent --output json", exported.stdout).stdout)
+    assert (again["keys"], again["skipped"], again["expired"]) == (0, 3, 1)
+
+    clock.now_s = 59.99
+    shell.run("import keys -", exported.stdout.splitlines()[-1])
+    assert client.get("{k}").remaining_s == 0.1
+
+
+def test_export_keeps_keys_that_are_written_meanwhile(
+    shell: CliShell, client: Client, clock: SimpleNamespace, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(export, "_PAGE_KEYS", 1)
+    for name in "abcd":
+        client.put("{k}" + name, "", ttl=10)
+    pending = [
+        lambda: client.delete("{k}b"),
+        lambda: client.put("{k}c", ""),
+        lambda: client.put("{k}d", "", ttl=30),
+    ]
+
+    def write_after_first_page() -> int:
+        while pending:
+            pending.pop()()
+        return 0
+
+    clock.time = write_after_first_page
+    lines = map(json.loads, shell.run("export --with-ttl --prefix {k}").stdout.splitlines())
+    assert [(line["key"], line.get("expires_at")) for line in lines] == [
+        ("{k}a", "1970-01-01T00:00:10.000Z"),
+        ("{k}c", None),
+        ("{k}d", "1970-01-01T00:00:30.000Z"),
+    ]
+
+
+def test_export_fails_if_it_cannot_know_the_expiry(
+    shell: CliShell, client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    client.put("{k}", "", ttl=10)
+    for option in ("--at 1m", "--format yaml --prefix a/"):
+        assert "only exports the current keys" in shell.run(f"export --with-ttl {option}", code=2).stderr
+    monkeypatch.setattr(NodeDatabase, "get_key_expiry", lambda *_: None)
+    assert "earlier release" in shell.run("export --with-ttl", code=1).stderr
+
+
+@pytest.mark.parametrize("expires_at", ["2027-01-05T09:20:00", "soon", 5, None])
+def test_import_rejects_an_invalid_expiry_time(shell: CliShell, expires_at: object) -> None:
+    line = json.dumps({"key": "a", "value": "", "expires_at": expires_at})
+    assert "nothing was imported: line 1" in shell.run("import keys -", line, code=1).stderr
+
+
+def test_rollback_fails_if_the_deleted_keys_had_a_ttl(shell: CliShell, client: Client) -> None:
+    revision = client.put("{k}/login", "", ttl=60).revision
+    client.delete("{k}/login")
+    command = f"rollback --prefix {{k}}/ --to {revision}"
+    for options in (" --yes", " --yes --output json", ""):
+        assert (
+            "nothing was restored: the deleted keys had a TTL" in shell.run(command + options, code=1).stderr
+        )
+    shell.run(f"{command} --dry-run")
+
+
+def test_rollback_that_restores_other_keys_succeeds(shell: CliShell, client: Client) -> None:
+    client.put("{k}/login", "", ttl=60)
+    revision = client.put("{k}/permanent", "").revision
+    client.delete_prefix("{k}/")
+    assert "restored 1 key" in shell.run(f"rollback --prefix {{k}}/ --to {revision} --yes").stdout
+
+
+def test_live_keys_granted_leases_and_bookkeeping_fail_no_rollback(shell: CliShell, client: Client) -> None:
+    running, ended = (client.grant(60, key="{k}").lease for _ in range(2))
+    for key, lease in (("{k}/running", running), ("{k}/ended/1", ended), ("{k}/ended/2", ended)):
+        client.put(key, "", lease=lease)
+    client.put("rate-limiters/{k}/window", "", ttl=60)
+    revision = client.put("{k}/live", "old", ttl=60).revision
+    client.put("{k}/live", "new", ttl=60)
+    client.put("{k}/created", "", ttl=60)
+    client.delete("{k}/running")
+    client.delete("rate-limiters/{k}/window")
+    client.revoke(ended)
+    for prefix, skipped in (("{k}/", 5), ("rate-limiters/{k}/", 1)):
+        assert f"skipped {skipped}" in shell.run(f"rollback --prefix {prefix} --to {revision} --yes").stdout
