@@ -50,7 +50,9 @@ async def check_new_operations_work(group: Cluster, node: HarnessNode) -> None:
         reply = await group.request(method, node, path, **arguments)
         assert reply.status == 200, f"{path} {arguments} has failed: {reply.body}"
     item = (await group.items(node, _COUNTER))[_COUNTER]
-    assert (item["value"], item["remaining_ms"] > 3_600_000) == ("10", True), f"unexpected: {item}"
+    assert item["value"] == "10", f"unexpected: {item}"
+    lease = (await group.request("GET", node, f"/v1/leases/{item['lease']}")).body
+    assert lease["ttl_ms"] == 2 * 3_600_000, f"the TTL wasn't changed or kept: {lease}"
 
 
 @dataclass
