@@ -29,7 +29,7 @@ T = TypeVar("T")
 DataT = TypeVar("DataT", bound=Data)
 
 _INITIAL_BACKOFF_S = 0.005
-_MAX_BACKOFF_S = 0.5
+_MAX_BACKOFF_S = 1.0
 # A request gets this long even near the deadline. Otherwise, contention would end in unknown outcomes.
 _MIN_REQUEST_TIMEOUT_S = 1.0
 
@@ -257,12 +257,14 @@ async def run_transaction(
     runs = 0
     while True:
         runs += 1
+        started_at_s = runtime.time()
         try:
             return await AsyncTransaction(client, get_request_timeout_s)._run(function)
         except _ConflictError:
             pass
-        # Full jitter, so that the clients of one conflict don't meet again.
-        delay_s = random.uniform(0, compute_backoff_s(runs, _INITIAL_BACKOFF_S, _MAX_BACKOFF_S))  # noqa: S311
+        # A slow run suggests many rivals, which need longer. Full jitter keeps them from meeting again.
+        initial_s = max(_INITIAL_BACKOFF_S, runtime.time() - started_at_s)
+        delay_s = random.uniform(0, compute_backoff_s(runs, initial_s, _MAX_BACKOFF_S))  # noqa: S311
         await runtime.sleep(max(0.0, min(delay_s, deadline - runtime.time())))
         if runtime.time() >= deadline:
             raise TimedOut(
