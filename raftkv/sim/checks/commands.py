@@ -68,6 +68,7 @@ _INCREMENT_AMOUNT = 3
 _NUMBERED_IDEMPOTENCY_KEY_PREFIX = "client:"
 
 _SEND_QUEUED_RETRY_PROBABILITY = 0.3
+_SIMULTANEOUS_EXPIRY_PROBABILITY = 0.15
 _LATE_DUPLICATE_PROBABILITY = 0.1
 _NUMBERED_KEY_PROBABILITY = 0.6
 _REUSED_KEY_PROBABILITY = 0.2
@@ -248,9 +249,25 @@ class CommandGenerator:
     ) -> BatchableCommand | BatchCommand:
         if kind != "batch":
             return self._draw_single_command(kind, mod_revisions)
+        if self._random.random() < _SIMULTANEOUS_EXPIRY_PROBABILITY:
+            return self._draw_simultaneous_expiry()
         kinds = self._random.choices(("txn", "put", "increment", "delete_range", "grant", "expensive"), k=2)
         parts = [self._draw_single_command(part_kind, mod_revisions) for part_kind in kinds]
         return BatchCommand([*parts, Delete(self.draw_key())])
+
+    def _draw_simultaneous_expiry(self) -> BatchCommand:
+        """Return a key with a TTL and a lease with a key, which expire in the same log entry."""
+        self._unique_counter += 1
+        lease = 1000 * self._unique_counter
+        ttl_ms = min(self._plan.features.ttl_choices_ms)
+        # No other command writes these keys, so they usually survive until then.
+        return BatchCommand(
+            [
+                Put(b"t%d" % lease, self._draw_unique_value(), ttl_ms=ttl_ms),
+                GrantLease(lease, ttl_ms),
+                Put(b"u%d" % lease, self._draw_unique_value(), lease=lease),
+            ]
+        )
 
     def _draw_single_command(self, kind: str, mod_revisions: dict[bytes, int]) -> BatchableCommand:
         random = self._random
