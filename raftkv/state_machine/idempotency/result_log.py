@@ -6,6 +6,7 @@ from collections import OrderedDict
 from collections.abc import Iterator
 from itertools import dropwhile, islice
 from typing import Any
+from zlib import crc32
 
 from raftkv.state_machine.idempotency.stored_result import StoredResult
 from raftkv.state_machine.store.row import new_named_tuple
@@ -34,15 +35,15 @@ class ResultLog:
         return self._count
 
     def __contains__(self, key: object) -> bool:
-        return key in self._block_number_index[hash(key) % _INDEX_PARTS]
+        return isinstance(key, str) and key in self._get_index_part(key)
 
     def get(self, key: str) -> StoredResult | None:
-        number = self._block_number_index[hash(key) % _INDEX_PARTS].get(key)
+        number = self._get_index_part(key).get(key)
         return None if number is None else new_named_tuple(StoredResult, self._blocks[number][key])
 
     def put(self, key: str, result: StoredResult) -> None:
         """Append a result, or replace the key's result in its place."""
-        index = self._block_number_index[hash(key) % _INDEX_PARTS]
+        index = self._get_index_part(key)
         if (number := index.get(key)) is None:
             number = index[key] = self._appended_count // _BLOCK_RESULTS
             self._appended_count += 1
@@ -52,13 +53,16 @@ class ResultLog:
         self._get_writable_block(number)[key] = (*result,)
 
     def pop(self, key: str) -> StoredResult:
-        number = self._block_number_index[hash(key) % _INDEX_PARTS].pop(key)
+        number = self._get_index_part(key).pop(key)
         block = self._get_writable_block(number)
         result = new_named_tuple(StoredResult, block.pop(key))
         self._count -= 1
         if not block:
             del self._blocks[number]
         return result
+
+    def _get_index_part(self, key: str) -> dict[str, int]:
+        return self._block_number_index[crc32(key.encode("utf-8", "surrogatepass")) % _INDEX_PARTS]
 
     def _get_writable_block(self, number: int) -> _Block:
         if number in self._shared_blocks:
@@ -91,7 +95,7 @@ class ResultLog:
         """Iterate over the results that follow ``key``, or over all. The table must not change meanwhile."""
         if key is None:
             return _iter_results(iter(self._blocks.values()))
-        first_number = self._block_number_index[hash(key) % _INDEX_PARTS][key]
+        first_number = self._get_index_part(key)[key]
         blocks = (block for number, block in self._blocks.items() if number >= first_number)
         return islice(dropwhile(lambda pair: pair[0] != key, _iter_results(blocks)), 1, None)
 
