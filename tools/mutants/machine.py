@@ -113,7 +113,7 @@ def _skip_lease_rollback(self: TxnExecutor) -> None:
 
 
 def _always_execute(
-    self: KvMachine, key: IdempotencyKey, fingerprint: bytes, command: Any, execute: Execute
+    self: KvMachine, key: IdempotencyKey, fingerprint: bytes, command: Any, execute: Execute, **_: Any
 ) -> Any:
     return execute(command)
 
