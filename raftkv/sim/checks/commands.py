@@ -85,6 +85,7 @@ _COMMAND_WEIGHTS = {
     "delete_range": 1,
     "grant": 2,
     "keep_alive": 3,
+    "touch": 3,
     "revoke": 1,
     "expensive": 4,
 }
@@ -138,6 +139,8 @@ class CommandGenerator:
 
         # The ids of the most recently granted or renewed leases.
         self.recent_leases = deque([REUSED_LEASE_ID], maxlen=8)
+        # The key of the latest put with a TTL. A touch of any other key is usually refused.
+        self._last_ttl_key = b"k0"
 
         # The first result received for each idempotency key. ``responses.py`` fills this in.
         self.first_results: dict[str, Any] = {}
@@ -210,7 +213,7 @@ class CommandGenerator:
         Its ``unique_value`` stays None: even if one attempt fails, a retry may write the value.
         """
         random = self._random
-        kind = random.choice(("txn", "batch", "put", "increment", "increment", "expensive"))
+        kind = random.choice(("txn", "batch", "put", "increment", "increment", "touch", "expensive"))
         write = self._draw_command_of_kind(kind, mod_revisions)
 
         user_chosen_keys = [
@@ -279,8 +282,9 @@ class CommandGenerator:
                 return Txn(compares, then, otherwise)
             case "put":
                 return self._draw_put(self._draw_unique_value())
-            case "keep_alive" if random.random() < 0.3:
-                return self._draw_touch()
+            case "touch":
+                # As from a client, which can only send a touch in a transaction or batch.
+                return Txn([], [self._draw_touch()], [])
             case "increment":
                 return self._draw_increment()
             case "delete_range":
@@ -339,6 +343,7 @@ class CommandGenerator:
         key = self.draw_key()
         match self._random.randrange(3):
             case 0:
+                self._last_ttl_key = key
                 return Put(key, value, ttl_ms=self._random.choice(self._plan.features.ttl_choices_ms))
             case 1:
                 return Put(key, value, lease=self._random.choice(self.recent_leases))
@@ -350,7 +355,8 @@ class CommandGenerator:
 
     def _draw_touch(self) -> Operation:
         new_ttl_ms = self._random.choice(self._plan.features.ttl_choices_ms)
-        return Touch(self.draw_key(), self._random.choice((0, new_ttl_ms)))
+        key = self._last_ttl_key if self._random.random() < 0.7 else self.draw_key()
+        return Touch(key, self._random.choice((0, new_ttl_ms, new_ttl_ms + 1)))
 
     def _draw_increment(self) -> Operation:
         """Return an increment, usually of a key that only ever holds numbers."""
