@@ -48,6 +48,10 @@ class _ConflictError(Exception):
     """Ends a run of the function early, because a key that it has read has changed."""
 
 
+class _OverdueKeyError(_ConflictError):
+    """A commit has failed, because a key whose TTL was to be kept is overdue."""
+
+
 class _BufferedPut(NamedTuple):
     """A put, and what it takes over from the stored key, if there is one."""
 
@@ -237,10 +241,10 @@ class AsyncTransaction:
         except ResultsNotKept as error:
             return bool(error.extra["succeeded"])
         except KeyNotFound as error:
-            # A key whose TTL was to be kept is overdue. The next run sees it deleted.
             if error.outcome is not Outcome.NOT_APPLIED:
                 raise
-            return False
+            # A later run sees the key deleted.
+            raise _OverdueKeyError from None
 
 
 async def run_transaction(
@@ -260,13 +264,18 @@ async def run_transaction(
         started_at_s = runtime.time()
         try:
             return await AsyncTransaction(client, get_request_timeout_s)._run(function)
-        except _ConflictError:
-            pass
+        except _ConflictError as conflict:
+            was_overdue = isinstance(conflict, _OverdueKeyError)
         # A slow run suggests many rivals, which need longer. Full jitter keeps them from meeting again.
         initial_s = max(_INITIAL_BACKOFF_S, runtime.time() - started_at_s)
         delay_s = random.uniform(0, compute_backoff_s(runs, initial_s, _MAX_BACKOFF_S))  # noqa: S311
         await runtime.sleep(max(0.0, min(delay_s, deadline - runtime.time())))
         if runtime.time() >= deadline:
+            if was_overdue:
+                raise TimedOut(
+                    "nothing was written: a key of the transaction has expired, but isn't deleted yet. That "
+                    "takes longer when very many keys expire together. Try again"
+                )
             raise TimedOut(
                 f"nothing was written: for {timeout_s:g} s, other writes kept changing the keys that the "
                 f"transaction had read (runs: {runs}). Try again, or use increment for a busy counter"

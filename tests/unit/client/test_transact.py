@@ -243,6 +243,16 @@ async def test_lost_results_and_overdue_key_repeat_only_a_commit_that_wrote_noth
     assert len(runs) == expected_runs
 
 
+async def test_timeout_blames_an_overdue_key_instead_of_other_writes() -> None:
+    async with (
+        StubNode([ITEM, make_problem(404, "key_not_found")] * 100) as node,
+        AsyncClient(node.url, websocket=False) as client,
+    ):
+        with pytest.raises(TimedOut, match="has expired, but isn't deleted yet") as raised:
+            await client.update("n", add_one, timeout=0.5)
+    assert raised.value.outcome is Outcome.NOT_APPLIED
+
+
 @pytest.mark.slow
 def test_keys_must_share_a_shard_which_may_have_moved(loop: MemoryLoop) -> None:
     async def copy(client: AsyncClient, target: str, *, only_reads: bool = False) -> None:
