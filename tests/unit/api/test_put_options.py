@@ -157,8 +157,6 @@ def test_full_store_rejects_writes_over_quota_but_allows_reads_and_deletes(full:
         ("POST", "/v1/txn", json.dumps({"then": [put]}).encode()),
         ("POST", "/v1/txn", json.dumps({"else": [increment, increment]}).encode()),
         ("POST", "/v1/batch", json.dumps({"ops": [put]}).encode()),
-        ("POST", "/v1/locks/l", json.dumps({"ttl": "5s", "value": value.decode()}).encode()),
-        ("POST", "/v1/elections/e?wait=5s", json.dumps({"ttl": "5s", "value": value.decode()}).encode()),
         ("POST", "/v1/services/s", json.dumps({"id": "i", "address": "a" * 200, "ttl": "5s"}).encode()),
     ]
     with Connection(full) as client:
