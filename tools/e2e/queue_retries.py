@@ -49,20 +49,30 @@ class QueueRetries:
                     request, response = await self._race(route, first_node)
                     await self._check_retry(request, response, retry_node)
 
-    async def check_upgraded_cluster_and_roll_back(self, old: Build) -> None:
-        """Check that no key is stored for an hour, and that a retry after a rollback is recognized."""
-        node = self._cluster.nodes[0]
+    async def check_downgrade(self, node: HarnessNode, old: Build, new: Build) -> None:
+        """Check that a downgraded node recognizes a retry, and upgrade it again. Another must be old."""
+        races = [await self._race(route, node) for route in _ROUTES for _ in range(_ROUNDS)]
+        await self.restart(node, old)
+        for request, response in races:
+            await self._check_retry(request, response, node)
+        await self.restart(node, new)
+
+    async def check_upgraded_cluster(self) -> None:
+        """Check that no key is stored for an hour, and that another node recognizes a retry."""
+        node, other, *_ = self._cluster.nodes
         key_count = await self._count_idempotency_keys(node)
         races = [await self._race(route, node) for route in _ROUTES for _ in range(_ROUNDS)]
         assert await self._count_idempotency_keys(node) == key_count, "new nodes have stored plain keys"
+        for request, response in races:
+            await self._check_retry(request, response, other)
 
+    async def restart(self, node: HarnessNode, build: Build) -> None:
         await node.terminate()
-        old.install(node)
+        build.install(node)
         node.start()
         await self._cluster.until_serving(node)
-        old.check_node(node)
-        for request, response in races:
-            await self._check_retry(request, response, node)
+        build.check_node(node)
+        await self._cluster.until_caught_up(node)
 
     async def _check_retry(self, request: _SentRequest, response: NodeResponse, node: HarnessNode) -> None:
         retry = await self._send(request, node)

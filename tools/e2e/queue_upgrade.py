@@ -118,16 +118,14 @@ class QueueUpgrade:
 
         retries = QueueRetries(self._cluster)
         for node in self._cluster.nodes:
-            await node.terminate()
-            new.install(node)
-            node.start()
-            await self._cluster.until_serving(node)
-            new.check_node(node)
-            await self._cluster.until_caught_up(node)
+            await retries.restart(node, new)
             await self._until_working(f"upgrade {node.name}", old_worker, new_worker, *backlog_workers)
             if node is self._cluster.nodes[0]:
                 await retries.check_mixed_cluster(self._cluster.nodes[-1], node)
                 self._report_step("retry requests at the other build")
+            if node is self._cluster.nodes[-2]:
+                await retries.check_downgrade(node, old, new)
+                self._report_step("retry requests after a downgrade")
 
         await self._until(
             "acknowledge in batches", lambda: _count_batches(backlog_workers[-1]) >= MIN_BATCHES
@@ -147,8 +145,8 @@ class QueueUpgrade:
         await self._until_stats(self._queue, "all jobs end", _is_drained)
         await new_worker.stop()
         await self._check_jobs()
-        await retries.check_upgraded_cluster_and_roll_back(old)
-        self._report_step("retry requests after a rollback")
+        await retries.check_upgraded_cluster()
+        self._report_step("retry requests after the upgrade")
 
     async def _check_pause(self, *workers: QueueProcess) -> None:
         await self._queue.pause()
