@@ -60,10 +60,17 @@ class AsyncImportApi(ApiNamespace):
             Whether the responding node requires credentials.
 
         Raises:
+            BadRequest: The cluster doesn't serve etcd's API.
             Unreachable: No node responded in time.
         """
         request = Request("POST", "/v3/auth/status", body=b"{}", accepts_timeout=False)
-        return bool((await self._executor.call_json(request, timeout)).get("enabled"))
+        try:
+            return bool((await self._executor.call_json(request, timeout)).get("enabled"))
+        except RaftkvError as error:
+            # An error in etcd's format has its cause in "message", for example that the store is sharded.
+            if error.status == BadRequest.status and "message" in error.extra:
+                raise BadRequest(str(error.extra["message"])) from error
+            raise
 
     async def change_account(
         self, method: str, body: bytes, *, may_exist: bool = False, timeout: Duration | None = None
