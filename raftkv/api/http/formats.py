@@ -65,6 +65,9 @@ def to_jsonable(value: Any) -> Any:
     for name in fields_to_convert:
         field_value = fields[name]
         if type(field_value) is bytes:
+            if len(field_value) <= ALWAYS_TEXT_BYTES and field_value.isascii():
+                fields[name] = field_value.decode()
+                continue
             # The result has one entry: either ``{NAME: text}`` or ``{NAME_base64: base64}``.
             encoded = encode_text_or_base64(name, field_value)
             if name in encoded:
