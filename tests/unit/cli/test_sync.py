@@ -15,7 +15,7 @@ from click.testing import Result
 
 from raftkv import Client, Item, Put, Txn
 from raftkv.cli.coordination import environment
-from raftkv.client.errors import ResultsNotKept
+from raftkv.client.errors import InvalidResponse, ResultsNotKept
 from raftkv.errors import NoQuorum, Outcome, QuotaExceeded, RaftkvError, TimedOut
 from tests.support.api.history import HistoryStore
 from tests.support.api.node import RestNode
@@ -381,6 +381,31 @@ def test_cross_shard_sync_handles_partly_applied_step(
     else:
         sync(shell, make_numbered_values(5), "--yes --non-atomic", prefix="c/")
         assert values(shell, "c/") == make_numbered_values(5)
+
+
+@pytest.mark.slow
+@sharded
+@pytest.mark.parametrize(("error_class", "exit_code"), [(ResultsNotKept, 3), (InvalidResponse, 4)])
+def test_cross_shard_sync_offers_undo_if_it_cannot_tell_what_a_step_wrote(
+    shell: CliShell, monkeypatch: pytest.MonkeyPatch, error_class: type[RaftkvError], exit_code: int
+) -> None:
+    batch = Client.batch
+
+    def lose_results(client: Client, operations: list[Txn]) -> None:
+        batch(client, operations)
+        raise error_class("the results were lost", outcome=Outcome.UNKNOWN)
+
+    def fail_to_read(*_: object) -> None:
+        raise NoQuorum("no leader", outcome=Outcome.NOT_APPLIED)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(Client, "batch", lose_results)
+        patch.setattr(Client, "get_many", fail_to_read)
+        stopped = sync(shell, make_numbered_values(5), "--yes --non-atomic", exit_code, "c/")
+    assert values(shell, "c/") == make_numbered_values(5)
+    assert "Stopped after 0 of 5 writes, or more." in stopped.stderr
+    shell.run(f"{extract_suggested_command(stopped)} --yes")
+    assert values(shell, "c/") == {}
 
 
 @pytest.mark.slow
