@@ -53,8 +53,10 @@ def convert_on_first_read(slot: Any) -> property:
     return property(get_document, slot.__set__)
 
 
-def _to_json_form(document: dict[str, Any]) -> dict[str, Any]:
-    """Return the object that a node would have sent as JSON."""
+def _to_json_form(document: Any) -> Any:
+    """Return what a node would have sent as JSON. Lists that later releases add may have any elements."""
+    if not isinstance(document, dict):
+        return list(map(_to_json_form, document)) if isinstance(document, list) else document
     converted: dict[str, Any] = {}
     for name, value in document.items():
         kind = type(value)
@@ -69,7 +71,7 @@ def _to_json_form(document: dict[str, Any]) -> dict[str, Any]:
     return converted
 
 
-def _item_to_json_form(item: dict[str, Any]) -> dict[str, Any]:
+def _item_to_json_form(item: dict[str, Any]) -> Any:
     """Like ``_to_json_form``, but several times as fast for an item with short text."""
     key, value = item.get("key"), item.get("value")
     try:

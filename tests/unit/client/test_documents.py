@@ -15,6 +15,7 @@ import pytest
 from raftkv import AsyncClient, Get, GetRange, Increment, InvalidResponse, Item, Put, Txn, TxnResult
 from raftkv.client.documents import MSGPACK
 from raftkv.client.http.executor import RequestExecutor
+from raftkv.client.reads import parse_page_response
 from raftkv.client.requests import BufferedResponse, Request
 from tests.support.client.stub import StubNode, StubResponse
 
@@ -139,6 +140,17 @@ async def test_saved_item_is_not_mistaken_for_its_key_without_accept(
         item = await client.get("a")
         assert item is not None
         assert (item.value, item.content_type, item.version) == (saved, MSGPACK, 2)
+
+
+@pytest.mark.parametrize("value", ["small", "large" * 10_000], ids=["small", "large"])
+def test_document_has_fields_of_later_releases(value: str) -> None:
+    fields = {"groups": ["g1", None], "spans": [[1, 2]], "owner": {"roles": ["a"]}}
+    page = {"items": [{"key": b"a", "value": value.encode(), **fields}], "revision": 1, **fields}
+    response = BufferedResponse(
+        status=200, headers={"content-type": MSGPACK}, body=msgpack.packb(page), endpoint="a node"
+    )
+    expected = page | {"items": [{"key": "a", "value": value, **fields}]}
+    assert parse_page_response(response).document == expected
 
 
 async def test_invalid_msgpack_raises() -> None:
