@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 from raftkv.database.sharding.shard_admin import HOME_GROUP_NAME
+from raftkv.database.watching import Watch
 from raftkv.errors import NoQuorum, ShardMoved
 from raftkv.state_machine.commands import steps
 from raftkv.state_machine.commands.commands import GrantLease, KeepAlive
@@ -348,3 +349,33 @@ async def test_long_poll_on_busy_group_raises_shard_moved_when_shard_freezes(
     await settle()
     assert polling.done()
     assert isinstance(polling.exception(), ShardMoved)
+
+
+async def test_long_poll_resumes_from_the_revision_at_which_its_shard_froze() -> None:
+    store = await start_sharded_store()
+    home = store.services[HOME_GROUP_NAME]
+    polling = asyncio.create_task(home.database.wait_for_change(KEY, 0, deadline=store.deadline))
+    await settle()
+    frozen_revision = (await home.database.execute(Put(b"other", b""), deadline=store.deadline)).revision
+    await home.propose(encode_step(home.cluster_id, steps.FreezeShard, SHARD, 2))
+    with pytest.raises(ShardMoved) as moved:
+        await polling
+    assert moved.value.extra["since"] == frozen_revision
+
+
+@pytest.mark.parametrize("is_written_later", [False, True])
+async def test_watch_ends_exactly_at_its_departure_revision(is_written_later: bool) -> None:
+    store = await start_sharded_store()
+    database = store.services[HOME_GROUP_NAME].database
+
+    async def put(key: bytes) -> int:
+        revision: int = (await database.execute(Put(key, b""), deadline=store.deadline)).revision
+        return revision
+
+    with Watch(database.watch_hub, KEY, KEY + b"\0", None, find_departure=lambda *_: departure) as watch:
+        last_change = await put(KEY)
+        departure = await put(b"other")
+        await put(KEY if is_written_later else b"other")
+        changes, has_more, resume_revision = watch.pull_until_departure()
+    assert [revision for revision, *_ in changes] == [last_change]
+    assert (has_more, resume_revision) == (False, departure)
