@@ -235,7 +235,7 @@ class NodeProcess:
         try:
             with self.log_path.open("rb") as log:
                 log.seek(max(0, os.fstat(log.fileno()).st_size - _LOG_TAIL_BYTES))
-                return "\n".join(log.read().decode("utf-8", "replace").splitlines()[-lines:])
+                return "\n".join(log.read().decode(errors="backslashreplace").splitlines()[-lines:])
         except OSError:
             return ""
 

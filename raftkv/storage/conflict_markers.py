@@ -53,7 +53,7 @@ def check_no_conflict_marker(files: FileSystem, directory: Path) -> None:
         if marker in names:
             detail = ""
             with suppress(OSError):
-                detail = files.read(directory / marker).decode(errors="replace").strip()
+                detail = files.read(directory / marker).decode(errors="backslashreplace").strip()
             raise FatalNodeError(_format_conflict_message(directory, marker, detail), EXIT_CORRUPT)
 
 

@@ -514,7 +514,7 @@ class OsFileLock:
         """Return the pid in the lock file, or "" if it is unknown."""
         try:
             with self._path.open("rb") as file:
-                return file.read(_MAX_PID_BYTES).decode(errors="replace").strip()
+                return file.read(_MAX_PID_BYTES).decode(errors="backslashreplace").strip()
         except OSError:
             return ""
 

@@ -45,6 +45,15 @@ SLEEP_ALLOWLIST = {
     "tests/system/programs/test_sandbox.py": "the sandbox must reject the call",
 }
 
+# Bytes are shown with ``backslashreplace``. Only these files may lose invalid bytes, for the reasons given.
+LOSSY_DECODING_ALLOWLIST = {
+    "raftkv/api/http/parameters.py": "the text is parsed, and invalid bytes must not become valid ASCII",
+    "raftkv/features/etcd/formats/json_format.py": "etcd's JSON parser does the same",
+    "raftkv/features/etcd/importing/importer.py": "the names are copied, not shown",
+    "raftkv/features/queues/rest/admin.py": "the id is sent back, not shown",
+    "raftkv/transport/hello.py": "it drops a character that was cut in two",
+}
+
 
 @dataclass(frozen=True)
 class Source:
@@ -127,6 +136,17 @@ def prints(source: Source) -> Iterator[str]:
         yield from (source.at(line, "print outside cli") for line, name in calls(source) if name == "print")
 
 
+def lossy_decodings(source: Source) -> Iterator[str]:
+    """Report ``decode`` calls that replace or drop invalid bytes, so that different bytes look the same."""
+    if source.path in LOSSY_DECODING_ALLOWLIST:
+        return
+    for node in source.nodes:
+        if isinstance(node, ast.Call) and isinstance(node.func, ast.Attribute) and node.func.attr == "decode":
+            arguments = [*node.args, *(keyword.value for keyword in node.keywords)]
+            if {"'replace'", "'ignore'"} & set(map(ast.unparse, arguments)):
+                yield source.at(node.lineno, 'show bytes with errors="backslashreplace"')
+
+
 def files_without_tests(source: Source) -> Iterator[str]:
     """Report test files without tests, which would otherwise pass silently."""
     is_test_file = source.path.rpartition("/")[2].startswith("test_")
@@ -172,6 +192,7 @@ Rule = Callable[[Source], Iterator[str]]
 RULES: list[tuple[Rule, tuple[str, ...]]] = [
     (impurities, ("raftkv",)),
     (prints, ("raftkv",)),
+    (lossy_decodings, ("raftkv",)),
     (files_without_tests, ("tests",)),
     (
         dead_links,
@@ -204,6 +225,8 @@ VIOLATING_SAMPLES: list[tuple[Rule, str, str]] = [
     (impurities, "raftkv/state_machine/store/store.py", "import os.path"),
     (impurities, "raftkv/state_machine/store/store.py", "from time import monotonic"),
     (prints, "raftkv/server/runtime.py", "print('hello')"),
+    (lossy_decodings, "raftkv/launcher.py", "data.decode(errors='replace')"),
+    (lossy_decodings, "raftkv/launcher.py", "data.decode('utf-8', 'ignore')"),
     (files_without_tests, "tests/unit/sim/test_mutants.py", ""),
     (dead_links, "docs/x.md", "[here](nowhere.md)"),
     (dead_links, "docs/x.md", "[here](internals/put.md#nowhere)"),
@@ -223,6 +246,7 @@ COMPLIANT_SAMPLES: list[tuple[Rule, str, str]] = [
     ),
     (impurities, "raftkv/storage/wal.py", "import os, time"),
     (prints, "raftkv/cli/admin/status.py", "print('hello')"),
+    (lossy_decodings, "raftkv/launcher.py", "data.decode(errors='backslashreplace')"),
     (dead_links, "docs/x.md", "[log](internals/put.md), [page](https://x.org/#a), `storage/wal.py`"),
     (sleeps, "tests/test_x.py", "async def f():\n    await asyncio.sleep(0)"),
 ]

@@ -136,7 +136,7 @@ class WatchdogProcessHandle:
         The exit code can't show this, because the command itself may exit with 126 or 127.
         """
         try:
-            return os.read(self._start_error_reader, _MAX_START_ERROR_BYTES).decode(errors="replace")
+            return os.read(self._start_error_reader, _MAX_START_ERROR_BYTES).decode(errors="backslashreplace")
         except BlockingIOError:
             return None
 

@@ -605,7 +605,7 @@ class ScheduleRunner:
         record: StoredRun = {
             "due": local_due.isoformat(),
             "status": "running",
-            "process": describe_current_process().decode(errors="replace"),
+            "process": describe_current_process().decode(errors="backslashreplace"),
             "started": self._format_now(),
             "attempt": attempt,
             "used": attempt,

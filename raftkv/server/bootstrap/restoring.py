@@ -218,7 +218,7 @@ async def _run_python_module(module: str, *arguments: str) -> bytes:
         await child.wait()
     if child.returncode:
         # Keep the text after the last "Error: ", or all of the output if there is none.
-        _, _, reason = stderr.decode(errors="replace").strip().rpartition("Error: ")
+        _, _, reason = stderr.decode(errors="backslashreplace").strip().rpartition("Error: ")
         raise _SubprocessFailedError(
             reason or f"{module} ended with status {child.returncode}", child.returncode
         )

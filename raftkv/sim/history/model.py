@@ -35,7 +35,7 @@ class ObservedVersion(NamedTuple):
     value: bytes
 
     def __repr__(self) -> str:
-        unique_prefix = self.value[:_UNIQUE_PREFIX_BYTES].decode(errors="replace").rstrip(".")
+        unique_prefix = self.value[:_UNIQUE_PREFIX_BYTES].decode(errors="backslashreplace").rstrip(".")
         return f"{unique_prefix}@{self.revision}"
 
 

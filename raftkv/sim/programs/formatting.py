@@ -65,7 +65,7 @@ def format_result_suffix(result: object) -> str:
         case results.ReadResult():
             return format_result_suffix(result.item)
         case results.Item():
-            return f" → {short_repr(result.value.decode(errors='replace'))}"
+            return f" → {short_repr(result.value.decode(errors='backslashreplace'))}"
         case results.TxnResult():
             return "" if result.succeeded else " → the condition is false"
         case results.IncrementResult():
