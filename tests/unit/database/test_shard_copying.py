@@ -363,8 +363,8 @@ async def test_long_poll_resumes_from_the_revision_at_which_its_shard_froze() ->
     assert moved.value.extra["since"] == frozen_revision
 
 
-@pytest.mark.parametrize("is_written_later", [False, True])
-async def test_watch_ends_exactly_at_its_departure_revision(is_written_later: bool) -> None:
+@pytest.mark.parametrize("written_key", [KEY, b"unwatched"])
+async def test_watch_ends_exactly_at_its_departure_revision(written_key: bytes) -> None:
     store = await start_sharded_store()
     database = store.services[HOME_GROUP_NAME].database
 
@@ -373,9 +373,9 @@ async def test_watch_ends_exactly_at_its_departure_revision(is_written_later: bo
         return revision
 
     with Watch(database.watch_hub, KEY, KEY + b"\0", None, find_departure=lambda *_: departure) as watch:
-        last_change = await put(KEY)
+        last_change = await put(written_key)
         departure = await put(b"other")
-        await put(KEY if is_written_later else b"other")
+        await put(written_key)
         changes, has_more, resume_revision = watch.pull_until_departure()
-    assert [revision for revision, *_ in changes] == [last_change]
+    assert [revision for revision, *_ in changes] == ([last_change] if written_key == KEY else [])
     assert (has_more, resume_revision) == (False, departure)
