@@ -10,7 +10,6 @@ import json
 import os
 import tempfile
 from collections.abc import Mapping
-from dataclasses import asdict
 from pathlib import Path
 from typing import NamedTuple
 
@@ -21,6 +20,8 @@ from raftkv.client.logs import logger
 from raftkv.client.results import Item
 
 _FORMAT_VERSION = 1
+# A release can't read a file whose items have a field that it doesn't know.
+_METADATA_FIELDS = ("create_revision", "mod_revision", "version", "lease", "content_type")
 
 
 class ViewState(NamedTuple):
@@ -56,7 +57,7 @@ class ViewCacheFile:
             return None
 
     def write(self, items: Mapping[str, Item], revision: int) -> None:
-        encoded = [asdict(item) | {"value": base64.b64encode(item.value).decode()} for item in items.values()]
+        encoded = [_encode_item(item) for item in items.values()]
         document = {"format": _FORMAT_VERSION, "prefix": self._prefix, "revision": revision, "items": encoded}
         try:
             _write_atomically(self._path, json.dumps(document).encode())
@@ -66,6 +67,11 @@ class ViewCacheFile:
             self._last_write_failed = True
         else:
             self._last_write_failed = False
+
+
+def _encode_item(item: Item) -> dict[str, object]:
+    fields = {name: getattr(item, name) for name in _METADATA_FIELDS}
+    return {"key": item.key, "value": base64.b64encode(item.value).decode(), **fields}
 
 
 def _write_atomically(path: Path, content: bytes) -> None:

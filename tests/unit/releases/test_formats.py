@@ -1,16 +1,18 @@
-"""Tests for rejecting files from before 0.1. tests/system/releases covers the files of releases."""
+"""Tests for files from before 0.1, and for a view's cache. tests/system/releases covers the other files."""
 
 from __future__ import annotations
 
+import json
 import shutil
 from pathlib import Path
 
 import pytest
 
+from raftkv.client.recipes.view_cache import ViewCacheFile
 from raftkv.storage.segment import FatalNodeError
 from tests.support.backup.commands import run_cli
 from tests.support.backup.files import load_restored_state
-from tests.support.releases import PRE_RELEASE_DIR
+from tests.support.releases import LAST_RELEASE_DIR, PRE_RELEASE_DIR
 
 
 def test_pre_release_data_directory_is_rejected_and_left_unchanged(tmp_path: Path) -> None:
@@ -27,3 +29,11 @@ def test_restore_rejects_pre_release_backup(tmp_path: Path) -> None:
     assert result.exit_code != 0
     assert "older build" in result.output
     assert not (tmp_path / "n1").exists()
+
+
+def test_view_cache_is_written_as_last_release_did_so_that_clients_can_be_downgraded(tmp_path: Path) -> None:
+    sample = LAST_RELEASE_DIR / "raft/view.json"
+    state = ViewCacheFile(sample, "config/").read()
+    assert state.items
+    ViewCacheFile(tmp_path / "view.json", "config/").write(state.items, state.revision)
+    assert json.loads((tmp_path / "view.json").read_text()) == json.loads(sample.read_text())
