@@ -24,6 +24,22 @@ _COMPARE = operations.Compare(
     operand=b"operand",
     end=b"z",
 )
+_INTEGER_COMPARE = operations.Compare(
+    key=b"a",
+    target=operations.CompareTarget.VALUE,
+    relation=operations.CompareOperator.GREATER_OR_EQUAL,
+    operand=-3,
+)
+_CHUNK_WITH_KEY_TTL = steps.ImportShardChunk(
+    shard=7,
+    epoch=2,
+    chunk_number=3,
+    source_revision=9,
+    rows=None,
+    leases=[(5, 6_000, 7_000, "ada")],
+    results=[],
+    client_sessions=[],
+)
 _ETCD_PUT = etcd.EtcdPut(key=b"key", value=b"value", lease=-5, with_previous=True)
 _ETCD_DELETE = etcd.EtcdDelete(start=b"a", end=b"z", with_previous=True)
 
@@ -131,6 +147,8 @@ COMMANDS: dict[str, commands.Command] = {
         f"shards_{step.op}": commands.ShardingCommand(home_cluster_id="home", step=step)
         for step in _SHARDING_STEPS
     },
+    "txn_with_integer": operations.Txn(compares=[_INTEGER_COMPARE], then=[PUT], otherwise=[_GET]),
+    "shards_chunk_with_key_ttl": commands.ShardingCommand(home_cluster_id="home", step=_CHUNK_WITH_KEY_TTL),
 }
 
 _PUT_RESULT = results.PutResult(revision=9, version=3, lease=5)

@@ -179,6 +179,23 @@ _HISTORY = [
     )
     for action, result in _OBSERVATIONS
 ]
+_INCREMENT = history.Operation(
+    client="client",
+    action=history.Increment(key=b"key", by=-3, min=-5, max=7, if_op=">=", if_value=-2),
+    call=1.5,
+    end=2.5,
+    outcome=history.RecordedOutcome.OK,
+    result=history.IncrementResult(revision=9, version=3, value=-4),
+)
+
+
+def _make_history_sample(observed: list[history.Operation]) -> Sample:
+    return Sample(
+        observed,
+        lambda recorded: "".join(jsonl.write_history(recorded)).encode(),
+        lambda data: jsonl.read_history(data.decode().splitlines()),
+    )
+
 
 _STORED_ENUMS: dict[str, type[Enum]] = {
     "condition_kind": operations.ConditionKind,
@@ -217,10 +234,8 @@ SAMPLES: dict[str, Sample] = {
     ),
     "owner_table": Sample(_OWNER_TABLE, ShardOwnerTable.encode, ShardOwnerTable.decode),
     "snapshot": Sample(snapshot.CONTENTS, snapshot.encode, snapshot.decode),
+    "snapshot_at_level_2": Sample(snapshot.LEVEL_2_CONTENTS, snapshot.encode, snapshot.decode),
     "trace": Sample([_TRACE], lambda traces: story.encode_traces(traces).encode(), story.decode_traces),
-    "history": Sample(
-        _HISTORY,
-        lambda recorded: "".join(jsonl.write_history(recorded)).encode(),
-        lambda data: jsonl.read_history(data.decode().splitlines()),
-    ),
+    "history": _make_history_sample(_HISTORY),
+    "history_with_increment": _make_history_sample([_INCREMENT]),
 }

@@ -12,6 +12,7 @@ from raftkv.state_machine.engine.snapshot import StateExporter, StateRestorer
 from raftkv.state_machine.engine.state import MachineState
 from raftkv.state_machine.engine.timeline import ClockRewind, Timeline
 from raftkv.state_machine.idempotency.numbered_keys import ClientSessionRecord
+from raftkv.state_machine.idempotency.revealed_keys import hash_key
 from raftkv.state_machine.idempotency.stored_result import FINGERPRINT_BYTES, StoredResult
 from raftkv.state_machine.store.history import ChangeHistory
 from raftkv.state_machine.store.lease import Lease
@@ -25,6 +26,7 @@ _RESULT = StoredResult(time_ms=500, fingerprint_and_shards=_FINGERPRINT, result=
 _BATCH_RESULT = BatchResult(results=(RESULTS["get"],), revision=9)
 
 CONTENTS: dict[str, Any] = {
+    "feature_level": 1,
     "revision": 30,
     "time_ms": 1_000,
     "compacted_revision": 25,
@@ -76,11 +78,36 @@ CONTENTS: dict[str, Any] = {
     "rows": {b"key%d" % number: _ROW for number in range(7)},
 }
 
+_KEY_HASHES = hash_key(b"key") + hash_key(b"other")
+_READ = StoredResult.for_command(500, _FINGERPRINT, 7, pack_result(RESULTS["get"]))
+_HASHED_READ = _READ.with_key_hashes(_KEY_HASHES)
+_HASHED_BATCH = StoredResult.for_batch(500, _FINGERPRINT, 7, _BATCH_RESULT).with_key_hashes(_KEY_HASHES)
+
+LEVEL_2_CONTENTS: dict[str, Any] = {
+    **CONTENTS,
+    "feature_level": 2,
+    "leases": {
+        11 + number: Lease(ttl_ms=6_000, expires_at_ms=6_500, is_implicit=True, user=user, is_key_ttl=True)
+        for number, user in enumerate(["ada", ""])
+    },
+    "idempotency_keys": {
+        "read": _HASHED_READ,
+        "sharded batch": _HASHED_BATCH,
+        "purged read": _HASHED_READ.without_values(),
+        "purged sharded batch": _HASHED_BATCH.without_values(),
+        "purged txn": _RESULT._replace(result=pack_result(RESULTS["txn"])).without_values(),
+    },
+    "client_sessions": [
+        ClientSessionRecord(client="a", last_used_at_ms=600, low_watermark=8, results=((9, _HASHED_READ),))
+    ],
+}
+
 
 def encode(contents: dict[str, Any]) -> bytes:
     """Export a state with these contents, and return the list of its chunks."""
     state = MachineState()
     store = state.store
+    state.feature_level = contents["feature_level"]
     store.revision = contents["revision"]
     store.restored_revision = contents["restored_revision"]
     store.history = ChangeHistory(contents["compacted_revision"], contents["checksum"])
@@ -110,6 +137,7 @@ def decode(data: bytes) -> dict[str, Any]:
     state = restorer.finish()
     store = state.store
     return {
+        "feature_level": state.feature_level,
         "revision": store.revision,
         "time_ms": state.time_ms,
         "compacted_revision": store.history.compacted_revision,

@@ -7,7 +7,7 @@ import shutil
 import subprocess
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 import apsw
@@ -15,7 +15,7 @@ import pytest
 import urllib3
 from pydantic import BaseModel
 
-from raftkv import Client, Node, Permission, PermissionDenied, backup
+from raftkv import Client, Node, Permission, PermissionDenied, ResultsNotKept, backup
 from raftkv.archive import queries
 from raftkv.archive.file import ArchiveFile
 from raftkv.archive.records import LossCause
@@ -47,6 +47,7 @@ from tools.release_files import (
     paused_apscheduler,
     run_schedule,
 )
+from tools.release_samples import level_2
 
 backups = pytest.mark.parametrize("name", ["backup.snap", "continuous"])
 
@@ -179,6 +180,58 @@ def test_node_serves_all_data_from_data_directory_of_each_release(store: Path, t
         versions = client.history.versions("config/color").versions
         assert [version.item.text for version in versions] == ["blue", "green", "red"]
         check_accounts(client, store)
+
+
+@pytest.mark.parametrize("name", ["n1", "backup.snap", "continuous"])
+@parametrize_stores("level-2", since="0.10.0")
+def test_ttls_stored_results_and_jobs_of_each_release_are_kept(
+    store: Path, name: str, tmp_path: Path
+) -> None:
+    source = shutil.copytree(store, tmp_path / "store") / name
+    cluster = LocalCluster(1, directory=tmp_path, options=("--no-repair",))
+    node = cluster.node("n1")
+    if name == "n1":
+        source.rename(node.data_dir)
+    else:
+        backup.restore(source, node.data_dir, node_id="n1", cluster=node.cluster)
+    with running(cluster) as client:
+        for prefix in ("snapshot/", "log/"):
+            assert [client.get(prefix + key).ttl_s for key in ("visits", "session")] == [level_2.TTL_S] * 2
+            assert level_2.take_stock(client, prefix).results[0].value == 9
+        assert level_2.read_secret(client, "log/").results[0].value == b"log/" + level_2.ERASED_VALUE
+        client.history.purge("log/secret")
+        for prefix in ("snapshot/", "log/"):
+            with pytest.raises(ResultsNotKept):
+                level_2.read_secret(client, prefix)
+            # The stored hashes show that this result has no value of the purged key.
+            assert level_2.take_stock(client, prefix).results[0].value == 9
+        assert describe_keys(client) == load_expected(store)["keys"]
+
+        with paused_apscheduler(client) as scheduler:
+            grace_times = {job.id: job.misfire_grace_time for job in scheduler.get_jobs()}
+        assert grace_times == {"default": None, "chosen": 1}
+
+        queue = client.queue("mail")
+        (letter,) = queue.dead_letters()
+        assert letter.id.startswith("job-1.dead-")
+        assert (letter.value, letter.error) == (b"failed", "no such address")
+        assert client.get(f"queues/{{mail}}/dead/{letter.id}") is not None
+        assert queue.retry_dead_letter(letter.id)
+        assert [job.value for job in queue.jobs()] == [b"waiting", b"failed"]
+
+
+@parametrize_stores("level-2", since="0.10.0")
+def test_export_of_each_release_imports_with_its_ttls(store: Path) -> None:
+    records = map(json.loads, (store / "export.jsonl").read_text().splitlines())
+    dates = {record["key"]: record["expires_at"] for record in records if "expires_at" in record}
+    assert dates.keys() == {"snapshot/visits", "snapshot/session", "log/visits", "log/session"}
+    with running(LocalCluster(1)) as client:
+        command = [*PROGRAM, "import", "keys", store / "export.jsonl", "--endpoints", client.endpoints[0]]
+        subprocess.run(command, check=True)
+        for key, date in dates.items():
+            remaining = datetime.fromisoformat(date) - datetime.now(UTC)
+            assert client.get(key).remaining_s == pytest.approx(remaining.total_seconds(), abs=3_600)
+        assert client.get("log/stock").lease is None
 
 
 @parametrize_stores("raft", since="0.7.0")

@@ -26,6 +26,7 @@ from raftkv.storage.backup import check_backup
 from raftkv.storage.discard_marker import DiscardedLogError
 from raftkv.storage.disk import OsFileSystem
 from raftkv.storage.identity import read_identity
+from raftkv.storage.purge_marker import keep_only_purge_marker
 from raftkv.storage.staging import read_cluster_id_history
 from raftkv.storage.startup import open_storage
 from tests.support.api.node import FakeService, RestNode
@@ -34,6 +35,7 @@ from tests.support.releases import load_expected, parametrize_stores
 from tests.support.server.in_memory import nodes_in_memory  # noqa: F401
 from tests.support.server.standalone_node import make_config
 from tests.support.virtual_time import MemoryLoop
+from tools.release_samples.level_2 import TTL_S
 from tools.release_samples.nodes import HOUR_MS, make_restore_config, run_restore
 
 
@@ -74,6 +76,49 @@ def test_snapshot_and_log_of_each_release_have_all_keys(store: Path, tmp_path: P
 @parametrize_stores("raft")
 def test_backup_of_each_release_has_all_keys(store: Path) -> None:
     assert describe_keys(load_backup(store / "backup.snap", KvMachine())) == load_expected(store)["keys"]
+
+
+@parametrize_stores("level-2", since="0.10.0")
+@pytest.mark.parametrize(("prefix", "replays_log"), [(b"snapshot/", False), (b"log/", True)])
+def test_snapshot_and_log_of_each_release_keep_key_ttls(
+    store: Path, tmp_path: Path, prefix: bytes, replays_log: bool
+) -> None:
+    machine = load_machine(shutil.copytree(store / "n1", tmp_path / "n1"), replays_log=replays_log)
+    items = list_items(machine)
+    assert (b"log/stock" in items) == replays_log
+    assert items[prefix + b"stock"].value == b"9"
+    for name, value in ((b"visits", b"2"), (b"session", b"new")):
+        item = items[prefix + name]
+        lease = machine.leases.get(item.lease)
+        assert (item.value, lease.ttl_ms, lease.is_key_ttl) == (value, TTL_S * 1000, True)
+
+
+@parametrize_stores("level-2", since="0.10.0")
+def test_backup_of_each_release_opens_without_history(store: Path) -> None:
+    machine = load_backup(store / "backup.snap", KvMachine())
+    assert describe_keys(machine) == load_expected(store)["keys"]
+    assert (len(machine.store.history), machine.store.history.compacted_revision) == (
+        0,
+        machine.store.revision,
+    )
+
+
+@parametrize_stores("level-2", since="0.10.0")
+def test_commit_index_and_purge_marker_of_each_release_are_recognized(store: Path, tmp_path: Path) -> None:
+    files = OsFileSystem()
+    directory = shutil.copytree(store / "n1", tmp_path / "n1")
+    state = load_startup_state(make_config(directory), files, read_identity(files, directory))
+    state.wal.close()
+    committed = state.stored_commit.entry
+    assert committed.index > state.last_applied.index
+    assert committed == state.log.snapshot_meta_at(committed.index)
+    assert keep_only_purge_marker(files, directory, state.machine.timeline.purged_revision)
+
+
+@parametrize_stores("moving", since="0.10.0")
+def test_copied_shard_of_each_release_keeps_key_ttl(store: Path, tmp_path: Path) -> None:
+    target = load_machine(shutil.copytree(store / "g2", tmp_path / "g2"))
+    assert target.leases.get(list_items(target)[b"{moving}/leased"].lease).is_key_ttl
 
 
 @parametrize_stores("etcd", since="0.9.0")
