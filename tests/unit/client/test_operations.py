@@ -27,6 +27,7 @@ from raftkv import (
     absent,
     exists,
 )
+from raftkv.base.durations import to_milliseconds
 from raftkv.client import requests
 from raftkv.client.encoding import (
     build_key_path,
@@ -38,6 +39,7 @@ from raftkv.client.encoding import (
     encode_value,
 )
 from raftkv.client.operations import Compare, Operation
+from raftkv.state_machine.store.lease import MAX_TTL_MS
 
 KEY_FIELD = {"key": "k"}
 
@@ -83,6 +85,11 @@ def test_duration_is_encoded_in_ms_and_rejected_below_1_ms() -> None:
     assert encode_duration(1.5) == "1500ms"
     with pytest.raises(ValueError, match="at least 1 ms"):
         encode_duration(0.0001)
+
+
+@pytest.mark.parametrize("duration_ms", [10**9 - 1, 10**9, 10**12 - 1, 10**12, 10**12 + 1, MAX_TTL_MS])
+def test_long_duration_is_encoded_so_that_node_can_parse_it(duration_ms: int) -> None:
+    assert to_milliseconds(encode_duration(duration_ms / 1000)) == duration_ms
 
 
 @pytest.mark.parametrize(
