@@ -5,16 +5,15 @@ from __future__ import annotations
 from raftkv import Client, Get, Increment, Put, Txn, TxnResult, Value
 
 # The sample's export has a date of expiry, which must stay in the future.
-TTL_DAYS = 30_000
-TTL_S = TTL_DAYS * 86_400
+TTL_S = 30_000 * 86_400
 ERASED_VALUE = b"hunter2"
 
 
 def write_keys(client: Client, prefix: str) -> None:
     """Use each new operation below ``prefix``. The results of ``read_secret`` and ``take_stock`` are kept."""
-    client.increment(f"{prefix}visits", 2, max=5, ttl=f"{TTL_DAYS}d")
+    client.increment(f"{prefix}visits", 2, max=5, ttl=TTL_S)
     client.put(f"{prefix}session", "old", ttl="1h")
-    client.touch(f"{prefix}session", ttl=f"{TTL_DAYS}d")
+    client.touch(f"{prefix}session", ttl=TTL_S)
     client.put(f"{prefix}session", "new", content_type="text/plain", keep_ttl=True)
     client.put(f"{prefix}stock", "10")
     take_stock(client, prefix)
