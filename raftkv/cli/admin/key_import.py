@@ -188,7 +188,7 @@ def _to_put(entry: ExportEntry) -> Put | None:
     remaining_ms = round((entry.expires_at_s - time.time()) * 1000)
     if remaining_ms <= 0:
         return None
-    return Put(entry.key, entry.value, entry.content_type, ttl=f"{max(remaining_ms, MIN_TTL_MS)}ms")
+    return Put(entry.key, entry.value, entry.content_type, ttl=max(remaining_ms, MIN_TTL_MS) / 1000)
 
 
 def _to_operation(put: Put, *, if_absent: bool) -> Put | Txn:

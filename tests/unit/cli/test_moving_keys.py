@@ -6,6 +6,7 @@ import json
 from collections.abc import Iterator
 from contextlib import closing
 from dataclasses import replace
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
 
@@ -72,6 +73,16 @@ def test_import_accepts_entries_at_limits_and_ignores_expired_ones(shell: CliShe
     expired = json.dumps({"key": "old", "value": LARGEST_VALUE * 2, "expires_at": "2001-01-01T00:00:00Z"})
     result = shell.run("import keys -", to_lines(values) + expired)
     assert (result.output, shell.store.values()) == ("imported 10 keys, and skipped 1 expired key\n", values)
+
+
+@pytest.mark.parametrize("days", [1, 12, 30_000])
+def test_import_keeps_long_ttl(shell: CliShell, days: int) -> None:
+    expires_at = (datetime.now(UTC) + timedelta(days=days)).isoformat()
+    shell.run("import keys -", json.dumps({"key": "session", "value": "1", "expires_at": expires_at}))
+    exported = json.loads(shell.run("export --with-ttl").stdout)
+    assert abs(
+        datetime.fromisoformat(exported["expires_at"]) - datetime.fromisoformat(expires_at)
+    ) < timedelta(hours=1)
 
 
 def test_import_lists_only_first_oversized_entries(shell: CliShell) -> None:
