@@ -25,13 +25,13 @@ def write_keys(client: Client, prefix: str) -> None:
 def take_stock(client: Client, prefix: str) -> TxnResult:
     """Take one item, once. The condition would fail if it compared text."""
     stock = f"{prefix}stock"
-    operations = [Increment(stock, -1, min=0), Put(f"{prefix}sold", "1")]
-    txn = Txn([Value(stock) >= 9, Value(stock) <= 100], operations)
+    operations = (Increment(stock, -1, min=0), Put(f"{prefix}sold", "1"))
+    txn = Txn((Value(stock) >= 9, Value(stock) <= 100), operations)
     return client.commit(txn, idempotency_key=f"{prefix}order")
 
 
 def read_secret(client: Client, prefix: str) -> TxnResult:
-    operations = [Get(f"{prefix}secret"), Put(f"{prefix}seen", "1")]
+    operations = (Get(f"{prefix}secret"), Put(f"{prefix}seen", "1"))
     return client.txn().then(*operations).commit(idempotency_key=f"{prefix}read")
 
 
