@@ -233,7 +233,7 @@ export function keyPanel(container, signal, key, onChanged) {
     ];
     function offerToCreate() {
       const ttlMs = baseItem.ttl_ms ?? (expiry.lease === baseItem.lease && expiry.ttlMs);
-      const ttl = ttlMs && (ttlMs % 1000 ? `${ttlMs}ms` : `${ttlMs / 1000}s`);
+      const ttl = ttlMs && `${ttlMs / 1000}s`;
       return [
         notice(
           "warn",
