@@ -74,6 +74,7 @@ HISTORY_PROBES = (
     "deleted keys listed",
     "diff complete",  # a diff between two points in time has the history of all its keys
     "diff with unknown keys",  # ... or lacks the history of some
+    "diff with versions",  # ... and lists more than one version of a key
     "group with history removed",  # a group is one cluster of a sharded store
     "group with history restored",
     "history lost on all members",
