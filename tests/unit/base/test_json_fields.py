@@ -6,10 +6,14 @@ import pytest
 
 from raftkv.base.json_fields import RepeatedFieldError, reject_repeated_fields
 
-PADDINGS = pytest.mark.parametrize("padding", [0, 100_000])
+SIZES = pytest.mark.parametrize(
+    "wrapper",
+    ["{}", "{}" + " " * 100_000, "[" + '{{"k": 1}}, ' * 20_000 + "{}]"],
+    ids=["small", "long", "many objects"],
+)
 
 
-@PADDINGS
+@SIZES
 @pytest.mark.parametrize(
     "text",
     [
@@ -18,15 +22,16 @@ PADDINGS = pytest.mark.parametrize("padding", [0, 100_000])
         r'{"a": 1, "\u0061": 2}',
         r'{"a": 1, "a": "\u003a"}',
         r'{"a": 1, "a": "\u003A"}',
+        r'{"a": 1, "a": "\\u003a"}',
         '{"a": 1e999, "a": 2}',
     ],
 )
-def test_repeated_field_is_rejected(text: str, padding: int) -> None:
+def test_repeated_field_is_rejected(text: str, wrapper: str) -> None:
     with pytest.raises(RepeatedFieldError, match="the field 'a' occurs twice"):
-        reject_repeated_fields(text.encode().ljust(padding))
+        reject_repeated_fields(wrapper.format(text).encode())
 
 
-@PADDINGS
+@SIZES
 @pytest.mark.parametrize(
     "text",
     [
@@ -37,5 +42,5 @@ def test_repeated_field_is_rejected(text: str, padding: int) -> None:
     ],
     ids=range(4),
 )
-def test_look_alikes_and_other_faults_pass(text: str, padding: int) -> None:
-    reject_repeated_fields(text.encode().ljust(padding))
+def test_look_alikes_and_other_faults_pass(text: str, wrapper: str) -> None:
+    reject_repeated_fields(wrapper.format(text).encode())
