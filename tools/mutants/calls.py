@@ -43,7 +43,7 @@ def _swap_responses() -> Patch:
         reads = [
             response
             for response in self._unsent_responses
-            if "etag" in response.headers and b'"value"' in response.body[:99]
+            if "etag" in response.headers and b"value" in response.body[:99]
         ]
         if len(reads) > 1:
             reads[0].number, reads[1].number = reads[1].number, reads[0].number
