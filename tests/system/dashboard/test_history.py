@@ -169,8 +169,8 @@ def test_rollback_time_is_interpreted_in_browser_time_zone(page: Page, ada: Clie
         preview(page, "2020-01-02 09:00")
     assert "from=2020-01-02T00%3a00%3a00" in request.value.url
     with page.expect_request("**/v1/diff*") as request:
-        preview(page, "09:20")
-    assert "T00%3a20%3a00" in request.value.url
+        preview(page, "00:00")  # Any later time of day may still be in the future.
+    assert "T15%3a00%3a00" in request.value.url
 
 
 def test_deleted_folder_is_linked_and_its_preview_names_every_key(
