@@ -72,7 +72,8 @@ async def measure_async_client(url: str, operation: str, seconds: float) -> floa
             "buy": lambda: client.increment("stock", -1, min=0),
         }
         await actions["put"]()
-        await client.put("stock", str(STOCK))
+        if operation in ("increment", "buy"):
+            await client.put("stock", str(STOCK))
         tasks = {"lock": CONTENDERS, "increment": BUYERS, "buy": BUYERS}.get(operation, TASKS)
         return await measure_in_tasks(actions[operation], tasks, seconds)
 
