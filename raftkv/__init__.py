@@ -39,7 +39,7 @@ import importlib
 
 import lazy_loader
 
-__version__ = "0.9.0"
+__version__ = "0.10.0"
 
 __getattr__, _, __all__ = lazy_loader.attach_stub(__name__, __file__)
 

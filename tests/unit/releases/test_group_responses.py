@@ -15,20 +15,11 @@ from tools.harness.group_responses import collect_group_responses
 
 # The fields that were added since the last release, each as "LOCATION: TYPE". Before you list one, check that
 # the release accepts it, and that the checkout can do without it: some responses are parsed strictly.
-ADDED_FIELDS: set[str] = {
-    "POST /v1/history/part at a revision['body']['changes']: NoneType",
-    "POST /v1/history/part at an age['body']['changes']: NoneType",
-    "POST /v1/history/part deleted keys['body']['changes']: NoneType",
-    "GET /v1/kv?prefix=x&limit=1['body']['items'][0]['remaining_ms']: int",
-    "POST /v1/batch['body']['results'][2]['get']['item']['remaining_ms']: int",
-    "POST /v1/batch['body']['results'][3]['get']['items'][0]['remaining_ms']: int",
-}
+ADDED_FIELDS: set[str] = set()
 
 # The fields that were withdrawn since then, in the same form. Before you list one, check that the release's
 # groups don't read it.
-WITHDRAWN_FIELDS: set[str] = {
-    "GET /v1/schedules['body']['schedules'][0]['has_old_scheduler']: bool",
-}
+WITHDRAWN_FIELDS: set[str] = set()
 
 
 def iter_types(location: str, value: object) -> Iterator[str]:
