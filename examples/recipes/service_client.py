@@ -32,7 +32,7 @@ async def ask(session: aiohttp.ClientSession, instances: tuple[Instance, ...]) -
             async with session.get(f"http://{instance.address}/") as response:
                 response.raise_for_status()
                 return await response.text()
-        except (aiohttp.ClientError, TimeoutError):
+        except aiohttp.ClientError, TimeoutError:
             continue
     return "no instance answered\n"
 

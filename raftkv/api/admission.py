@@ -131,7 +131,7 @@ class AdmissionController:
         version_at_first_attempt = accounts.version
         try:
             user_database = await credentials.authenticate(deadline)
-        except (Unauthenticated, PermissionDenied):
+        except Unauthenticated, PermissionDenied:
             deadline = await self._prepare_authentication_retry(
                 credentials, deadline, timeout_s, has_just_caught_up=must_catch_up
             )

@@ -107,7 +107,7 @@ class ArchiveErrorGuard:
             return
         try:
             self.run_guarded(lambda: write(pending), skip_event)
-        except (RevisionCompacted, TimedOut):
+        except RevisionCompacted, TimedOut:
             if is_over_memory_limit:
                 self._drop_key_changes(pending, skip_event, now_s)
         else:
@@ -144,7 +144,7 @@ class ArchiveErrorGuard:
                 self._file.write([skip_event._replace(cause=self._erase_cause)], skip_event.revision)
                 self._erase_cause = None
             return operation()
-        except (RaftkvError, OverflowError):
+        except RaftkvError, OverflowError:
             # Caused by the request rather than the file, for example by a number too large for SQLite.
             raise
         except Exception as error:

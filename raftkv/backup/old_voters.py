@@ -110,7 +110,7 @@ async def _query(
         message = decode_bootstrap_message(response)
     except aiohttp.ClientSSLError as error:
         return _Answer(error=describe_connection_error(error), is_hidden_by_tls=True)
-    except (aiohttp.ClientConnectorError, TimeoutError):
+    except aiohttp.ClientConnectorError, TimeoutError:
         return _Answer()
     except (aiohttp.ClientError, OSError) as error:
         return _Answer(error=describe_connection_error(error), is_hidden_by_tls=await _speaks_tls(address))

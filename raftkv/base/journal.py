@@ -21,7 +21,7 @@ def is_stderr_journal() -> bool:
         return False
     try:
         status = os.fstat(sys.stderr.fileno())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return False
     return journal_stream == f"{status.st_dev}:{status.st_ino}"
 

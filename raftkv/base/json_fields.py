@@ -31,7 +31,7 @@ def reject_repeated_fields(data: bytes) -> None:
         load_json(data)
     except RepeatedFieldError:
         raise
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         pass
 
 
@@ -43,7 +43,7 @@ def _keeps_all_colons(data: bytes) -> bool:
         colons += data.count(b"\\u003a") + data.count(b"\\u003A")
     try:
         return msgspec.json.encode(msgspec.json.decode(data)).count(b":") == colons
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return False
 
 

@@ -194,7 +194,7 @@ async def prefetch_addresses(url: str) -> bool:
         address = Address(parsed.raw_host or "", parsed.port or 0)
         if not address.is_ip:
             await SharedDnsResolver(_PREFETCH_TIMEOUT_S).resolve(address.host, address.port)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return False
     return True
 

@@ -68,7 +68,7 @@ def parse_time_or_age(text: str, zone: tzinfo | None = None, *, fold: int = 0) -
             return datetime.combine(datetime.now(time_of_day.tzinfo).date(), time_of_day).astimezone(UTC)
         parsed = parse_date_and_time(text)
         return parsed.replace(tzinfo=parsed.tzinfo or zone, fold=fold).astimezone(UTC)
-    except (ValueError, OverflowError, OSError):
+    except ValueError, OverflowError, OSError:
         raise ValueError(f"{text!r} is not a point in time: give {TIME_FORMATS_HELP}") from None
 
 

@@ -80,7 +80,7 @@ def _try_decode(response: BufferedResponse, struct_type: type[T]) -> T | None:
         return None
     try:
         return msgspec.msgpack.decode(response.body, type=struct_type)
-    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+    except msgspec.DecodeError, UnicodeDecodeError, RecursionError:
         return None
 
 

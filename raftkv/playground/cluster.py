@@ -220,7 +220,7 @@ class PlaygroundCluster:
                 method, url, headers={"Accept": "application/json"}, **body
             ) as response:
                 return NodeResponse(response.status, await response.json(content_type=None))
-        except (aiohttp.ClientError, TimeoutError):
+        except aiohttp.ClientError, TimeoutError:
             return NodeResponse(0, {"detail": "there was no response"})
 
     async def request_or_raise(self, node: str, method: str, path: str, **body: Any) -> Any:

@@ -73,7 +73,7 @@ class WriteLoadGenerator:
         except aiohttp.ClientConnectorError:
             # No connection was established, so the request was never sent.
             outcome = "failed"
-        except (aiohttp.ClientError, TimeoutError):
+        except aiohttp.ClientError, TimeoutError:
             outcome = "unknown"
         self.keys_by_outcome[outcome].add(key)
 

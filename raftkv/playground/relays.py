@@ -99,7 +99,7 @@ class TcpRelay:
                     self._forward_stream(reader, target_writer, self.target),
                     self._forward_stream(target_reader, writer, self.source),
                 )
-        except (OSError, asyncio.CancelledError):
+        except OSError, asyncio.CancelledError:
             # The target is down, or the relay is being closed.
             pass
         finally:

@@ -135,7 +135,7 @@ def read_identity(files: FileSystem, directory: Path) -> NodeIdentity | None:
         checksum = document["crc32c"]
     except OSError as error:
         raise FatalNodeError(f"{path}: can't be read: {error.strerror or error}", EXIT_UNUSABLE) from error
-    except (ValueError, KeyError, TypeError):
+    except ValueError, KeyError, TypeError:
         raise make_corruption_error(path, offset=0, problem="not a node identity file") from None
     if checksum != google_crc32c.value(_canonical_json(fields)):
         raise make_corruption_error(path, offset=0, problem="the file doesn't match its checksum")
@@ -143,7 +143,7 @@ def read_identity(files: FileSystem, directory: Path) -> NodeIdentity | None:
         raise make_newer_format_error(path, 0, f"a node identity file of version {fields.get('version')}")
     try:
         return _decode_identity(fields)
-    except (ValueError, KeyError, TypeError):
+    except ValueError, KeyError, TypeError:
         raise make_corruption_error(path, offset=0, problem="the file has invalid fields") from None
 
 

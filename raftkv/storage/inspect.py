@@ -217,7 +217,7 @@ def _can_be_repaired(files: FileSystem, directory: Path) -> bool:
         if identity is None or not identity.cluster_id:
             return False
         plan_repair(files, directory, identity)
-    except (UnrepairableLogError, FatalNodeError):
+    except UnrepairableLogError, FatalNodeError:
         return False
     return True
 

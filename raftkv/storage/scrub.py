@@ -124,7 +124,7 @@ def _check_sealed_segment(files: FileSystem, path: Path, next_path: Path) -> Ite
             ).first_batch_number
         finally:
             file.close()
-    except (OSError, FatalNodeError):
+    except OSError, FatalNodeError:
         # This error will be reported when the next segment is checked.
         return
     if next_batch_number != scanner.next_batch_number:

@@ -347,7 +347,7 @@ class Wal:
                 return False
             self._write_manifest(is_open=False)
             file.resize(self._written_bytes)
-        except (FatalNodeError, OSError):
+        except FatalNodeError, OSError:
             return False
         finally:
             self.close()

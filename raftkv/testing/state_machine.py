@@ -106,7 +106,7 @@ def _get_attributes(instance: object) -> dict[str, Any]:
 def _safe_equals(left: object, right: object) -> bool:
     try:
         return bool(left == right)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         # Arrays compare element by element, and the result has no truth value.
         return False
 

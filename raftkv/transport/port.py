@@ -62,7 +62,7 @@ async def _log_handler_errors(request: web.Request, handler: Handler) -> web.Str
     """Log exceptions raised by handlers, except those that a client can cause."""
     try:
         return await handler(request)
-    except (web.HTTPException, web.RequestPayloadError, ConnectionError):
+    except web.HTTPException, web.RequestPayloadError, ConnectionError:
         raise
     except Exception as error:
         logger.error("Request on the peer port failed", path=request.path, error=repr(error))

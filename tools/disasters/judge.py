@@ -81,7 +81,7 @@ def read_keys_on_disk(data_dir: Path) -> set[str]:
     """Return the judge's keys that ``raftkv recover`` would find in a stopped node's directory."""
     try:
         store = load_surviving_node_state(OsFileSystem(), data_dir).machine.store
-    except (FatalNodeError, OSError):
+    except FatalNodeError, OSError:
         return set()
     return {key.decode() for key, _ in store.iter_rows(b"k", b"l")}
 

@@ -58,7 +58,7 @@ def check(
             bad_state, result.violation = failure
         if bad_state:
             result.run = search.find_run(bad_state)
-    except (TimeoutError, KeyboardInterrupt):
+    except TimeoutError, KeyboardInterrupt:
         result.is_cut_short = True
     finally:
         gc.enable()

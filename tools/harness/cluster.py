@@ -135,7 +135,7 @@ class ProcessCluster:
         """Return the node's ``/v1/status``, or None if the request fails."""
         try:
             reply = await self.request("GET", node, "/v1/status", timeout=aiohttp.ClientTimeout(2))
-        except (aiohttp.ClientError, TimeoutError):
+        except aiohttp.ClientError, TimeoutError:
             return None
         return reply.body if reply.status == 200 else None
 

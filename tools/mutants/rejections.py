@@ -93,7 +93,7 @@ async def start_long_running_operations(sim: Sim) -> None:
 
         try:
             await operation(client, work)
-        except (PermissionDenied, Unauthenticated):
+        except PermissionDenied, Unauthenticated:
             assert not has_worked, "it has given up after a rejection"
             raise
 

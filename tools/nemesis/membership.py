@@ -153,7 +153,7 @@ class ClusterMembers:
             target = f"{path}?timeout={REQUEST_TIMEOUT_S:g}s"
             try:
                 reply = await cluster.request(method, node, target, json=body, timeout=timeout)
-            except (aiohttp.ClientError, TimeoutError):
+            except aiohttp.ClientError, TimeoutError:
                 self.responses["no response"] += 1
                 return False
             assert reply.status == 200 or reply.status in RETRYABLE, f"{method} {path}: {reply}"
@@ -198,7 +198,7 @@ async def fetch_voters(cluster: ProcessCluster, node: HarnessNode) -> list[str] 
     timeout = aiohttp.ClientTimeout(EXTRA_TIMEOUT_S)
     try:
         reply = await cluster.request("GET", node, PATH, timeout=timeout)
-    except (aiohttp.ClientError, TimeoutError):
+    except aiohttp.ClientError, TimeoutError:
         return None
     is_final = reply.status == 200 and reply.body["committed"] and not reply.body["joint"]
     roles = {member["id"]: member["role"] for member in reply.body.get("members", [])}

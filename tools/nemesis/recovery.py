@@ -72,7 +72,7 @@ async def _probe(node: HarnessNode, history: History) -> tuple[float, float]:
         try:
             await connection.request("GET", "/livez", REQUEST_TIMEOUT_MS / 1000, {})
             break
-        except (RequestNotSent, NoResponse):
+        except RequestNotSent, NoResponse:
             await pause(POLL_S)
     served = time.monotonic()
     key = b"node/" + node.name.encode()

@@ -80,7 +80,7 @@ class Watcher(NodeSwitchingClient):
                 try:
                     async with asyncio.timeout(self.rng.uniform(*WATCH_S)):
                         await self._watch(session)
-                except (aiohttp.ClientError, TimeoutError):
+                except aiohttp.ClientError, TimeoutError:
                     await pause(FAILURE_PAUSE_S)
                 self.switch_node()
 

@@ -60,7 +60,7 @@ class PageCursor(NamedTuple):
             encoded_keys = encoded_head.decode().split("~", 1)
             position, *lookahead_keys = (decode_base64url(part, strict=True) for part in encoded_keys)
             points = tuple(PointInTime.parse(decode_utf8_lossy(point)) for point in encoded_points)
-        except (ValueError, BadRequest):
+        except ValueError, BadRequest:
             # Rejected by the check below.
             position = b""
             lookahead_keys = []

@@ -83,6 +83,6 @@ def get_acked_bytes(transport: asyncio.BaseTransport) -> int:
         (acked_bytes,) = _BYTES_ACKED.unpack(
             sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _BYTES_ACKED.size)
         )
-    except (OSError, struct.error):
+    except OSError, struct.error:
         return 0
     return int(acked_bytes)

@@ -224,7 +224,7 @@ def _format_task_call(payload: bytes) -> str:
     """Format a task as ``name(arguments)``, truncated on a terminal. Return "" if the job isn't a task."""
     try:
         value = json.loads(payload)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return ""
     match value:
         case {"task": str(task), "args": list(args), "kwargs": dict(kwargs), **others}:

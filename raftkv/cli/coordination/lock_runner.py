@@ -140,7 +140,7 @@ def run_under_lock(
                 client.stop()  # shortens the timeout, so that the release can't hold up the exit
             # The command has exited, so ``or 0`` is only for the type checker.
             return child.exit_code or 0
-        except (KeyboardInterrupt, SystemExit):
+        except KeyboardInterrupt, SystemExit:
             client.stop()
             raise
         except CommandSpawnFailed as error:
@@ -180,7 +180,7 @@ def acquire_with_existing_lease(target: LockTarget, lease_id: int, wait_s: float
     try:
         with show_client_warnings():
             return target.acquire(lease_id, value, wait_s)
-    except (LockHeld, KeyboardInterrupt, SystemExit):
+    except LockHeld, KeyboardInterrupt, SystemExit:
         try:
             # A request that doesn't wait never joins the queue.
             if wait_s:

@@ -155,7 +155,7 @@ def signal_group_leader(pgid: int, signum: int) -> bool:
     """Send a signal to the group leader only. Return False if it is gone or can't be signaled."""
     try:
         os.kill(pgid, signum)
-    except (ProcessLookupError, PermissionError):
+    except ProcessLookupError, PermissionError:
         return False
     return True
 

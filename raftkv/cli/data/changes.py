@@ -277,7 +277,7 @@ class ChangeHistoryReader:
         per_key = min(limit, _VERSIONS_PER_PAGE)
         try:
             diff = self._client.history.diff(prefix, since=since, versions=per_key, limit=2 * limit)
-        except (BadRequest, RevisionCompacted):
+        except BadRequest, RevisionCompacted:
             # The node runs 0.9.0, or the history begins later.
             return {}
         versions_by_key = {

@@ -43,7 +43,7 @@ class InClusterKubernetesClient:
             self._namespace = (_SERVICE_ACCOUNT_DIR / "namespace").read_text().strip()
             self._token = (_SERVICE_ACCOUNT_DIR / "token").read_text().strip()
             self._tls_context = create_tls_context(ssl.SSLContext, _SERVICE_ACCOUNT_DIR / "ca.crt")
-        except (KeyError, OSError):
+        except KeyError, OSError:
             raise CliError(
                 "this command must run in a pod with a service account, as in the Helm chart"
             ) from None

@@ -275,7 +275,7 @@ class RequestSender:
         """Implement ``address_checks.FetchClusterId``."""
         try:
             return await self._ask_for_cluster_id(endpoint, timeout_s)
-        except (RequestNotSent, NoResponse):
+        except RequestNotSent, NoResponse:
             return None
 
     async def _ask_for_cluster_id(self, endpoint: str, timeout_s: float) -> str | None:

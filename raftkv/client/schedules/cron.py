@@ -80,7 +80,7 @@ class ScheduleExpression(ABC):
         self.timezone = timezone
         try:
             self._zone = UTC if timezone == "UTC" else ZoneInfo(timezone)
-        except (ZoneInfoNotFoundError, ValueError, OSError):
+        except ZoneInfoNotFoundError, ValueError, OSError:
             raise ValueError(f"{timezone!r} is not a time zone: give one like 'Europe/Berlin'") from None
 
     def to_local_time(self, instant: float) -> datetime:

@@ -76,7 +76,7 @@ class PointInTime(Struct, frozen=True, array_like=True):
                 )
             timestamp = parse_time_or_age(text, UTC)
             return PointInTime(wall_ms=max(0, (timestamp - _UNIX_EPOCH) // _ONE_MILLISECOND))
-        except (ValueError, msgspec.DecodeError):
+        except ValueError, msgspec.DecodeError:
             raise BadRequest(
                 f"{text[:100]!r} is not a point in time: give a time such as 2026-12-27T09:00:00Z, "
                 "an age such as 10m, or a revision"

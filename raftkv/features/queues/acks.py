@@ -142,7 +142,7 @@ class AckHandler:
                     self._executor.commit(txn_with_claim, request, adds_bytes), job_count
                 )
             )
-        except (NoSuchLease, QuotaExceeded, WorkBudgetExceeded, TooLarge):
+        except NoSuchLease, QuotaExceeded, WorkBudgetExceeded, TooLarge:
             # These errors may come from the claim alone.
             if self._executor.has_stored_result(request):
                 # The idempotency key would only replay the error. Even if ``claim`` is None now, an earlier

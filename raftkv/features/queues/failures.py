@@ -69,7 +69,7 @@ class FailureRecord(NamedTuple):
                 max(0, min(MAX_INT64, int(fields["attempts"]))),
                 max(-MAX_PRIORITY, min(MAX_PRIORITY, int(fields["priority"]))),
             )
-        except (ValueError, TypeError, OverflowError, RecursionError):
+        except ValueError, TypeError, OverflowError, RecursionError:
             return FailureRecord()
 
 

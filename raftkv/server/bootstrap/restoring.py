@@ -333,7 +333,7 @@ class _StartupRestorer:
             try:
                 request = encode_bootstrap_message(local_member)
                 return decode_bootstrap_message(await self._discovery.query_initial_member(address, request))
-            except (OSError, ValueError):
+            except OSError, ValueError:
                 return None
 
         peer_times = []

@@ -266,7 +266,7 @@ class TlsConnection(asyncio.Transport, asyncio.Protocol):
         if self._client_certificate is None:
             try:
                 self._client_certificate = self._ssl_object.getpeercert() or {}
-            except (ValueError, ssl.SSLError):
+            except ValueError, ssl.SSLError:
                 # The handshake wasn't completed.
                 self._client_certificate = {}
         self._ssl_object = None

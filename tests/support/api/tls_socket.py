@@ -59,7 +59,7 @@ class TlsSocket(io.RawIOBase):
                 return len(data)
             except ssl.SSLWantReadError:
                 self._receive()
-            except (ssl.SSLEOFError, ssl.SSLZeroReturnError):
+            except ssl.SSLEOFError, ssl.SSLZeroReturnError:
                 return 0
 
     def makefile(self, mode: str) -> io.BufferedReader:

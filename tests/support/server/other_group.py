@@ -91,6 +91,6 @@ async def _read_request_head(reader: asyncio.StreamReader) -> str:
     try:
         head = (await reader.readuntil(b"\r\n\r\n")).decode()
         await reader.readexactly(int(head.partition("Content-Length: ")[2].partition("\r")[0] or 0))
-    except (asyncio.IncompleteReadError, ConnectionError):
+    except asyncio.IncompleteReadError, ConnectionError:
         return ""
     return head

@@ -79,7 +79,7 @@ async def _append_once(cluster: ProcessCluster, history: _History, node: Harness
         new = f"{read.raw.decode()} {token}"
         history.unknown.add(token)
         written = await cluster.put(node, "log", new, f"?if_revision={read.headers['Raftkv-Mod-Revision']}")
-    except (aiohttp.ClientError, TimeoutError):
+    except aiohttp.ClientError, TimeoutError:
         return  # the node is down
     if written.status == 200:
         history.unknown.discard(token)

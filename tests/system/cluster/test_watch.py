@@ -48,7 +48,7 @@ class Watcher:
             self.resumed += 1
             try:
                 await self._read(node)
-            except (aiohttp.ClientError, TimeoutError):
+            except aiohttp.ClientError, TimeoutError:
                 await asyncio.sleep(0)
 
     async def _read(self, node: HarnessNode) -> None:
@@ -103,7 +103,7 @@ async def write(cluster: ProcessCluster, log: Log, writer: int) -> None:
             reply = await cluster.request("POST", node, "/v1/txn", json={"if": [], "then": ops})
         except aiohttp.ClientConnectorError:
             await asyncio.sleep(0)
-        except (aiohttp.ClientError, TimeoutError):
+        except aiohttp.ClientError, TimeoutError:
             log.unknown.append(changes)
         else:
             if reply.status == 200:

@@ -67,7 +67,7 @@ class MinimalCluster:
             status, body = await asyncio.to_thread(send_once, self.ports[node], action)
         except ConnectionRefusedError:
             return False
-        except (OSError, HTTPException):
+        except OSError, HTTPException:
             status = None
         if status == 503:
             return False

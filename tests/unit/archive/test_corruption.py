@@ -83,7 +83,7 @@ class SampleArchive:
         for lookup in lookups:
             try:
                 results.append(await lookup())
-            except (RevisionCompacted, TimedOut):
+            except RevisionCompacted, TimedOut:
                 results.append(None)
         return results
 

@@ -41,7 +41,7 @@ async def has_quiet_history(node: ArchivedMachine) -> bool:
     node.trim()
     try:
         return await node.values(1, b"quiet", b"quiet\0") == {b"quiet": b"good"}
-    except (RevisionCompacted, TimedOut):
+    except RevisionCompacted, TimedOut:
         return False
 
 

@@ -45,7 +45,7 @@ async def test_different_fields_and_exception_types_are_deduplicated_separately(
         for error in [KeyError] * 10 + [OSError]:
             try:
                 raise error
-            except (KeyError, OSError):
+            except KeyError, OSError:
                 logger.exception("Failed")
         assert caplog.messages == [*["Unreachable peer=n2"] * 3, "Unreachable peer=n3", *["Failed"] * 4]
     assert caplog.messages[8:] == [

@@ -39,7 +39,7 @@ async def send(node: HarnessNode, data: bytes) -> None:
             await writer.drain()
             writer.write_eof()
             await reader.read()
-    except (ConnectionError, OSError):
+    except ConnectionError, OSError:
         pass
     finally:
         writer.close()

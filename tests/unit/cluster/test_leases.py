@@ -86,7 +86,7 @@ class LockClient:
             node = self._random.choice(self._cluster.nodes)
             try:
                 await self._once(node)
-            except (aiohttp.ClientError, TimeoutError):
+            except aiohttp.ClientError, TimeoutError:
                 await advance(10)  # the node is down: try another one
 
     async def _once(self, node: HarnessNode) -> None:

@@ -27,7 +27,7 @@ def exists(name: str) -> bool:
 def symbol_exists(name: str) -> bool:
     try:
         pkgutil.resolve_name(f"raftkv.consensus.{name}")
-    except (ImportError, AttributeError):
+    except ImportError, AttributeError:
         return False
     return True
 

@@ -31,7 +31,7 @@ def test_injected_auth_rejection_is_transient_and_retried_write_succeeds(
                 try:
                     await client.put("k", "v")
                     seen.append("written")
-                except (PermissionDenied, Unauthenticated):
+                except PermissionDenied, Unauthenticated:
                     seen.append("refused")
                     await asyncio.sleep(1)
 

@@ -51,7 +51,7 @@ class EtcdCluster(Cluster):
     async def status(self, node: HarnessNode) -> dict[str, Any] | None:
         try:
             return await self.require_status(node)
-        except (aiohttp.ClientError, TimeoutError, ValueError, RunError):
+        except aiohttp.ClientError, TimeoutError, ValueError, RunError:
             return None
 
     async def require_status(self, node: HarnessNode) -> dict[str, Any]:

@@ -85,7 +85,7 @@ class SansIoWebSocket:
                     self._fragments.append(event.data)  # type: ignore[arg-type]
                     if event.fin:
                         responses += self._decode_message()
-        except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+        except msgspec.DecodeError, UnicodeDecodeError, RecursionError:
             self.is_closed = True
         if protocol.state is not State.OPEN or not self.has_opened:
             # The socket is still opening, or is closing.

@@ -162,7 +162,7 @@ class GrpcConnection(asyncio.Protocol):
                 self.http2.receive_data(
                     self._authority_rewriter.feed(data) if self._authority_rewriter.is_needed else data
                 )
-            except (ngh2.NGH2Error, ValueError):
+            except ngh2.NGH2Error, ValueError:
                 self.transport.abort()
                 break
             self._handle_events()
