@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from raftkv.archive import filling
 from raftkv.archive.pruning import ArchivePruner
@@ -18,8 +18,6 @@ from raftkv.archive.records import (
 from raftkv.archive.writer import ArchiveWriter
 from raftkv.errors import TimedOut
 from raftkv.state_machine.store.row import MAX_REVISION
-
-T = TypeVar("T")
 
 # How long a read waits for the backfill. The rest of its timeout is left for trying another node.
 _BACKFILL_WAIT_S = 2.0
@@ -174,7 +172,7 @@ class BackfillTracker:
         self._backfill_attempted.set()
         self._backfill_attempted = asyncio.Event()
 
-    async def retry_read_during_backfill(self, read: Callable[[], T | None], deadline: float) -> T | None:
+    async def retry_read_during_backfill[T](self, read: Callable[[], T | None], deadline: float) -> T | None:
         """Retry ``read`` as the backfill progresses, until it returns a result other than None.
 
         Returns None if the backfill ends or fails first. Raises ``TimedOut`` after ``_BACKFILL_WAIT_S``, or

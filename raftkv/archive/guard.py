@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import suppress
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from raftkv.archive import sqlite
 from raftkv.archive.file import ArchiveFile
@@ -24,7 +24,6 @@ from raftkv.errors import RaftkvError, RevisionCompacted, TimedOut
 
 logger = get_logger(__name__)
 
-T = TypeVar("T")
 
 # File operations raise ``RevisionCompacted`` after corruption, and ``TimedOut`` while the archive is blocked.
 FILE_ERRORS = (RevisionCompacted, TimedOut)
@@ -131,7 +130,7 @@ class ArchiveErrorGuard:
         if (reason := self.blocked_reason) is not None:
             raise make_blocked_error(reason)
 
-    def run_guarded(self, operation: Callable[[], T], skip_event: RevisionSkipEvent) -> T:
+    def run_guarded[T](self, operation: Callable[[], T], skip_event: RevisionSkipEvent) -> T:
         """Run a file operation, and translate its errors for clients.
 
         If the file was erased, it is first recreated with ``skip_event`` as its first event. Raises

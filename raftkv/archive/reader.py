@@ -6,7 +6,6 @@ import asyncio
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
-from typing import TypeVar
 
 from raftkv.archive import queries
 from raftkv.archive.coverage import BackfillTracker
@@ -24,8 +23,6 @@ from raftkv.errors import RevisionCompacted
 from raftkv.state_machine.engine.timeline import HistoryTimeRange
 from raftkv.state_machine.store.history import Change
 from raftkv.state_machine.store.row import format_stored_key, unpack_mod_revision
-
-T = TypeVar("T")
 
 _MAX_READ_ATTEMPTS = 5
 _MAX_KEY_BYTES_IN_ERROR = 200
@@ -165,14 +162,14 @@ class ArchiveReader:
             lambda: self._writer.state.current_span.is_backfill_finished, deadline
         )
 
-    async def look_up(self, read: Callable[[ArchiveFile], T]) -> T:
+    async def look_up[T](self, read: Callable[[ArchiveFile], T]) -> T:
         """Run ``read`` in the archive thread. Unlike the other reads, it may miss the latest changes.
 
         It doesn't flush, so that a series of small reads commits only once, in ``prepare_lookups``.
         """
         return await self._writer.flush_and_read(partial(read, self._writer.file), skip_flush=True)
 
-    async def _read_after(self, revision: int, read: Callable[[], T]) -> T:
+    async def _read_after[T](self, revision: int, read: Callable[[], T]) -> T:
         """Flush, and run ``read`` if the span reaches back to ``revision``.
 
         Otherwise raises ``RevisionCompacted``, or ``TimedOut`` if the backfill may still get there.

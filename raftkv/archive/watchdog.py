@@ -13,14 +13,13 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from raftkv.archive.file import ArchiveFile
 from raftkv.base.logs import get_logger
 
 logger = get_logger(__name__)
 
-T = TypeVar("T")
 
 # Stall time is measured by counting checks rather than by the clock, so that a pause of the whole process
 # isn't mistaken for a stalled thread.
@@ -34,7 +33,7 @@ HUNG_REASON = "its disk doesn't respond"
 class ArchiveThreadExecutor(Protocol):
     """Runs calls in the archive thread. ``run`` awaits the result, and ``submit`` doesn't."""
 
-    async def run(self, call: Callable[[], T]) -> T: ...
+    async def run[T](self, call: Callable[[], T]) -> T: ...
 
     def submit(self, call: Callable[[], object]) -> None: ...
 
@@ -54,7 +53,7 @@ class ArchiveThreadWatchdog:
         # The active ``timeout_on_stall`` blocks, each with the stall duration at which it expires.
         self._stall_limits_s: dict[asyncio.Timeout, float] = {}
 
-    async def run(self, call: Callable[[], T]) -> T:
+    async def run[T](self, call: Callable[[], T]) -> T:
         """Run ``call`` in the thread, and return its result or raise its exception."""
 
         def run_and_count() -> T:

@@ -14,7 +14,6 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
-from typing import TypeVar
 
 from raftkv.archive import scrub
 from raftkv.archive.buffer import ChangeBuffer
@@ -39,7 +38,6 @@ from raftkv.state_machine.store.history import Change
 
 logger = get_logger(__name__)
 
-T = TypeVar("T")
 
 # -- flushing --
 FLUSH_INTERVAL_S = 1.0
@@ -339,7 +337,7 @@ class ArchiveWriter:
             return False
         return True
 
-    async def run_in_thread(self, call: Callable[[], T]) -> T:
+    async def run_in_thread[T](self, call: Callable[[], T]) -> T:
         """Run a file operation in the archive thread, under the error guard. Raises ``FILE_ERRORS``."""
         return await self.watchdog.run(
             partial(self.error_guard.run_guarded, call, self._make_skip_event(self._flushed_revision))
@@ -471,7 +469,7 @@ class ArchiveWriter:
 
     # -- reading ---------------------------------------------------------------------------------------------
 
-    async def flush_and_read(self, read: Callable[[], T], *, skip_flush: bool = False) -> T:
+    async def flush_and_read[T](self, read: Callable[[], T], *, skip_flush: bool = False) -> T:
         """Flush, unless ``skip_flush``, and then run ``read`` in the archive thread."""
 
         def check_and_read() -> T:

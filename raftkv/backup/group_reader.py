@@ -5,7 +5,6 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from typing import TypeVar
 
 from raftkv import Client, ShardTable, SnapshotDownload, Unreachable
 from raftkv.client.calls.backups import LogExcerpt
@@ -13,8 +12,6 @@ from raftkv.client.http.endpoints import EndpointPool
 from raftkv.client.requests import Consistency
 from raftkv.client.sync.client import find_unusable_addresses
 from raftkv.errors import RaftkvError, RevisionCompacted
-
-ResponseT = TypeVar("ResponseT", ShardTable, SnapshotDownload, LogExcerpt)
 
 _RECHECK_INTERVAL_S = 0.25
 
@@ -74,7 +71,9 @@ class GroupReader:
     def close(self) -> None:
         self._client.close()
 
-    def _request_from_pinned_cluster(self, send_request: Callable[[Client], ResponseT]) -> ResponseT:
+    def _request_from_pinned_cluster[ResponseT: (ShardTable, SnapshotDownload, LogExcerpt)](
+        self, send_request: Callable[[Client], ResponseT]
+    ) -> ResponseT:
         """Repeat a request until the pinned cluster responds, dropping the endpoints of other clusters."""
         deadline_s = time.monotonic() + self._client.timeout_s
         while True:

@@ -14,18 +14,18 @@ from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import Generic, TypeVar
 
 from raftkv.base.logs import get_logger
 
 logger = get_logger(__name__)
 
-T = TypeVar("T")
 
 _POLL_INTERVAL_S = 0.5
 
 
-class ReloadableSecret(ABC, Generic[T]):
+class ReloadableSecret[T](
+    ABC,
+):
     """A secret that is loaded from files, and reloaded when they change. ``current`` is the active value."""
 
     def __init__(self, description: str, paths: Sequence[Path]) -> None:

@@ -9,16 +9,15 @@ from __future__ import annotations
 
 import ssl
 from pathlib import Path
-from typing import TypeVar
-
-ContextT = TypeVar("ContextT", bound=ssl.SSLContext)
 
 MALFORMED_PEM = (
     "isn't valid PEM. If you joined several files, check that each BEGIN and END marker has its own line"
 )
 
 
-def create_tls_context(cls: type[ContextT], ca: str | Path | None, *, is_server: bool = False) -> ContextT:
+def create_tls_context[ContextT: ssl.SSLContext](
+    cls: type[ContextT], ca: str | Path | None, *, is_server: bool = False
+) -> ContextT:
     """Create a context that requires a peer certificate. A client context also verifies the host name.
 
     ``ca`` is a PEM file with the trusted CAs. "" selects the system's CAs, and None loads no CAs yet. Raises

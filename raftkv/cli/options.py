@@ -8,7 +8,7 @@ import os
 from collections.abc import Callable, Sequence
 from math import inf
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import click
 from click.core import ParameterSource
@@ -34,8 +34,6 @@ MAX_TIMEOUT_S = 3600.0
 
 # How long a command that waits for a change keeps trying to fail over to another node.
 FAILOVER_TIMEOUT_S = 60.0
-
-CommandT = TypeVar("CommandT", bound=Callable[..., Any])
 
 
 class ConsistencyChoice(click.Choice):  # type: ignore[type-arg]  # not generic in click 8.1
@@ -143,7 +141,9 @@ def _export_to_environment(ctx: click.Context, parameter: click.Parameter, value
     ctx.call_on_close(restore_environment)
 
 
-def _make_env_var_path_option(name: str, help_text: str) -> Callable[[CommandT], CommandT]:
+def _make_env_var_path_option[CommandT: Callable[..., Any]](
+    name: str, help_text: str
+) -> Callable[[CommandT], CommandT]:
     """Return an option whose path goes into ``RAFTKV_<OPTION>``, instead of to the command's function."""
     path_type = click.Path(exists=True, dir_okay=False, path_type=Path)
     return click.option(
@@ -156,7 +156,9 @@ def _make_env_var_path_option(name: str, help_text: str) -> Callable[[CommandT],
     )
 
 
-def combine_options(*options: Callable[[Any], Any]) -> Callable[[CommandT], CommandT]:
+def combine_options[CommandT: Callable[..., Any]](
+    *options: Callable[[Any], Any],
+) -> Callable[[CommandT], CommandT]:
     """Combine several options into one decorator. The help shows them in the given order."""
 
     def decorate(command: CommandT) -> CommandT:
@@ -197,14 +199,16 @@ idempotency_key_option = click.option(
 )
 
 
-def timeout_option(default: str, help_text: str) -> Callable[[CommandT], CommandT]:
+def timeout_option[CommandT: Callable[..., Any]](
+    default: str, help_text: str
+) -> Callable[[CommandT], CommandT]:
     """Return the ``--timeout`` option, which is passed to the command as ``timeout_s``."""
     return click.option(
         "--timeout", "timeout_s", callback=_parse_timeout, default=default, metavar="DURATION", help=help_text
     )
 
 
-def ttl_option(help_text: str) -> Callable[[CommandT], CommandT]:
+def ttl_option[CommandT: Callable[..., Any]](help_text: str) -> Callable[[CommandT], CommandT]:
     """Return the ``--ttl`` option, passed as ``ttl_s``, for a lease that this process renews."""
     return click.option(
         "--ttl",
@@ -216,7 +220,9 @@ def ttl_option(help_text: str) -> Callable[[CommandT], CommandT]:
     )
 
 
-def lease_option(help_text: str, *, required: bool = False) -> Callable[[CommandT], CommandT]:
+def lease_option[CommandT: Callable[..., Any]](
+    help_text: str, *, required: bool = False
+) -> Callable[[CommandT], CommandT]:
     return click.option(
         "--lease", type=click.IntRange(min=1), metavar="ID", required=required, help=help_text
     )
@@ -235,7 +241,7 @@ def _parse_point_in_time(ctx: click.Context, parameter: click.Parameter, value: 
         ) from None
 
 
-def point_in_time_option(
+def point_in_time_option[CommandT: Callable[..., Any]](
     *names: str, help_text: str, required: bool = False
 ) -> Callable[[CommandT], CommandT]:
     """Return a point-in-time option, whose value is passed to the command in the API's text format."""

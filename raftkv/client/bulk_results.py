@@ -6,7 +6,7 @@ structs, such as JSON, goes to the general parsers in ``results``.
 
 from __future__ import annotations
 
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import msgspec
 
@@ -22,8 +22,6 @@ from raftkv.client.results import (
     parse_batch_result,
     parse_page,
 )
-
-T = TypeVar("T")
 
 
 class _ItemFields(msgspec.Struct, gc=False):
@@ -75,7 +73,7 @@ def decode_batch_result(response: BufferedResponse) -> BatchResult:
     return BatchResult(tuple(items), batch.revision, document=cast(Document, response.body))
 
 
-def _try_decode(response: BufferedResponse, struct_type: type[T]) -> T | None:
+def _try_decode[T](response: BufferedResponse, struct_type: type[T]) -> T | None:
     if not response.headers.get("content-type", "").startswith(MSGPACK):
         return None
     try:

@@ -12,7 +12,7 @@ import inspect
 import random
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace
-from typing import Any, NamedTuple, Protocol, TypeVar
+from typing import Any, NamedTuple, Protocol
 
 from raftkv.base.durations import Duration
 from raftkv.client.encoding import Data, Key, decode_key, encode_key, encode_value, infer_content_type
@@ -26,9 +26,6 @@ from raftkv.client.results import Item, TxnResult
 from raftkv.client.retry_state import compute_backoff_s
 from raftkv.client.runtime.interface import Notifier
 from raftkv.errors import KeyNotFound, Outcome, RaftkvError, TimedOut
-
-T = TypeVar("T")
-DataT = TypeVar("DataT", bound=Data)
 
 _INITIAL_BACKOFF_S = 0.005
 _MAX_BACKOFF_S = 1.0
@@ -217,7 +214,7 @@ class AsyncTransaction:
             raise _ConflictError
         return [item if isinstance(item, Item) else None for item in result.results]
 
-    async def _run(self, function: Callable[[AsyncTransaction], Awaitable[T]]) -> T:
+    async def _run[T](self, function: Callable[[AsyncTransaction], Awaitable[T]]) -> T:
         """Run the function once, and commit. Raises ``_ConflictError`` only if nothing is written."""
         try:
             running = function(self)
@@ -256,7 +253,7 @@ class AsyncTransaction:
             raise _OverdueKeyError from None
 
 
-async def run_transaction(
+async def run_transaction[T](
     client: _Client, function: Callable[[AsyncTransaction], Awaitable[T]], timeout: Duration | None
 ) -> T:
     """Implement ``AsyncClient.transact``."""
@@ -291,7 +288,7 @@ async def run_transaction(
             )
 
 
-def build_update(
+def build_update[DataT: Data](
     key: Key, function: Callable[[Item | None], DataT | Awaitable[DataT]], **put_options: Any
 ) -> Callable[[AsyncTransaction], Awaitable[DataT]]:
     """Return the transaction function that implements ``AsyncClient.update``."""

@@ -10,11 +10,9 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from enum import Enum
-from typing import Any, TypeVar
+from typing import Any
 
 from raftkv.consensus.types import NodeId
-
-ComparableT = TypeVar("ComparableT", bound=Any)
 
 
 class VoteResult(Enum):
@@ -28,7 +26,7 @@ def majority_size(voter_count: int) -> int:
     return voter_count // 2 + 1
 
 
-def majority_value(values: Iterable[ComparableT]) -> ComparableT:
+def majority_value[ComparableT: Any](values: Iterable[ComparableT]) -> ComparableT:
     """Return the largest value that a majority has reached, given one value per voter (at least one).
 
     For example, if five voters have the match indexes 9, 8, 7, 4 and 2, a majority has stored the log up to
@@ -52,7 +50,7 @@ def tally_votes(voters: Iterable[NodeId], votes: Mapping[NodeId, bool]) -> VoteR
     return VoteResult.PENDING
 
 
-def joint_majority_value(
+def joint_majority_value[ComparableT: Any](
     voter_sets: Iterable[Iterable[NodeId]], values: Mapping[NodeId, ComparableT]
 ) -> ComparableT:
     """Return the largest value that a majority of every voter set has reached.

@@ -6,7 +6,7 @@ import asyncio
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from time import perf_counter
-from typing import Any, TypeVar
+from typing import Any
 
 from raftkv.base.text import format_size
 from raftkv.state_machine.commands.cost import MAX_READ_BYTES
@@ -35,7 +35,6 @@ _CALLS_PER_ITERATION = 32
 # The maximum number of event loop iterations that ``yield_to_event_loop`` waits for.
 _MAX_YIELD_ITERATIONS = 6
 
-T = TypeVar("T")
 
 # The queue of ``wait_for_time_slice`` futures for each event loop.
 _slice_waiters: dict[asyncio.AbstractEventLoop, deque[asyncio.Future[None]]] = {}
@@ -82,7 +81,7 @@ def _grant_time_slice(loop: asyncio.AbstractEventLoop) -> None:
         del _slice_waiters[loop]
 
 
-def spread_calls_over_loop_iterations(action: Callable[[T], object], items: Iterable[T]) -> None:
+def spread_calls_over_loop_iterations[T](action: Callable[[T], object], items: Iterable[T]) -> None:
     """Call ``action`` on all ``items``: on a few now, and on a few more in each event loop iteration.
 
     Use this to wake thousands of tasks without stalling the event loop.
@@ -114,7 +113,7 @@ class TimeSlicer:
             await wait_for_time_slice()
             self._slice_ends_at_s = perf_counter() + _SLICE_S
 
-    async def collect(self, items: Iterable[T]) -> list[T]:
+    async def collect[T](self, items: Iterable[T]) -> list[T]:
         """Return ``list(items)``, yielding to other tasks after each time slice."""
         collected = []
         for item in items:

@@ -3,16 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Coroutine
-from typing import Any, Concatenate, ParamSpec, Protocol, TypeAlias, TypeVar, cast, overload
+from typing import Any, Concatenate, Protocol, cast, overload
 
 from raftkv.state_machine.commands import commands, operations, results
 
-P = ParamSpec("P")
-T = TypeVar("T")
-_Call: TypeAlias = Coroutine[Any, Any, T]
+type _Call[T] = Coroutine[Any, Any, T]
 
 
-class Execute(Protocol[P]):
+class Execute[**P](Protocol):
     """A bound ``execute`` method, whose other parameters are ``P``. A failure is raised, not returned."""
 
     @overload
@@ -48,7 +46,7 @@ class Execute(Protocol[P]):
     def __call__(self, command: commands.RequestCommand, *args: P.args, **kwargs: P.kwargs) -> _Call[Any]: ...
 
 
-def with_result_types(
+def with_result_types[**P](
     method: Callable[Concatenate[Any, commands.RequestCommand, P], _Call[Any]],
 ) -> Execute[P]:
     """Decorate an ``execute`` method. This changes only its type."""

@@ -12,15 +12,13 @@ import sys
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from pathlib import Path
 from secrets import token_hex
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import aiohttp
 
 from raftkv.launcher import NodeProcess, kill_all
 from raftkv.playground.load import WriteLoadGenerator
 from raftkv.playground.relays import TcpRelay, install_relays
-
-T = TypeVar("T")
 
 MAX_NODES = 9
 DISK_FAULTS = ("slow", "full")
@@ -249,7 +247,7 @@ class PlaygroundCluster:
         return await poll_until(find_agreed_leader, "a leader")
 
 
-async def poll_until(check: Callable[[], Awaitable[T | None]], description: str) -> T:
+async def poll_until[T](check: Callable[[], Awaitable[T | None]], description: str) -> T:
     """Poll ``check`` and return its first truthy result. Raise ``PlaygroundError`` after a minute."""
     try:
         async with asyncio.timeout(_WAIT_TIMEOUT_S):

@@ -11,7 +11,7 @@ from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from random import Random
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 from raftkv.archive.file import ArchiveFile
 from raftkv.base.metrics import NodeMetrics
@@ -32,8 +32,6 @@ from raftkv.transport.events import PeerCallbacks
 from raftkv.transport.hello import CloseCode
 from raftkv.transport.wire.control_frames import Hello
 from raftkv.transport.wire.snapshot_stream import SnapshotOffer, TransferStatus
-
-T = TypeVar("T")
 
 
 class LogWriter(Storage, Protocol):
@@ -129,7 +127,7 @@ class PeerTransport(Transport, Protocol):
 class IoThread(Protocol):
     """A worker thread for blocking disk I/O. Implemented by ``server.worker.OsIoThread``."""
 
-    async def run(self, call: Callable[[], T]) -> T: ...
+    async def run[T](self, call: Callable[[], T]) -> T: ...
 
     def submit(self, call: Callable[[], object]) -> None:
         """Queue ``call`` without waiting for its result. The call must not raise."""

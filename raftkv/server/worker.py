@@ -7,9 +7,8 @@ import threading
 from collections.abc import Callable
 from contextlib import suppress
 from queue import SimpleQueue
-from typing import Any, TypeVar
+from typing import Any
 
-_Result = TypeVar("_Result")
 # A call, and the future for its result (None if nobody waits for it).
 _Job = tuple[Callable[[], Any], "asyncio.Future[Any] | None"]
 
@@ -26,12 +25,12 @@ class OsIoThread:
         self._queue: SimpleQueue[_Job | None] = SimpleQueue()
         threading.Thread(target=self._process_queue, name=name, daemon=True).start()
 
-    async def run(self, call: Callable[[], _Result]) -> _Result:
+    async def run[T](self, call: Callable[[], T]) -> T:
         """Run ``call`` on the thread, and return its result or raise its exception.
 
         Cancelling this coroutine doesn't cancel the call.
         """
-        future: asyncio.Future[_Result] = self._loop.create_future()
+        future: asyncio.Future[T] = self._loop.create_future()
         self._queue.put((call, future))
         return await future
 

@@ -7,14 +7,12 @@ import socket
 import threading
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Future
-from typing import Any, TypeVar
+from typing import Any
 
 from raftkv.server.os_environment import create_client_acceptor
 from raftkv.transport.acceptor import TcpAcceptor
 from raftkv.transport.tls.reloading import CertificateReloader
 from tools.harness.waiting import DEADLINE_S
-
-T = TypeVar("T")
 
 
 class LoopThread:
@@ -25,13 +23,13 @@ class LoopThread:
         self._thread = threading.Thread(target=self.loop.run_forever, daemon=True)
         self._thread.start()
 
-    def start(self, work: Coroutine[Any, Any, T]) -> Future[T]:
+    def start[T](self, work: Coroutine[Any, Any, T]) -> Future[T]:
         return asyncio.run_coroutine_threadsafe(work, self.loop)
 
-    def run(self, work: Coroutine[Any, Any, T]) -> T:
+    def run[T](self, work: Coroutine[Any, Any, T]) -> T:
         return self.start(work).result(DEADLINE_S)
 
-    def call(self, function: Callable[..., T], *args: object) -> T:
+    def call[T](self, function: Callable[..., T], *args: object) -> T:
         async def call() -> T:
             return function(*args)
 

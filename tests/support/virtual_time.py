@@ -16,7 +16,7 @@ import sys
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine
 from itertools import count
 from math import inf
-from typing import Any, Generic, TypeVar, cast
+from typing import Any, cast
 from weakref import WeakSet
 
 from raftkv.sim.world.internals import get_running_loop_or_none, set_running_loop
@@ -26,8 +26,6 @@ from raftkv.sim.world.sockets import SocketNetwork
 from raftkv.sim.world.world import SimWorld
 from raftkv.transport.tls.listener import TlsProtocolFactory
 from raftkv.transport.tls.reloading import CertificateReloader
-
-T = TypeVar("T")
 
 WINDOW_BYTES = 256 << 10  # unread bytes that a connection buffers before its writer must wait
 _START_MS = 1_000_000.0  # real clocks don't start at 0 either
@@ -87,15 +85,15 @@ class MemoryLoop(VirtualLoop):
         finally:
             sys.set_asyncgen_hooks(*hooks)
 
-    def start(self, work: Awaitable[T]) -> BlockingFuture[T]:
+    def start[T](self, work: Awaitable[T]) -> BlockingFuture[T]:
         """Schedule ``work``. It makes progress whenever the loop runs."""
         return BlockingFuture(self, asyncio.ensure_future(work, loop=self))
 
-    def run(self, work: Awaitable[T]) -> T:
+    def run[T](self, work: Awaitable[T]) -> T:
         """Run until ``work`` is done, and return its result."""
         return self.start(work).result()
 
-    def call(self, function: Callable[..., T], *args: object) -> T:
+    def call[T](self, function: Callable[..., T], *args: object) -> T:
         """Call ``function`` now, as if from a callback of this loop."""
         previous_loop = get_running_loop_or_none()
         set_running_loop(self)
@@ -182,7 +180,7 @@ class MemoryLoop(VirtualLoop):
             self.create_task(cast("Coroutine[Any, Any, None]", generator.aclose()))
 
 
-class BlockingFuture(Generic[T]):
+class BlockingFuture[T]:
     """The result of work started by a synchronous test, similar to ``concurrent.futures.Future``."""
 
     def __init__(self, loop: MemoryLoop, future: asyncio.Future[T]) -> None:

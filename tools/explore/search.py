@@ -8,13 +8,9 @@ only once. That is why a search of a million states covers far more than a milli
 from __future__ import annotations
 
 from collections.abc import Callable, Hashable, Iterable
-from typing import Generic, TypeVar
-
-StateT = TypeVar("StateT", bound=Hashable)
-StepT = TypeVar("StepT")
 
 
-class Search(Generic[StateT, StepT]):
+class Search[StateT: Hashable, StepT]:
     """Visits every state that can be reached from ``start``.
 
     Args:

@@ -6,9 +6,7 @@ import asyncio
 import inspect
 import time
 from collections.abc import Awaitable, Callable, Iterator
-from typing import TypeVar, cast, overload
-
-T = TypeVar("T")
+from typing import cast, overload
 
 # This only turns a hang into a failure. Nothing that a test waits for takes nearly as long.
 DEADLINE_S = 120.0
@@ -18,12 +16,12 @@ _MAX_DELAY_S = 0.05
 
 
 @overload
-async def until(
+async def until[T](
     condition: Callable[[], Awaitable[T | None]], what: str = "", deadline_s: float = ...
 ) -> T: ...
 @overload
-async def until(condition: Callable[[], T | None], what: str = "", deadline_s: float = ...) -> T: ...
-async def until(
+async def until[T](condition: Callable[[], T | None], what: str = "", deadline_s: float = ...) -> T: ...
+async def until[T](
     condition: Callable[[], Awaitable[T | None] | T | None], what: str = "", deadline_s: float = DEADLINE_S
 ) -> T:
     """Poll ``condition``, which may be a coroutine function, and return its first truthy result.
@@ -39,7 +37,7 @@ async def until(
         await asyncio.sleep(next(delays))
 
 
-def block_until(condition: Callable[[], T | None], what: str = "") -> T:
+def block_until[T](condition: Callable[[], T | None], what: str = "") -> T:
     """Poll like ``until``, but block. This is for system tests without an event loop."""
     delays = _iter_poll_delays(time.monotonic, what, DEADLINE_S)
     while not (result := condition()):

@@ -10,7 +10,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from raftkv.database import NodeDatabase
 from raftkv.server.runtime import NodeRuntime
@@ -22,9 +22,7 @@ from raftkv.sim.world.plan import SimulationPlan
 from raftkv.state_machine.commands.operations import Put
 from raftkv.state_machine.commands.results import PutResult
 
-T = TypeVar("T")
-
-Request = Callable[[NodeDatabase, float], Awaitable[T]]
+type Request[T] = Callable[[NodeDatabase, float], Awaitable[T]]
 """A request to a node, called with its database and the deadline."""
 
 Script = Callable[["ScriptedCluster"], None]
@@ -99,7 +97,7 @@ class ScriptedCluster(Simulation):
     def wait_until(self, done: Callable[[], bool], error: str) -> None:
         self.run_until(self.recovery_timeout_ms, done, list(self.servers.values()), error)
 
-    def send(self, server: SimServer, request: Request[T]) -> asyncio.Future[T]:
+    def send[T](self, server: SimServer, request: Request[T]) -> asyncio.Future[T]:
         """Send a request, without waiting for the response."""
         assert server.node is not None
         database = server.node.database
@@ -110,7 +108,7 @@ class ScriptedCluster(Simulation):
 
         return server.loop.create_task(run())
 
-    def call(self, server: SimServer, request: Request[T]) -> T:
+    def call[T](self, server: SimServer, request: Request[T]) -> T:
         """Send a request, and return its result or raise its error."""
         response = self.send(server, request)
         self.wait_until(response.done, f"{server.name} doesn't respond")

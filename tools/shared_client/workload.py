@@ -13,7 +13,7 @@ from collections.abc import Awaitable, Callable
 from itertools import count
 from math import inf
 from random import Random
-from typing import Any, TypeVar
+from typing import Any
 
 from raftkv import errors
 from raftkv.client import operations
@@ -23,7 +23,6 @@ from raftkv.state_machine.commands.results import MAX_STORED_RESULT_BYTES
 from raftkv.verify import history
 from raftkv.verify.history import Condition, ConditionKind, Operation, RecordedOutcome
 
-T = TypeVar("T")
 Action = history.Put | history.Delete | history.Get
 
 # A call may fail with these errors during faults. Any other error is a bug, such as ``ResultsNotKept``.
@@ -165,7 +164,7 @@ class SharedClientWorkload:
             extra: Any = error.extra
             return history.ConditionNotMet(extra["mod_revision"], extra["revision"])
 
-    async def _call(self, call: Callable[[float], Awaitable[T]]) -> tuple[RecordedOutcome, T | None]:
+    async def _call[T](self, call: Callable[[float], Awaitable[T]]) -> tuple[RecordedOutcome, T | None]:
         """Make a call with a random timeout, and sometimes cancel it."""
         random = self._random
         result = None

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Callable, Hashable, Iterable, Sequence
-from typing import Any, Generic, Self, TypeVar
+from typing import Any, Self
 
 import msgspec
 
@@ -25,8 +25,6 @@ _MAX_CACHED_EVENTS = 4_096
 _MAX_CACHED_BYTES = 8 << 20
 # The share of ``--max-buffer-bytes`` that each API's cache may add. ``server/memory.py`` allows for it.
 _BUFFER_SHARE = 1 / 8
-
-T = TypeVar("T")
 
 
 class StreamEvent:
@@ -95,7 +93,7 @@ def _encode_sse(name: str, event_id: str | None, jsonable: Any) -> bytes:
     return b"%sdata: %s\n\n" % (prefix.encode(), msgspec.json.encode(jsonable))
 
 
-class StreamEventCache(Generic[T]):
+class StreamEventCache[T]:
     """A FIFO cache of a node's most recent events and deliveries, bounded by count and total size."""
 
     def __init__(self, max_buffer_bytes: int) -> None:

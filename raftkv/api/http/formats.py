@@ -10,7 +10,7 @@ import re
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from functools import cache
-from typing import Any, TypeVar, get_args, get_type_hints
+from typing import Any, get_args, get_type_hints
 
 import msgspec
 from msgspec import UNSET, Struct, UnsetType
@@ -32,8 +32,6 @@ _CHUNK_FRAGMENTS = 500
 # How much of a parser's error message is passed on to the client.
 _MAX_REASON_CHARS = 300
 _SCALAR_TYPES = frozenset({int, str, bool, type(None)})
-
-D = TypeVar("D", bound=Struct)
 
 
 @dataclass(frozen=True, slots=True)
@@ -243,7 +241,7 @@ def check_browser_body_type(headers: MultiMapping[str]) -> None:
         )
 
 
-def parse_document(headers: MultiMapping[str], body: bytes, document_type: type[D]) -> D:
+def parse_document[D: Struct](headers: MultiMapping[str], body: bytes, document_type: type[D]) -> D:
     """Parse a request body as ``document_type``. Raises ``BadRequest``, which names the invalid field."""
     is_msgpack = get_body_media_type(headers) == MSGPACK
     try:

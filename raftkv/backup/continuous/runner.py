@@ -18,7 +18,6 @@ from concurrent.futures import Future
 from contextlib import closing, contextmanager, suppress
 from math import inf
 from pathlib import Path
-from typing import TypeVar
 
 from raftkv import Client, ShardTable
 from raftkv.backup.continuous.bucket import BackupBucket
@@ -53,8 +52,6 @@ _MAX_READY_LAG_S = 60.0
 # The ``WarningThrottle`` topic of warnings that aren't about a single group.
 _GENERAL_TOPIC = ""
 _RETRY_SUFFIX = ". Trying again"
-
-T = TypeVar("T")
 
 
 class _RemoteClusterSource:
@@ -96,7 +93,7 @@ class _RemoteClusterSource:
     def _create_reader(self) -> GroupReader:
         return GroupReader(self._client, self._cluster_id, self.urls)
 
-    def _call_with_cached_reader(self, call: Callable[[GroupReader], T]) -> T:
+    def _call_with_cached_reader[T](self, call: Callable[[GroupReader], T]) -> T:
         self._reader = self._reader or self._create_reader()
         try:
             return call(self._reader)
@@ -310,7 +307,7 @@ class ContinuousBackup:
                 return True
         return False
 
-    def _run_startup_step_with_retries(self, step: Callable[[], T]) -> T:
+    def _run_startup_step_with_retries[T](self, step: Callable[[], T]) -> T:
         """Retry ``step`` after transient errors. Other errors suggest a misconfiguration, and propagate."""
         while True:
             try:

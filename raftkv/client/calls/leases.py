@@ -16,7 +16,7 @@ from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppres
 from datetime import UTC, datetime
 from functools import partial
 from types import TracebackType
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from raftkv.base.durations import Duration, to_seconds, to_timeout_s
 from raftkv.client.encoding import Key, decode_key, encode_key
@@ -34,8 +34,6 @@ from raftkv.client.runtime.suspends import (
 )
 from raftkv.errors import LeaseLost, NoSuchLease, RaftkvError
 from raftkv.protocol.cluster_id import ClusterIdPin
-
-T = TypeVar("T")
 
 _RENEWALS_PER_TTL = 3
 _TRANSIENT_RETRY_DELAY_S = 0.05
@@ -429,7 +427,7 @@ class AsyncKeptLease(BackgroundService):
             raise LeaseLost(f"lease {self._lease_id} was lost before its block ended: {self.why_lost}")
 
 
-async def run_unless_lease_lost(lease: AsyncKeptLease, call: Callable[[], Awaitable[T]]) -> T | None:
+async def run_unless_lease_lost[T](lease: AsyncKeptLease, call: Callable[[], Awaitable[T]]) -> T | None:
     """Run ``call`` in this task and return its result, or abort it and return None if ``lease`` is lost."""
     # The timeout has no deadline. It expires, and so aborts ``call``, only when the lease ends.
     with suppress(TimeoutError):

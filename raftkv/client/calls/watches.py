@@ -11,7 +11,7 @@ from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
 from contextlib import aclosing
 from functools import partial
 from types import TracebackType
-from typing import Any, Self, TypeVar, Unpack
+from typing import Any, Self, Unpack
 
 from raftkv.base.durations import Duration, to_timeout_s
 from raftkv.client.encoding import decode_bytes_field, decode_key, encode_key
@@ -20,8 +20,6 @@ from raftkv.client.http.streams import ServerSentEvent, StreamEventBatch, Stream
 from raftkv.client.requests import QueryParams, build_query
 from raftkv.client.results import Event, UnfrozenEvent, parse_item
 from raftkv.client.runtime.interface import Task, wait_for_task
-
-T = TypeVar("T")
 
 # Turns a function that fetches the next item into an iterator that ends when the client's ``stop`` is called.
 StoppableIteratorFactory = Callable[[Callable[[], Awaitable[Any]]], AsyncIterator[Any]]
@@ -145,7 +143,7 @@ class AsyncWatch:
         if is_whole_batch or is_last_event:
             self.revision = self._received_revision
 
-    async def _iter_and_mark_delivered(self, items: AsyncGenerator[T]) -> AsyncGenerator[T]:
+    async def _iter_and_mark_delivered[T](self, items: AsyncGenerator[T]) -> AsyncGenerator[T]:
         async for item in items:
             self._mark_delivered(item)
             yield item

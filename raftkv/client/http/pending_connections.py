@@ -13,12 +13,10 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Coroutine, Sequence
 from contextlib import suppress
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from raftkv.client.http.limits import FifoSemaphoreState, Permit
 from raftkv.client.runtime.interface import Runtime, Task, wait_for_task
-
-T = TypeVar("T")
 
 # The maximum number of concurrent connection attempts per endpoint and request kind.
 MAX_CONCURRENT_CONNECTS = 8
@@ -32,7 +30,7 @@ HAPPY_EYEBALLS_DELAY_S = 0.25
 _CLOSED_MESSAGE = "the client is closed"
 
 
-class ConnectionAttemptPool(Generic[T]):
+class ConnectionAttemptPool[T]:
     """The connection attempts to one endpoint, each running in its own task. Thread-safe."""
 
     def __init__(
@@ -114,7 +112,7 @@ def _mark_exception_retrieved(finished_attempt: Task[object]) -> None:
         finished_attempt.exception()
 
 
-def rotate_addresses(addresses: Sequence[T], families: Sequence[int], connection_number: int) -> list[T]:
+def rotate_addresses[T](addresses: Sequence[T], families: Sequence[int], connection_number: int) -> list[T]:
     """Return a host's addresses, rotated according to ``connection_number``.
 
     The starting address cycles through the preferred (first) address family. A fixed order could select a

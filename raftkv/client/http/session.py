@@ -11,7 +11,6 @@ import ssl
 from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
 from contextlib import closing, nullcontext
 from math import inf
-from typing import TypeVar
 
 from raftkv.client.http.attempts import RequestAttempt
 from raftkv.client.http.credentials import AUTHORIZATION_HEADER
@@ -37,8 +36,6 @@ from raftkv.errors import BadRequest
 from raftkv.protocol.cluster_id import CLUSTER_HEADER
 from raftkv.protocol.named_paths import is_proxy_safe, to_named_path
 from raftkv.protocol.packed_headers import PACKED_HEADER
-
-T = TypeVar("T")
 
 # How long to use the previous client certificate with a node that has rejected the new one.
 _CERT_FALLBACK_S = 1.0
@@ -150,7 +147,7 @@ class HttpSession:
         self._is_closed = True
         await self._transport.close()
 
-    async def _request(
+    async def _request[T](
         self,
         request: Request,
         endpoint: str,

@@ -18,7 +18,7 @@ from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import dataclass
 from functools import partial
 from math import inf
-from typing import Any, TypeVar
+from typing import Any
 
 from raftkv.base.durations import Duration, to_seconds
 from raftkv.client.atomic import AtomicCounter
@@ -42,8 +42,6 @@ from raftkv.protocol.queues import (
     MAX_TRACEBACK_CHARACTERS,
     escape_surrogates,
 )
-
-T = TypeVar("T")
 
 _LONG_POLL_S = 60.0
 # A deadline in the past, so that a claim doesn't wait for a job.
@@ -388,7 +386,7 @@ class ClaimedJob:
         interrupt(reason)
         return True
 
-    async def run_until_lost(self, call: Callable[[], Awaitable[T]]) -> T | None:
+    async def run_until_lost[T](self, call: Callable[[], Awaitable[T]]) -> T | None:
         """Return the result of ``call``.
 
         If the job is cancelled, or its lease is lost, during the delivery, cancel ``call`` and return None.

@@ -14,12 +14,9 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
-from typing import TypeVar
 
 from raftkv.client.forks import register_fork_listener
 from raftkv.client.runtime.interface import Notifier, Runtime, Timeout, expire_now
-
-T = TypeVar("T")
 
 # How long an upgrade waits for the other holders before it proceeds anyway. Another job may hang, or may wait
 # for a job that the exclusive lock blocks.
@@ -48,7 +45,7 @@ class JobIsolationLock:
     def allows_new_holders(self) -> bool:
         return not self._upgraders
 
-    async def acquire_shared_and_fetch(self, holder: object, fetch_job: Callable[[], Awaitable[T]]) -> T:
+    async def acquire_shared_and_fetch[T](self, holder: object, fetch_job: Callable[[], Awaitable[T]]) -> T:
         """Acquire the lock in shared mode, and return the result of ``fetch_job`` with the lock still held.
 
         If another holder upgrades meanwhile, cancel ``fetch_job``, release the lock, and start over once

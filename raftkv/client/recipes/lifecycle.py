@@ -26,7 +26,6 @@ from contextlib import (
     suppress,
 )
 from math import inf
-from typing import TypeVar
 
 from raftkv.base.durations import Duration, to_timeout_s
 from raftkv.client.atomic import AtomicCounter
@@ -34,8 +33,6 @@ from raftkv.client.forks import register_fork_listener
 from raftkv.client.runtime.interface import Notifier, Runtime, Task, Timeout, expire_now
 from raftkv.client.runtime.release_timeout import ShutdownTimeoutPolicy
 from raftkv.client.runtime.sigterm import stop_on_sigterm
-
-T = TypeVar("T")
 
 # The default grace period ends before Kubernetes kills the process, 30 seconds after SIGTERM.
 DEFAULT_GRACE_S = 25.0
@@ -135,7 +132,9 @@ class ClientLifecycle:
                 "immediately. Instead of 'while True', use 'while not client.stopping'"
             )
 
-    async def yield_results_until_stopped(self, next_item: Callable[[], Awaitable[T]]) -> AsyncGenerator[T]:
+    async def yield_results_until_stopped[T](
+        self, next_item: Callable[[], Awaitable[T]]
+    ) -> AsyncGenerator[T]:
         """Yield the results of ``next_item`` until it raises ``StopAsyncIteration``.
 
         This is for loops that need no cleanup. ``stop`` ends the loop, but SIGTERM doesn't. A loop inside an
@@ -154,7 +153,7 @@ class ClientLifecycle:
                     while True:
                         yield await activity.wait_unless_stopped(next_item)
 
-    async def iterate_until_stopped(self, items: AsyncGenerator[T]) -> AsyncGenerator[T]:
+    async def iterate_until_stopped[T](self, items: AsyncGenerator[T]) -> AsyncGenerator[T]:
         """Yield from ``items`` until ``stop``, like ``yield_results_until_stopped``.
 
         For the blocking client, this yields all items, because ``sync.iterators`` ends the loop in the
@@ -298,7 +297,7 @@ class StoppableActivity:
 
         return self._shutdown_timeout_policy.timeout_on_shutdown(get_earliest_deadline=get_earliest_deadline)
 
-    async def wait_unless_stopped(self, wait: Callable[[], Awaitable[T]]) -> T:
+    async def wait_unless_stopped[T](self, wait: Callable[[], Awaitable[T]]) -> T:
         """Await ``wait()`` in this task. On shutdown, cancel the wait and raise ``ActivityStopped``."""
         cancel_scope: Timeout | None = None
 

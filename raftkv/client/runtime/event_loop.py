@@ -16,12 +16,10 @@ from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from functools import singledispatch
 from math import inf
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from raftkv.client.runtime.interface import NextStepTiming, PeriodicStep, Task
 from raftkv.client.runtime.suspends import SuspendAwareTimestamp, suspend_aware_sleep
-
-T = TypeVar("T")
 
 # How long closing a client waits for the cleanups of cancelled tasks.
 _CLEANUP_TIMEOUT_S = 5.0
@@ -113,7 +111,7 @@ class EventLoopRuntime:
             timer = self._latest_timer = _SharedTimer(loop, latest)
         return _TimedEvent(timer)
 
-    def spawn(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+    def spawn[T](self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         return asyncio.create_task(work)
 
     def spawn_periodic(self, step: PeriodicStep, first_schedule: NextStepTiming) -> asyncio.Task[None]:
@@ -144,7 +142,7 @@ class EventLoopRuntime:
     def can_handle_signals(self) -> bool:
         return receives_signals(asyncio.get_running_loop())
 
-    async def call_blocking(self, function: Callable[[], T]) -> T:
+    async def call_blocking[T](self, function: Callable[[], T]) -> T:
         return await asyncio.to_thread(function)
 
     def owns_task(self, task: Task[object]) -> bool:

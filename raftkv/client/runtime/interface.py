@@ -12,18 +12,15 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Coroutine, Hashable, Iterator
 from contextlib import AbstractAsyncContextManager, contextmanager
 from math import inf
-from typing import Any, NamedTuple, Protocol, TypeVar
-
-T = TypeVar("T")
-T_co = TypeVar("T_co", covariant=True)
+from typing import Any, NamedTuple, Protocol
 
 
-class Task(Protocol[T_co]):
+class Task[T](Protocol):
     def done(self) -> bool: ...
 
     def cancelled(self) -> bool: ...
 
-    def result(self) -> T_co: ...
+    def result(self) -> T: ...
 
     def exception(self) -> BaseException | None: ...
 
@@ -103,7 +100,7 @@ class Runtime(Protocol):
         It is cheaper than an event and a timer, if thousands of tasks wait.
         """
 
-    def spawn(self, work: Coroutine[Any, Any, T]) -> Task[T]:
+    def spawn[T](self, work: Coroutine[Any, Any, T]) -> Task[T]:
         """Run ``work`` in the background."""
 
     def spawn_periodic(self, step: PeriodicStep, first_schedule: NextStepTiming) -> Task[None]:
@@ -121,7 +118,7 @@ class Runtime(Protocol):
     def can_handle_signals(self) -> bool:
         """Return whether the caller may install signal handlers."""
 
-    async def call_blocking(self, function: Callable[[], T]) -> T:
+    async def call_blocking[T](self, function: Callable[[], T]) -> T:
         """Call a blocking function, such as a file write, without blocking other tasks."""
 
     def owns_task(self, task: Task[object]) -> bool:

@@ -17,7 +17,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Coroutine
 from dataclasses import dataclass
-from typing import Any, Generic, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from raftkv.base.durations import Duration
 from raftkv.client.calls.watches import AsyncWatch
@@ -26,8 +26,6 @@ from raftkv.client.results import Event
 from raftkv.client.runtime.interface import Notifier, Task
 from raftkv.client.runtime.threads import CLIENT_CLOSED_MESSAGE, ThreadTask
 from raftkv.client.sync.runner import CoroutineRunner
-
-T = TypeVar("T")
 
 # A watch's fetch ends with the revision that reaches one of these limits. The bytes are those of keys and
 # values. Starting a thread costs several times as much as parsing an event.
@@ -39,7 +37,7 @@ class FetchCancelledError(RuntimeError):
     """The iterator was closed during a fetch, or its client, which is still closed."""
 
 
-class FetchBuffer(Generic[T]):
+class FetchBuffer[T]:
     """Fetches one item at a time, for streams of states, which would become stale in a buffer.
 
     A fetch never references the buffer or the runner. So an abandoned iterator is garbage collected, which
@@ -215,7 +213,7 @@ class WatchBuffer(FetchBuffer[_Batch]):
         return _read_ahead(self._source, self._items, self._notifier.notify, self._demand, max_events)
 
 
-async def _fetch_one(source: AsyncIterator[T], items: deque[T]) -> None:
+async def _fetch_one[T](source: AsyncIterator[T], items: deque[T]) -> None:
     items.append(await anext(source))
 
 

@@ -6,7 +6,7 @@ from collections.abc import AsyncIterator, Iterator
 from contextlib import closing
 from math import inf
 from types import TracebackType
-from typing import Any, Self, TypeVar
+from typing import Any, Self
 
 from raftkv.base.durations import Duration, to_timeout_s
 from raftkv.client.calls.watches import AsyncWatch
@@ -15,10 +15,8 @@ from raftkv.client.sync.buffers import FetchBuffer, FetchCancelledError, WatchBu
 from raftkv.client.sync.runner import CoroutineRunner
 from raftkv.client.sync.wrapper import BlockingWrapper
 
-T = TypeVar("T")
 
-
-class BlockingIterator(BlockingWrapper[FetchBuffer[Any]], Iterator[T]):
+class BlockingIterator[T](BlockingWrapper[FetchBuffer[Any]], Iterator[T]):
     """An iterator that blocks until an item arrives. Close it, or use it in a ``with`` block.
 
     If the wait for an item is interrupted, for example by Ctrl-C, the next call continues that wait.

@@ -5,8 +5,6 @@ A lock or lease belongs to the process that acquired it. In a forked child, it c
 
 from __future__ import annotations
 
-from typing import TypeVar
-
 from raftkv.base.durations import Duration
 from raftkv.client.calls.leases import AsyncKeptLease
 from raftkv.client.errors import LockLost
@@ -15,11 +13,8 @@ from raftkv.client.locks.lock import AsyncLeadership, AsyncLock, AsyncReadWriteL
 from raftkv.client.sync.wrapper import BlockingContextWrapper, BlockingWrapper, make_blocking
 from raftkv.errors import LeaseLost
 
-LockT = TypeVar("LockT", bound=BaseLock)
-LockOrLeaseT = TypeVar("LockOrLeaseT", bound=BaseLock | AsyncKeptLease)
 
-
-class _LeaseBackedWrapper(BlockingContextWrapper[LockOrLeaseT]):
+class _LeaseBackedWrapper[LockOrLeaseT: BaseLock | AsyncKeptLease](BlockingContextWrapper[LockOrLeaseT]):
     _exit_raises_in_forked_child = True
 
     @property
@@ -94,7 +89,7 @@ class KeptLease(_LeaseBackedWrapper[AsyncKeptLease]):
     end = make_blocking(AsyncKeptLease.end)
 
 
-class _BaseBlockingLock(_LeaseBackedWrapper[LockT]):
+class _BaseBlockingLock[LockT: BaseLock](_LeaseBackedWrapper[LockT]):
     _fork_error_type = LockLost
 
     @property

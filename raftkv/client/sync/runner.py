@@ -4,13 +4,11 @@ from __future__ import annotations
 
 import weakref
 from collections.abc import AsyncGenerator, AsyncIterator, Coroutine, Generator
-from typing import Any, TypeVar
+from typing import Any
 
 from raftkv.client.http.urllib3_transport import Urllib3Transport
 from raftkv.client.recipes.lifecycle import ClientLifecycle
 from raftkv.client.runtime.threads import ThreadRuntime
-
-T = TypeVar("T")
 
 
 class CoroutineRunner:
@@ -28,7 +26,7 @@ class CoroutineRunner:
         self.run = self.runtime.run
         weakref.finalize(self, _close_resources, self.runtime, self.transport).atexit = False
 
-    def iterate(self, items: AsyncIterator[T]) -> Generator[T]:
+    def iterate[T](self, items: AsyncIterator[T]) -> Generator[T]:
         """Iterate over an asynchronous iterator, waiting for each item in the caller's thread."""
         try:
             while True:
@@ -56,7 +54,7 @@ class CoroutineRunner:
         self.runtime.join()
 
 
-async def _await_next(items: AsyncIterator[T]) -> T:
+async def _await_next[T](items: AsyncIterator[T]) -> T:
     """Wrap ``anext`` in a coroutine, because the runtime can't run other awaitables."""
     return await anext(items)
 

@@ -10,7 +10,7 @@ import inspect
 import weakref
 from contextlib import suppress
 from types import TracebackType
-from typing import Self, TypeVar, overload
+from typing import Self, overload
 
 from raftkv.base.durations import Duration
 from raftkv.client.encoding import Key
@@ -25,9 +25,6 @@ from raftkv.client.sync.iterators import BlockingIterator
 from raftkv.client.sync.runner import CoroutineRunner
 from raftkv.client.sync.wrapper import BlockingWrapper, make_blocking
 from raftkv.errors import RaftkvError
-
-T = TypeVar("T")
-F = TypeVar("F", bound=ChangeCallback)
 
 # All views of this process. They are keyed by ``id()``, because mappings aren't hashable.
 _views: weakref.WeakValueDictionary[int, View] = weakref.WeakValueDictionary()
@@ -125,7 +122,7 @@ class View(BlockingWrapper[AsyncView], LiveMapping):
         except RaftkvError:
             return False
 
-    def on_change(self, callback: F, *, time_limit: Duration | None = None) -> F:
+    def on_change[F: ChangeCallback](self, callback: F, *, time_limit: Duration | None = None) -> F:
         """Call a function with the view's state, immediately and again after each change.
 
         Calls run one at a time in a dedicated thread, until the view or its client is closed. If changes
@@ -175,7 +172,7 @@ class View(BlockingWrapper[AsyncView], LiveMapping):
     @overload
     def value(self, key: Key, default: None = None) -> bytes | None: ...
     @overload
-    def value(self, key: Key, default: T) -> bytes | T: ...
+    def value[T](self, key: Key, default: T) -> bytes | T: ...
     def value(self, key: Key, default: object = None) -> object:
         """Look up the value of a key.
 

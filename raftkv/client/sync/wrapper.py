@@ -8,18 +8,12 @@ import os
 import re
 from collections.abc import Callable, Coroutine
 from types import TracebackType
-from typing import Any, Concatenate, Generic, ParamSpec, Self, TypeVar, overload
+from typing import Any, Concatenate, Self, overload
 
 from raftkv.client.sync.runner import CoroutineRunner
 
-P = ParamSpec("P")
-T = TypeVar("T")  # the result of an async object's method
-A = TypeVar("A")  # the async object
-B = TypeVar("B")  # the blocking version of the result
-A_co = TypeVar("A_co", covariant=True)
 
-
-class BlockingWrapper(Generic[A_co]):
+class BlockingWrapper[A]:
     """Base class for the blocking wrapper of an asynchronous object.
 
     Starting the object, for example by acquiring a lock, binds it to the current process. In a forked child,
@@ -28,14 +22,14 @@ class BlockingWrapper(Generic[A_co]):
 
     _fork_error_type: type[Exception] = RuntimeError
 
-    def __init__(self, runner: CoroutineRunner, inner: A_co) -> None:
+    def __init__(self, runner: CoroutineRunner, inner: A) -> None:
         self._runner = runner
         self._inner_without_fork_check = inner
         # None until the object is started.
         self._owner_pid: int | None = None
 
     @property
-    def _inner(self) -> A_co:
+    def _inner(self) -> A:
         """The wrapped object, after a fork check. Only fork-safe operations may bypass this property."""
         self._raise_if_forked()
         return self._inner_without_fork_check
@@ -57,7 +51,7 @@ class BlockingWrapper(Generic[A_co]):
             )
 
 
-class BlockingContextWrapper(BlockingWrapper[A_co]):
+class BlockingContextWrapper[A](BlockingWrapper[A]):
     """The blocking version of an asynchronous context manager."""
 
     # Whether leaving the block in a forked child raises, to report that the child never held a lock or lease.
@@ -84,20 +78,21 @@ class BlockingContextWrapper(BlockingWrapper[A_co]):
         self._runner.run(inner.__aexit__(exc_type, error, traceback))
 
 
+# ``A`` is the async object, ``T`` the result of its method, and ``B`` the blocking version of that result.
 @overload
-def make_blocking(
+def make_blocking[A, **P, T](
     method: Callable[Concatenate[A, P], Coroutine[Any, Any, T]], *, binds_to_process: bool = False
 ) -> Callable[Concatenate[BlockingWrapper[A], P], T]: ...
 @overload
-def make_blocking(
+def make_blocking[A, **P, T](
     method: Callable[Concatenate[A, P], T],
 ) -> Callable[Concatenate[BlockingWrapper[A], P], T]: ...
 @overload
-def make_blocking(
+def make_blocking[A, **P, T, B](
     method: Callable[Concatenate[A, P], Coroutine[Any, Any, T]], convert: Callable[[CoroutineRunner, T], B]
 ) -> Callable[Concatenate[BlockingWrapper[A], P], B]: ...
 @overload
-def make_blocking(
+def make_blocking[A, **P, T, B](
     method: Callable[Concatenate[A, P], T], convert: Callable[[CoroutineRunner, T], B]
 ) -> Callable[Concatenate[BlockingWrapper[A], P], B]: ...
 def make_blocking(

@@ -23,21 +23,18 @@ from __future__ import annotations
 
 from collections.abc import Collection, Hashable, Iterable
 from dataclasses import dataclass, field
-from typing import Generic, TypeVar
 
 from raftkv.consensus.quorum import majority_size
 
-Value = TypeVar("Value", bound=Hashable)
-
 
 @dataclass(frozen=True, slots=True)
-class AcceptedProposal(Generic[Value]):
+class AcceptedProposal[Value: Hashable]:
     ballot: int
     value: Value
 
 
 @dataclass(slots=True)
-class Acceptor(Generic[Value]):
+class Acceptor[Value: Hashable]:
     """The state of an acceptor. Both fields must be durable before a reply is sent."""
 
     # The highest ballot that the acceptor has promised. It ignores lower ballots.
@@ -66,7 +63,7 @@ class Acceptor(Generic[Value]):
 
 
 @dataclass(slots=True)
-class Proposer(Generic[Value]):
+class Proposer[Value: Hashable]:
     """The state of a proposer. ``ballot`` must be durable before it is sent, so that it is never reused."""
 
     # The value to propose if no acceptor of a majority has accepted one.
@@ -104,7 +101,9 @@ class Proposer(Generic[Value]):
             self.proposal = AcceptedProposal(self.ballot, value)
 
 
-def select_value_to_propose(promises: Iterable[AcceptedProposal[Value] | None], own_value: Value) -> Value:
+def select_value_to_propose[Value: Hashable](
+    promises: Iterable[AcceptedProposal[Value] | None], own_value: Value
+) -> Value:
     """Return the value for phase 2: the accepted value with the highest ballot, or else ``own_value``.
 
     ``promises`` holds the proposal that each acceptor of a majority had accepted when it promised, if any.
@@ -114,7 +113,7 @@ def select_value_to_propose(promises: Iterable[AcceptedProposal[Value] | None], 
 
 
 @dataclass(slots=True)
-class PaxosLearner(Generic[Value]):
+class PaxosLearner[Value: Hashable]:
     """Tracks which acceptors have accepted each proposal, to determine the chosen value."""
 
     _acceptors_by_proposal: dict[AcceptedProposal[Value], set[str]] = field(default_factory=dict)

@@ -20,11 +20,9 @@ import asyncio
 from collections.abc import Callable, Coroutine, Hashable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 from raftkv.errors import Outcome, PermissionDenied, RaftkvError, Unauthenticated
-
-T = TypeVar("T")
 
 # A read barrier confirms the accounts as of when it was sent. One that a partition has delayed is therefore
 # repeated, but only once: on a link where every barrier is that slow, no write would ever be proposed.
@@ -189,7 +187,7 @@ async def recheck_before_write(deadline: float) -> None:
     guard._has_proposed = True
 
 
-def create_guarded_task(write: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+def create_guarded_task[T](write: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
     """Start a task whose writes are checked even after the current request has been cancelled."""
     task = asyncio.create_task(write)
     guard = _current_guard.get()

@@ -15,7 +15,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from contextlib import suppress
 from functools import partial
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from raftkv.base.logs import get_logger
 from raftkv.database.sharding.groups import GroupClient, GroupStateResponse, TableUpdater
@@ -37,8 +37,6 @@ ANNOUNCE_INTERVAL_S = 1.0
 # How long an RPC may make no progress.
 RPC_TIMEOUT_S = 5.0
 
-K = TypeVar("K")
-T = TypeVar("T")
 GroupClients = Mapping[str, GroupClient]
 
 SendCopy = Callable[..., Awaitable[None]]
@@ -57,7 +55,9 @@ def background_rpc_deadline() -> float:
     return asyncio.get_running_loop().time() + RPC_TIMEOUT_S
 
 
-async def gather_group_calls(calls: Mapping[K, Awaitable[T]]) -> tuple[dict[K, T], dict[K, RaftkvError]]:
+async def gather_group_calls[K, T](
+    calls: Mapping[K, Awaitable[T]],
+) -> tuple[dict[K, T], dict[K, RaftkvError]]:
     """Await calls to several groups concurrently. Return (results, errors), both keyed like ``calls``."""
     results: dict[K, T] = {}
     errors: dict[K, RaftkvError] = {}

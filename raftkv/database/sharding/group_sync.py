@@ -15,7 +15,7 @@ import asyncio
 from collections.abc import Callable, Coroutine, Mapping
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from raftkv.base.logs import get_logger
 from raftkv.database.sharding.group_status import (
@@ -34,7 +34,6 @@ from raftkv.state_machine.engine.sharding.state import GroupMembershipStatus
 
 logger = get_logger(__name__)
 
-T = TypeVar("T")
 
 # A call that fails sooner, as on a refused connection, is cheap enough to await in every pass.
 _QUICK_FAILURE_S = 1.0
@@ -173,7 +172,7 @@ class GroupSynchronizer:
             logger.info("Group reachable again", group=name)
 
 
-class _CallsByGroup(Generic[T]):
+class _CallsByGroup[T]:
     """Runs at most one call per group at a time. A call reports its failure by returning None or False."""
 
     def __init__(self) -> None:

@@ -12,7 +12,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import lru_cache
-from typing import Any, Concatenate, NamedTuple, ParamSpec, Protocol, TypeVar, cast
+from typing import Any, Concatenate, NamedTuple, Protocol, cast
 
 import msgpack
 
@@ -41,8 +41,6 @@ from raftkv.state_machine.store.store import Store, prefix_end
 
 logger = get_logger(__name__)
 
-P = ParamSpec("P")
-T = TypeVar("T")
 
 # The version that a group reports if it has no copy of the table or accounts.
 NO_COPY_VERSION = -1
@@ -505,7 +503,7 @@ _WRITING_METHODS = (
 )
 
 
-def _make_rpc_stub(
+def _make_rpc_stub[**P, T](
     method: Callable[Concatenate[GroupRpcHandler, P], Awaitable[T]],
     decode_result: Callable[[Any], T] | None = None,
 ) -> Callable[Concatenate[GroupClient, P], Coroutine[Any, Any, T]]:

@@ -18,7 +18,6 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
 from dataclasses import replace
 from pathlib import Path
-from typing import TypeVar
 
 import msgspec
 
@@ -45,8 +44,6 @@ from raftkv.storage.segment import OwningNode
 logger = get_logger(__name__)
 
 _RETRY_DELAY_S = 1.0
-
-_Result = TypeVar("_Result")
 
 
 async def join_or_bootstrap(
@@ -183,7 +180,7 @@ async def bootstrap_cluster(
         return await bootstrap.run()
 
 
-async def run_in_thread_shielded(work: Callable[[], _Result]) -> _Result:
+async def run_in_thread_shielded[T](work: Callable[[], T]) -> T:
     """Run ``work`` in a thread. On cancellation, still wait for it, because it uses the data directory."""
     task = asyncio.ensure_future(asyncio.to_thread(work))
     try:

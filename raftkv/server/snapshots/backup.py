@@ -144,7 +144,7 @@ def read_log_excerpt(
 
 def _encode_snapshot(
     encoder: SnapshotEncoder, encoded_membership: bytes, exporter: StateExporter
-) -> Generator[bytes, None, None]:
+) -> Generator[bytes]:
     yield encoder.encode_header(encoded_membership)
     for chunk in exporter:
         yield encoder.encode_chunk(chunk) if chunk else b""

@@ -7,15 +7,13 @@ that did it. tests/unit/sim/test_runs.py checks that this function has run.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from raftkv.consensus import ConsensusNode, Envelope, Ready, messages
 from raftkv.consensus.quorum import majority_size
 from raftkv.consensus.roles import Candidate, Follower, Leader, Looking, PreCandidate, role_name
 from raftkv.consensus.types import Entry, Index, LogEnd, NodeId
 from raftkv.sim.explain.lockstep import DiskWrite
-
-M = TypeVar("M")
 
 
 class Rule(NamedTuple):
@@ -119,7 +117,7 @@ class Turn(NamedTuple):
     def has_become(self, role: str) -> bool:
         return role_name(self.node.role) == role and self.before.role != role
 
-    def find_sent(self, message_type: type[M]) -> M | None:
+    def find_sent[M](self, message_type: type[M]) -> M | None:
         """Return the first message of this type that the node sends, at once or after its disk write."""
         envelopes = (*self.ready.messages, *self.ready.messages_after_persist)
         return next((sent.message for sent in envelopes if isinstance(sent.message, message_type)), None)

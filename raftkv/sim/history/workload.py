@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
-from typing import Any, TypeVar
+from typing import Any
 
 from raftkv.errors import RaftkvError
 from raftkv.sim.history.clients import HistoryCheckingClient, KeySelector, RelativeTime, WallClockReading
@@ -38,8 +38,6 @@ _FLOOD_VALUE_BYTES = 8_000
 _FLOOD_WRITES = 40
 _USER = "ada"
 _WRITE_TIMEOUT_S = 1.0
-
-T = TypeVar("T")
 
 
 class HistoryWorkload:
@@ -173,7 +171,7 @@ class HistoryWorkload:
         wall_ms = int(self._pick_member().wall_clock() * 1000)
         self.clock_readings.append(WallClockReading(wall_ms=wall_ms, at_ms=self._world.now_ms))
 
-    def _pick_favoring_recent(self, items: list[T]) -> T:
+    def _pick_favoring_recent[T](self, items: list[T]) -> T:
         """Pick a random item, with a bias towards the last ten."""
         candidates = self._random.choice((items, items[-10:]))
         return self._random.choice(candidates)

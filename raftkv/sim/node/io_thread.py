@@ -11,13 +11,11 @@ import asyncio
 from collections import deque
 from collections.abc import Callable
 from functools import partial
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from raftkv.sim.node.host import THREAD_WAKEUP_MS, SimServerProtocol
 from raftkv.sim.world.loop import resolve_future
 from raftkv.sim.world.world import Callback
-
-T = TypeVar("T")
 
 
 class _QueuedIoCall(NamedTuple):
@@ -42,7 +40,7 @@ class SimIoThread:
         self._queue: deque[_QueuedIoCall] = deque()
         self._is_busy = False
 
-    async def run(self, call: Callable[[], T]) -> T:
+    async def run[T](self, call: Callable[[], T]) -> T:
         future: asyncio.Future[T] = self._loop.create_future()
         self._enqueue(call, future)
         return await future

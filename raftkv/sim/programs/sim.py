@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 from random import Random
-from typing import Any, TypeVar
+from typing import Any
 
 from raftkv.client.async_client import AsyncClient
 from raftkv.sim.programs.conditions import ConditionFunction
@@ -14,8 +14,6 @@ from raftkv.sim.programs.processes import SimProcess
 from raftkv.sim.programs.run import ProgramRun
 from raftkv.sim.programs.services import ServiceProxy
 from raftkv.verify.history import Operation
-
-C = TypeVar("C", bound=ConditionFunction)
 
 # Long enough to outlast a simulated outage, unless the program uses TTLs of minutes: outages scale with TTLs.
 _CLIENT_TIMEOUT_S = 600.0
@@ -122,7 +120,7 @@ class Sim:
         """
         return self._run.new_client(timeout=_CLIENT_TIMEOUT_S)
 
-    def always(self, check: C) -> C:
+    def always[C: ConditionFunction](self, check: C) -> C:
         """Add an invariant, which must hold after every step of every process.
 
         Args:
@@ -139,7 +137,7 @@ class Sim:
         self._run.conditions.always_conditions.append(check)
         return check
 
-    def eventually(self, check: C) -> C:
+    def eventually[C: ConditionFunction](self, check: C) -> C:
         """Add a condition that must hold at the end of the run, after the faults have ended.
 
         While it is false and processes still run, it is checked again, for up to ten times the test's

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 from raftkv.base.resolver import prefetch_all_addresses, resolve_host
 from raftkv.client.http.loop_transport import create_transport
@@ -13,10 +13,8 @@ from raftkv.sim.world.loop import VirtualLoop
 from raftkv.sim.world.sockets import SocketNetwork
 from raftkv.sim.world.transport import SimHttpTransport
 
-LoopT = TypeVar("LoopT", bound=VirtualLoop)
 
-
-def isolate_clients(loop_class: type[LoopT]) -> type[LoopT]:
+def isolate_clients[LoopT: VirtualLoop](loop_class: type[LoopT]) -> type[LoopT]:
     """Keep the clients on loops of this class away from the real sockets, name servers and signals."""
     create_transport.register(loop_class, _create_simulated_transport)
     resolve_host.register(loop_class, _use_name_as_address)

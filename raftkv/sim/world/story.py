@@ -10,13 +10,12 @@ from __future__ import annotations
 import json
 from collections.abc import Iterable, Mapping
 from dataclasses import asdict, dataclass, field, replace
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal
 
 from raftkv.base.json_fields import load_json
 
 FORMAT = "raftkv-trace/1"
 
-T = TypeVar("T")
 LaneState = Literal["", "running", "paused", "down", "finished"]
 
 
@@ -187,7 +186,7 @@ def _decode_logs(logs: Any) -> dict[str, NodeLogSummary]:
     }
 
 
-def _require_type(value: object, expected_type: type[T]) -> T:
+def _require_type[T](value: object, expected_type: type[T]) -> T:
     if not isinstance(value, expected_type):
         raise TypeError(f"expected {expected_type.__name__}, got {value!r:.40}")
     return value

@@ -9,18 +9,16 @@ from __future__ import annotations
 
 from collections.abc import Generator, Iterable, Iterator
 from itertools import islice
-from typing import TypeVar, cast
-
-T = TypeVar("T")
+from typing import cast
 
 # A generator that yields after each slice, and finally returns a ``T``.
-Sliced = Generator[None, None, T]
+type Sliced[T] = Generator[None, None, T]
 
 # The number of rows (stored keys) that one slice changes.
 SLICE_ROWS = 500
 
 
-def run_to_completion(work: Sliced[T]) -> T:
+def run_to_completion[T](work: Sliced[T]) -> T:
     """Run all slices of ``work`` without pausing, and return its result."""
     try:
         while True:
@@ -29,7 +27,7 @@ def run_to_completion(work: Sliced[T]) -> T:
         return cast(T, stop.value)
 
 
-def batched(items: Iterable[T], size: int) -> Iterator[list[T]]:
+def batched[T](items: Iterable[T], size: int) -> Iterator[list[T]]:
     """Yield lists of ``size`` items; the last may be shorter. Python 3.11 lacks ``itertools.batched``."""
     iterator = iter(items)
     while batch := list(islice(iterator, size)):

@@ -10,8 +10,6 @@ Each WebSocket message is one *frame*: an array ``[kind, content]``, defined by 
 
 from __future__ import annotations
 
-from typing import TypeVar
-
 from msgspec import EncodeError
 from msgspec.msgpack import Decoder, Encoder
 
@@ -25,7 +23,6 @@ MAX_FRAME_BYTES = 64 << 20
 # A ``WireError`` quotes at most this much of the underlying error.
 _MAX_CAUSE_CHARS = 200
 
-T = TypeVar("T")
 
 _ENCODER = Encoder()
 
@@ -48,7 +45,7 @@ def encode(value: object, label: str, max_bytes: int) -> bytes:
     return data
 
 
-def decode(decoder: Decoder[T], data: bytes, label: str, max_bytes: int) -> T:
+def decode[T](decoder: Decoder[T], data: bytes, label: str, max_bytes: int) -> T:
     """Decode ``data``. Raises ``WireError``, whose message refers to the data as ``label``."""
     if len(data) > max_bytes:
         raise _make_size_limit_error(data, label, max_bytes)

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from functools import partial
 from itertools import count
 from random import Random
-from typing import Any, TypeVar
+from typing import Any
 
 import pytest
 
@@ -21,8 +21,6 @@ from raftkv.sim.world.loop import resolve_future
 from raftkv.storage.disk import WalWriterStatistics
 from raftkv.storage.wal import Wal
 from raftkv.transport.acceptor import TcpAcceptor
-
-T = TypeVar("T")
 
 
 class FakeIoThread:
@@ -36,7 +34,7 @@ class FakeIoThread:
         self._loop = asyncio.get_running_loop()
         self._is_paused = False
 
-    async def run(self, call: Callable[[], T]) -> T:
+    async def run[T](self, call: Callable[[], T]) -> T:
         future: asyncio.Future[T] = self._loop.create_future()
 
         def run() -> None:

@@ -23,7 +23,7 @@ from dataclasses import replace
 from functools import partial
 from itertools import count
 from pathlib import Path
-from typing import IO, Any, TypeVar
+from typing import IO, Any
 
 from raftkv.cli.admin.certificates import CertificateAuthority
 from raftkv.cli.node.serve import serve
@@ -45,7 +45,6 @@ FRONT_ENDS: dict[Api, type[FrontEnd]] = {
     Api.ETCD: front_ends.Etcd,
     Api.EMBEDDED: front_ends.Embedded,
 }
-FrontEndT = TypeVar("FrontEndT", bound=FrontEnd)
 
 
 class Node(NodeProcess):
@@ -223,7 +222,7 @@ class Deployment:
         """Open a client for REST-only operations, by default against the ``entries``."""
         return self.opened(Rest, user, nodes or self.entries)
 
-    def opened(
+    def opened[FrontEndT: FrontEnd](
         self,
         cls: type[FrontEndT],
         user: User,

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Hashable, Iterator
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import pytest
 
@@ -20,7 +20,6 @@ ACCEPTORS = ("a", "b", "c")
 VALUES = ("x", "y")  # by proposer; the first uses the odd ballots, and the second the even ones
 
 Proposal = AcceptedProposal[str]
-T = TypeVar("T")
 
 
 class AcceptorState(NamedTuple):
@@ -76,7 +75,7 @@ def step_proposer(state: State, number: int, max_ballot: int) -> Iterator[Propos
                 yield proposer
 
 
-def replace_item(items: tuple[T, ...], index: int, item: T) -> tuple[T, ...]:
+def replace_item[T](items: tuple[T, ...], index: int, item: T) -> tuple[T, ...]:
     return (*items[:index], item, *items[index + 1 :])
 
 

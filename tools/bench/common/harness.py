@@ -10,7 +10,7 @@ from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TextIO, TypeVar
+from typing import TextIO
 
 import aiohttp
 
@@ -45,9 +45,6 @@ class StandaloneNode(HarnessNode):
 @dataclass(slots=True)
 class Cluster(ProcessCluster):
     keep_data: bool = False  # don't remove the data directory at the end
-
-
-AnyCluster = TypeVar("AnyCluster", bound=Cluster)
 
 
 @asynccontextmanager
@@ -101,7 +98,7 @@ def make_session() -> aiohttp.ClientSession:
 
 
 @asynccontextmanager
-async def running_nodes(cluster: AnyCluster) -> AsyncIterator[AnyCluster]:
+async def running_nodes[AnyCluster: Cluster](cluster: AnyCluster) -> AsyncIterator[AnyCluster]:
     """Start the nodes. On exit, stop them, and remove their data unless ``keep_data`` is set."""
     async with cluster.session:
         try:
