@@ -58,19 +58,19 @@ def serve(config: Config) -> None:
     raise_open_file_limit()
     threading.stack_size(_THREAD_STACK_BYTES)
     sys.setswitchinterval(_GIL_SWITCH_INTERVAL_S)
-    runner = asyncio.run
+    loop_factory: Callable[[], asyncio.AbstractEventLoop] | None = None
 
     # uvloop isn't available on all platforms.
     with suppress(ImportError):
         import uvloop  # noqa: PLC0415
 
-        runner = uvloop.run
+        loop_factory = uvloop.new_event_loop
 
     # Ignore SIGHUP during startup and exit. Unlike a handler, SIG_IGN is inherited by the subprocess that
     # restores a backup, and stays in effect while the interpreter shuts down.
     signal.signal(signal.SIGHUP, signal.SIG_IGN)
     try:
-        runner(_serve(config, _install_sighup_handler))
+        asyncio.run(_serve(config, _install_sighup_handler), loop_factory=loop_factory)
     finally:
         signal.signal(signal.SIGHUP, signal.SIG_IGN)
 

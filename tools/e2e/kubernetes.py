@@ -165,7 +165,7 @@ async def watch_across_failover(server: ApiServer, cluster: Cluster) -> int:
     async def wait_for_changes() -> None:
         targets = [len(changes) + CHANGES // WRITERS for changes in changes_by_writer]
         await until(
-            lambda: all(map(int.__le__, targets, map(len, changes_by_writer))),
+            lambda: all(map(int.__le__, targets, map(len, changes_by_writer), strict=True)),
             "all writers continue",
             DEADLINE_S,
         )

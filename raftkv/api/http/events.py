@@ -78,7 +78,7 @@ class EncodedDelivery(StreamEvent):
         """Encode events in bulk, which is several times as fast as creating a ``StreamEvent`` for each."""
         encode = _encode_ndjson if media_type == NDJSON else _encode_sse
         last_event = StreamEvent(names[-1], ids[-1], documents[-1])
-        return cls(last_event, map(encode, names, ids, to_jsonable(list(documents))))
+        return cls(last_event, map(encode, names, ids, to_jsonable(list(documents)), strict=True))
 
 
 def _encode_ndjson(name: str, event_id: str | None, jsonable: Any) -> bytes:

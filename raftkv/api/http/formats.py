@@ -119,7 +119,7 @@ def _try_decode_bytes_in_bulk(documents: list[Any]) -> list[Any] | None:
             columns[name] = tuple(map(bytes.decode, column))
         except UnicodeDecodeError:
             return None
-    return list(map(cls, *columns.values()))
+    return list(map(cls, *columns.values(), strict=True))
 
 
 @cache

@@ -36,11 +36,12 @@ def hash_revealed_keys(command: Any, result: Result) -> bytes:
         return b""
     if type(result) is IncrementResult:
         return hash_key(command.key)
+    # Not strict: ``results`` is None if they were too large to store.
     if isinstance(result, TxnResult):
         operations = command.then if result.succeeded else command.otherwise
-        return b"".join(map(hash_revealed_keys, operations, result.results or ()))
+        return b"".join(map(hash_revealed_keys, operations, result.results or (), strict=False))
     if isinstance(result, BatchResult):
-        return b"".join(map(hash_revealed_keys, command.commands, result.results or ()))
+        return b"".join(map(hash_revealed_keys, command.commands, result.results or (), strict=False))
     return b"".join([hash_key(command.key if key is None else key) for key in _iter_keys_of_items(result)])
 
 

@@ -57,7 +57,7 @@ class ExpiryIndex:
 
     def remove_many(self, base_expiry_ms_by_id: Mapping[int, int]) -> None:
         """Remove leases in bulk, which is faster than calling ``remove`` repeatedly."""
-        keys = list(map(_encode_key, base_expiry_ms_by_id.values(), base_expiry_ms_by_id))
+        keys = list(map(_encode_key, base_expiry_ms_by_id.values(), base_expiry_ms_by_id, strict=True))
         removed_values = self._main_set.remove_many(keys)
         for lease_id, key, removed_value in zip(base_expiry_ms_by_id, keys, removed_values, strict=True):
             if removed_value is None:

@@ -260,7 +260,7 @@ def _unpack_rows_in_bulk(
     rows = [] if keys_only else list(map(itemgetter(1), pairs))
     if max_bytes is not None:
         # A row is a little larger than its value.
-        sizes = map(len, keys) if keys_only else map(add, map(len, keys), map(len, rows))
+        sizes = map(len, keys) if keys_only else map(add, map(len, keys), map(len, rows), strict=True)
         del keys[bisect_right(list(accumulate(sizes)), max_bytes) :]
     items = [_EMPTY_ITEM] * len(keys) if keys_only else list(map(unpack_item, rows[: len(keys)]))
     size_bytes = sum(map(len, keys)) + sum(map(len, map(itemgetter(0), items)))

@@ -28,7 +28,7 @@ def run_to_completion[T](work: Sliced[T]) -> T:
 
 
 def batched[T](items: Iterable[T], size: int) -> Iterator[list[T]]:
-    """Yield lists of ``size`` items; the last may be shorter. Python 3.11 lacks ``itertools.batched``."""
+    """Yield lists of ``size`` items; the last may be shorter. ``itertools.batched`` would yield tuples."""
     iterator = iter(items)
     while batch := list(islice(iterator, size)):
         yield batch
