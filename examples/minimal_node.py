@@ -18,8 +18,6 @@ snapshots (this log grows forever), membership changes, resending requests after
 the disk, backpressure and authentication. The modules imported from raftkv are internal, not a stable API.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import itertools

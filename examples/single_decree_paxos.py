@@ -12,8 +12,6 @@ the network: each scenario decides which acceptors a message reaches. Change tha
 chosen.
 """
 
-from __future__ import annotations
-
 from raftkv.consensus.variants.synod import AcceptedProposal, Acceptor, PaxosLearner, Proposer
 
 

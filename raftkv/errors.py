@@ -8,8 +8,6 @@ A *group* is one of the clusters that make up a sharded store. A *revision* is a
 changes of the store.
 """
 
-from __future__ import annotations
-
 from enum import StrEnum
 
 

@@ -3,8 +3,6 @@
 Exit codes: 0 if none are known, 1 if some are, 3 if some packages couldn't be checked.
 """
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

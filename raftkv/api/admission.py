@@ -16,8 +16,6 @@ to catch up with the log first. In a sharded store, accounts are changed in the 
 clusters may also have to catch up with that one.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Hashable
 from typing import Protocol

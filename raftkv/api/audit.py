@@ -8,8 +8,6 @@
 - The file may be a named pipe. A stalled or missing reader blocks neither startup nor shutdown.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

@@ -9,8 +9,6 @@ credentials (``build_identity_headers``). Such a request gets no permissions fro
 certificate.
 """
 
-from __future__ import annotations
-
 import asyncio
 import binascii
 from base64 import b64decode

@@ -5,8 +5,6 @@ load balancer probes have none. Instead, the REST API and etcd's API reject requ
 certificate, before checking any other credentials.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Any
 

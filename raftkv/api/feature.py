@@ -3,8 +3,6 @@
 The API knows no feature by name: ``server/`` passes them to ``RestServer``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 

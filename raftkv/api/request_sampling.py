@@ -1,7 +1,5 @@
 """Describes sampled REST requests to ``RequestStats``, which finds the busiest clients and keys."""
 
-from __future__ import annotations
-
 import re
 from http import HTTPStatus
 from urllib.parse import unquote_to_bytes

@@ -4,8 +4,6 @@ Not all load can be delayed: it may come through another node, or be admitted al
 request that dequeues large jobs. So a full buffer drops the changes that eviction would remove first.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Sequence
 

@@ -1,7 +1,5 @@
 """Tracks what the archive lacks, stores what the backfill fetches, and lets reads wait for it."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 from functools import partial

@@ -5,8 +5,6 @@ These functions run in the archive thread, and each call does one step.
 
 # ruff: noqa: S608 - queries are put together from constants
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from typing import Any, NamedTuple

@@ -5,8 +5,6 @@ These functions run in the archive thread. ``backfill.py`` exchanges the pages w
 
 # ruff: noqa: S608 - queries are put together from constants
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 
 from raftkv.archive import range_gaps, steps

@@ -10,8 +10,6 @@ The proof is a checksum mismatch, a page that SQLite or the disk reports as bad,
 undecodable record. An unknown error starts a scrub, even if regular scrubbing is off.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from typing import NamedTuple

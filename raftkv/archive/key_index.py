@@ -16,8 +16,6 @@ every block.
 
 # ruff: noqa: S608 - queries are put together from constants
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any, NamedTuple, NoReturn
 

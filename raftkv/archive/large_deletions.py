@@ -5,8 +5,6 @@ delete a large range in pages, by repeating one request. Its size is therefore e
 and the keys that remain: by the time that the pages alone are too large, they have displaced everything else.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from raftkv.archive.eviction import LowPriorityRange

@@ -1,7 +1,5 @@
 """Keeps the archive within its retention and size limit. ``size_limit.py`` has the order of eviction."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress

@@ -2,8 +2,6 @@
 
 # ruff: noqa: S608 - queries are put together from constants
 
-from __future__ import annotations
-
 from collections.abc import Generator, Sequence
 from contextlib import closing
 from functools import partial

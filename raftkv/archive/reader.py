@@ -1,7 +1,5 @@
 """Serves reads of the history from the archive. ``queries.py`` does the work on the file."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress

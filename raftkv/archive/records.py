@@ -8,8 +8,6 @@ All times except ``cluster_ms`` are *history times*: wall-clock times, adjusted 
 (``state_machine/engine/timeline.py``).
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from enum import StrEnum
 from typing import NamedTuple

@@ -18,8 +18,6 @@ The old value is stored because reverting a change needs it, and it may predate 
 one too would write each value twice.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from contextlib import closing, suppress
 from functools import cache

@@ -2,8 +2,6 @@
 
 # ruff: noqa: S608 - queries are put together from constants
 
-from __future__ import annotations
-
 from raftkv.archive import steps
 from raftkv.archive.file import ArchiveFile
 from raftkv.archive.range_gaps import LAST_KEY

@@ -4,8 +4,6 @@ Eviction usually runs in the background (``pruning.py``). If writes outrun it, e
 adds. Flushes then take longer, and the node delays its clients, as it does for a slow disk.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 
 from raftkv.archive import eviction

@@ -1,7 +1,5 @@
 """The ``archive`` field of a node's status."""
 
-from __future__ import annotations
-
 from typing import TypedDict
 
 from raftkv.archive.archive import Archive

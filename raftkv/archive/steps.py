@@ -1,7 +1,5 @@
 """The limits of one step of the archive's thread. Writes run between the steps of a long job."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 
 from raftkv.archive.records import (

@@ -8,8 +8,6 @@ the unwritten history. They can't wait forever, or the Raft log would fill. A ti
 large write from a hung one.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager

@@ -8,8 +8,6 @@ File errors never stop the node. ``ArchiveErrorGuard`` erases a corrupt file, an
 blocks the archive until a write succeeds. ``records.py`` defines the terms *span* and *gap*.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress

@@ -4,8 +4,6 @@ A sharded store consists of several clusters, called *groups*. A backup has one 
 and each call restores one part.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -8,8 +8,6 @@ the source group after it. To make that unlikely, all snapshots are requested co
 missed anyway, all parts are downloaded again.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import tempfile

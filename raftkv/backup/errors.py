@@ -1,7 +1,5 @@
 """Backup exceptions, and context managers that translate OS and node errors into them."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from contextlib import contextmanager

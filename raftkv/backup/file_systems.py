@@ -3,8 +3,6 @@
 Backups may be stored on removable disks and network shares, which often lack some of these features.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 from collections.abc import Iterator

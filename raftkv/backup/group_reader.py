@@ -1,7 +1,5 @@
 """``GroupReader`` fetches snapshots, log entries and the shard table from one specific cluster."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress

@@ -5,8 +5,6 @@ with its cluster's id, and a node without data doesn't. Neither changes anything
 link could stop a node.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 from collections.abc import Collection

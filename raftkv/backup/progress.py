@@ -1,7 +1,5 @@
 """Progress reporting for long-running backup operations."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 

@@ -8,8 +8,6 @@ The server derives a receipt's ``name`` from the restore options and a member's 
 package, so it writes a receipt by running ``python -m raftkv.backup.receipts BACKUP NAME``.
 """
 
-from __future__ import annotations
-
 import sys
 from io import BytesIO
 from pathlib import Path

@@ -3,8 +3,6 @@
 Requires the "server" extra.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """A ``pathlib``-style interface for backup files in S3. Each file is stored unchanged as one object."""
 
-from __future__ import annotations
-
 import io
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress

@@ -1,7 +1,5 @@
 """A reader that copies its input, so that a snapshot can be verified and saved in one pass."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from raftkv.storage.files import ReadableFile

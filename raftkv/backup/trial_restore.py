@@ -8,8 +8,6 @@ A backup has one snapshot (*part*) per cluster. The clusters of a sharded store 
 They are never activated with ``raftkv shards confirm``, so they don't contact the store's other clusters.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import tempfile

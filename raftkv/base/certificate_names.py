@@ -8,8 +8,6 @@ show it. A user may be able to choose a common name, whereas CAs only sign alter
 checked.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -4,8 +4,6 @@ A duration is a number of seconds (``30``, ``0.5``), a string (``"30"``, ``"500m
 ``"2h"``, ``"7d"``) or a ``datetime.timedelta``. A day is always 24 hours.
 """
 
-from __future__ import annotations
-
 import re
 from datetime import timedelta
 

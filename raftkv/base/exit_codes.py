@@ -3,8 +3,6 @@
 ``docs/operations/troubleshooting.md`` gives the remedy for each. Client commands use ``cli.output.ExitCode``.
 """
 
-from __future__ import annotations
-
 EXIT_CORRUPT = 65  # data is corrupt, missing or outdated
 EXIT_NO_BACKUP = 66  # the backup of ``--restore-from`` can't be restored
 EXIT_INTERNAL_ERROR = 70  # a broken invariant or an unexpected exception

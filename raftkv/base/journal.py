@@ -1,7 +1,5 @@
 """Priority prefixes for the lines that go to systemd's journal, which removes them. See sd-daemon(3)."""
 
-from __future__ import annotations
-
 import logging
 import os
 import sys

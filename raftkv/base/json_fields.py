@@ -1,7 +1,5 @@
 """Rejection of JSON objects that repeat a field. Parsers keep only the last value, and say nothing."""
 
-from __future__ import annotations
-
 import json
 from collections import Counter
 from typing import Any

@@ -8,8 +8,6 @@
 This module has no clock: ``logs.py`` ends each interval by calling ``flush_summaries``.
 """
 
-from __future__ import annotations
-
 import threading
 from collections import Counter
 from collections.abc import Mapping

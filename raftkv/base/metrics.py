@@ -5,8 +5,6 @@ observation takes a tenth of the time. Most values are observed once per command
 requests whose responses aren't batched are observed individually.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections import defaultdict, deque
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """Paths as people write them where no shell interprets them: in config files, variables and programs."""
 
-from __future__ import annotations
-
 import os
 import re
 from itertools import takewhile

@@ -1,7 +1,5 @@
 """Platform checks. Clients run anywhere, but nodes, data directories and supervised commands need Unix."""
 
-from __future__ import annotations
-
 from importlib.util import find_spec
 
 from raftkv.errors import NotInstalled

@@ -1,7 +1,5 @@
 """A node's recent elections, leader changes, link changes and discarded entries, for the dashboard."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import deque

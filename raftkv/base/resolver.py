@@ -9,8 +9,6 @@ other lookups, as well as process exit. Therefore:
 - The cache is only used while a new lookup is slow, because a restarted container may have a new address.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import socket

@@ -3,8 +3,6 @@
 A restored cluster's id starts with the fingerprint, which shows that this restore has already been done.
 """
 
-from __future__ import annotations
-
 import hashlib
 
 

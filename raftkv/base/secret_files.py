@@ -7,8 +7,6 @@
 - A pipe can only be read once, so it is loaded at startup and excluded from the comparison.
 """
 
-from __future__ import annotations
-
 import asyncio
 from abc import ABC, abstractmethod
 from collections.abc import Sequence

@@ -4,8 +4,6 @@
 type, or none, is untyped, and is interpreted by the settings field that reads it.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from contextlib import suppress

@@ -9,8 +9,6 @@
 - A regular file can't be blocked by a reader. It is written directly, so that a crash loses no lines.
 """
 
-from __future__ import annotations
-
 import atexit
 import io
 import logging

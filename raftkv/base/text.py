@@ -1,7 +1,5 @@
 """Human-readable formatting of counts, sizes, durations and ranges, and a check for UTF-8."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 

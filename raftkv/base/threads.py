@@ -1,7 +1,5 @@
 """Running blocking calls concurrently in daemon threads."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from concurrent.futures import Future
 from threading import Thread

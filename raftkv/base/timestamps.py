@@ -4,8 +4,6 @@ A point in time is given as a date and time (``2026-12-27 09:00``, ``2026-12-27T
 (``10m``, ``2d``).
 """
 
-from __future__ import annotations
-
 import re
 from datetime import UTC, date, datetime, time, timedelta, tzinfo
 

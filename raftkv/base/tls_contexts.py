@@ -5,8 +5,6 @@ extensions, such as a CA from a plain ``openssl req -x509``. Earlier versions re
 root CA. raftkv accepts both, like Go and therefore etcd.
 """
 
-from __future__ import annotations
-
 import ssl
 from pathlib import Path
 

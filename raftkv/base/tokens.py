@@ -1,7 +1,5 @@
 """Syntax validation of access tokens, and reading of token files."""
 
-from __future__ import annotations
-
 import json
 import re
 from pathlib import Path

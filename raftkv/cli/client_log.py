@@ -1,7 +1,5 @@
 """Printing warnings on stderr for long-running commands, including warnings that the client logs."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress

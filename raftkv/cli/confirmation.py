@@ -1,7 +1,5 @@
 """Confirmation prompts of commands that have ``--yes``."""
 
-from __future__ import annotations
-
 import sys
 
 import click

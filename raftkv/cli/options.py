@@ -1,7 +1,5 @@
 """Click options, parameter callbacks and decorators that several commands share."""
 
-from __future__ import annotations
-
 import functools
 import logging
 import os

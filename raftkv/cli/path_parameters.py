@@ -1,7 +1,5 @@
 """Makes all options and arguments that name a file or a directory follow the rules of ``base/paths.py``."""
 
-from __future__ import annotations
-
 from copy import copy
 from typing import Any
 

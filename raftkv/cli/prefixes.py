@@ -5,8 +5,6 @@ support for optional values can't be used for this, because it mistakes the valu
 option.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from typing import Any

@@ -4,8 +4,6 @@ An ambient option (``ambient_options.py``) only reaches the commands that declar
 must not do what the setting is meant to prevent.
 """
 
-from __future__ import annotations
-
 import functools
 import os
 from collections.abc import Callable, Mapping

@@ -4,8 +4,6 @@ The CLI raises the garbage collection threshold to start faster. A long-running 
 garbage, so ``exit_on_sigterm`` and ``stop_quietly_on_interrupt`` also restore the threshold.
 """
 
-from __future__ import annotations
-
 import signal
 import sys
 import threading

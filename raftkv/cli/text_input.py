@@ -1,7 +1,5 @@
 """Reading the files and the standard input that are passed to commands."""
 
-from __future__ import annotations
-
 import json
 import sys
 from typing import IO

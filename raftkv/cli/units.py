@@ -1,7 +1,5 @@
 """Parsing and formatting of the sizes and durations in command-line options."""
 
-from __future__ import annotations
-
 import re
 
 import click

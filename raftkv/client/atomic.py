@@ -1,7 +1,5 @@
 """A counter for code that can't use a lock."""
 
-from __future__ import annotations
-
 
 class AtomicCounter:
     """A small, non-negative, lock-free counter.

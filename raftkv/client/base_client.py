@@ -1,7 +1,5 @@
 """``BaseClient``: the settings, connection state and ``stop`` method shared by both clients."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable, Sequence
 from contextlib import AbstractAsyncContextManager

@@ -4,8 +4,6 @@ msgspec decodes these into structs several times as fast as into dicts. Any resp
 structs, such as JSON, goes to the general parsers in ``results``.
 """
 
-from __future__ import annotations
-
 from typing import Any, cast
 
 import msgspec

@@ -4,8 +4,6 @@ Closing first stops the client's activities (long-running loops such as workers:
 then waits for pending cleanups such as lock releases, and finally closes the connections.
 """
 
-from __future__ import annotations
-
 from typing import cast
 
 from raftkv.client.http.executor import RequestExecutor

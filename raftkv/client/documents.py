@@ -7,8 +7,6 @@ form, so it is converted when the program first reads it.
 A raw value would be as fast, but its headers lack the key's TTL, and can't say that it has no content type.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -4,8 +4,6 @@ A node's error response is mapped by its ``code`` to a class from ``raftkv.error
 says whether the request may have been applied.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -10,8 +10,6 @@ Forbidding threads before a fork would need a post-fork hook in each web server,
 fails only rarely.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable, Iterator

@@ -16,8 +16,6 @@ starts with ``reset_if_forked``. That check can't detect a process cloned from a
 keeps its process id. Modules such as ``http/idempotency.py`` use ``CLONE_SUSPECTED_AFTER_S`` for that case.
 """
 
-from __future__ import annotations
-
 # ``logging`` must register its fork handlers before this module does, so that a fork acquires the ``logging``
 # lock only after the threads have become idle.
 import logging  # noqa: F401

@@ -1,7 +1,5 @@
 """``retain`` keeps one object alive until another is garbage collected."""
 
-from __future__ import annotations
-
 import weakref
 from collections.abc import Callable
 

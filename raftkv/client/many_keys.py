@@ -1,7 +1,5 @@
 """Reading and deleting any number of individual keys, in batches that fit the nodes' limits."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 
 from raftkv.base.durations import Duration

@@ -1,7 +1,5 @@
 """Access to native OS threads and locks, even if gevent has monkey-patched the standard library."""
 
-from __future__ import annotations
-
 import importlib
 import sys
 from contextlib import AbstractContextManager

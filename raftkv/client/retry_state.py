@@ -13,8 +13,6 @@ Views, election campaigns, service registrations, partition members and lock wai
 Retrying never extends a lease: a lease that can't be renewed is lost when its TTL expires.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from math import inf

@@ -1,7 +1,5 @@
 """Keeps the client's internals out of the traceback of an error whose message says all that matters."""
 
-from __future__ import annotations
-
 import sys
 from traceback import walk_tb
 

@@ -6,8 +6,6 @@ Writes are buffered, and committed on the condition that every key that was read
 values that existed together, without a read of the history, which a compaction or a shard move could break.
 """
 
-from __future__ import annotations
-
 import inspect
 import random
 from collections.abc import Awaitable, Callable, Sequence

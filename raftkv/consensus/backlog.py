@@ -6,8 +6,6 @@ them, after a timeout long enough for a slow link. A large batch would stall for
 kept overtaking it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from raftkv.consensus.core import RaftState

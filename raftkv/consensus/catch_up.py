@@ -9,8 +9,6 @@ no state, so a new leader can apply it as soon as a member has replied to its fi
 A limit in entries would be too low for a busy cluster, and too high for an idle one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from raftkv.consensus.core import RaftState

@@ -19,8 +19,6 @@ resumes from the last log entry, which can extend leases but never shortens them
 ``server/housekeeping.py`` bounds the extension.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import NamedTuple
 

@@ -7,8 +7,6 @@ Flow control only delays messages, as any network may, so it can't affect safety
   followers, on which no client is waiting for entries.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from dataclasses import dataclass, field
 

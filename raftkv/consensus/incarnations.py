@@ -7,8 +7,6 @@ a second process started from a copy of it. All three are unsafe, because they d
 member has cast and which entries it has acknowledged.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from types import MappingProxyType
 

@@ -5,8 +5,6 @@ A failed check raises ``InvariantViolation``, naming the property and the nodes 
 stop the node, because a wrong response is worse than none.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 
 from raftkv.consensus.log import Log

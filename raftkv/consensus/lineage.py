@@ -9,8 +9,6 @@ There are two kinds of predecessor:
 The ids of replaced clusters are marked with a prefix.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from raftkv.consensus.membership import MAX_CLUSTER_IDS

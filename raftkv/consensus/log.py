@@ -13,8 +13,6 @@ Every method maintains these invariants:
 Durability and replication are tracked elsewhere.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Iterable, Sequence
 

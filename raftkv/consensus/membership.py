@@ -28,8 +28,6 @@ The encoding is plain text with one record per line, always in this order::
 The encoding is canonical: equal memberships encode to the same bytes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from functools import lru_cache
 from typing import NamedTuple

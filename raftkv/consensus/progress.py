@@ -4,8 +4,6 @@
 its state in an object of its own, defined below or in ``flow_control.py``.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from dataclasses import InitVar, dataclass, field
 from enum import Enum

@@ -6,8 +6,6 @@ A membership normally has one *voter set*. During joint consensus it has two, th
 *quorum* is a majority of *each* set; a majority of their union isn't enough.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from enum import Enum
 from typing import Any

@@ -1,7 +1,5 @@
 """``Ready``: the output of one turn of a ``ConsensusNode``, listing the I/O that the caller must perform."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from msgspec import Struct

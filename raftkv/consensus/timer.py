@@ -5,8 +5,6 @@ whenever it is free to choose. A timer only gives advice: it changes no term, vo
 nothing. ``raftkv serve`` uses the subclass in ``leadership/fast_timer.py``, which elects a leader sooner.
 """
 
-from __future__ import annotations
-
 from enum import Enum, auto
 
 from raftkv.consensus.core import RaftState

@@ -13,8 +13,6 @@ Each job has up to two keys under ``apscheduler/{NAME}/``, which are written in 
 - ``due/TIMESTAMP/ID`` is empty, and indexes the job by due time. Paused jobs have no index entry.
 """
 
-from __future__ import annotations
-
 import logging
 import pickle
 import re

@@ -11,8 +11,6 @@ the task and deletes the marker. A marker *expires* after ``raftkv_beat_takeover
 send its task. An entry's failed or expired runs are coalesced: only their newest marker is kept.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 from collections import defaultdict

@@ -3,8 +3,6 @@
 The files contain no cluster data. The page fetches its data from the REST API, with the user's credentials.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from functools import cache

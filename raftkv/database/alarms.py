@@ -1,7 +1,5 @@
 """etcd-compatible alarms, which block writes through etcd's API until an administrator disarms them."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from raftkv.state_machine.engine.machine import KvMachine

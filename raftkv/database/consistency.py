@@ -4,8 +4,6 @@ A *read barrier* waits until this node has applied every write that was committe
 *confirms* that the node's state was current at that time.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import Literal, NamedTuple, get_args
 

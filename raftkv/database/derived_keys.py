@@ -3,8 +3,6 @@
 A duplicate request must derive the same keys, also on a node of another release. So never change a formula.
 """
 
-from __future__ import annotations
-
 from hashlib import sha256
 
 from raftkv.protocol.numbered_keys import format_sequenced_key, parse_sequenced_key

@@ -4,8 +4,6 @@ Like the REST API, it converts the caller's keys to their stored form (``to_stor
 can't access the keys that are reserved for locks and accounts.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable
 from typing import Required, TypedDict, Unpack
 

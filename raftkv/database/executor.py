@@ -1,7 +1,5 @@
 """The interface through which database components, such as accounts and locks, execute writes."""
 
-from __future__ import annotations
-
 from typing import Any, Protocol
 
 from raftkv.database.node_interface import NodeInterface

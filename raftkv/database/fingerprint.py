@@ -3,8 +3,6 @@
 See ``state_machine/idempotency/``.
 """
 
-from __future__ import annotations
-
 from hashlib import sha256
 
 from raftkv.state_machine.idempotency.stored_result import FINGERPRINT_BYTES

@@ -1,7 +1,5 @@
 """Cooperative scheduling and size limits that keep multi-megabyte requests from delaying other requests."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence

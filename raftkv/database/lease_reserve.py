@@ -6,8 +6,6 @@ for a reserve for locks, services and workers, which keys with a TTL may not use
 Both are checked before a command is proposed, so in-flight writes on other nodes may exceed them a little.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 

@@ -4,8 +4,6 @@ Large ranges are read in small steps, so that other requests are served in betwe
 longer in memory are reconstructed from the on-disk archive.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import replace

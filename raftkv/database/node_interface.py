@@ -4,8 +4,6 @@ Every ``deadline`` is an absolute event loop time in seconds, as for ``asyncio.t
 otherwise, missing it raises an error whose ``outcome`` says whether the operation may have been applied.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Iterator, Sequence
 from typing import Any, Protocol
 

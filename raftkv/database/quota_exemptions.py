@@ -5,8 +5,6 @@ therefore exceed the quota by a few percent. ``QuotaExemptionKind`` lists them. 
 docs/operations/cluster.md.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from enum import IntEnum

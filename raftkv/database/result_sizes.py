@@ -4,8 +4,6 @@ Estimates are based on the current local state, so writes that are applied befor
 wrong.
 """
 
-from __future__ import annotations
-
 from itertools import islice
 
 from raftkv.state_machine.commands.commands import BatchCommand, EtcdEnvelope

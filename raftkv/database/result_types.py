@@ -1,7 +1,5 @@
 """Tells a type checker which result each command has."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Coroutine
 from typing import Any, Concatenate, Protocol, cast, overload
 

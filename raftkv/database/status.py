@@ -6,8 +6,6 @@ it must be produced. The field names can't change, because clients and other nod
 Read fields as ``status["name"]``, because mypy may miss a misspelled name in ``get``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any, TypedDict
 

@@ -1,7 +1,5 @@
 """Types that several parts of the database share."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from math import inf
 from typing import Any, NamedTuple, Protocol

@@ -7,8 +7,6 @@ Because the local state may be stale, each check catches up with the log before 
 that is recorded as applied passes all checks.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext

@@ -3,8 +3,6 @@
 The main cluster's peer traffic passes through TCP relays (``relays.py``), so links can be cut.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shutil

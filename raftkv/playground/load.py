@@ -1,7 +1,5 @@
 """Background write load for the playground, and a check that no acknowledged write was lost."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from contextlib import suppress

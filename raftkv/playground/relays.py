@@ -7,8 +7,6 @@ Each node reaches each peer through a dedicated relay, which can break the link 
   other node isn't notified, so its connections are left half-open.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

@@ -7,8 +7,6 @@ switches to the successor cluster.
 A sharded store consists of several clusters, called *groups*, each of which serves some of the shards.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import Any
 

@@ -11,8 +11,6 @@ A problem that one node can see alone, such as a slow disk or a wrong clock, is 
 (``server/warnings.py``). ``tests/unit/cluster/test_advice.py`` follows each piece of advice.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from enum import StrEnum

@@ -1,7 +1,5 @@
 """How a JSON response represents bytes, which a msgpack response carries unchanged."""
 
-from __future__ import annotations
-
 from base64 import b64encode
 from typing import Any
 

@@ -13,8 +13,6 @@ A header with the intended path would only detect a changed path. Safe names kee
 stay readable.
 """
 
-from __future__ import annotations
-
 import re
 from urllib.parse import quote, unquote_to_bytes
 

@@ -9,8 +9,6 @@ Nodes forget a client after ``RETENTION_MS`` without a write, so it must not ret
 that. ``MAX_RETRY_MS`` leaves a margin for requests in flight.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 RETENTION_MS = 600_000

@@ -7,8 +7,6 @@ This saves time in ``http.client``, which parses each header with Python's email
 packed, because a cache copies its headers to the cached response.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 
 PACKED_HEADER = "Raftkv-Packed"

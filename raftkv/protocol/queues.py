@@ -1,7 +1,5 @@
 """Job queue limits, defaults and validation, shared by nodes and clients."""
 
-from __future__ import annotations
-
 from typing import Literal
 
 MAX_ATTEMPTS = 1_000_000

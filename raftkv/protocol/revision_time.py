@@ -4,8 +4,6 @@ A cluster that is restored from a backup must not reuse revisions, so by default
 timestamp, which grows faster than any cluster can write. Nodes encode the timestamp, and clients decode it.
 """
 
-from __future__ import annotations
-
 _EPOCH_S = 1_767_225_600  # 2026-01-01 UTC
 
 # As a timestamp, this is in April 2026, before the first release. A smaller first revision therefore isn't a

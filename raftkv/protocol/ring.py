@@ -10,8 +10,6 @@ guarantee: ``balance_shards`` reassigns as few shards as possible, and distribut
 hashing the groups onto the ring would.
 """
 
-from __future__ import annotations
-
 import zlib
 from collections import Counter
 from collections.abc import Sequence

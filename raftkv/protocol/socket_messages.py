@@ -9,8 +9,6 @@ All messages are binary msgpack:
   response.
 """
 
-from __future__ import annotations
-
 from typing import Annotated, Literal
 
 from msgspec import Meta, Struct

@@ -9,8 +9,6 @@ These estimates are local to this node. A wrong estimate affects performance, bu
 Filling batches by size alone wouldn't do, because small commands can be expensive.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict, deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass

@@ -11,8 +11,6 @@ A request can also name the members that it waits for, as an account change does
 Collecting applied indexes with heartbeats instead would add work to each, and a new leader would start over.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from math import inf
 from typing import Any, NamedTuple

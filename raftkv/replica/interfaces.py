@@ -3,8 +3,6 @@
 The server implements them with a real disk and network. The tests and the simulator use fakes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Protocol

@@ -9,8 +9,6 @@ appended for it. If that entry enters joint consensus, the request also waits fo
 consensus. A DONE reply means that the membership is already as requested.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 from math import inf

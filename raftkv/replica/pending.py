@@ -1,7 +1,5 @@
 """Types, limits and errors shared by all kinds of pending request."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any

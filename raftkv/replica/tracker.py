@@ -10,8 +10,6 @@ A tracker that fails to register stalls its requests, which the simulator checks
 single requests, because it would have to know when every other tracker is idle.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import Protocol
 

@@ -5,8 +5,6 @@ target as leader. It fails if the leader rejects it, another node is elected, or
 transfer blocks writes, so retrying is left to the caller.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from math import inf
 from typing import Any

@@ -1,7 +1,5 @@
 """Connects a node's accounts to its log, its root tokens and its driver."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 

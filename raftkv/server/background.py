@@ -5,8 +5,6 @@ a response that no correct node would send. The node keeps running, because its 
 tasks. Only an ``InvariantViolation`` stops the node.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Container, MutableMapping
 

@@ -4,8 +4,6 @@ No write waits for that, because the file (``storage/commit_index.py``) has a th
 doesn't touch the disk. A failure doesn't stop the node, because the stored index only stays too low.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from functools import partial

@@ -5,8 +5,6 @@ client front end. ``os_environment.py`` is the real implementation. The simulato
 virtual environment.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path

@@ -8,8 +8,6 @@ A check in the CLI wouldn't do: the leader completes a replacement by itself, pe
 APIs remove members too.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any, NamedTuple

@@ -1,7 +1,5 @@
 """Reporting of errors in a custom state machine, which a program supplies when it embeds a node."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

@@ -1,7 +1,5 @@
 """Detection of a node's memory limit, and its division into budgets (docs/internals/design.md#memory)."""
 
-from __future__ import annotations
-
 import os
 import resource
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Carries the nodes' conditions (``consensus/leadership/priority.py``) in their status reports."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from raftkv.consensus.leadership.priority import NodeCondition, PeerReport

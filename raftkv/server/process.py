@@ -1,7 +1,5 @@
 """Runs a node as a standalone process: signal handling, GC tuning and other process-wide settings."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import signal

@@ -4,8 +4,6 @@ It first tries to reach each peer. Otherwise, a restarted majority would depose 
 first heartbeat, or acknowledge writes before a distant recovered node fences it (``fencing.py``).
 """
 
-from __future__ import annotations
-
 import asyncio
 
 from raftkv.config import Config

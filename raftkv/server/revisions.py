@@ -4,8 +4,6 @@ Waiting reads are checked after each turn that may have changed the state machin
 The revision advances at no other time.
 """
 
-from __future__ import annotations
-
 import asyncio
 import heapq
 from collections.abc import Callable

@@ -3,8 +3,6 @@
 A root token is a bearer token with all permissions.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from pathlib import Path

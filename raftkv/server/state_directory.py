@@ -1,7 +1,5 @@
 """Choosing the data directory of a node that systemd gives a state directory. See systemd.exec(5)."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Readiness and the status line of a systemd service with ``Type=notify``. See sd_notify(3)."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket

@@ -1,7 +1,5 @@
 """A worker thread for disk I/O that must block neither the event loop nor the WAL writer thread."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Callable

@@ -7,8 +7,6 @@ nodes, which ``redirect_logs_to_trace`` counts.
 A probe that is never hit means that its scenario went untested. ``find_missed_probes`` lists such probes.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Mapping
 from contextlib import AbstractContextManager

@@ -1,7 +1,5 @@
 """Runs simulations by seed, optionally in parallel processes, and reports their results."""
 
-from __future__ import annotations
-
 import gc
 import os
 import traceback

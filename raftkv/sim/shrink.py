@@ -1,7 +1,5 @@
 """Test case shrinking: reduces a failing run to the faults that cause the failure, for a readable trace."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 from raftkv.sim.report import SimulationReport, simulate_seed

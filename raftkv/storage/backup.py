@@ -4,8 +4,6 @@ A backup uses the snapshot file format, but may have any file name. It is used o
 been verified.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Callable, Collection, Iterator
 from dataclasses import dataclass

@@ -13,8 +13,6 @@ The log consists of segment files and a *manifest*, which records where the log 
 *incarnation* (a counter of its starts).
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import closing, suppress

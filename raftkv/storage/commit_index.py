@@ -10,8 +10,6 @@ notices.
 A record in the log would delay writes, and need a new feature level.
 """
 
-from __future__ import annotations
-
 import struct
 from pathlib import Path
 

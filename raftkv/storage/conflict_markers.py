@@ -4,8 +4,6 @@ Supervisors restart a node that exits, and the new process wouldn't know about t
 existence matters. Its text describes the conflict to the operator.
 """
 
-from __future__ import annotations
-
 from contextlib import closing, suppress
 from enum import StrEnum
 from pathlib import Path

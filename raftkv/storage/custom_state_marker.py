@@ -5,8 +5,6 @@ discard them. The log can't replace the marker, because an ordinary cluster's lo
 command. Such a cluster must still start and take snapshots.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from raftkv.base.exit_codes import EXIT_CONFIG

@@ -5,8 +5,6 @@ on the directory and on its ``LOCK`` file are released when the process exits, s
 lock.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from contextlib import suppress

@@ -6,8 +6,6 @@ replaced the log. After a repair, the node gets the missing data from the other 
 on the marker: without it, startup repairs the same gap, but reports it as corruption.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from raftkv.storage.files import FileSystem, is_out_of_space

@@ -5,8 +5,6 @@ raised as plain ``OSError``. A failed ``append`` or ``sync`` leaves the file in 
 is never simply retried ("Can applications recover from fsync failures?", ATC'20).
 """
 
-from __future__ import annotations
-
 import errno
 from pathlib import Path
 from typing import NamedTuple, Protocol

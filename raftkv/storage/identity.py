@@ -8,8 +8,6 @@ The file is written before the node first contacts a peer, when it joins a clust
 is always replaced atomically.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Mapping

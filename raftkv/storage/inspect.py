@@ -10,8 +10,6 @@ where the log ends. A node's *incarnation* counts its starts.
 The directory is not locked. If a node is running in it, a write in progress may show up as a torn tail.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from dataclasses import asdict, dataclass
 from pathlib import Path

@@ -15,8 +15,6 @@ outgrows its bound, and on graceful shutdown.
 - If the manifest itself is corrupt or missing, the log is trusted unless it ends in the middle of a batch.
 """
 
-from __future__ import annotations
-
 import struct
 from contextlib import closing
 from dataclasses import dataclass

@@ -5,8 +5,6 @@ cancel that work, and losing the marker only repeats it. Both functions raise ``
 fails.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from raftkv.storage.files import FileSystem

@@ -12,8 +12,6 @@ Recovery never guesses. It raises ``FatalNodeError`` with the file and offset, u
 - If the oldest segments were removed, the first remaining segment records where in the log it starts.
 """
 
-from __future__ import annotations
-
 import gc
 from bisect import bisect_right
 from collections.abc import Iterator

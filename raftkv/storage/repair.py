@@ -36,8 +36,6 @@ The rest of the system stays safe too:
   or more corruption.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path

@@ -13,8 +13,6 @@ else after the next COMMIT record. Resuming at any valid-looking record would be
 part of a client's value.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path

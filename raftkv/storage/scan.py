@@ -29,8 +29,6 @@ Space is preallocated (``files.py``), so a segment may end in zeros. This module
 single file. Truncation of the log is detected afterwards, by ``manifest.py``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple

@@ -10,8 +10,6 @@ snapshot that covers the old ones, before it removes them and the older snapshot
 replaced if it was the newest. A new manifest comes with a new segment, and the identity file is rewritten.
 """
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Callable, Iterator
 from contextlib import closing

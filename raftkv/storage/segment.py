@@ -10,8 +10,6 @@ A segment is a header followed by WAL batches: groups of records that are writte
   versions can distinguish a newer format from corruption.
 """
 
-from __future__ import annotations
-
 import errno
 import re
 import struct

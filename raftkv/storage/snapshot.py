@@ -27,8 +27,6 @@ directory). It therefore can't be torn by a crash, and any error in it is corrup
 any chunk until they have read the END record.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager, suppress

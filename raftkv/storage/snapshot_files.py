@@ -4,8 +4,6 @@ Snapshots are written on a different thread from the WAL, so that their fsyncs d
 corrupt file is *quarantined* by adding ``QUARANTINE_SUFFIX`` to its name.
 """
 
-from __future__ import annotations
-
 import re
 from itertools import count
 from pathlib import Path

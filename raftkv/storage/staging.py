@@ -12,8 +12,6 @@ performs steps 2 to 4, and resumes them after a crash:
 4. The new files are moved from ``installing/`` into the data directory.
 """
 
-from __future__ import annotations
-
 import re
 import shutil
 from contextlib import suppress

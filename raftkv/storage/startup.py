@@ -15,8 +15,6 @@ it extends. The log's *boundary* is the position just before its first entry. Me
 - No file is modified until all checks have passed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path

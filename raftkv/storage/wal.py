@@ -39,8 +39,6 @@ The module uses no threads or clocks. The server calls it from ``disk.WalWriterT
 calls it directly.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """``LocalCluster``: real node processes on this machine, for tests."""
 
-from __future__ import annotations
-
 import atexit
 import os
 import shutil

@@ -6,8 +6,6 @@ to all other endpoints. It is ``allowed_endpoints.allowlist``: comma-separated U
 is off.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager

@@ -3,8 +3,6 @@
 The plugin stores them in ``current``. It imports this module on every pytest run, so imports must stay cheap.
 """
 
-from __future__ import annotations
-
 import re
 import sys
 from collections.abc import Callable

@@ -5,8 +5,6 @@ with fewer and fewer faults, as long as it still fails. Its report contains the 
 account of the run) and instructions for replaying it. See docs/guide/testing.md.
 """
 
-from __future__ import annotations
-
 import functools
 import gc
 import inspect

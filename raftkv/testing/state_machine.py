@@ -1,7 +1,5 @@
 """A determinism and snapshot check for custom state machines: user code that raftkv replicates."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable
 from typing import Any
 

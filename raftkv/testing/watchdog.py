@@ -4,8 +4,6 @@ The nodes join the watchdog's process group, and the watchdog kills its own grou
 restarted nodes, and needs no process ids, which could be stale.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 from collections.abc import Iterator

@@ -12,8 +12,6 @@ uvloop's own server also accepts only one connection per iteration, which delays
 together.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import socket

@@ -5,8 +5,6 @@ identifies a node, and then carries frames of *envelopes*: messages with their s
 Large messages use a *bulk* link, and all others the *main* link.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from typing import Protocol

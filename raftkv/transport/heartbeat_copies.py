@@ -15,8 +15,6 @@ If only the leader's main links stall, as with a wrong MTU, the copies delay the
 they are ignored. A main link that still delivers a few KiB per second counts as slow, and is kept.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from math import inf

@@ -9,8 +9,6 @@ its data directory, a number that increases with each start, and a random id. An
 once the Raft log records it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container
 from dataclasses import dataclass
 from enum import Enum, IntEnum

@@ -1,7 +1,5 @@
 """Size limits, timeouts and reconnect backoff for peer connections."""
 
-from __future__ import annotations
-
 import random
 from dataclasses import dataclass
 

@@ -9,8 +9,6 @@ themselves within milliseconds, so idle connections can neither lock them out no
 descriptors.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from functools import partial

@@ -1,7 +1,5 @@
 """Rate limiting for log messages about rejected connections, which the remote end retries every second."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Hashable
 

@@ -3,8 +3,6 @@
 This package imports no other raftkv package.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Collection
 

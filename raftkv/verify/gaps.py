@@ -8,8 +8,6 @@ last changed at revision 3, it must be a put of "a".
 Used by ``revisions.py``.
 """
 
-from __future__ import annotations
-
 import math
 from bisect import bisect_left, bisect_right
 from collections import defaultdict

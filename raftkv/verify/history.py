@@ -8,6 +8,7 @@ The store's *revision* counts its changes. A key's ``create_revision`` and ``mod
 at which it was created and last changed.
 """
 
+# ``jsonl`` chooses the parser of each field by the text of its annotation.
 from __future__ import annotations
 
 import math

@@ -4,8 +4,6 @@ Parsing is strict, so that a typo can't silently disable a check. An unknown, mi
 ``BadHistory`` with the line number.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import json
 import math

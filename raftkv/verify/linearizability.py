@@ -20,8 +20,6 @@ locality). A list page counts as a read of each key that it covers. The ``revisi
 reads are from a single point in time, and that stale reads show a past state.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections import Counter, defaultdict

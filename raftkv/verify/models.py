@@ -12,8 +12,6 @@ The store's *revision* counts the changes to all keys. States are hashable and n
 about times or the order of operations.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Callable, Collection, Hashable
 from typing import Any, NamedTuple, Protocol

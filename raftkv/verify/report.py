@@ -4,8 +4,6 @@ A report shows a timeline of the *culprits* (the operations that can't be explai
 on the same keys. It doesn't depend on which check produced the verdict.
 """
 
-from __future__ import annotations
-
 import html
 import math
 import textwrap

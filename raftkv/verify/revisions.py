@@ -15,8 +15,6 @@ be absent at revision 6, if no write reported revision 5 and a delete of that ke
 ``linearizability`` checks such cases more strictly, one key at a time.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, insort
 from collections import deque
 from collections.abc import Collection, Iterable

@@ -1,7 +1,5 @@
 """The result types of the linearizability checks."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from enum import StrEnum
 

@@ -1,7 +1,5 @@
 """Log capture for in-process nodes."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterator, MutableMapping
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """A fixture that keeps requests to real nodes from timing out on a busy machine."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

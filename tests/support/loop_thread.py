@@ -1,7 +1,5 @@
 """A real event loop in a thread, for system tests whose clients block or are other programs."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import threading

@@ -1,7 +1,5 @@
 """Files that can only be read once."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager

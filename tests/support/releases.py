@@ -5,8 +5,6 @@ named after. Never change the files of a release. Only the last one keeps its ``
 is from a build before 0.1.
 """
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """A real S3 server for tests: MinIO, on a free port."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -5,8 +5,6 @@ with ``--deep`` and ``--system``, or ``50`` for a long search. Up to 1, every ru
 Above 1, Hypothesis draws new examples in every run, and prints how to reproduce a failure.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterable
 from typing import Any

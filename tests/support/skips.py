@@ -1,7 +1,5 @@
 """The ``--no-skips`` option: in the full run, a skipped test counts as a failure."""
 
-from __future__ import annotations
-
 from collections.abc import Generator
 
 import pytest

@@ -7,8 +7,6 @@ Async tests run on this loop as on any other. Synchronous tests use the ``loop``
 while the test blocks: in ``run``, in ``skip``, or on a socket returned by ``connect``.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import io

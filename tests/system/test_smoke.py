@@ -3,8 +3,6 @@
 ``scripts/e2e versions`` also runs them with other versions of Python and of the libraries.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import subprocess

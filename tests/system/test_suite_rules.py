@@ -1,7 +1,5 @@
 """Tests for the test suite's own rules, using a nested pytest run on tests that break them."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Fixtures and hooks that run unit tests in virtual time, and forbid real sockets, processes and threads."""
 
-from __future__ import annotations
-
 import gc
 import sys
 import threading

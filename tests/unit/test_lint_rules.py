@@ -5,8 +5,6 @@ violating sample, to prove that it can fail. The rules for imports between packa
 import-linter.
 """
 
-from __future__ import annotations
-
 import ast
 import re
 from collections.abc import Callable, Iterator

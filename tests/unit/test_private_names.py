@@ -3,8 +3,6 @@
 A private attribute must be defined by raftkv, and by no external base class of the class that uses it.
 """
 
-from __future__ import annotations
-
 import ast
 import inspect
 import pkgutil

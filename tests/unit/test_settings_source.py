@@ -1,7 +1,5 @@
 """Tests for ``RaftkvSettingsSource``, which loads pydantic-settings fields from keys."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Annotated, Any
 

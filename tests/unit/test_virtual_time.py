@@ -1,7 +1,5 @@
 """Tests for the virtual-time event loop of unit tests, and its simulated connections."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 

@@ -3,8 +3,6 @@
 It plays in real time. Captions replace the dashboard's header and summary. A client writes before each frame.
 """
 
-from __future__ import annotations
-
 import argparse
 import io
 import time

@@ -8,8 +8,6 @@ nearly empty at the first measurement. The Raft log also grows during snapshots,
 that peak.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import statistics

@@ -5,8 +5,6 @@ stale read of a new write through a follower, with ``min_revision``. CPU time is
 nodes together. With ``--write``, the table goes into docs/reference/benchmarks.md.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import statistics

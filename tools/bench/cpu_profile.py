@@ -5,8 +5,6 @@ innermost frame that matches one of ``COMPONENTS``. CPU time per thread comes fr
 load generator.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import os

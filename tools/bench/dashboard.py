@@ -5,8 +5,6 @@ Goals, on an idle machine: the page shows a leader crash within a second. Ten op
 actions under Lessons, a step takes under 100 ms.
 """
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import time

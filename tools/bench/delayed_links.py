@@ -7,8 +7,6 @@ such a link four times.
 This process has a direct link to every host, so it acts as a client at the site of the node that it calls.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -3,8 +3,6 @@
 Goal, for a million keys on 2 cores: under 60 s, and under 1.5 GB of memory in each process.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import re

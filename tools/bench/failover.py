@@ -11,8 +11,6 @@ between two acknowledgements can be shorter, because earlier writes may still co
 to 10 s.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import random

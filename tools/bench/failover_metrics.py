@@ -7,8 +7,6 @@
 The same metrics before the fault give the machine's baseline.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from itertools import pairwise

@@ -1,7 +1,5 @@
 """The table and the plot of scripts/bench failover, for docs/reference/benchmarks.md."""
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Mapping
 from statistics import mean, median

@@ -4,8 +4,6 @@ For a partition, every node runs in its own network namespace, where iptables dr
 and the other nodes. Clients, outside, still reach every node.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

@@ -6,8 +6,6 @@ One client writes, with pauses of a second. The published figures are for CUBIC,
 control.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import random

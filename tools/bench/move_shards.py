@@ -5,8 +5,6 @@ the other group and back. Requests are sent at a fixed rate (``open_loop``). Nod
 machine.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import itertools

@@ -10,8 +10,6 @@ median of each second is below 50 ms, or below three times that before the pause
 the 4 s before the pause, and of 20 to 24 s after it.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import os

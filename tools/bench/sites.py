@@ -7,8 +7,6 @@ its local node. A failover's figure is the latency of a write at another node, a
 one.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import random

@@ -6,8 +6,6 @@ The nodes start with snapshots written by this program, which is faster than a m
 clients share this machine.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import random

@@ -4,8 +4,6 @@ Keys have 16 bytes and are in random order, values have 64 bytes, and a batch ha
 thread's CPU time. "Longest" refers to a single batch, chunk or collection.
 """
 
-from __future__ import annotations
-
 import argparse
 import gc
 import os

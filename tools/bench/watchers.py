@@ -4,8 +4,6 @@ The cluster has three nodes. Each watcher watches its own key, which is never wr
 alternately without and with watchers.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import statistics

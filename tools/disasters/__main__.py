@@ -3,8 +3,6 @@
 Prints the story of each run that ends badly, and reduces the first to the events that its faults need.
 """
 
-from __future__ import annotations
-
 import argparse
 import math
 import shutil

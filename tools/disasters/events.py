@@ -1,7 +1,5 @@
 """The disasters and operators' mishaps."""
 
-from __future__ import annotations
-
 import json
 import random
 import signal

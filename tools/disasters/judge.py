@@ -1,7 +1,5 @@
 """Checks what is true of the nodes and their disks, and whether raftkv's reports agree."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Sequence

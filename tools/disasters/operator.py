@@ -4,8 +4,6 @@ They also know what a human would: how many voters they want, whether a volume s
 can be switched on, and whether a recovery was a mistake.
 """
 
-from __future__ import annotations
-
 import re
 import signal
 import time

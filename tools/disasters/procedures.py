@@ -1,7 +1,5 @@
 """The procedures of the operations guide, which both the events and the operator carry out."""
 
-from __future__ import annotations
-
 import json
 import signal
 from collections.abc import Sequence

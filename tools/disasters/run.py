@@ -3,8 +3,6 @@
 The plan is deterministic. The nodes' timing isn't, so a replay may differ.
 """
 
-from __future__ import annotations
-
 import gc
 import importlib
 import os

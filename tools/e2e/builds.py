@@ -5,8 +5,6 @@ the directory from which it has imported raftkv, and ``Build`` checks the code i
 that fails raises ``AssertionError``.
 """
 
-from __future__ import annotations
-
 import asyncio
 import io
 import json

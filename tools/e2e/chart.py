@@ -7,8 +7,6 @@ network, with its DNS, and needs kubectl, helm and minio. "install" and "restore
 steps but "install" use what an earlier run has left there.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

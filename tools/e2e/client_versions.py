@@ -3,8 +3,6 @@
 The client of the last release must work with this checkout's nodes, and the other way round.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 from collections.abc import Sequence

@@ -4,8 +4,6 @@ The test kills, pauses and partitions the leader, removes one volume, removes tw
 five nodes. A sharded store also loses a volume. ``docker.sh`` tests the first startup.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -7,8 +7,6 @@ With ``--power-cut``, each node has its own file system, which loses its unsynce
 control run comes first: nodes that don't sync must lose writes, or the power cuts would prove nothing.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import random

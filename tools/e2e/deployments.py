@@ -4,8 +4,6 @@ Each worker is a process that only calls ``work``, with the default options. Its
 down for a while. The service must see each job succeed exactly once, and each worker must exit with 0.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import sys

@@ -1,7 +1,5 @@
 """A new Django project with tasks, raftkv and PostgreSQL."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import sys

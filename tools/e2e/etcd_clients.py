@@ -9,8 +9,6 @@ sure to lose their connection. Rust uses the third node, because its binding can
 support elections either.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import shutil

@@ -1,7 +1,5 @@
 """Test CoreDNS and Traefik against raftkv across a kill -9 of the leader. Missing programs are skipped."""
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

@@ -4,8 +4,6 @@ First their node loses quorum. Then the clients are suspended while more data is
 buffers can hold.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import signal

@@ -4,8 +4,6 @@ The worker must log the failures, and an alert must fire on the nodes' metrics. 
 traceback and retries all failed tasks. In a second round, automatic retries replace the manual recovery.
 """
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import time

@@ -3,8 +3,6 @@
 It needs kubeadm and kube-apiserver on PATH: ``micromamba create -p DIR -c conda-forge kubernetes``.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

@@ -7,8 +7,6 @@ A lease must survive even if its TTL is shorter than the deletion. The lock uses
 client considers a lock lost if no renewal is acknowledged within the TTL.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import time

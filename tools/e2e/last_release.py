@@ -1,7 +1,5 @@
 """Print the last release and its commit. If the checkout lacks that commit, explain why and exit with 3."""
 
-from __future__ import annotations
-
 import sys
 
 from scripts.release import REPOSITORY, ReleaseError, find_release_commit, previous_release

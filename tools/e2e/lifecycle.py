@@ -5,8 +5,6 @@ entries after it, while the load continues. No request through a running node ma
 node must hold the last acknowledged value of every key.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import shutil

@@ -4,8 +4,6 @@ A power cut discards data that the kernel hasn't written to the device. The driv
 simulated.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import struct

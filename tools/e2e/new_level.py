@@ -1,7 +1,5 @@
 """The checks of ``upgrade.py`` for what the checkout's feature level has added."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Any
 

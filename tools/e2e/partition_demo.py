@@ -3,8 +3,6 @@
 ``scripts/e2e partition-demo`` prints the results, and ``test_consistency.py`` checks them.
 """
 
-from __future__ import annotations
-
 import asyncio
 import tempfile
 from collections.abc import Mapping

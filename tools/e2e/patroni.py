@@ -4,8 +4,6 @@ Throughout, the test sends inserts to every server and polls its role. No acknow
 there may never be two primaries. Patroni uses its default timeouts, so this takes a few minutes.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import itertools

@@ -1,7 +1,5 @@
 """Helpers to locate the PostgreSQL binaries and run a server."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

@@ -1,7 +1,5 @@
 """Helpers to run external programs alongside a cluster, with their files and logs in its directory."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -7,8 +7,6 @@ paths are replaced, and the other nodes are added. Each proxy must:
 - pass on a client's disconnect, so that a paused node doesn't apply an abandoned write.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import os

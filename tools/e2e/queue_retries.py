@@ -4,8 +4,6 @@ Such a request needs a second write, with a derived idempotency key. Each reques
 of the clients do, and increments a counter of its own if it can carry writes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import re

@@ -9,8 +9,6 @@ counter, whose final value must be 1. Workers must not claim jobs during the pau
 with a replacement must apply once if it is retried at a node of the other build (``queue_retries.py``).
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

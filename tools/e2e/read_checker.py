@@ -5,8 +5,6 @@ every read that had completed by then, at any node. Revisions are per group, so 
 must have the same hash tag.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from contextlib import closing, suppress

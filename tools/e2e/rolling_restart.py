@@ -6,8 +6,6 @@ signal until the node has caught up. Gaps are measured separately during shutdow
 during startup, and over an equally long baseline period after the restart.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import itertools

@@ -7,8 +7,6 @@ It needs Docker 20.10 or newer. The containers aren't privileged, but systemd ne
 mounts, so they are no security boundary.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -3,8 +3,6 @@
 A single ``raftkv rollback`` through the new node must then restore every byte.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import shutil

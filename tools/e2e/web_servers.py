@@ -11,8 +11,6 @@ The nodes' metrics must show that calls use WebSockets if and only if the proxy 
 check lets nginx close idle sockets.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

@@ -3,8 +3,6 @@
 ``crash-all`` starts it as ``python -m tools.e2e.with_frequent_merges serve ...``.
 """
 
-from __future__ import annotations
-
 from unittest import mock
 
 from raftkv.archive import key_index

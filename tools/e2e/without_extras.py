@@ -5,8 +5,6 @@ much of their code only when they run, so ``--help`` wouldn't reveal a missing d
 behave as usual, or say which extra it needs. A command that isn't run here fails the check.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import shlex

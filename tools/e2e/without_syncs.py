@@ -4,8 +4,6 @@ It survives kill -9 but loses writes in a power cut, so it is the negative contr
 ``crash-all --power-cut``.
 """
 
-from __future__ import annotations
-
 import os
 from unittest import mock
 

@@ -1,7 +1,5 @@
 """The command line of ``./scripts/explore``."""
 
-from __future__ import annotations
-
 import argparse
 import gc
 import sys

@@ -1,7 +1,5 @@
 """Checks one scope, and reports the result."""
 
-from __future__ import annotations
-
 import gc
 import sys
 import time

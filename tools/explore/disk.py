@@ -1,7 +1,5 @@
 """A model of a node's durable state. It stands in for the WAL, the snapshot files and their repair."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from raftkv.consensus.types import (

@@ -4,8 +4,6 @@ A cluster has millions of states, but each server has only thousands. So the rea
 of a server's state and an event. The search only combines these cached results, which takes microseconds.
 """
 
-from __future__ import annotations
-
 import pickle
 from collections.abc import Hashable, Iterator
 from functools import cache

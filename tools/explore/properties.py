@@ -4,8 +4,6 @@ They speak of the past, which the nodes may have forgotten. So each state of the
 ``History``, which only the checker sees.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from raftkv.consensus.types import Entry, EntryKind, LogEnd, NodeId, Term

@@ -6,8 +6,6 @@ and a perfect network: once all of them, and once without each one. Unlike the s
 from there.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from random import Random

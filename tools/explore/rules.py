@@ -1,7 +1,5 @@
 """The rules that ``--without`` can remove. Each has a mutant, which patches the real code."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import NamedTuple
 

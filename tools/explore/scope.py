@@ -1,7 +1,5 @@
 """A ``Scope`` is a prepared situation, and the bounds on what may happen from there."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from itertools import cycle

@@ -1,7 +1,5 @@
 """All scopes. Each is small enough to be searched completely, and is built around one goal."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from math import inf
 

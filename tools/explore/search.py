@@ -5,8 +5,6 @@ bad step that it finds ends a *shortest* counterexample. Many runs lead to the s
 only once. That is why a search of a million states covers far more than a million runs.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Hashable, Iterable
 
 

@@ -4,8 +4,6 @@ Time would make the states endless, so there is none: all timeouts are zero, and
 election or heartbeat timer can then fire at any step, which allows more orders of events than real ones do.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from math import inf

@@ -1,7 +1,5 @@
 """Tells a counterexample in plain words, with each node's log after each step."""
 
-from __future__ import annotations
-
 import copy
 import textwrap
 from collections.abc import Callable, Iterable, Iterator

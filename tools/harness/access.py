@@ -4,8 +4,6 @@ Clients use TLS if ``RAFTKV_TEST_CA`` is set, and send the token in ``RAFTKV_TES
 processes inherit both variables.
 """
 
-from __future__ import annotations
-
 import os
 import ssl
 from functools import cache

@@ -1,7 +1,5 @@
 """Chromium and playground helpers, for the dashboard tests and ``scripts/bench dashboard``."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 from collections.abc import Iterator

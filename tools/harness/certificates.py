@@ -1,7 +1,5 @@
 """Test certificates, created once per process."""
 
-from __future__ import annotations
-
 import atexit
 import os
 import shutil

@@ -5,8 +5,6 @@
 - All processes are killed at the end of a test. A traceback in a node's log fails the test.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,7 +1,5 @@
 """A raw HTTP/1.1 connection to one node. Unlike an HTTP library, it never retries a request."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Mapping

@@ -4,8 +4,6 @@ The probe and mount functions return the reason why this machine can't inject a 
 module is also used without pytest.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """Configurations and common requests for nodes that run in the test's process."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path

@@ -4,8 +4,6 @@ They let tests specify the format independently of ``raftkv.state_machine.comman
 commands.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import Any
 

@@ -4,8 +4,6 @@
 signals, disk and ports, like any other process; only its command line isn't ``raftkv serve``.
 """
 
-from __future__ import annotations
-
 import multiprocessing
 import os
 import subprocess

@@ -9,8 +9,6 @@ format. Every run must return the same number of items, so nothing here may depe
 must leave the existing ones unchanged.
 """
 
-from __future__ import annotations
-
 import json
 from contextlib import closing
 from pathlib import Path

@@ -7,8 +7,6 @@ Every key is written once, by one request that is never retried. So afterwards:
 - there are no other keys.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import json

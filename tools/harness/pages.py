@@ -1,7 +1,5 @@
 """Functions for reading and parsing documentation pages."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -3,8 +3,6 @@
 Time is simulated: each scrape takes one interval, and a test advances by minutes by repeating a scrape.
 """
 
-from __future__ import annotations
-
 import json
 import subprocess
 from collections.abc import Mapping

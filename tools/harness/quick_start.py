@@ -4,8 +4,6 @@ It needs only the standard library. As a program, it runs the steps with Docker.
 for Compose, and the first of the three ports that Compose will publish.
 """
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Clusters whose nodes are connected through relays, so that tests can partition the network."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from pathlib import Path

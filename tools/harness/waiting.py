@@ -1,7 +1,5 @@
 """Functions that poll for a condition, and the deadline that all tests share."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import time

@@ -1,7 +1,5 @@
 """A counter that verifies WebSocket use, because a client silently falls back to REST."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from raftkv.client.base_client import BaseClient

@@ -1,7 +1,5 @@
 """A small custom state machine."""
 
-from __future__ import annotations
-
 
 class WordListMachine:
     """A state machine that stores words and rejects duplicates."""

@@ -4,8 +4,6 @@ It has the faults of ``queue_run.py``, whose workers have too few slots for batc
 of a batch are cancelled, have invalid writes, or are interrupted. That must not affect the other members.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from functools import partial

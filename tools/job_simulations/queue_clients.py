@@ -1,7 +1,5 @@
 """Queue producers and workers that report their actions to the model."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Awaitable, Callable

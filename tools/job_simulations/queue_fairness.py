@@ -4,8 +4,6 @@ With odd seeds, the two queues are in different groups. The backlogs in ``queue_
 starve a queue.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import nullcontext
 from unittest.mock import patch

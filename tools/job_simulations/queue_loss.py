@@ -3,8 +3,6 @@
 ``queue_run.py`` rarely reaches this state: a retry fetches the delivery, or the lease soon expires anyway.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 from raftkv import AsyncQueue

@@ -3,8 +3,6 @@
 The model ignores ``later/`` and ``workers/`` keys. Job ids are unique within a run.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from dataclasses import dataclass, field

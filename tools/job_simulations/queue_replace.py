@@ -4,8 +4,6 @@ It has the faults of ``queue_run.py``, whose model needs unique job ids. Here, e
 and is also written to a key of the producer, from which the model learns the commit order.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 from contextlib import suppress

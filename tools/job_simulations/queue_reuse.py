@@ -3,8 +3,6 @@
 It has the faults of ``queue_run.py``. Each job must become a dead letter, and stay one until it is cancelled.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 from contextlib import nullcontext, suppress

@@ -6,8 +6,6 @@
 - Finally, one node hangs, which must not delay a job for long.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import nullcontext

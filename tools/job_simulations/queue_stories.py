@@ -4,8 +4,6 @@ It has the faults and workers of ``queue_run.py``. In addition, its nodes have a
 clears the queues: during the faults, and afterwards just as a worker claims a new job.
 """
 
-from __future__ import annotations
-
 import asyncio
 from datetime import datetime
 from functools import partial

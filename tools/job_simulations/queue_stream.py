@@ -3,8 +3,6 @@
 ``queue_run.py`` puts too few jobs to run ahead of the clock, and doesn't count log entries.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import AsyncExitStack
 

@@ -3,8 +3,6 @@
 The schedule has retries. Only a pause may cost it a run, and its stray keys must stay unchanged.
 """
 
-from __future__ import annotations
-
 import json
 from datetime import datetime
 from itertools import groupby

@@ -6,8 +6,6 @@ one more pause, trigger and resume.
 In a second simulation, slow retries delay a schedule with ``missed="skip"``.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextlib import nullcontext, suppress

@@ -1,7 +1,5 @@
 """Mutants of WebSocket call multiplexing, for ``table.py``. The shared-client scenario detects them."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any

@@ -4,8 +4,6 @@ The simulator's invariant checks are off by default, because they model neither 
 that random runs never reach. A script instead checks the behavior that clients and operators observe.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Mutants of the rules of cluster time, for ``table.py``."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from raftkv.consensus import core as core_module

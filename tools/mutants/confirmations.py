@@ -1,7 +1,5 @@
 """Mutants and scenarios for writes confirmed by all members, for ``table.py``."""
 
-from __future__ import annotations
-
 import asyncio
 
 from raftkv.consensus.follower import FollowerHandler

@@ -1,7 +1,5 @@
 """Scenarios with targeted corruption on several nodes, and mutants of its repair. Invariant checks are on."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from pathlib import Path

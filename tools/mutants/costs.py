@@ -1,7 +1,5 @@
 """Mutants of command work budgets and client-generated idempotency keys, for ``table.py``."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

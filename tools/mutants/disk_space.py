@@ -1,7 +1,5 @@
 """Mutants of the recovery from a full disk, and their scenarios, for ``table.py``."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from raftkv.consensus.health import LocalHealthTracker

@@ -1,7 +1,5 @@
 """Scenarios in which heartbeats, reads or lease grants must not wait behind entries."""
 
-from __future__ import annotations
-
 from raftkv.consensus.types import RaftLimits, RaftTiming
 from tools.mutants.cluster import ScriptedCluster, checked_scenario
 from tools.mutants.races import SETTLE_MS

@@ -1,7 +1,5 @@
 """Mutants of the history and its archives, for ``table.py``."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import apsw

@@ -1,7 +1,5 @@
 """Mutants of member identity checks and cluster bootstrap. Each removes one rule."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from raftkv.consensus import membership as membership_module

@@ -4,8 +4,6 @@ In each scenario, a client writes to the leader continuously, and one follower l
 request that then depends on that follower must be served as if the follower had never been idle.
 """
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from typing import Any

@@ -4,8 +4,6 @@ The seed selects Paxos, Raft or Zab. See ``docs/internals/design.md#member-ident
 rules.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 from unittest.mock import patch

@@ -1,7 +1,5 @@
 """Mutants of the state machine, and of cluster time, for ``table.py``."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from copy import copy
 from typing import Any

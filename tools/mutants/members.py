@@ -1,7 +1,5 @@
 """Mutants of membership changes, for ``table.py`` and the golden scripts. Each removes one rule."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from raftkv.consensus import changes as changes_module

@@ -1,7 +1,5 @@
 """Mutants of ``consensus/variants/paxos.py`` and the code that it relies on, for ``table.py``."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Scenarios for races that random runs rarely reach. The seed only varies the timing and the leader."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from unittest.mock import patch
 

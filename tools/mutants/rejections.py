@@ -4,8 +4,6 @@ The program has one process for each type of long-running operation. Once an ope
 rejection must not terminate it, and all operations must resume after the faults.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Awaitable, Callable

@@ -1,7 +1,5 @@
 """Scenarios that random runs never reach. The seed only varies the timing and the leader."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace

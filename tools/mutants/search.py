@@ -4,8 +4,6 @@ For each mutant, it simulates clusters until a run fails, and prints how many se
 fails, either the safeguard is useless or the simulator has a gap, and the exit code is 1.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -3,8 +3,6 @@
 The new node uses the real client, and the members serve the real REST API.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial

@@ -1,7 +1,5 @@
 """Mutants of taking, installing and starting from snapshots, for ``table.py``."""
 
-from __future__ import annotations
-
 from itertools import count
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Mutants of leadership transfers, for ``table.py``."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from raftkv.consensus.election import RaftElection

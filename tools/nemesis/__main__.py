@@ -1,7 +1,5 @@
 """``scripts/e2e nemesis``: run rounds with random faults, and print a report."""
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

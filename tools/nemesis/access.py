@@ -5,8 +5,6 @@ Each of their requests must be rejected, or find the store unavailable. No key t
 exist. The clients of all other workloads authenticate as an ordinary user.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections import Counter

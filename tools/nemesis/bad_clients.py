@@ -4,8 +4,6 @@ Requests may fail for any reason, since the node may be down or partitioned. But
 budget must never succeed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import socket

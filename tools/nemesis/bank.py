@@ -7,8 +7,6 @@ must be equal. Transfers don't change the total, so all reads of the accounts at
 same sum.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import Counter, defaultdict

@@ -1,7 +1,5 @@
 """The certificates of a round's nodes, which are replaced while the nodes run, and the root token."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Sequence
 from pathlib import Path

@@ -4,8 +4,6 @@ The change log must be the same on every node, and match the responses that clie
 workloads are checked against it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 from bisect import bisect_right

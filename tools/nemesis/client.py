@@ -1,7 +1,5 @@
 """Base classes for clients that spread their requests over all nodes, and helpers for client processes."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import math

@@ -1,7 +1,5 @@
 """Disk faults of running nodes."""
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """A log of the injected faults, beside the nodes' logs and with the same time format."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 from pathlib import Path
 

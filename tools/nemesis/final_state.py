@@ -4,8 +4,6 @@ All nodes must agree on the members and have the same data, and every acknowledg
 listings are also part of the history, which the linearizability checker compares with all writes.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from collections.abc import Mapping, Sequence

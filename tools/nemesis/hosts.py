@@ -4,8 +4,6 @@ There is one more host than the cluster has nodes. A node stays on its host whil
 node with another id may take over the host. Network faults affect hosts, whichever nodes run there.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from pathlib import Path
 

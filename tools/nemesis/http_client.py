@@ -5,8 +5,6 @@ no response, its outcome is unknown. Times are from ``time.monotonic``, which al
 share. A response that the API doesn't define for the request (400, 500) is a bug: ``UnexpectedResponse``.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Mapping

@@ -5,8 +5,6 @@ A lease must not expire before its TTL has passed since the last successful gran
 or it sees a revision at or after the deletion of the lease's key. At the end, all leases must have expired.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections import Counter, defaultdict

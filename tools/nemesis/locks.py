@@ -9,8 +9,6 @@ Writes go to a key that stores the last writer's token. A transaction compares t
 holder's token, and reject tokens that are older than the last writer's.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections import Counter, defaultdict

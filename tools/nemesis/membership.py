@@ -5,8 +5,6 @@ that fail transiently (no leader or quorum, another change in progress) are retr
 isn't complete after ``CHANGE_DEADLINE_S`` is a bug: no fault lasts that long.
 """
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import sys

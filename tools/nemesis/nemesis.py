@@ -8,8 +8,6 @@
 - Only one fault at a time changes the membership, and it preserves the member count.
 """
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import signal

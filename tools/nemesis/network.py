@@ -5,8 +5,6 @@ over. With relays, blocking (a, b) blocks the connections that a opens to b's pe
 all packets from a to b.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import os

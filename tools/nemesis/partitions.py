@@ -5,8 +5,6 @@ fencing tokens. In the order of these observations, the tokens of a partition mu
 two owners, the tokens would alternate. Late writes with a former owner's token must be rejected.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -3,8 +3,6 @@
 Tests must not depend on it. To wait for a condition, poll it with a deadline.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 

@@ -7,8 +7,6 @@ drawn from a shuffled deck, so that even a short run covers all of them.
 The targets of a fault are *ranks*: 0 is the current leader, and the other nodes follow in name order.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Collection, Iterator, Set
 from dataclasses import dataclass

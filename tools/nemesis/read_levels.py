@@ -9,8 +9,6 @@ that existed. This module checks that the state was fresh enough. A read must re
 - stale: the highest revision read or written on the same connection, and therefore the same node process.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import time

@@ -5,8 +5,6 @@ from when both it and a majority of each group are serving until it responds. Pr
 separately, since it depends on the machine.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Mapping, Sequence

@@ -1,7 +1,5 @@
 """The results of a run, as a table and as JSON."""
 
-from __future__ import annotations
-
 import os
 from collections import Counter
 from collections.abc import Mapping, Sequence

@@ -4,8 +4,6 @@ It has its own format, because a linearizability history (``raftkv.verify.histor
 operations. Both use times from ``time.monotonic``.
 """
 
-from __future__ import annotations
-
 import json
 import math
 from bisect import bisect_left

@@ -4,8 +4,6 @@ Each problem is added to ``NemesisReport.violations``, and the round continues, 
 complete. All processes, mounts and network namespaces are removed at the end.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

@@ -4,8 +4,6 @@ Their calls use WebSockets and the keys of the single-key clients, and are part 
 ``SharedClientWorkload`` checks everything else immediately: if it raises, the process exits with an error.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import random

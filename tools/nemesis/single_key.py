@@ -8,8 +8,6 @@ Some keys are used all the time. Others belong to an *epoch*, and are replaced e
 checker's search needs short histories per key.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import random

@@ -4,8 +4,6 @@
 127.0.0.1, and a relay couldn't tell them apart.
 """
 
-from __future__ import annotations
-
 import runpy
 import sys
 from functools import partialmethod

@@ -6,8 +6,6 @@ change log's changes in its range, with the correct ids. A progress event must n
 sent.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import random

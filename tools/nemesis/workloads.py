@@ -9,8 +9,6 @@ continue until they receive it. ``check_responses`` and ``check`` check the requ
 ``missing_coverage`` verifies that everything in ``REQUIRED_COVERAGE`` has happened.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import random

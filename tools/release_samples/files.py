@@ -1,7 +1,5 @@
 """What the writers of all samples share."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The writes of a sample with the commands, results and keys that came with feature level 2."""
 
-from __future__ import annotations
-
 from raftkv import Client, Get, Increment, Put, Txn, TxnResult, Value
 
 # The sample's export has a date of expiry, which must stay in the future.

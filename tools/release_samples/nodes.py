@@ -1,7 +1,5 @@
 """Samples that nodes write in this process: etcd's commands, the recipes' keys, and interrupted work."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from collections.abc import Sequence

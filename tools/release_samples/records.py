@@ -6,8 +6,6 @@ field has: if two fields change places, the saved bytes no longer decode to the 
 Never change a sample's name or values, because the releases have saved them. Add another sample instead.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from enum import Enum
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A sample of a snapshot's contents, with etcd's state. ``records.py`` has the rules for samples."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgpack

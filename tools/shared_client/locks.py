@@ -3,8 +3,6 @@
 They manage their leases themselves, because ``AsyncClient.lock`` reads the real clock.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from random import Random

@@ -1,7 +1,5 @@
 """Real clients that record the outcomes of their WebSocket calls as probes."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping
 from http import HTTPStatus

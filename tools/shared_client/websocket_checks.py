@@ -1,7 +1,5 @@
 """Checks of an open WebSocket. They run without faults, so any failed or slow call is a bug."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

@@ -5,8 +5,6 @@ write that was applied twice. Transactions increment a counter, which is checked
 timeouts, and some are cancelled.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Awaitable, Callable

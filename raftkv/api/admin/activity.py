@@ -8,8 +8,6 @@ It uses their REST API, because peer messages don't reach other groups. Metrics 
 keys and users are secret, and too many.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Iterator, Sequence

@@ -6,8 +6,6 @@ Because other containers can't reach that URL, such a node also has an *internal
 of all members.
 """
 
-from __future__ import annotations
-
 from urllib.parse import urlsplit
 
 from raftkv.config import Address

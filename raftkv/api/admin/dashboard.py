@@ -1,7 +1,5 @@
 """The dashboard at ``/ui``, and ``/v1/overview``, which the dashboard polls twice a second."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -4,8 +4,6 @@ A new member starts as a *learner*, which receives the log but doesn't vote. Pro
 *move* a member means to change its peer address.
 """
 
-from __future__ import annotations
-
 from typing import Annotated, Literal
 
 from msgspec import UNSET, Meta, UnsetType

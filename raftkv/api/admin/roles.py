@@ -1,7 +1,5 @@
 """``/v1/roles``: role management for administrators. docs/operations/security.md explains permissions."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from typing import Annotated, Any, ClassVar
 

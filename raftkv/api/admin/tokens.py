@@ -1,7 +1,5 @@
 """``/v1/tokens``: access token management for administrators. A secret is only returned on creation."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 from msgspec import UNSET, Meta, UnsetType

@@ -6,8 +6,6 @@ collective term for users, roles and tokens. See docs/operations/security.md.
 In a sharded store, the home cluster handles account changes and copies them to the other groups.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 from typing import Annotated

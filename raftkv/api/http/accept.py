@@ -3,8 +3,6 @@
 Malformed parts are tolerated. Java's default header, for example, has ``*`` instead of ``*/*``.
 """
 
-from __future__ import annotations
-
 import re
 from functools import lru_cache
 from typing import NamedTuple

@@ -10,8 +10,6 @@ The two pools add up to three quarters of the budget, so that unread large respo
 requests.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import OrderedDict
 from typing import Protocol

@@ -7,8 +7,6 @@ connections are checked for stalls once a second, so requests need no timers for
 megabytes, so a slow reader's progress shows in TCP's acknowledgements long before it shows in our buffers.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import struct

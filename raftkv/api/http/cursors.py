@@ -1,7 +1,5 @@
 """Pagination cursors: opaque strings that mark where the next page of a key range starts."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from raftkv.api.http.limits import ApiLimits

@@ -7,8 +7,6 @@ Watches of the same keys are woken together, so most of them pull the same chang
 also caches the whole *delivery*, and the others needn't visit each change.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Callable, Hashable, Iterable, Sequence
 from typing import Any, Self

@@ -3,8 +3,6 @@
 Both the REST API and etcd's JSON gateway use it.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from http import HTTPStatus

@@ -4,8 +4,6 @@ A *document* is a body, or an object within a body, represented as a msgspec ``S
 natively. In JSON, a bytes field ``NAME`` is sent either as text or as ``NAME_base64``.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Size, time and concurrency limits for requests, connections and streams."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from raftkv.base.text import format_size

@@ -27,8 +27,6 @@ Clients that read slowly keep their reservations, and so delay other large reads
 fairness between users.
 """
 
-from __future__ import annotations
-
 import asyncio
 from math import inf
 

@@ -18,8 +18,6 @@ Over plain HTTP to another machine, browsers omit both headers from a GET for an
 ``response.build_raw_value_headers`` prevents pages from reading those responses.
 """
 
-from __future__ import annotations
-
 import re
 from functools import lru_cache
 from ipaddress import AddressValueError, IPv4Address

@@ -3,8 +3,6 @@
 Only the routes for a single key evaluate preconditions (``rest/conditions.py``).
 """
 
-from __future__ import annotations
-
 from collections.abc import Container, Iterable
 
 from raftkv.errors import BadRequest

@@ -1,7 +1,5 @@
 """The ``Response`` type, and builders for common headers and error responses (RFC 9457 problem details)."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from http import HTTPStatus
 from typing import Annotated, Any, ClassVar

@@ -10,8 +10,6 @@ GET calls, and each other method is unlocked like this:
 A ticket that all nodes accept would need a shared secret, which an open cluster lacks.
 """
 
-from __future__ import annotations
-
 import secrets
 from collections import Counter
 from collections.abc import Iterator

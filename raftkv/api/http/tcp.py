@@ -4,8 +4,6 @@ Only Linux has these interfaces. On other systems, and for transports without a 
 reported.
 """
 
-from __future__ import annotations
-
 import asyncio
 import select
 import socket

@@ -4,8 +4,6 @@ Such a connection is never idle, so it can't be evicted. Without this limit, wat
 connections, and lock out health probes and the very writes that they wait for.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Hashable, Iterator
 from contextlib import contextmanager

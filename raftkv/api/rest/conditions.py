@@ -13,8 +13,6 @@ The store's id is that of its home cluster, so ETags survive sharding and shard 
 cluster has a new id, so earlier ETags no longer match, even for unchanged keys.
 """
 
-from __future__ import annotations
-
 import re
 
 from raftkv.api.http.parameters import MAX_REVISION, flag_param, header_param, integer_param, string_schema

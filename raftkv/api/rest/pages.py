@@ -1,7 +1,5 @@
 """Paginated key reads with memory reservation."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from raftkv.api.http.memory_reservation import ITEM_OVERHEAD_BYTES, MAX_UNRESERVED_BYTES, PAGE_BYTES

@@ -7,8 +7,6 @@ A *group* is one of the Raft clusters of a sharded store. In an unsharded store,
 None, and "this group" is the whole cluster.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Collection, Sequence
 from dataclasses import replace

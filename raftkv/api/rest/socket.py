@@ -3,8 +3,6 @@
 The API calls that a client then sends over the socket are handled by ``api/http/call_socket.py``.
 """
 
-from __future__ import annotations
-
 from aiohttp import web
 
 from raftkv.api.http.exchange import is_websocket_handshake

@@ -1,7 +1,5 @@
 """Conversion of transaction and batch results into REST response documents."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import Annotated, Any, assert_never
 

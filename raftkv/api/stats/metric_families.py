@@ -1,7 +1,5 @@
 """Builders of Prometheus metrics, for ``GET /metrics`` and the features that add to it."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from functools import partial
 from itertools import accumulate

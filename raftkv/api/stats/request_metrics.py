@@ -1,7 +1,5 @@
 """Request counters, latency metrics and error logging."""
 
-from __future__ import annotations
-
 import logging
 from time import perf_counter
 

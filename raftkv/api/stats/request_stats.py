@@ -12,8 +12,6 @@ Requests are counted by user, client address and key prefix. To bound memory, on
 administrators may see the statistics.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections import Counter, defaultdict, deque

@@ -9,8 +9,6 @@ object is written once, with a conditional put that never overwrites. Objects ha
     offset 13: zlib-compressed content
 """
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Sequence
 from contextlib import suppress

@@ -13,8 +13,6 @@ log indexes to 19 digits, timestamps to 15, and chunk numbers to 6.
 Segments may overlap. That is safe because committed entries are identical, whichever process copied them.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field

@@ -7,8 +7,6 @@ Every step is safe to interrupt or to run in two processes concurrently, because
 after it has expired or other objects supersede it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from collections.abc import Set as AbstractSet
 from dataclasses import replace

@@ -5,8 +5,6 @@ cluster has already compacted the next entries, or the latest state depends on l
 gap and resumes from a new snapshot.
 """
 
-from __future__ import annotations
-
 import tempfile
 import threading
 import time

@@ -11,8 +11,6 @@ The same happens for an *archived* object, which is in a storage class such as G
 retrieve it, so it is retained, and expires, like a readable object.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Container, Mapping
 from math import inf

@@ -1,7 +1,5 @@
 """Prometheus metrics and the readiness probe for continuous backups. See docs/reference/metrics.md."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Callable, Iterator, Mapping
 from http import HTTPStatus

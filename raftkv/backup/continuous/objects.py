@@ -4,8 +4,6 @@ A *segment* is an object that holds a range of log entries (a ``LogExcerpt``). A
 catalog of one cluster's objects, and provides their names.
 """
 
-from __future__ import annotations
-
 import os
 from collections import deque
 from collections.abc import Iterable, Iterator

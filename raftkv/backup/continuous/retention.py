@@ -6,8 +6,6 @@ wins. If two concurrent settings have the same generation, the longer retention 
 bucket see a change in their next listing.
 """
 
-from __future__ import annotations
-
 import re
 import threading
 from collections.abc import Callable, Iterable

@@ -9,8 +9,6 @@ The *final writes* are those acknowledged before the stop signal. Copying contin
 restored. All timestamps in this module are values of ``time.monotonic()``.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence

@@ -1,7 +1,5 @@
 """Rate limiting for the warnings of a continuous backup."""
 
-from __future__ import annotations
-
 import re
 import threading
 import time

@@ -1,7 +1,5 @@
 """``raftkv top`` and ``raftkv slow``: the main sources of load, and recent slow requests."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from datetime import datetime
 from typing import Any

@@ -4,8 +4,6 @@ The CA is stored in ``DIR/ca.crt`` and ``DIR/ca.key``. Each node and each user g
 files that it needs: ``ca.crt``, ``tls.crt`` and ``tls.key``.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Sequence
 from datetime import UTC, datetime, timedelta

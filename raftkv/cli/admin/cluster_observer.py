@@ -3,8 +3,6 @@
 This module is sans-I/O: the caller passes in responses and timestamps. It must not use HTTP or print.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Parsing of a file written by ``raftkv export`` or ``consul kv export``."""
 
-from __future__ import annotations
-
 import codecs
 import json
 import re

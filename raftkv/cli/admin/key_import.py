@@ -1,7 +1,5 @@
 """``raftkv import keys``: import a file written by ``raftkv export`` or ``consul kv export``."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from typing import IO, Any, NamedTuple

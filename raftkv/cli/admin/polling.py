@@ -1,7 +1,5 @@
 """Concurrent status requests, with one thread per node so that a hung node doesn't delay the others."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from raftkv import Client, Probe

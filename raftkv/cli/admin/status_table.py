@@ -4,8 +4,6 @@ A node's ``report`` is its status document, or None if the node is unreachable. 
 ``time.monotonic()``.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Mapping, Sequence
 

@@ -1,7 +1,5 @@
 """CLI output for the errors, progress and messages of ``raftkv.backup``."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager

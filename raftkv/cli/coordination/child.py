@@ -15,8 +15,6 @@ The group leader goes first because servers such as Celery stop their workers in
 ``PR_SET_PDEATHSIG`` can't replace the watchdog: it exists only on Linux, and only affects the direct child.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import signal

@@ -3,8 +3,6 @@
 The ``make_*_probe`` functions are click callbacks. They return None if their option wasn't given.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import socket

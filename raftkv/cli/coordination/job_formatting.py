@@ -4,8 +4,6 @@ A *task* is a job whose value is a function call in JSON. A *dead letter* is a f
 retried automatically.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """``raftkv lease ...``: grant, renew, revoke, list and show leases."""
 
-from __future__ import annotations
-
 import click
 
 from raftkv import Client

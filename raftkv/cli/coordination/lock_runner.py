@@ -6,8 +6,6 @@ Each client's queue entry is attached to a lease, and has a ``value`` that other
 ``wait_s`` limits the wait for the lock: 0 means don't wait, and ``inf`` means no limit.
 """
 
-from __future__ import annotations
-
 import sys
 import time
 from concurrent.futures import wait

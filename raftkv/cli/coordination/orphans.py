@@ -3,8 +3,6 @@
 In these roles it inherits processes whose parent has died, and they remain zombies until they are reaped.
 """
 
-from __future__ import annotations
-
 import ctypes  # noqa: TID251
 import os
 import subprocess

@@ -5,8 +5,6 @@ the partitions that a worker currently holds. ``workers`` maps each worker's lea
 value that describes the worker.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator
 from itertools import islice

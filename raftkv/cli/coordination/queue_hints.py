@@ -3,8 +3,6 @@
 An unknown name can't be treated as an error, because an empty queue may have no keys either.
 """
 
-from __future__ import annotations
-
 import re
 from difflib import get_close_matches
 

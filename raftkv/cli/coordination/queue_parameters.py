@@ -1,7 +1,5 @@
 """Validation of the arguments and options that the ``raftkv queue`` commands share."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from datetime import datetime

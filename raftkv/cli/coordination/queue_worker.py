@@ -1,7 +1,5 @@
 """``raftkv queue work``: run a command for each job of a queue."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import tempfile

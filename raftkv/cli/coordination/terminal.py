@@ -6,8 +6,6 @@ terminal or change its mode, the kernel stops it with SIGTTIN or SIGTTOU, and we
 From then on, only the command receives Ctrl-C and Ctrl-Z.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 from contextlib import suppress

@@ -4,8 +4,6 @@ Like a commit message, such a text describes the changes of one transaction. Tha
 ordinary key: the synced prefix itself, with the content type ``SYNC_MESSAGE_TYPE``.
 """
 
-from __future__ import annotations
-
 from bisect import insort
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress

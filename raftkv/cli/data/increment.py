@@ -1,7 +1,5 @@
 """The ``increment`` command: add to a counter."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import click

@@ -1,7 +1,5 @@
 """The ``txn`` and ``batch`` commands: run several operations in one request, given as REST API JSON."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import Any, BinaryIO
 

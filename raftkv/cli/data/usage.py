@@ -1,7 +1,5 @@
 """``raftkv du``: show key counts and data size by prefix."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import click

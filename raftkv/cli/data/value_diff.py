@@ -1,7 +1,5 @@
 """Compares two versions of a key line by line, for ``diff`` and the previews of ``rollback`` and ``sync``."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from difflib import Match, SequenceMatcher
 from itertools import accumulate

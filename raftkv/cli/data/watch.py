@@ -1,7 +1,5 @@
 """``raftkv watch``: print key changes as they happen."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from itertools import islice
 from typing import Any

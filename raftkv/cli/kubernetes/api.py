@@ -1,7 +1,5 @@
 """A minimal Kubernetes API client for the Helm chart's hooks."""
 
-from __future__ import annotations
-
 import json
 import os
 import ssl

@@ -1,7 +1,5 @@
 """The ``raftkv kubernetes`` subcommands, which the Helm chart runs as hooks."""
 
-from __future__ import annotations
-
 import time
 from contextlib import suppress
 from functools import partial

@@ -11,8 +11,6 @@ A pod's *ordinal* is its number in the StatefulSet, such as 2 for "kv-2". Its me
 the same ordinal.
 """
 
-from __future__ import annotations
-
 import re
 import secrets
 import tempfile

@@ -4,8 +4,6 @@ Clients that run on the same machine as a node compete with it for CPU time. ``s
 instead.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import secrets

@@ -8,8 +8,6 @@ The first argument is the playground's PID. The node exits with that process, ev
 killed.
 """
 
-from __future__ import annotations
-
 import ctypes  # noqa: TID251
 import errno
 import os

@@ -1,7 +1,5 @@
 """Output of ``raftkv compare``: the scenario, its result and explanation, and then the sequence diagrams."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping
 
 from rich import box

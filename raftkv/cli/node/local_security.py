@@ -1,7 +1,5 @@
 """Certificates and root token for ``raftkv local --secure``, and the options that use them."""
 
-from __future__ import annotations
-
 import os
 import shlex
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Stops ``raftkv serve`` if an environment variable is meant to secure the node, but has no effect."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Iterable, Iterator

@@ -5,8 +5,6 @@ membership in a CONFIG entry, or a batch of commands in a BATCH entry. That batc
 ``record.batch``, which numbers the WAL's disk writes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple
 

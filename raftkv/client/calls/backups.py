@@ -1,7 +1,5 @@
 """Client API for downloading snapshots and log entries, used by ``raftkv backup``."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from raftkv.base.durations import Duration

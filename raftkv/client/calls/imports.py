@@ -3,8 +3,6 @@
 The command copies data from etcd by sending a sequence of numbered requests, called parts.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from raftkv.base.durations import Duration

@@ -8,8 +8,6 @@ A restore or a recovery gives the cluster a new id. When the client adopts that 
 existing leases are lost too.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress

@@ -3,8 +3,6 @@
 A probe is a single request to one node, without retries. Failures are returned instead of raised.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """Information about the restore or recovery that created a cluster."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from datetime import UTC, datetime
 

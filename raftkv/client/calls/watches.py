@@ -5,8 +5,6 @@ events of one revision. An empty batch is a progress report from the node. The a
 events (``async for`` and ``poll``) or whole batches (``together``).
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
 from contextlib import aclosing
 from functools import partial

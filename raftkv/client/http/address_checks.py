@@ -6,8 +6,6 @@ would then follow. So an address is usable only once a node there has answered w
 client's store. It stays usable while it is listed, so that the client follows a restore at these addresses.
 """
 
-from __future__ import annotations
-
 import weakref
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress

@@ -3,8 +3,6 @@
 ``raftkv.testing.isolation`` sets the list, and passes it to child processes in an environment variable.
 """
 
-from __future__ import annotations
-
 import os
 
 from raftkv.client.http.transport import BadEndpoint

@@ -1,7 +1,5 @@
 """Passive tracking of cluster availability, based only on the results of the client's own calls."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from enum import StrEnum

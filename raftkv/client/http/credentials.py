@@ -1,7 +1,5 @@
 """Client credentials: a bearer token, which can be rotated, or a user name and password."""
 
-from __future__ import annotations
-
 import os
 from base64 import b64encode
 from collections.abc import Callable, Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Endpoint parsing, and the endpoint pool that tracks failures and selects the node to use."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Sequence
 from copy import copy

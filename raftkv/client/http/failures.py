@@ -7,8 +7,6 @@ of them. If any attempt may have applied the write, the outcome is unknown, with
 - Some errors prove that no attempt succeeded, such as a failed condition stored under the idempotency key.
 """
 
-from __future__ import annotations
-
 from raftkv.client.errors import INVALID_REQUEST_STATUSES, InvalidResponse, StaleConnection, Unreachable
 from raftkv.client.http.endpoints import EndpointPool
 from raftkv.client.requests import Request

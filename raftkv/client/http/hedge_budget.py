@@ -8,8 +8,6 @@ Threads share the budget without a lock, because a signal handler may make a cal
 race allows a few extra hedges.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from math import inf
 

@@ -17,8 +17,6 @@ The limits of urllib3 and aiohttp don't distinguish request kinds, so calls that
 its holder from renewing or releasing it. Nor can urllib3's wait be interrupted.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Hashable
 from typing import Literal, Self
 

@@ -8,8 +8,6 @@ caller adopts the abandoned attempt, or the connection that it established.
 This module does no I/O itself.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Coroutine, Sequence
 from contextlib import suppress

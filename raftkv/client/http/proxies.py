@@ -4,8 +4,6 @@ The standard library's implementation isn't used, because it doesn't support net
 because on macOS it queries the system configuration, which isn't safe after a fork.
 """
 
-from __future__ import annotations
-
 import base64
 import os
 from collections.abc import Mapping

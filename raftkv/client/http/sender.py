@@ -4,8 +4,6 @@ Responses also update the client's view of the cluster: the cluster id, which en
 the membership has changed. The ``retries`` module decides whether another attempt follows.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, Iterable
 from contextlib import closing, suppress
 from functools import partial

@@ -4,8 +4,6 @@ It enforces the timeouts, selects the TLS context, and tracks whether the reques
 request that may have arrived, because only the caller knows how a retry would affect the outcome.
 """
 
-from __future__ import annotations
-
 import re
 import ssl
 from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping

@@ -1,7 +1,5 @@
 """Client TLS configuration: the trusted CA, and the certificate that the client presents to nodes."""
 
-from __future__ import annotations
-
 import os
 import ssl
 from collections.abc import Callable

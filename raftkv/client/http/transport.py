@@ -6,8 +6,6 @@ that it receives have no path. It needs no request timeouts, because ``HttpSessi
 A network failure is either ``RequestNotSent`` (certainly not executed) or ``NoResponse`` (possibly executed).
 """
 
-from __future__ import annotations
-
 import errno
 import re
 import socket

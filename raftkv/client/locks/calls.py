@@ -3,8 +3,6 @@
 Most applications should use the context managers ``client.lock`` and ``client.campaign`` instead.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from math import inf
 from typing import Any

@@ -1,7 +1,5 @@
 """Service registration: keeps an instance listed for service discovery while its process is alive."""
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Mapping
 from contextlib import suppress

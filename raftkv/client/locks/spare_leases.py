@@ -12,8 +12,6 @@ The lock request can't grant the lease itself: a client that is cancelled before
 its lease, and the lock would stay held for a whole TTL.
 """
 
-from __future__ import annotations
-
 import time
 from typing import NamedTuple
 

@@ -7,8 +7,6 @@
   request. That is safe even if the batch was applied, because a receipt can be used only once.
 """
 
-from __future__ import annotations
-
 import json
 from collections import deque
 from collections.abc import Mapping, Sequence

@@ -4,8 +4,6 @@ A *delivery* is one attempt of a worker at a job, and a *dead letter* is a job t
 Applications use the high-level queue in ``queue.py``.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 from base64 import b64encode

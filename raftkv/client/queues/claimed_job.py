@@ -10,8 +10,6 @@ lease, and ends if that lease does. Normally, the worker ends it first, with one
 To save a request, an ack can also claim (prefetch) the next job. A busy worker sends such acks in batches.
 """
 
-from __future__ import annotations
-
 import signal
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext, suppress

@@ -11,8 +11,6 @@ A *slot* runs one job at a time, so the number of slots is the worker's concurre
 - A failing queue also has a watcher until it responds again, so that it doesn't delay the other queues.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Collection, Sequence
 from math import inf

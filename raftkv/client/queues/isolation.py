@@ -9,8 +9,6 @@ The store can't tell which job has killed a process, so without isolation, all i
 together. Isolating after every crash would stall a busy worker for each job of a failed host.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial

@@ -1,7 +1,5 @@
 """``AsyncJob``: the public API of a delivered job."""
 
-from __future__ import annotations
-
 import json
 from types import TracebackType
 from typing import Any, Self

@@ -7,8 +7,6 @@ a job can also prefetch the next job of the same queue. Two limits apply:
 - Total: all slots together start at most ``max_jobs`` jobs (``JobBudget``, charged through ``JobPermit``).
 """
 
-from __future__ import annotations
-
 from itertools import count
 
 from raftkv.client.queues.isolation import JobIsolationLock

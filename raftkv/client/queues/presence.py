@@ -13,8 +13,6 @@ All of this happens in the background, and no failure reaches the worker.
 A stuck worker doesn't exit, because its process may have other work.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from math import inf

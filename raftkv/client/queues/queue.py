@@ -1,7 +1,5 @@
 """``AsyncQueue``: a job queue with at-least-once delivery. The server side is in ``features/queues/``."""
 
-from __future__ import annotations
-
 import secrets
 import weakref
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping

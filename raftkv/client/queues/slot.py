@@ -7,8 +7,6 @@ A job that may crash its process must run alone. Each burst therefore holds the 
 in shared mode, and upgrades it to exclusive mode for such a job.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from math import inf

@@ -32,8 +32,6 @@
   to 20,000 changes, so it may be empty for an idle queue in a busy store. The clients then read the next.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from datetime import datetime

@@ -1,7 +1,5 @@
 """Formats the tracebacks that are stored with failed jobs. They never include local variables."""
 
-from __future__ import annotations
-
 import re
 import sys
 from itertools import groupby

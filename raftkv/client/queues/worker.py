@@ -4,8 +4,6 @@ A worker serves one or more queues, and runs one job at a time in each ``WorkerS
 ``JobFetcher``. They are asyncio tasks or, for the blocking client, threads in which these coroutines block.
 """
 
-from __future__ import annotations
-
 import inspect
 import sys
 import threading

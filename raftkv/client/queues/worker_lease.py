@@ -11,8 +11,6 @@ A process has one lease per queue. A lease per job would take two more writes, a
 possible, because a lease belongs to one shard.
 """
 
-from __future__ import annotations
-
 import os
 import socket
 import time

@@ -10,8 +10,6 @@ missing has died. The first party to notice *breaks* the round, which makes it f
 round thus ends with a single write to the state, so all parties agree on whether they passed.
 """
 
-from __future__ import annotations
-
 import json
 from contextlib import aclosing, suppress
 from dataclasses import asdict, dataclass, replace

@@ -3,8 +3,6 @@
 The module also has the checks that validate user-supplied callbacks.
 """
 
-from __future__ import annotations
-
 import inspect
 import threading
 from collections.abc import Awaitable, Callable

@@ -9,8 +9,6 @@ they can release their resources. Each ``StoppableActivity`` alternates between 
 This code also serves the blocking client (``runtime.has_threads``), whose tasks run in threads.
 """
 
-from __future__ import annotations
-
 import inspect
 import sys
 import threading

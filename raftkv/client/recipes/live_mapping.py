@@ -1,7 +1,5 @@
 """A read-only mapping that another task or thread may change at any time."""
 
-from __future__ import annotations
-
 from abc import abstractmethod
 from collections.abc import ItemsView, Iterator, KeysView, Mapping, ValuesView
 

@@ -3,8 +3,6 @@
 A node can only report the permission that a single request lacks.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 

@@ -3,8 +3,6 @@
 The cache lets the view start while the cluster is unavailable.
 """
 
-from __future__ import annotations
-
 import base64
 import json
 import os

@@ -1,7 +1,5 @@
 """The base class for objects with a background task, such as an automatically renewed lease."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from types import TracebackType
 from typing import Self

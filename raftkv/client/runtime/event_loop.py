@@ -7,8 +7,6 @@ and FastAPI use, cancels it again at every ``await``. Each cleanup, such as rele
 in a separate task.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import threading

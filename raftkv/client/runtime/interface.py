@@ -7,8 +7,6 @@ therefore run on an event loop for ``AsyncClient``, and in the caller's thread f
 Times are in seconds.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Coroutine, Hashable, Iterator
 from contextlib import AbstractAsyncContextManager, contextmanager
 from math import inf

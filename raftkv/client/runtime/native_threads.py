@@ -4,8 +4,6 @@ Without gevent, they are ordinary daemon threads. With gevent, each thread needs
 and belongs to a ``NativeThreadPool``.
 """
 
-from __future__ import annotations
-
 import atexit
 import sys
 import threading

@@ -6,8 +6,6 @@ for due steps, starts the workers, and exits when no tasks remain.
 A thread per lease would be too many under gevent, where hundreds of greenlets may hold or wait for locks.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Callable, Hashable
 from contextlib import suppress

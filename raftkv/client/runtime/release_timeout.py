@@ -7,8 +7,6 @@ gets only the remaining second.
 Waiting until the leases expire would exceed the grace period, and the supervisor would kill the process.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from math import inf

@@ -4,8 +4,6 @@ Loops other than a worker's continue. If a loop over a watch ended silently, a s
 approval would proceed without it.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 from collections.abc import Callable, Iterator

@@ -5,8 +5,6 @@ something is still held or fresh therefore measures from a ``SuspendAwareTimesta
 used, because it can be adjusted.
 """
 
-from __future__ import annotations
-
 import sys
 import time
 from collections.abc import AsyncIterator

@@ -3,8 +3,6 @@
 Retries hold up later runs, so the delay depends on the schedule's interval and on its next due time.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from datetime import datetime
 

@@ -5,8 +5,6 @@ Recipes such as schedules store and compare it instead of their host's time, bec
 clock would mislead all others.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Awaitable, Callable
 from math import inf

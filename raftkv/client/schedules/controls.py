@@ -4,8 +4,6 @@ The view may be stale, so each claim of a run is conditional on it. A watch and 
 idle scheduler.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from contextlib import suppress
 from datetime import datetime

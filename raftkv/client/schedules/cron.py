@@ -19,8 +19,6 @@ For example, take the fixed time ``30 2 * * *`` and the wildcard ``30 * * * *``:
 - When clocks go back from 03:00 to 02:00, the fixed time runs at the first 02:30. The wildcard runs at both.
 """
 
-from __future__ import annotations
-
 import re
 from abc import ABC, abstractmethod
 from bisect import bisect_left

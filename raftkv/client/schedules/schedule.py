@@ -10,8 +10,6 @@ those change, the leader reads the whole schedule again, as it does after its el
 Nodes also read the keys that this module writes, which ``protocol/schedules.py`` declares.
 """
 
-from __future__ import annotations
-
 import json
 import time
 from collections import deque

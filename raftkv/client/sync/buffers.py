@@ -12,8 +12,6 @@ A watch fetches many changes at once, because starting a thread costs several ti
 event. Other iterators don't read ahead, because buffered states would be stale.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Coroutine
 from dataclasses import dataclass

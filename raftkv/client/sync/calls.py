@@ -4,8 +4,6 @@
 optional second argument wraps the result.
 """
 
-from __future__ import annotations
-
 from raftkv.client.calls.accounts import AsyncRoles, AsyncTokens, AsyncUsers
 from raftkv.client.calls.backups import AsyncSnapshotDownload, AsyncSnapshots
 from raftkv.client.calls.history import AsyncHistory

@@ -1,7 +1,5 @@
 """Blocking iterators over streams, such as the events of a watch."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Iterator
 from contextlib import closing
 from math import inf

@@ -3,8 +3,6 @@
 A lock or lease belongs to the process that acquired it. In a forked child, it counts as lost.
 """
 
-from __future__ import annotations
-
 from raftkv.base.durations import Duration
 from raftkv.client.calls.leases import AsyncKeptLease
 from raftkv.client.errors import LockLost

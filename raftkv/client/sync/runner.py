@@ -1,7 +1,5 @@
 """Runs a blocking client's coroutines, and shuts down its threads and connections when it closes."""
 
-from __future__ import annotations
-
 import weakref
 from collections.abc import AsyncGenerator, AsyncIterator, Coroutine, Generator
 from typing import Any

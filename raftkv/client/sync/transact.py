@@ -1,7 +1,5 @@
 """The blocking versions of ``client.txn()``, and of the object that the function of ``transact`` gets."""
 
-from __future__ import annotations
-
 from raftkv.base.durations import Duration
 from raftkv.client.operations import BaseTxnBuilder
 from raftkv.client.requests import ReplicationLevel

@@ -3,8 +3,6 @@
 Unlike the other blocking wrappers, a view restarts automatically in a forked child process.
 """
 
-from __future__ import annotations
-
 import atexit
 import inspect
 import weakref

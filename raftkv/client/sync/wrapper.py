@@ -1,7 +1,5 @@
 """Helpers that derive the blocking client API from the asynchronous one, without repeating signatures."""
 
-from __future__ import annotations
-
 import functools
 import inspect
 import os
@@ -10,6 +8,7 @@ from collections.abc import Callable, Coroutine
 from types import TracebackType
 from typing import Any, Concatenate, Self, overload
 
+from raftkv.base.signatures import get_signature
 from raftkv.client.sync.runner import CoroutineRunner
 
 
@@ -134,7 +133,7 @@ def make_blocking(
 
 def _build_blocking_signature(method: Callable[..., Any], convert: Callable[..., Any]) -> inspect.Signature:
     """Return the signature for ``help`` and the API reference, with the blocking return type."""
-    signature = inspect.signature(method)
-    result_type = convert.__name__ if isinstance(convert, type) else convert.__annotations__["return"]
+    signature = get_signature(method)
+    result_type = convert.__name__ if isinstance(convert, type) else get_signature(convert).return_annotation
     class_name = result_type.partition("[")[0]
     return signature.replace(return_annotation=re.sub(r"Async\w+", class_name, signature.return_annotation))

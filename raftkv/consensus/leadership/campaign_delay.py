@@ -3,8 +3,6 @@
 The delay is bounded, and applies once per election, because the node may be the only one that can win.
 """
 
-from __future__ import annotations
-
 from math import inf
 
 from raftkv.consensus.core import RaftState

@@ -18,8 +18,6 @@ Each node has its own backoff, and a restart forgets it. If every leader's disk 
 moving.
 """
 
-from __future__ import annotations
-
 from math import inf
 
 from raftkv.consensus.core import RaftState

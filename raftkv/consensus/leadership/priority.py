@@ -4,8 +4,6 @@ A node's priority follows from its ``NodeCondition``. Nodes learn each other's c
 which the caller passes on. A leader also learns its followers' health from their heartbeat replies.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from enum import IntEnum
 from math import inf

@@ -16,8 +16,6 @@ campaigns. If it then wins, and its commits fall behind again, the outage lasts 
 restart forgets the resignation.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 from math import inf

@@ -56,8 +56,6 @@ Unlike any Raft node, a Paxos candidate truncates its log during its own term. D
 progress may therefore contain entries that the log no longer has; see ``StorageWriteId.truncation_count``.
 """
 
-from __future__ import annotations
-
 from raftkv.consensus.core import RaftState
 from raftkv.consensus.messages import PaxosPreVote, Prepare, PreVote, Promise, RequestVote, RequestVoteReply
 from raftkv.consensus.roles import Candidate, Follower

@@ -4,8 +4,6 @@ Every node answers Paxos candidates this way, whichever algorithm it campaigns w
 switch algorithms one node at a time. See ``paxos.py`` for the numbered rules and the safety argument.
 """
 
-from __future__ import annotations
-
 from raftkv.consensus.core import RaftState
 from raftkv.consensus.election import RaftElection
 from raftkv.consensus.log import Log

@@ -19,8 +19,6 @@ simulator treats each slot of that log as an instance of this algorithm, and che
 are committed (``sim/checks/paxos_checks.py``). ``examples/single_decree_paxos.py`` runs all three roles.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Hashable, Iterable
 from dataclasses import dataclass, field
 

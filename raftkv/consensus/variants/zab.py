@@ -30,8 +30,6 @@ Raft's votes establish the same two facts, and its proof (section 5.4.3) needs n
 one more: a node doesn't join phase 0 while it is bound by a vote lease, because it might elect itself.
 """
 
-from __future__ import annotations
-
 from raftkv.consensus.core import RaftState
 from raftkv.consensus.election import RaftElection
 from raftkv.consensus.messages import (

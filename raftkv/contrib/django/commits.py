@@ -4,8 +4,6 @@ Django skips a transaction's remaining ``on_commit`` callbacks once one raises. 
 is handed on to the transaction's later tasks, and the last of them raises it.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from itertools import count

@@ -1,7 +1,5 @@
 """One process's own count of each visitor's requests, which ``rate_limit`` uses while the cluster fails."""
 
-from __future__ import annotations
-
 import os
 import threading
 from collections import OrderedDict

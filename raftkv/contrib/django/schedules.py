@@ -1,7 +1,5 @@
 """Parsing of the ``RAFTKV_SCHEDULES`` setting. Each entry becomes a call to ``Client.schedule``."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from inspect import iscoroutinefunction, signature
 from typing import Any

@@ -1,7 +1,5 @@
 """The test runner for ``manage.py test``. See "Tests" in docs/guide/django.md."""
 
-from __future__ import annotations
-
 import atexit
 import os
 from contextlib import ExitStack

@@ -1,7 +1,5 @@
 """The record types for users, roles and tokens, with name validation and decoding from stored rows."""
 
-from __future__ import annotations
-
 import re
 from functools import cache
 from hashlib import sha256

@@ -7,8 +7,6 @@ A user's logins on one node in quick succession share one token. This limits how
 any permissions, can fill the log or evict other users' tokens from the login table.
 """
 
-from __future__ import annotations
-
 import asyncio
 from hashlib import sha256
 from secrets import token_urlsafe

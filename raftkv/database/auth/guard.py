@@ -14,8 +14,6 @@ Code that calls ``propose`` instead of ``execute`` must await ``recheck_before_w
 repeated only once, because waiting for a fast one would block all writes on a slow link.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine, Hashable, Iterator
 from contextlib import contextmanager

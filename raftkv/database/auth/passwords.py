@@ -6,8 +6,6 @@ the same user and password share one check. Failures are counted per client addr
 address and a user name), so that a client can't lock out those at other addresses.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import re

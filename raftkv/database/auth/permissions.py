@@ -13,8 +13,6 @@ Ranges are half-open, ``[start, end)``, and an ``end`` of None means no upper bo
   command that doesn't operate on keys requires an administrator.
 """
 
-from __future__ import annotations
-
 import re
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator, Mapping

@@ -4,8 +4,6 @@ Each node enforces the limits independently, and tracks only the users who have 
 ``check_fair_share`` restricts every user to a fair share of the node's capacity.
 """
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Iterator
 from contextlib import contextmanager
 from typing import NamedTuple

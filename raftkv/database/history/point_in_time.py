@@ -1,7 +1,5 @@
 """Parsing and encoding of the points in time (timestamps, ages or revisions) in history requests."""
 
-from __future__ import annotations
-
 import re
 from datetime import UTC, datetime, timedelta
 from typing import Annotated

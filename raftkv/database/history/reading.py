@@ -8,8 +8,6 @@ the history. The queries and results defined here are sent between groups, and `
 results.
 """
 
-from __future__ import annotations
-
 from typing import Annotated, NamedTuple
 
 from msgspec import Meta, Struct, field

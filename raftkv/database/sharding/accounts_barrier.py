@@ -8,8 +8,6 @@ Any client can trigger this query by guessing credentials. To bound the load, a 
 time, at a limited rate, and all requests that waited for a query share its result.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from math import inf

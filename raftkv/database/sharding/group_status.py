@@ -9,8 +9,6 @@ Several nodes may do all of this concurrently, even with an outdated table, beca
 identifies the state that it expects.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from contextlib import suppress

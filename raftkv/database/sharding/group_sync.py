@@ -9,8 +9,6 @@ group knows better. Failures are kept in memory, because in the table they would
 links caused them.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine, Mapping
 from dataclasses import dataclass

@@ -6,8 +6,6 @@ The home cluster uses them to move shards, and to distribute the table of shard 
 The other group may run an earlier release, so the order of arguments and result fields must not change.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator, Sequence
 from contextlib import contextmanager

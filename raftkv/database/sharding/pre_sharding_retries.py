@@ -1,7 +1,5 @@
 """Retries of writes that were first attempted before the store was sharded."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from raftkv.database.fingerprint import compute_request_fingerprint

@@ -12,8 +12,6 @@ has entered that id in the table (docs/internals/design.md#group-identity). The 
 After a failure partway through, repeating the command resumes it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable, Mapping, Sequence

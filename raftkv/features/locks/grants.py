@@ -9,8 +9,6 @@ The watchers are for single keys, which add no work to writes of other keys, unl
 never read the change history, so compactions and snapshots need no special handling.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial

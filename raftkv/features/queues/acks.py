@@ -1,7 +1,5 @@
 """Acknowledgements, which may also claim the worker's next jobs."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from contextlib import suppress

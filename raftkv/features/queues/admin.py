@@ -1,7 +1,5 @@
 """Cancelling, retrying and removing jobs, pausing a queue, and managing its dead letters."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from itertools import islice
 

@@ -6,8 +6,6 @@ The *failure record* of a failed job needs capacity too. If capacity is low, the
 error*: a truncated message without the traceback.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 

@@ -7,8 +7,6 @@ The state machine picks the job. If workers read the first job and then tried to
 fail, and each further worker would slow the queue down.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import AbstractContextManager, suppress
 from functools import partial

@@ -1,7 +1,5 @@
 """The record of a job's last failure, which is stored as JSON."""
 
-from __future__ import annotations
-
 import json
 import re
 from bisect import bisect_right

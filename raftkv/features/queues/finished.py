@@ -1,7 +1,5 @@
 """Lists a queue's finished jobs, by scanning this node's archive backwards for changes of the id index."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from raftkv.archive import queries

@@ -5,8 +5,6 @@ after the last one in its band. A delayed job keeps its real due time, or it wou
 next request for a job promotes it, so nodes need no periodic work.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 

@@ -5,8 +5,6 @@ the dead letter under that id even before the move. Only a write that would over
 letter depends on the move.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 from raftkv.errors import RaftkvError

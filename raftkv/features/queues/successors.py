@@ -12,8 +12,6 @@ Jobs without a successor thus need no larger transactions, and further replaceme
 The new payload can't be written over the running job, because that job's acknowledgement would delete it.
 """
 
-from __future__ import annotations
-
 import re
 from typing import NamedTuple
 

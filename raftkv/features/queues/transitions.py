@@ -40,8 +40,6 @@ To add a transition, add a method and a row above, and a mutant for its conditio
 make sure that ``story.py`` recognizes it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import NamedTuple
 

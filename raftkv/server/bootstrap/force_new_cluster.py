@@ -5,8 +5,6 @@ committed, because it may have been acknowledged to a client and no other node i
 after the node's last entry are lost.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path

@@ -11,8 +11,6 @@ For example, with the members n1, n2 and n3:
 See ``rules.py`` for the decision logic and the safety argument.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

@@ -11,8 +11,6 @@ membership in the log. Only a node that hasn't received any data yet repeats it,
 ``--join`` now points to a different one.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager

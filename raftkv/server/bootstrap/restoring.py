@@ -9,8 +9,6 @@ to the backup (``backup/receipts.py``), or the data that a later restore has mov
 either refuses to start.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import sys

@@ -16,8 +16,6 @@ The same data directories never form two clusters, because:
   new directory id, and any member that accepted its first attempt is no longer empty.
 """
 
-from __future__ import annotations
-
 from base64 import b64decode, b64encode
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass

@@ -1,7 +1,5 @@
 """How the leader helps peers whose logs are waiting for disk space (see ``disk_space.py``)."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import NamedTuple
 

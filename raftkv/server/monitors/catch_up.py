@@ -7,8 +7,6 @@ The leader also reports disconnected members, which each node then leaves out. O
 returns would count as a spare until the next report.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

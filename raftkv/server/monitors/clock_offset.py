@@ -7,8 +7,6 @@ A delayed report makes its sender's clock seem behind, but never ahead. So a nod
 ahead of a peer only if that peer sees it too.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 from statistics import median
 from typing import NamedTuple

@@ -8,8 +8,6 @@ the cluster that is meant to stay.
 Awaiting handshakes before serving would delay every new single node, and wouldn't help in a partition.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import NamedTuple
 

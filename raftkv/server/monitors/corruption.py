@@ -8,8 +8,6 @@ then deletes the old log, which the repair has quarantined.
 Messages for operators call corrupt files "damaged", as the metrics and alerts do.
 """
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

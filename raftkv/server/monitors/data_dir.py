@@ -7,8 +7,6 @@ waits behind other work.
 This monitor also recreates a missing ``LOCK`` file. ``corruption.py`` handles other missing files.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 from raftkv.base.logs import get_logger

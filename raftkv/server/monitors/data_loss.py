@@ -4,8 +4,6 @@ Either those peers have lost their data, or this node is outdated (``protocol/di
 never automatic: only the operator knows whether the other voters' data still exists.
 """
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Callable
 

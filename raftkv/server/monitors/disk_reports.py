@@ -1,7 +1,5 @@
 """The disk space that members report to each other, and what it means for the cluster."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final

@@ -8,8 +8,6 @@ This node stops if a majority agrees on a checksum that differs from its own. An
 reported.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass

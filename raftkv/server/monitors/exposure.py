@@ -1,7 +1,5 @@
 """The warning about a node that is exposed to the network without TLS or authentication."""
 
-from __future__ import annotations
-
 from raftkv.base.logs import get_logger
 from raftkv.config import Config
 

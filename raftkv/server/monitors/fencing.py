@@ -8,8 +8,6 @@ supervisor would restart it, and it would serve until its next handshake
 (docs/internals/design.md#member-identity-and-fencing).
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Creates the monitors of a node's health: its place in the cluster, its disk, its memory and its state."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from functools import partial
 

@@ -14,8 +14,6 @@ pacing and idle detection.
 See docs/internals/design.md#heartbeats-and-leadership.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The last resort of a member whose disk is full: discarding its own log (see ``disk_space.py``)."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

@@ -7,8 +7,6 @@ the pending entries.
 Any progress resets the timer, so a busy cluster doesn't count as stuck, however large its backlog.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from raftkv.base.logs import get_logger

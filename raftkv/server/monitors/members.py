@@ -1,7 +1,5 @@
 """Membership tracking: connects to the members, registers this node, and stops it once it is removed."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple

@@ -8,8 +8,6 @@ data wait on that node, while deletes and lease renewals continue. If the node i
 a majority, they wait on all nodes.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Mapping, Sequence
 from math import inf

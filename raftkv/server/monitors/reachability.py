@@ -4,8 +4,6 @@ Only IP addresses are compared, and nothing is resolved or probed. Another addre
 no mistake, because NAT and containers need that.
 """
 
-from __future__ import annotations
-
 from ipaddress import IPv4Address, IPv6Address, ip_address
 
 from raftkv.base.addresses import Address

@@ -4,8 +4,6 @@ Peers reject a node that returns with a different data directory, or with an out
 that was down or partitioned learns from its peers' status reports which members were removed or replaced.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any

@@ -5,8 +5,6 @@ group, verifies that the response comes from that group, and fails over to anoth
 See ``docs/internals/design.md#requests-between-groups``.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence

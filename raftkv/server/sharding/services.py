@@ -1,7 +1,5 @@
 """A node's background work for a sharded store. It is idle until the store is sharded."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 

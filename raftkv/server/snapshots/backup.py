@@ -3,8 +3,6 @@
 An *excerpt* is a range of applied log entries, which a continuous backup fetches to extend its snapshot.
 """
 
-from __future__ import annotations
-
 from collections.abc import Generator, Iterator
 
 from raftkv.consensus.membership import encode_membership

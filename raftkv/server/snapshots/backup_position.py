@@ -4,8 +4,6 @@ A backup reads from one node, and turns to another if that one fails. So each no
 status report, what the backup has last requested.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Sequence
 from math import inf

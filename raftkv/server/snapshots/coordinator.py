@@ -4,8 +4,6 @@ Only one snapshot is taken at a time, and concurrent requests share its result. 
 node keeps running, because the WAL still has all the data.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from pathlib import Path

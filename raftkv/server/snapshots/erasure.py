@@ -14,8 +14,6 @@ Lagging members don't delay a round, because they are served from memory (``purg
 The files can't be edited instead, because a replay without the purged write would compute another state.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """``SnapshotSubsystem``, the node's entry point for taking, sending and receiving snapshots."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from typing import Any
 

@@ -4,8 +4,6 @@ Clients lose access even if no snapshot can be written. Members keep it for long
 purge by installing a snapshot must erase its whole archive. ``erasure.py`` removes the files.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from math import inf

@@ -10,8 +10,6 @@ disconnected member's acknowledgements don't count, because it may never come ba
 In the same way, every node retains entries for the continuous backup that most recently read its log.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass

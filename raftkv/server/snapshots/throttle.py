@@ -1,7 +1,5 @@
 """Throttles for the event loop time and the network bandwidth that long-running jobs use."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

@@ -12,8 +12,6 @@ Some commands carry an idempotency key, so that they can be retried. It has one 
 A value that is repeated in the argument of ``random.choice`` is meant to be drawn more often.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """The state of the reference model (``model.py``): key history, idempotency results and work budgets."""
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Iterator, Mapping, Sequence
 from struct import pack

@@ -9,8 +9,6 @@ A slot's value is represented by its entry's term, because an index and a term i
 matching).
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 
 from raftkv.consensus.types import Entry, InvariantViolation, NodeId, Term

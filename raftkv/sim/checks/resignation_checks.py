@@ -4,8 +4,6 @@ That is so if all links are equally fast, and no slower than ``RaftLimits.slowes
 entry has waited for a minute, and nothing else is wrong. Unlike a node, the checker sees all of that.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field

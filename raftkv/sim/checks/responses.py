@@ -7,8 +7,6 @@ checks that the results follow from the log.
 ``world.probes`` are coverage counters, which show how often a run reaches each situation.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from msgspec.structs import replace

@@ -21,8 +21,6 @@ violation shows only if an election happens at exactly the wrong time, so the pr
 - A leader that holds a lease has committed every entry that any node has committed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import NamedTuple, NoReturn, Protocol

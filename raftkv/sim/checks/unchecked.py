@@ -1,7 +1,5 @@
 """No-op checkers, for simulations that test something other than the nodes' invariants."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 
 from raftkv.consensus.types import Membership

@@ -13,8 +13,6 @@ term of each entry in each node's log.
       Rejected: entries are missing.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from rich.console import Console

@@ -4,8 +4,6 @@ Nothing is decided here. Each sentence is chosen by what the real node has just 
 that did it. tests/unit/sim/test_runs.py checks that this function has run.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """A *frame*: everything that the page shows of a run, as JSON. ``dashboard/static/run.js`` draws it."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

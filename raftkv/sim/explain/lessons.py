@@ -5,8 +5,6 @@ what its text states. tests/unit/sim/test_lessons.py checks that in every frame,
 wording. "n1's log: 1 1 3" gives the entries' terms.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 

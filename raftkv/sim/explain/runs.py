@@ -17,8 +17,6 @@ An action is a few words, joined by hyphens:
     Faults, and their repair.
 """
 
-from __future__ import annotations
-
 import pickle
 from collections import Counter
 from collections.abc import Callable, Iterator

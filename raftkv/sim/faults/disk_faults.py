@@ -4,8 +4,6 @@ Each ``inject_<kind>`` method starts one kind of fault, or raises ``FaultNotAppl
 corrupted on fewer than half of the nodes, so the cluster can always recover.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from random import Random

@@ -7,8 +7,6 @@ An older copy is restored only if all members, or at least the leader, can detec
 (docs/reference/guarantees.md, "What raftkv doesn't guarantee").
 """
 
-from __future__ import annotations
-
 import math
 from functools import partial
 

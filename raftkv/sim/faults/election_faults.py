@@ -5,8 +5,6 @@ not depend on that choice (``consensus/variants/zab.py``), so this fault forges 
 several *contenders* get random ranks that beat every real log, and each is told that its peers support it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 

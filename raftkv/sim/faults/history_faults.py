@@ -3,8 +3,6 @@
 A node's *archive* is the SQLite file in which it stores the past changes of keys.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import NamedTuple

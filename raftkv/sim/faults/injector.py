@@ -4,8 +4,6 @@ The fault classes in the other modules of this package share one ``FaultInjector
 between two nodes. An *outage* lasts for a random time with the mean ``plan.outage_ms``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 

@@ -3,8 +3,6 @@
 Each ``inject_NAME`` method starts the fault "NAME".
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from functools import partial

@@ -6,8 +6,6 @@ leader, which must not take them as proof that it still leads.
 The fault sends its own reads to the peer, because the regular clients soon block on the minority side.
 """
 
-from __future__ import annotations
-
 from functools import partial
 
 from raftkv.consensus.quorum import majority_size

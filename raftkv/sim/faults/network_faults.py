@@ -1,7 +1,5 @@
 """Network faults: partitions, broken connections, congestion and limited bandwidth."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from functools import partial
 

@@ -4,8 +4,6 @@ A replacement follows the documented procedure: remove the member, start a new n
 empty data directory, and add that node.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from functools import partial
 from random import Random

@@ -1,7 +1,5 @@
 """Process faults (crashes, pauses and restarts), and operator requests that can disrupt a cluster."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 

@@ -8,8 +8,6 @@ Durable data is lost on fewer than half of the nodes, so the cluster can always 
 affect all nodes simultaneously.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from functools import partial
 from random import Random

@@ -5,8 +5,6 @@ that rare combinations occur. ``draw_plan`` starts with a base plan, and each ``
 extends it for a fraction of the seeds. A value that is repeated among the choices is more likely.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from random import Random
 

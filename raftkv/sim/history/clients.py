@@ -5,8 +5,6 @@ timestamps and ages, which depend on wall clocks that may jump. The client there
 virtual times that a request may refer to, and the model checks the response against that range.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Sequence

@@ -13,8 +13,6 @@ Every ``_ms`` value is an instant in the simulator's virtual time. The model nev
 a log entry's timestamp.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass, field
 from itertools import chain, pairwise

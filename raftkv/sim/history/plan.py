@@ -4,8 +4,6 @@ An *archive* is the file in which a node stores the history of its keys. The wor
 keys and, in some plans, many large, short-lived keys, most of which are queue jobs.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from random import Random
 from typing import NamedTuple

@@ -4,8 +4,6 @@ Every member must become a healthy voter, and refill its history archive from it
 Its warnings about missing history must be accurate.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 

@@ -6,8 +6,6 @@ require every member to recover (``recovery.py``) and to serve the history of th
 had a legitimate reason to lose it.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress

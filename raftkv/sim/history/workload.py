@@ -4,8 +4,6 @@ It writes a few long-lived keys, whose history should be retained, and many larg
 jobs and sessions), whose history a full archive evicts first.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress

@@ -5,8 +5,6 @@ exactly the committed transactions, because a real archive syncs each transactio
 thread is never interrupted.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path

@@ -4,8 +4,6 @@ In most runs, ``bootstrap_cluster`` writes the initial state directly to the dis
 members bootstrap the cluster themselves (``server/bootstrap/initial_members.py``) while faults occur.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path

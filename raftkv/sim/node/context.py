@@ -1,7 +1,5 @@
 """The state shared by the servers, clients and faults of one simulated cluster."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 

@@ -4,8 +4,6 @@ A node that doesn't belong to a cluster yet uses discovery to query other nodes 
 queries.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import asynccontextmanager
 from typing import Protocol

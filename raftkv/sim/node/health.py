@@ -1,7 +1,5 @@
 """The health check that every member must pass after the faults end, without an operator's help."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from raftkv.server.warnings import build_resignation_warning

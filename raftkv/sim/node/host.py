@@ -1,7 +1,5 @@
 """The interface to the machine that hosts a simulated process: files, disk latency, event loop, threads."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Protocol
 

@@ -5,8 +5,6 @@ which anything can happen, including the exit of the process. The calls run the 
 ``SimFileSystem``.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Callable

@@ -14,8 +14,6 @@ broken connection. As a result, the next attempt often starts while the receiver
 of the previous one.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from dataclasses import dataclass, replace

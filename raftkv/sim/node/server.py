@@ -5,8 +5,6 @@ Each process runs the real node (``server/runtime.py``) on its own virtual event
 counts rare situations in ``world.probes``.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import nullcontext

@@ -10,8 +10,6 @@ are triggered by default, so a new recipe or method can't be forgotten.
 Each ``_observe_...`` function receives the original function and its arguments, and must call it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import sys

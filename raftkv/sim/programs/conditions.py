@@ -1,7 +1,5 @@
 """Checks a simulation test's invariants (``sim.always``) and final conditions (``sim.eventually``)."""
 
-from __future__ import annotations
-
 import dis
 import inspect
 import linecache

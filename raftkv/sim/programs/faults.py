@@ -8,8 +8,6 @@ Each kind of fault is implemented by the method ``_inject_<kind>``, except for t
 ``services.py`` implements.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from contextlib import suppress

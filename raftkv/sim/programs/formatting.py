@@ -3,8 +3,6 @@
 Sets are sorted and memory addresses are removed, because both would otherwise vary between Python processes.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import re
 from collections import deque

@@ -5,8 +5,6 @@ in another way, for example through a transaction, a batch, a range delete or ex
 are omitted for the same reason.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping
 from copy import deepcopy

@@ -4,8 +4,6 @@ A host is a raftkv node, a process of the user's program, a fake service or the 
 its own event loop, which uses simulated sockets and can be killed without running any cleanup code.
 """
 
-from __future__ import annotations
-
 import asyncio
 import signal
 from collections.abc import Callable

@@ -4,8 +4,6 @@ Writes are identified by their client-generated idempotency keys (numbered keys)
 program aren't tracked, because the program may reuse such a key for a retry.
 """
 
-from __future__ import annotations
-
 from raftkv.errors import RaftkvError
 from raftkv.protocol.numbered_keys import SequencedKey
 from raftkv.sim.programs.conditions import FailureReporter, RunFailure, summarize_error

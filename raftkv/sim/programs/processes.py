@@ -1,7 +1,5 @@
 """The lifecycle of a simulated user process: startup, crashes, redeployments and restarts."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 from collections.abc import Awaitable, Callable

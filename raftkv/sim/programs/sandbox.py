@@ -13,8 +13,6 @@ simulated loop, and a ``ProgramLoop`` is one that runs the user's code rather th
 The sandbox is a testing aid, not a security boundary.
 """
 
-from __future__ import annotations
-
 import asyncio
 import datetime
 import gc

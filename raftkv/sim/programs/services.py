@@ -3,8 +3,6 @@
 Each service has its own event loop, so a request in transit is executed even if the calling process dies.
 """
 
-from __future__ import annotations
-
 import asyncio
 import copy
 import inspect

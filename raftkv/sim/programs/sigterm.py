@@ -4,8 +4,6 @@ As in a real process, the program's own handler takes precedence. Without one, t
 activities, such as workers, stop gracefully. If there are none, the process terminates immediately.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """``Sim``, the API with which a simulation test adds processes, fake services and conditions."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from random import Random

@@ -9,8 +9,6 @@ Results have revisions, which give a total order, so linearizability can be chec
 - A write that was reported as not applied never takes effect.
 """
 
-from __future__ import annotations
-
 import asyncio
 from bisect import bisect_right
 from collections.abc import Mapping, Sequence

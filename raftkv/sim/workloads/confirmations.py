@@ -4,8 +4,6 @@ Once they have all confirmed an entry, every node's reads must include it, even 
 The exceptions are a removed node that hasn't learned of its removal, and a node whose disk was replaced.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping
 from functools import partial

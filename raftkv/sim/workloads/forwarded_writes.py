@@ -5,8 +5,6 @@ retries nor idempotency keys, so the store can't deduplicate a request. Each req
 which must never exceed 1, and must not exist if the response reports ``not_applied``.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 from http import HTTPStatus

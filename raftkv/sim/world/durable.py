@@ -4,8 +4,6 @@ The safety checks compare this model with what a node reports to its peers, and 
 startup. The methods that record an event raise ``InvariantViolation`` if that event is unsafe.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, fields, replace
 from pathlib import Path

@@ -13,8 +13,6 @@ For example, a file has 1,200 bytes, of which 400 are synced. After a power loss
 512-1,024 and 1,024-1,200 may be zeros, and the file may have any size from 400 to 1,200.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 from collections.abc import Callable, Mapping

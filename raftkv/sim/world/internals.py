@@ -4,8 +4,6 @@ Other raftkv modules avoid other packages' private names, except documented ones
 a new Python release breaks the simulator, look here first.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ctypes
 import gc

@@ -11,8 +11,6 @@ signals). Time jumps from event to event, so hours take seconds, and execution i
 - Exceptions in callbacks go to the exception handler. If none is set, they end the simulation.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Callable, Coroutine

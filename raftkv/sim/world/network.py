@@ -13,8 +13,6 @@ connection is *stalled*, because a copy otherwise arrives with its original, lik
 ``world.probes`` counts rare events, to show which situations a run has covered.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """A virtual-time event loop that can open simulated TCP connections."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 from typing import Any

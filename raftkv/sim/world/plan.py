@@ -4,8 +4,6 @@
 a fault kind changes the hash of every run.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from random import Random
 

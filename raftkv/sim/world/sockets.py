@@ -8,8 +8,6 @@ its peers see their connections close.
 ``SocketNetwork`` adds partitions, random faults, a proxy and a TCP load balancer.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import sys

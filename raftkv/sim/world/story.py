@@ -5,8 +5,6 @@
 ``{"format": "raftkv-trace/1", "stories": [...]}``. Each *story* has the fields of a ``RecordedTrace``.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable, Mapping
 from dataclasses import asdict, dataclass, field, replace

@@ -4,8 +4,6 @@ It replaces aiohttp's client, which needs real sockets, and supports only the HT
 simulated proxy use. All layers above it are the real client code.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 from collections.abc import AsyncGenerator, Mapping

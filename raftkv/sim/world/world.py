@@ -5,8 +5,6 @@ event. Simultaneous events run in the order in which they were scheduled. The *t
 run, whose hash shows whether two runs were identical.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections import Counter
 from collections.abc import Callable

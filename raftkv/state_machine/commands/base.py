@@ -1,7 +1,5 @@
 """The base classes of all commands, and ``KeySpan``, which describes the keys that a command accesses."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from enum import Enum
 from functools import cache

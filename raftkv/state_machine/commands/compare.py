@@ -3,8 +3,6 @@
 A *row* is a key's value and metadata, packed into bytes.
 """
 
-from __future__ import annotations
-
 import operator
 from collections.abc import Callable, Iterable
 from typing import Any

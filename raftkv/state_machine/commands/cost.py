@@ -14,8 +14,6 @@ A long-running command is a generator that yields after each *slice* of a few mi
 block the node (``state_machine/store/slices.py``).
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 
 from raftkv.state_machine.store.row import has_lease

@@ -3,8 +3,6 @@
 The messages in this file can be stored for retries. They are replicated state, and must not be reworded.
 """
 
-from __future__ import annotations
-
 from raftkv.state_machine.commands.operations import BoundedIncrement
 from raftkv.state_machine.store.row import format_stored_key
 

@@ -1,7 +1,5 @@
 """MessagePack encoding of values that stay in memory, and whose length counts toward a memory budget."""
 
-from __future__ import annotations
-
 from msgspec.msgpack import Encoder
 
 _encode = Encoder().encode

@@ -3,8 +3,6 @@
 The state machine applies command batches: each is one log entry, and contains a list of commands.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Protocol

@@ -8,8 +8,6 @@ To add an operation, define it here, add it to ``Operation``, and assign it a le
 mypy then reports every place that must handle it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from enum import IntEnum
 from typing import Annotated, Any, assert_never

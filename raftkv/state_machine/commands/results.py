@@ -11,8 +11,6 @@ must therefore be identical on all nodes: changing a message requires a new feat
 (``feature_levels.py``).
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from enum import StrEnum
 from typing import Any, NamedTuple, assert_never

@@ -8,8 +8,6 @@ NB: Every claim is still charged as if it had scanned from the start, row by row
 a command is applied, so they must be the same on every replica, and whenever a log is replayed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import chain
 

@@ -1,7 +1,5 @@
 """Execution of the commands that discard old versions of keys."""
 
-from __future__ import annotations
-
 from typing import Protocol
 
 from raftkv.state_machine.commands.commands import Compact, TrimHistory

@@ -6,8 +6,6 @@ payloads in later chunks. Even an empty state has one chunk. Payloads are opaque
 the custom state machine's code.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import msgpack

@@ -5,8 +5,6 @@ saves and restores its state. ``CompositeMachine`` runs it alongside the store. 
 use the same custom state machine.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Coroutine
 from typing import Protocol, cast
 

@@ -5,8 +5,6 @@ it is stored. A key is either a string chosen by the user, or a client id with a
 has a separate namespace of keys. The tables of results are in ``state_machine/idempotency/``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from typing import Any
 

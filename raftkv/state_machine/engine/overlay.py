@@ -4,8 +4,6 @@ A *row* is a key's value and metadata, packed into bytes. The type ``OptionalRow
 missing key. Ranges are ``[start, end)``, and an ``end`` of None means no upper bound.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator
 from heapq import merge
 

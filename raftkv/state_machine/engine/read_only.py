@@ -1,7 +1,5 @@
 """Execution of read-only operations without a log entry. The results are the same as with one."""
 
-from __future__ import annotations
-
 from raftkv.state_machine.commands.cost import (
     BudgetExceeded,
     WorkBudget,

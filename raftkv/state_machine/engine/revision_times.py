@@ -3,8 +3,6 @@
 The times are only for display. The index isn't replicated, and doesn't depend on the on-disk history.
 """
 
-from __future__ import annotations
-
 from array import array
 from bisect import bisect_left
 

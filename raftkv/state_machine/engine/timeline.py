@@ -19,8 +19,6 @@ Freezing the time until the clocks catch up would give one timestamp to all chan
 was a year ahead.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, fields
 from itertools import chain

@@ -9,8 +9,6 @@ Each user has a separate key namespace and a share of the capacity (``FairShareQ
 modules are indexed by *scoped keys*: keys prefixed with the user's name.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container
 from math import inf
 

@@ -1,7 +1,5 @@
 """An insertion-ordered table of stored results, whose operations stay short even with millions of entries."""
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Iterator
 from itertools import dropwhile, islice

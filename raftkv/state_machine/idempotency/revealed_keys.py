@@ -4,8 +4,6 @@ Most results don't name their key. So the keys are found when the result is stor
 hand, and are recorded as hashes. A collision only makes a purge remove another result's details, too.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 from zlib import crc32

@@ -6,8 +6,6 @@ without unclaimed keys. Searches add runs, and a write that leaves an unclaimed 
 The cache is local to a node, so the state machine's results and costs must never depend on what it holds.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterator, Sequence
 from itertools import chain

@@ -1,7 +1,5 @@
 """An index of leases by expiry time, for ``LeaseTable``, which explains base expiries and shifts."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping
 from heapq import merge
 from itertools import islice

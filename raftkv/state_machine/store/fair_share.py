@@ -9,8 +9,6 @@ guarantees of leases and idempotency keys. Network switches use this rule for th
 Hahne, dynamic queue length thresholds).
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 

@@ -17,8 +17,6 @@ To skip the changes of other keys, ``search`` builds a *key index* of each block
 affect the state machine.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections import Counter, deque
 from collections.abc import Iterable, Iterator, Sequence

@@ -3,8 +3,6 @@
 A lease may have hundreds of thousands of keys, so no operation except iteration visits them all.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from operator import itemgetter
 from struct import Struct

@@ -10,8 +10,6 @@ until a key is added. A single dict with a sorted list of keys would have two pr
   track a dict that contains only bytes (CPython 3.11 to 3.13).
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import chain, islice

@@ -11,8 +11,6 @@ A session per listing wouldn't do: etcd's API has no cursor to name it, and a cl
 node.
 """
 
-from __future__ import annotations
-
 from raftkv.state_machine.store.ordered import OrderedRows
 
 # A placeholder row for a key that didn't exist at the revision.

@@ -9,8 +9,6 @@ Each call visits a bounded number of rows, because the store may hold 100,000 ke
 reader's revision and must be skipped.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass

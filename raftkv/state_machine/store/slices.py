@@ -5,8 +5,6 @@ result never depends on the slice boundaries, so nodes don't need to agree on th
 must see the store at a complete revision.
 """
 
-from __future__ import annotations
-
 from collections.abc import Generator, Iterable, Iterator
 from itertools import islice
 from typing import cast

@@ -7,8 +7,6 @@ The *revision* is a store-wide counter of atomic writes. A ``Change`` is the tup
 new row), in which None means that the key is absent.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import compress

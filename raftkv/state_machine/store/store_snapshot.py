@@ -9,8 +9,6 @@ mod_revision, and skipped. Imported rows, such as those of a shard that moves to
 revisions, so they are excluded explicitly (``exclude_imported_row``).
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from heapq import heappop, heappush
 

@@ -21,8 +21,6 @@ Each step works in small batches, so that other tasks can run in between. The mo
 decides when to poll, and schedules the callbacks.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field

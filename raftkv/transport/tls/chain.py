@@ -14,8 +14,6 @@ A renewed CA that isn't valid yet only counts from the next reload. If ``--tls-c
 intermediate, from roots with one name but different keys, the later expiry may be shown wrongly.
 """
 
-from __future__ import annotations
-
 import ssl
 from collections.abc import Sequence
 from pathlib import Path

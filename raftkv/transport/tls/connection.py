@@ -10,8 +10,6 @@ buffer as large as its largest request, and a client wouldn't learn why its cert
 connections do use it, because aiohttp has no public way to replace it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 from collections import deque

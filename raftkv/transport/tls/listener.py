@@ -9,8 +9,6 @@
   kernel's accept queue.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import ssl

@@ -4,8 +4,6 @@ New connections use the new certificates. Existing connections stay open as long
 ``trust.py``). Links to peers must outlive a certificate, so they use ``wait_until_renewal_is_due``.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 import time

@@ -7,8 +7,6 @@ This module adds the checks that types can't express, mainly the ordering of log
 entries and command batches are opaque, except that membership entries are validated.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Annotated, Any
 

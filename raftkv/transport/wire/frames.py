@@ -8,8 +8,6 @@ Each WebSocket message is one *frame*: an array ``[kind, content]``, defined by 
   ``docs/internals/protocol.md`` and the golden frames in the tests.
 """
 
-from __future__ import annotations
-
 from msgspec import EncodeError
 from msgspec.msgpack import Decoder, Encoder
 

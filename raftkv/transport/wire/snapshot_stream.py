@@ -11,8 +11,6 @@ A stream has one HELLO, one OFFER, any number of CHUNKs, and one END with the nu
 the checksums are chained, they also detect records that are missing, duplicated or from another stream.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterable
 from enum import IntEnum

@@ -3,8 +3,6 @@
 Each node is a single-node cluster. All nodes share one root token.
 """
 
-from __future__ import annotations
-
 import http.client
 import json
 import shutil

@@ -3,8 +3,6 @@
 Clients use a few tags. Each tag has keys and a lock, all in the same shard.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from copy import deepcopy
 from dataclasses import dataclass, field

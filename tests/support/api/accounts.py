@@ -1,7 +1,5 @@
 """Test users with different permissions on one node, and their authentication headers."""
 
-from __future__ import annotations
-
 from base64 import b64encode
 from dataclasses import dataclass
 from math import inf

@@ -1,7 +1,5 @@
 """Fake read barriers that block until the test releases them."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

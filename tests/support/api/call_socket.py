@@ -1,7 +1,5 @@
 """A minimal ``/v1/socket`` client that can also send invalid messages."""
 
-from __future__ import annotations
-
 from collections import deque
 from contextlib import AbstractContextManager, nullcontext, suppress
 from itertools import count

@@ -1,7 +1,5 @@
 """A minimal blocking HTTP/1.1 client that can also send malformed requests."""
 
-from __future__ import annotations
-
 import http.client
 import json
 import socket

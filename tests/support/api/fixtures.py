@@ -1,7 +1,5 @@
 """Fixtures for API tests: an in-memory server, a connection to it, its captured log, and two groups."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, MutableMapping
 from contextlib import closing
 from typing import Any

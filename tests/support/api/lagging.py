@@ -1,7 +1,5 @@
 """A fake node that lags behind its log."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from dataclasses import dataclass, field
 

@@ -1,7 +1,5 @@
 """A way to pause a node in the middle of a request, so that a synchronous test can act at that point."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A client that calls one queue's REST routes directly, as a curl script would."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import dataclass, replace
 from typing import Any

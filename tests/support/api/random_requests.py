@@ -1,7 +1,5 @@
 """Hypothesis strategies for random requests, and the invariants that every response must satisfy."""
 
-from __future__ import annotations
-
 from hypothesis import strategies as st
 
 from tests.support.api.client import Reply, quote

@@ -1,7 +1,5 @@
 """All routes that a node serves, and their OpenAPI document."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Test data in the format in which a scheduler stores a schedule."""
 
-from __future__ import annotations
-
 import json
 
 LONG_AGO = "2001-01-01T00:00:00+00:00"

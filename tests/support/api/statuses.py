@@ -1,7 +1,5 @@
 """Status reports for a ``FakeService``, and the warnings and metrics derived from them."""
 
-from __future__ import annotations
-
 from typing import Any, cast
 
 from prometheus_client.parser import text_string_to_metric_families

@@ -1,7 +1,5 @@
 """A blocking TLS connection that supports half-close, unlike ``ssl.SSLSocket``."""
 
-from __future__ import annotations
-
 import io
 import socket
 import ssl

@@ -1,7 +1,5 @@
 """A blocking client that reads a watch event by event."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

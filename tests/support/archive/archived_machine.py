@@ -1,7 +1,5 @@
 """A state machine with a file-backed archive, for tests that don't need a node."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from pathlib import Path

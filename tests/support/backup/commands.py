@@ -1,7 +1,5 @@
 """Helpers that run the backup and restore commands in the test process."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from click.testing import CliRunner, Result

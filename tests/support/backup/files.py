@@ -1,7 +1,5 @@
 """Helpers that build backup files and load the startup state of a restored node."""
 
-from __future__ import annotations
-
 import os
 import tarfile
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Helpers that run the backup and restore commands as subprocesses, for clusters of real nodes."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import sys

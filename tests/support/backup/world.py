@@ -1,7 +1,5 @@
 """An in-memory environment for continuous backup tests: fake clusters, their copiers, and a bucket."""
 
-from __future__ import annotations
-
 import io
 import re
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Click contexts for every command and subcommand."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import click

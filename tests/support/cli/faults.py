@@ -1,7 +1,5 @@
 """The real REST server behind a relay that records requests and injects faults, for both test tiers."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

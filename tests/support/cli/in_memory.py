@@ -4,8 +4,6 @@ The blocking client runs the same coroutines as ``AsyncClient``. Here they run o
 also serves the nodes. Tasks of that loop make progress whenever a command waits.
 """
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import time

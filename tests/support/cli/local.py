@@ -4,8 +4,6 @@ The environment variable ``START_S`` sets how long it waits for a leader. ``NODE
 runs before each node, in the same process: ``$*`` is the node's command.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """Helpers that inspect the processes of supervised commands. Zombies are ignored."""
 
-from __future__ import annotations
-
 import subprocess
 
 from raftkv.cli.coordination import watchdog

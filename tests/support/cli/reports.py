@@ -1,7 +1,5 @@
 """Builders for the status and member list responses of nodes."""
 
-from __future__ import annotations
-
 from typing import Any
 
 NODES = ("n1", "n2", "n3")

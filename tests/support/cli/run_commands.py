@@ -1,7 +1,5 @@
 """Helpers that run the CLI in-process or as a subprocess, with a generous default ``--timeout``."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

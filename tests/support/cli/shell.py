@@ -1,7 +1,5 @@
 """A helper that runs CLI command lines against a store with history."""
 
-from __future__ import annotations
-
 import shlex
 
 from click.testing import CliRunner, Result

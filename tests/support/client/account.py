@@ -1,7 +1,5 @@
 """A node that requires credentials, and a user whose token and role can change."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Sequence
 from pathlib import Path
 from typing import Any

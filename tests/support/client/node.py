@@ -1,7 +1,5 @@
 """The real REST server over a fake service, with the limits of a real node and leases that expire."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """A server that sends canned bytes, to test how clients parse HTTP."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager, suppress

@@ -1,7 +1,5 @@
 """A proxy in front of a node that shows whether a call uses REST or a WebSocket, and injects faults."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from base64 import b64encode

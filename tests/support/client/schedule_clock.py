@@ -1,7 +1,5 @@
 """Times for tests of schedules on the virtual clock, in seconds since the test began."""
 
-from __future__ import annotations
-
 from raftkv.state_machine.engine.restore import choose_unused_revision
 from tests.support.api.node import EPOCH_MS, RestNode
 

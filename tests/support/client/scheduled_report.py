@@ -1,7 +1,5 @@
 """A scheduled function for tests on the virtual clock. Times are in seconds since the test began."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

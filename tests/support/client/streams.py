@@ -1,7 +1,5 @@
 """Helpers that format server-sent events for a ``StubNode``, and read them through a watch."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A stub node with scripted responses, to test how clients react. In unit tests, it listens in memory."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping, Sequence
 from contextlib import suppress

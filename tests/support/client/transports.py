@@ -1,7 +1,5 @@
 """Helpers that send requests through the real async or blocking transport."""
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping

@@ -4,8 +4,6 @@ A fault is active while a file with its name exists in DIRECTORY. Everything els
 The command ``backup`` has its own faults.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import sys

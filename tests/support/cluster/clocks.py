@@ -1,7 +1,5 @@
 """Wall clocks in virtual time, for the nodes of an in-memory cluster."""
 
-from __future__ import annotations
-
 import asyncio
 from types import SimpleNamespace
 

@@ -3,8 +3,6 @@
 Its state machine reverses values that are put at KEY. Everything else is the real node.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterable
 

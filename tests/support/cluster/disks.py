@@ -1,7 +1,5 @@
 """Disk faults for tests. A test is skipped, with the reason, if this machine can't inject the fault."""
 
-from __future__ import annotations
-
 import resource
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress

@@ -1,7 +1,5 @@
 """Helpers that change the membership of a running cluster."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from raftkv.launcher import reserve_ports

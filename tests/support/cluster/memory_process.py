@@ -4,8 +4,6 @@ Each one runs the code of ``raftkv serve`` on its own event loop, and has signal
 code. See ``tests.support.server.in_memory`` for what is replaced within it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import shutil

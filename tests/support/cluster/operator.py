@@ -1,7 +1,5 @@
 """An operator who runs the real command line against nodes in memory, in virtual time."""
 
-from __future__ import annotations
-
 import re
 import shlex
 import shutil

@@ -1,7 +1,5 @@
 """A helper that makes nodes fall so far behind that they need a snapshot."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from tools.harness.cluster import HarnessNode, ProcessCluster

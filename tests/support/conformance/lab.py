@@ -7,8 +7,6 @@ The checks in ``tests/support/consensus/checks.py`` run after every turn. They a
 check on every apply.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Callable, Iterable
 from random import Random

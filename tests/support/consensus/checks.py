@@ -3,8 +3,6 @@
 Unlike any node, the checks have a global view of the cluster. A failed check raises ``InvariantViolation``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 
 from raftkv.consensus import ConsensusNode, Log

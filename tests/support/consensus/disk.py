@@ -1,7 +1,5 @@
 """A fake disk for consensus tests, with durable state and a queue of pending writes."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Sequence
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Helpers that extract, format and check memberships in consensus tests."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 
 from raftkv.consensus.membership import decode_membership

@@ -41,8 +41,6 @@ blocked. It also shows role changes, writes (and ``n1 wrote ...`` when a slow wr
 entries and granted reads. docs/raft.md has a legend.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Callable, Iterator
 

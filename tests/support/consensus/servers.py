@@ -1,7 +1,5 @@
 """The state of servers and snapshot transfers in the consensus harness."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from raftkv.consensus import ConsensusNode, Envelope

@@ -1,7 +1,5 @@
 """A harness for one consensus node, in which the test acts as the peers, the clock and the disk."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from raftkv.consensus import ConsensusNode, Envelope, Log, Ready

@@ -1,7 +1,5 @@
 """Formatters for the protocol: ``n1@3 → n2 AppendEntries prev=4@2 entries=[5@3 6@3] commit=4``."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import assert_never
 

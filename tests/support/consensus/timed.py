@@ -1,7 +1,5 @@
 """A ``ConsensusCluster`` whose links and disks take virtual time, to measure how long an election lasts."""
 
-from __future__ import annotations
-
 import heapq
 import itertools
 import random

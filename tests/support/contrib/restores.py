@@ -1,7 +1,5 @@
 """A fake restore, for plug-ins whose tests control the clock."""
 
-from __future__ import annotations
-
 from datetime import datetime
 
 import pytest

@@ -1,7 +1,5 @@
 """A two-group store with authentication, for plug-ins that run in the test process."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 

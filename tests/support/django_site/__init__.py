@@ -1,7 +1,5 @@
 """A Django project for the plug-in's tests. It runs in the test process and in subprocesses."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """A differential test harness that sends the same gRPC calls to raftkv and etcd and compares responses."""
 
-from __future__ import annotations
-
 import reprlib
 from collections import defaultdict
 from collections.abc import Iterator

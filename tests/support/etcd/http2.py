@@ -1,7 +1,5 @@
 """gRPC calls over raw HTTP/2, for behavior that a client library wouldn't produce."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any

@@ -1,7 +1,5 @@
 """Helpers to run ``raftkv import`` and compare the copy with its source."""
 
-from __future__ import annotations
-
 import subprocess
 from collections.abc import Iterator
 from contextlib import contextmanager

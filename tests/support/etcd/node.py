@@ -1,7 +1,5 @@
 """A node for etcd API tests, whose fake service responds immediately."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace

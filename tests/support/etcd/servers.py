@@ -1,7 +1,5 @@
 """Launchers for etcd and raftkv processes, and a client that works with both."""
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

@@ -1,7 +1,5 @@
 """Random requests on a few keys, many of which etcd rejects."""
 
-from __future__ import annotations
-
 from random import Random
 from typing import Any
 

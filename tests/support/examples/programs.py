@@ -1,7 +1,5 @@
 """Helpers that run the programs in ``examples/`` and their supporting servers, and send them requests."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

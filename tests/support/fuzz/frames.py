@@ -1,7 +1,5 @@
 """Strategies for valid frames of the peer protocol."""
 
-from __future__ import annotations
-
 from hypothesis import strategies as st
 
 from raftkv.transport.wire.codec import encode_envelopes

@@ -1,7 +1,5 @@
 """A Hypothesis strategy that corrupts valid bytes by flipping bits and by editing byte ranges."""
 
-from __future__ import annotations
-
 from hypothesis import strategies as st
 
 # Edge cases for decoders: huge lengths, deep nesting, extensions, extreme values and truncated UTF-8.

@@ -3,8 +3,6 @@
 Disk writes complete immediately. Outgoing messages are checked and then discarded.
 """
 
-from __future__ import annotations
-
 from random import Random
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Helpers that control which faults are injected into simulated programs."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftkv.sim.programs import faults

@@ -1,7 +1,5 @@
 """Helpers for proposing expensive commands to a cluster of replicas."""
 
-from __future__ import annotations
-
 from raftkv.state_machine.commands.feature_levels import FEATURE_LEVEL
 from tests.support.replica.harness import ReplicaCluster, ReplicaServer
 from tools.harness.encoded import encode_batch_command, encode_increment, encode_level

@@ -4,8 +4,6 @@ The test advances the clock, disk writes complete immediately, and messages go t
 consensus itself are tested in ``tests/unit/consensus``.
 """
 
-from __future__ import annotations
-
 import random
 from collections import deque
 from collections.abc import Iterable

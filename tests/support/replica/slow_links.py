@@ -3,8 +3,6 @@
 A large message takes long to send, and delays later messages on the same connection.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from heapq import heapify, heappop, heappush
 from itertools import count

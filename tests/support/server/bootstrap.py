@@ -1,7 +1,5 @@
 """Initial members for bootstrap tests, with simulated disks and direct message delivery."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Callable

@@ -3,8 +3,6 @@
 The test completes the disk writes, inspects the outgoing messages, and supplies the peers' messages.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Callable, Sequence

@@ -3,8 +3,6 @@
 Everything else is the code of ``raftkv serve``, with temporary files and without TLS.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Callable

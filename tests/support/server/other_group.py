@@ -1,7 +1,5 @@
 """A fake node of another group, and sample requests to forward to it."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import ssl

@@ -1,7 +1,5 @@
 """A TCP proxy in virtual time that throttles, stalls or cuts its connections."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from math import inf

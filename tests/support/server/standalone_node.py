@@ -3,8 +3,6 @@
 Either it is a single-node cluster, or the test supplies its peers' messages.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

@@ -3,8 +3,6 @@
 Running this module prints the dump. Processes with different hash seeds must print the same text.
 """
 
-from __future__ import annotations
-
 import random
 from typing import Any
 

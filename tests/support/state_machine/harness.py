@@ -1,7 +1,5 @@
 """A harness that applies commands directly to a state machine, and helpers to snapshot and restore it."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from raftkv.state_machine.commands.commands import BatchId

@@ -1,7 +1,5 @@
 """A minimal reference model of the state machine, which keeps a full copy of the store for each revision."""
 
-from __future__ import annotations
-
 from copy import deepcopy
 from dataclasses import dataclass, field
 from typing import Any

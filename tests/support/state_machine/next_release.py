@@ -1,7 +1,5 @@
 """A context manager that makes this build act as a release with the next feature level."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Sample state machines, and the chunks of their snapshots."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterable
 

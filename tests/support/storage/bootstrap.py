@@ -1,7 +1,5 @@
 """The state machine from which tests restore a new cluster."""
 
-from __future__ import annotations
-
 from raftkv.consensus.types import Index, SnapshotMeta, Term
 from raftkv.state_machine.engine.machine import KvMachine
 

@@ -1,7 +1,5 @@
 """Extensions of the simulator's file system that count writes and syncs, and inject faults."""
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Iterable
 from pathlib import Path

@@ -3,8 +3,6 @@
 Recovery is correct if it yields all entries, in order.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from raftkv.consensus.types import Entry, EntryKind, Index, SnapshotMeta, Term

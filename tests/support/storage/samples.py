@@ -1,7 +1,5 @@
 """Helpers that build and inspect small write-ahead logs, for example to test corruption."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 

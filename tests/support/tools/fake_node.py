@@ -1,7 +1,5 @@
 """An in-memory HTTP server that fakes a node, for testing the nemesis clients."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager

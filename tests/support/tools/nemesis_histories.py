@@ -1,7 +1,5 @@
 """Builders of requests and change logs, for testing the nemesis checkers."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from types import ModuleType

@@ -1,7 +1,5 @@
 """Peer networks that record their callbacks, and raw connections for sending them arbitrary data."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """A TCP relay that disturbs one kind of link between two peers."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Awaitable, Callable

@@ -1,7 +1,5 @@
 """A sender and a fake receiver, for testing snapshot transfers."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """Generated histories for the checkers."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from random import Random
 

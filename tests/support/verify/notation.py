@@ -1,7 +1,5 @@
 """A compact notation for histories: ``put("c1", "a=1", 0, 3, rev=1)`` starts at time 0 and returns at 3."""
 
-from __future__ import annotations
-
 import math
 
 from raftkv.verify.history import (

@@ -1,7 +1,5 @@
 """A test oracle that computes expected results by applying actions sequentially to raftkv's state machine."""
 
-from __future__ import annotations
-
 from raftkv.state_machine.commands import operations, results
 from raftkv.state_machine.commands.commands import BatchId
 from raftkv.state_machine.engine.machine import KvMachine

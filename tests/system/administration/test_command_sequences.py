@@ -1,7 +1,5 @@
 """Tests that no sequence of admin commands loses a write, grants a lock twice, or bypasses permissions."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager

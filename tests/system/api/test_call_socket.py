@@ -1,7 +1,5 @@
 """Tests for a real node's WebSocket API with third-party clients, TLS and client certificates."""
 
-from __future__ import annotations
-
 import ssl
 from collections.abc import AsyncIterator
 from pathlib import Path

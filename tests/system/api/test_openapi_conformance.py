@@ -1,7 +1,5 @@
 """Tests that a real node's responses conform to its OpenAPI document."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests for client connections that depend on kernel buffers and TCP resets."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket

@@ -1,7 +1,5 @@
 """Fixtures with in-process nodes, for the blocking client that backups use."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from math import inf
 

@@ -1,7 +1,5 @@
 """Tests for ``raftkv backup`` with a single cluster, and with failing endpoints."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import signal

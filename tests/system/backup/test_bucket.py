@@ -1,7 +1,5 @@
 """Tests for backup storage in a directory and on a real S3 server."""
 
-from __future__ import annotations
-
 import errno
 import os
 import re

@@ -1,7 +1,5 @@
 """Tests for continuous backup: reading the log, startup errors, and concurrent snapshot uploads."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path

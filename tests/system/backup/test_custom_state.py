@@ -1,7 +1,5 @@
 """Tests for backups of a cluster with a custom state machine."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests for using ``raftkv.backup`` as a library."""
 
-from __future__ import annotations
-
 import io
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """Tests that a single backup has no deleted or replaced values, however it is made."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextlib import closing

@@ -1,7 +1,5 @@
 """Tests for automatic restore at startup, which runs ``raftkv restore`` as a child process."""
 
-from __future__ import annotations
-
 import shutil
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests for slow, interrupted and dead S3 connections, and for misconfigured endpoints."""
 
-from __future__ import annotations
-
 import os
 import socket
 import ssl

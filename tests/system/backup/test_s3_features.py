@@ -1,7 +1,5 @@
 """Tests for backups to S3 servers that lack a feature, or are as strict as Amazon's."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Callable, Iterator

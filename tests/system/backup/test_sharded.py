@@ -1,7 +1,5 @@
 """Tests for all-or-nothing backups of a sharded store, including during shard moves."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from itertools import chain, repeat

@@ -1,7 +1,5 @@
 """Tests for ``raftkv snapshot verify --restore``, which restores a backup to a real cluster."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Fixtures with a REST server on a real socket, for in-process and subprocess commands."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import closing
 

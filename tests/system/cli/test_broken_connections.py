@@ -1,7 +1,5 @@
 """Tests for CLI commands on real connections that break. Other failures are tested in memory."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.support.api.node import LoopThread, RestNode

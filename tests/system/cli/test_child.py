@@ -4,8 +4,6 @@ All of a command's processes hold its stdout, so EOF shows that they have exited
 server here: see ``unit/cli/test_watchdog`` for the timing.
 """
 
-from __future__ import annotations
-
 import os
 import pty
 import select

@@ -1,7 +1,5 @@
 """Tests for duration formats in the blocking client, the CLI and the REST API."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from datetime import timedelta
 

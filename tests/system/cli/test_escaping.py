@@ -1,7 +1,5 @@
 """Tests that the commands that start processes escape users' text exactly once."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftkv import Client

@@ -1,7 +1,5 @@
 """Tests that commands used by scripts and health checks avoid slow imports."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -3,8 +3,6 @@
 ``scripts/e2e packages`` tests the extras with real installations.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

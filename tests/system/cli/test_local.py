@@ -1,7 +1,5 @@
 """Tests for ``raftkv local``, which starts, monitors and stops real nodes."""
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

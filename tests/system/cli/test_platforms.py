@@ -3,8 +3,6 @@
 The commands run in one process, from which the modules, functions and signals of Unix are removed.
 """
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Tests for ``raftkv queue work`` with real commands."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

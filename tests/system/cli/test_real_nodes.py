@@ -3,8 +3,6 @@
 A busy machine can cause an election at any time. So tests that need no peers use a cluster of one node.
 """
 
-from __future__ import annotations
-
 import json
 import shlex
 import subprocess

@@ -1,7 +1,5 @@
 """Tests for stop signals that reach ``raftkv serve`` before the server installs its handlers."""
 
-from __future__ import annotations
-
 import os
 import signal
 from typing import Any

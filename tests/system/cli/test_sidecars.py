@@ -1,7 +1,5 @@
 """Tests for ``raftkv exec``, and for the health checks of ``raftkv service register``."""
 
-from __future__ import annotations
-
 import os
 import signal
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests that streaming commands print changes immediately, even to a pipe, and exit on a signal."""
 
-from __future__ import annotations
-
 import signal
 
 import pytest

@@ -3,8 +3,6 @@
 They cover exit codes, environment variables and signals. Lease expiry is tested in ``unit/cli``.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,7 +1,5 @@
 """Tests for diagnosing a hot prefix and a slow disk on real nodes with ``top``, ``slow`` and ``status``."""
 
-from __future__ import annotations
-
 import json
 import os
 import sys

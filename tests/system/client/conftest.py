@@ -1,7 +1,5 @@
 """Fixtures for clients on real sockets, with timeouts so long that load can only slow a test down."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import closing
 

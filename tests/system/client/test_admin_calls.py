@@ -1,7 +1,5 @@
 """Tests for the client's account, shard, node, election and snapshot calls on a real REST server."""
 
-from __future__ import annotations
-
 import pickle
 from collections.abc import Iterator
 from contextlib import closing

@@ -3,8 +3,6 @@
 A signal handler may interrupt a thread at any line, and then wait for the calls of other threads.
 """
 
-from __future__ import annotations
-
 import sys
 import threading
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Tests for the blocking client's views, watches, leader election and failing calls."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import logging

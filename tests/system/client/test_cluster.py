@@ -1,7 +1,5 @@
 """Tests for the clients and ``LocalCluster`` with real node processes, including kills and pauses."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Tests for ``AsyncClient`` when a real asyncio event loop shuts down."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 

@@ -1,7 +1,5 @@
 """Tests that HAProxy's method filter holds for WebSockets, and that balanced writes still get to use them."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import AsyncIterator, Awaitable, Callable

@@ -1,7 +1,5 @@
 """Tests for client behavior that needs a separate process: forks, signals, interpreter exit and gevent."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from collections.abc import Iterator

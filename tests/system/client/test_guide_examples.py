@@ -1,7 +1,5 @@
 """Tests that run the examples in docs/guide/clients.md, and in the guides to locks, queues and the like."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

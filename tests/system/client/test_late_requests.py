@@ -1,7 +1,5 @@
 """Tests for a blocking call whose deadline passes after its request is buffered, but before it is sent."""
 
-from __future__ import annotations
-
 import http.client
 import time
 from typing import Any

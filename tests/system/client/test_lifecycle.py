@@ -1,7 +1,5 @@
 """Tests for the parts of the client lifecycle that need signals or threads; the rest has unit tests."""
 
-from __future__ import annotations
-
 import signal
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Tests for ``LiveSettings``, which needs the blocking client and threads. For forks, see test_forks.py."""
 
-from __future__ import annotations
-
 import traceback
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing

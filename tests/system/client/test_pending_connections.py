@@ -1,7 +1,5 @@
 """Tests for connection setup in both transports: slow TLS handshakes and multi-address host names."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import ssl

@@ -1,7 +1,5 @@
 """Tests for the thread pools that run the blocking client's periodic tasks."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator
 from contextlib import closing

@@ -1,7 +1,5 @@
 """Tests for the memory use of a blocking client that polls for a long time."""
 
-from __future__ import annotations
-
 import gc
 import tracemalloc
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Tests for clients in process clones that skip Python's fork hooks: C forks and memory snapshots."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Tests for proxies configured in the environment, including endpoints with a path prefix."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import ssl

@@ -1,7 +1,5 @@
 """Tests that the pytest plugin isolates a user's tests, run in a subprocess, from a real cluster."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Tests for queues with the blocking client: worker threads, signals and ``raftkv queue work``."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import threading

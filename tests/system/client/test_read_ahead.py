@@ -1,7 +1,5 @@
 """Tests for the threads of a blocking watch, and for Ctrl-C. Its limits and ``revision`` have unit tests."""
 
-from __future__ import annotations
-
 import gc
 import sys
 import threading

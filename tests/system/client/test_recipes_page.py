@@ -1,7 +1,5 @@
 """Tests that run examples/recipes and docs/guide/settings.md, changing only durations and addresses."""
 
-from __future__ import annotations
-
 import ast
 import asyncio
 import os

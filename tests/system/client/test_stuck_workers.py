@@ -1,7 +1,5 @@
 """Tests for blocking workers whose threads have all exceeded the time limit."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """Tests for the blocking client when no thread can be started, as at a container's limit."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from itertools import count
 from typing import Any

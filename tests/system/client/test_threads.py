@@ -1,7 +1,5 @@
 """Tests for the blocking client's iterators and locks: thread use, interruption and cleanup."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, Callable
 from contextlib import closing

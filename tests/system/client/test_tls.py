@@ -1,7 +1,5 @@
 """Tests for client TLS: node and client certificates, and the errors for misconfigurations."""
 
-from __future__ import annotations
-
 import pickle
 import shutil
 import ssl

@@ -1,7 +1,5 @@
 """Tests that OpenTelemetry's standard instrumentations trace the requests of both clients."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Iterator

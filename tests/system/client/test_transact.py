@@ -1,7 +1,5 @@
 """Tests for ``transact`` and ``update`` of the blocking client, whose function makes nested calls."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftkv import Client, Transaction

@@ -1,7 +1,5 @@
 """Tests for the aiohttp and urllib3 transports: framing, errors, timeouts and connection reuse."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import socket

@@ -1,7 +1,5 @@
 """Tests that the client avoids threads in uWSGI's master. ``scripts/e2e web-servers`` runs real uWSGI."""
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Callable

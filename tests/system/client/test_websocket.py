@@ -1,7 +1,5 @@
 """Tests for both clients' WebSockets over real sockets. ``AsyncClient`` has more tests in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import shutil

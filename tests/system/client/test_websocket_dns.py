@@ -1,7 +1,5 @@
 """Tests for host name resolution in the WebSocket pool of ``AsyncClient``."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from typing import Any

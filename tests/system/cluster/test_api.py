@@ -1,7 +1,5 @@
 """Tests for the REST API's keys, ranges and transactions, sent round-robin to a real cluster's nodes."""
 
-from __future__ import annotations
-
 import asyncio
 from io import BytesIO
 from pathlib import Path

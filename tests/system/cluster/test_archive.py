@@ -1,7 +1,5 @@
 """Tests for the history archive on real nodes: kill -9, backfill after downtime, and eviction."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests for backing up a running cluster and restoring a new cluster from the backup."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

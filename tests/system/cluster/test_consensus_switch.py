@@ -1,7 +1,5 @@
 """Tests for changing the election algorithm of a running cluster."""
 
-from __future__ import annotations
-
 from itertools import product
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests for full, slow and failing disks, and for crashes during an fsync."""
 
-from __future__ import annotations
-
 import signal
 from contextlib import ExitStack
 from functools import partial

@@ -1,7 +1,5 @@
 """Tests for divergence detection between real nodes."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 from typing import Any

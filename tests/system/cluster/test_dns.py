@@ -3,8 +3,6 @@
 Each scenario runs in its own network and mount namespaces, where it replaces ``/etc/resolv.conf``.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

@@ -1,7 +1,5 @@
 """Tests for node identity: bootstrap, removed nodes, and erased, stale or copied data directories."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import shutil

@@ -1,7 +1,5 @@
 """Tests for conditional writes during failover. The contract suite has plain writes and paused leaders."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests for ``raftkv lock`` with a real node. For lock expiry, see tests/unit/cluster/test_leases.py."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests that the default quota keeps real nodes within their memory limits."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections.abc import Callable

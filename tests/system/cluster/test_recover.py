@@ -1,7 +1,5 @@
 """Tests for ``raftkv recover``, which creates a new cluster from one survivor after quorum is lost."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import shutil

@@ -1,7 +1,5 @@
 """Tests for corrupt files on real nodes: local repair, repair from peers, and failure to start."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from tests.support.cluster.disks import corrupt_wal

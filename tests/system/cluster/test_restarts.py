@@ -1,7 +1,5 @@
 """Tests for nodes that are killed and restarted, or started with a low open file limit."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import signal

@@ -1,7 +1,5 @@
 """Tests for clients whose cluster is replaced by a restored or recovered cluster at the same address."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

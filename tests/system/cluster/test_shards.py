@@ -1,7 +1,5 @@
 """Tests for joining two clusters into a sharded store while clients write."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from tools.harness.cluster import HarnessNode, launch_cluster

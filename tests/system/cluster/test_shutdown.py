@@ -1,7 +1,5 @@
 """Tests for shutdown on signals, and for clusters of one and five nodes."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests for snapshots on real nodes: creation, loading at startup, and transfer to other nodes."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for startup errors: a node must exit with the right code and one clear message."""
 
-from __future__ import annotations
-
 import socket
 from pathlib import Path
 from tempfile import NamedTemporaryFile

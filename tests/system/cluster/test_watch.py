@@ -1,7 +1,5 @@
 """Tests for watches that resume on other nodes while nodes are killed."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import signal

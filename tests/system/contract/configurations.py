@@ -1,7 +1,5 @@
 """The dimensions of the suite, and the combinations of them that it runs."""
 
-from __future__ import annotations
-
 from enum import StrEnum
 from itertools import product
 from typing import NamedTuple

@@ -11,8 +11,6 @@ With mutual TLS, only the home cluster g1 has the root token. The other groups l
 are required.
 """
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 import signal

@@ -4,8 +4,6 @@ Adapters only translate. They never retry, except where the documentation tells 
 another node, and an etcd client logs in again.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import ssl

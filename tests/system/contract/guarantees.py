@@ -1,7 +1,5 @@
 """Contract checks for the guarantees in docs/reference/guarantees.md."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import time

@@ -1,7 +1,5 @@
 """Contract checks for docs/guide/history.md. Writes go through the configuration's front end."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 from functools import partial
 from typing import Any

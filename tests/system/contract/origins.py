@@ -1,7 +1,5 @@
 """Build a new, restarted, restored or imported deployment, and record the state clients saw earlier."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Registration of the checks for documented guarantees, and their shared assertion helper."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from typing import NamedTuple

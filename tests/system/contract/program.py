@@ -3,8 +3,6 @@
 Requests and responses are JSON lines. A request names a method of ``Calls`` and its arguments.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging

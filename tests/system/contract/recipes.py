@@ -3,8 +3,6 @@
 Their keys are in the shard that moves.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Contract checks for docs/operations/security.md."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from contextlib import suppress

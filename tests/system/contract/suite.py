@@ -1,7 +1,5 @@
 """All guarantees, in the order in which they are checked."""
 
-from __future__ import annotations
-
 from tests.system.contract import guarantees, history, recipes, security, unsupported
 
 GUARANTEES = [

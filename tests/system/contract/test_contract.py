@@ -3,8 +3,6 @@
 Each configuration is one test with a subtest per guarantee, so it is deployed only once, on a single worker.
 """
 
-from __future__ import annotations
-
 import asyncio
 from fnmatch import fnmatch
 from pathlib import Path

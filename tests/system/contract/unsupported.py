@@ -3,8 +3,6 @@
 Each combination must fail with a clear error and change nothing.
 """
 
-from __future__ import annotations
-
 from functools import partial
 
 from tests.support.etcd.servers import run_etcd

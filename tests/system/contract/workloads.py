@@ -1,7 +1,5 @@
 """Background workloads that run while a check injects faults, and verify their results afterwards."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import secrets

@@ -1,7 +1,5 @@
 """Tests for the APScheduler job store, driven by APScheduler's loop in a secured, sharded store."""
 
-from __future__ import annotations
-
 import pickle
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Tests for the Celery beat scheduler, with an in-memory broker and a secured, sharded store."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests for the Django plugin's client, rate limits, checks and scheduler, which also support Django 5.2."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import pkgutil

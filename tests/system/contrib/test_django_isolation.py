@@ -1,7 +1,5 @@
 """Tests that a Django project's tests are isolated from its real cluster, and other processes aren't."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

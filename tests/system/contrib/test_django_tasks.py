@@ -1,7 +1,5 @@
 """Tests for the ``django.tasks`` backend. They need Django 6: ``./scripts/e2e versions`` runs them."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import time

@@ -1,7 +1,5 @@
 """Tests that the contrib plugins are optional, and use only raftkv's public API."""
 
-from __future__ import annotations
-
 import ast
 import subprocess
 import sys

@@ -3,8 +3,6 @@
 One process is killed after claiming a run, and then the raftkv leader is killed.
 """
 
-from __future__ import annotations
-
 import signal
 from collections import Counter
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Dashboard fixtures: a page that fails on JavaScript errors, an accessibility check, and a cluster."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import tarfile

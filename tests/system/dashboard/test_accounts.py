@@ -1,7 +1,5 @@
 """Tests for managing users, roles and tokens on the dashboard's Access page."""
 
-from __future__ import annotations
-
 import json
 from base64 import b64encode
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Tests for the axes and gaps of the charts, with scripted responses and a fake browser clock."""
 
-from __future__ import annotations
-
 import pytest
 from playwright.sync_api import Locator, Page
 

@@ -1,7 +1,5 @@
 """Browser tests for the dashboard on real nodes: failover, keys, coordination, operations and sign-in."""
 
-from __future__ import annotations
-
 import posixpath
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """Browser tests that a double click does one thing, whatever moves under the pointer."""
 
-from __future__ import annotations
-
 import pytest
 from playwright.sync_api import Locator, Page, expect
 

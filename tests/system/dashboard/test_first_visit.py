@@ -3,8 +3,6 @@
 This is the only browser test that isn't ``deep``. It downloads nothing, so the gate can run it.
 """
 
-from __future__ import annotations
-
 from playwright.sync_api import Page, expect
 
 from raftkv.testing import LocalCluster

@@ -1,7 +1,5 @@
 """Tests for the dashboard's key history, revert and prefix rollback."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from datetime import UTC, datetime
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests for the dashboard's Jobs page: queues, jobs and schedules."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """Browser tests for creating and editing a key: its TTL, its content type, uploads and drafts."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

@@ -1,7 +1,5 @@
 """Browser tests for the Keys tab: previews, following changes, expiry and line endings."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

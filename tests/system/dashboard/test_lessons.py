@@ -1,7 +1,5 @@
 """Browser tests for the playground's lessons, and for runs that the student drives."""
 
-from __future__ import annotations
-
 import re
 import time
 from collections.abc import Callable, Iterator

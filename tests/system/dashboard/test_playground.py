@@ -1,7 +1,5 @@
 """Browser tests for ``raftkv playground``: fault injection, stories, traces and cross-site protection."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 from collections.abc import Callable, Iterator

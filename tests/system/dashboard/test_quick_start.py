@@ -1,7 +1,5 @@
 """Browser test for what a laptop's screen shows during steps 3 to 5 of the README's quick start."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Browser tests for the replicated log and the sides of a partition, compared with the nodes' own status."""
 
-from __future__ import annotations
-
 import itertools
 import math
 import os

@@ -1,7 +1,5 @@
 """Browser tests that Jobs and Coordination mark their data as stale while there is no quorum."""
 
-from __future__ import annotations
-
 import pytest
 from playwright.sync_api import Page, expect
 

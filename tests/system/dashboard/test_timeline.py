@@ -1,7 +1,5 @@
 """Tests for the timeline's text, order and timestamps, with scripted responses and a fake browser clock."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that the dashboard reads a time as the command line does."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 from pathlib import Path
 from urllib.parse import parse_qs, urlsplit

@@ -1,7 +1,5 @@
 """Gives the dashboard and ``diagnose`` the same reports of nodes in memory, and compares their verdicts."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from itertools import product

@@ -1,7 +1,5 @@
 """Test for the watch guide's ``EventSource`` example, in a real browser with scripted responses."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -4,8 +4,6 @@ Availability and error rules are evaluated against scrapes of real nodes, and th
 ``alerts_test.yml``. ``tests/unit/api/test_metrics.py`` checks the metric names.
 """
 
-from __future__ import annotations
-
 import re
 import shutil
 import sqlite3

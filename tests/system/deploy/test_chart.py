@@ -1,7 +1,5 @@
 """Tests that lint and render the Helm chart. ``tools/e2e/chart.py`` runs it on a real cluster."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """Tests that a Git checkout behaves the same on Windows and macOS as on Linux."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import tomllib

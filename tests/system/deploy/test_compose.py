@@ -1,7 +1,5 @@
 """Tests for docker-compose.sharded.yml, with each service in a network namespace instead of a container."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

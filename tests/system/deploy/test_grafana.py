@@ -1,7 +1,5 @@
 """Tests that evaluate the queries of ``deploy/grafana.json`` with ``promtool``, on scrapes of real nodes."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from pathlib import Path

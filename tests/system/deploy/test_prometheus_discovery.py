@@ -1,7 +1,5 @@
 """Tests for service discovery by a real Prometheus, configured as in docs/guide/locks.md."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """Tests for the systemd units in ``deploy/`` and for readiness notifications."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import socket

@@ -1,7 +1,5 @@
 """Tests that the curl commands in the user guides are valid API requests."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import subprocess

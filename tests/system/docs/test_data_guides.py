@@ -1,7 +1,5 @@
 """Tests that run the commands with which the guides to history, settings and etcd begin."""
 
-from __future__ import annotations
-
 import os
 import shlex
 import shutil

@@ -1,7 +1,5 @@
 """Tests that run the examples in the overview and the getting-started guide as written, on free ports."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

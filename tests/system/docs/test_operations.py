@@ -1,7 +1,5 @@
 """Tests that run the commands in docs/operations as written and in order, on free ports."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import shlex

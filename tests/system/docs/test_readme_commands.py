@@ -3,8 +3,6 @@
 ``e2e docker`` runs the README's commands for Docker.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

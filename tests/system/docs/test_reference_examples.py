@@ -1,7 +1,5 @@
 """Tests that run the first examples of the REST and command-line references."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """Tests for the shell logic of docs/operations/security.md. ``scripts/e2e systemd`` runs all of it."""
 
-from __future__ import annotations
-
 import os
 import shlex
 import shutil

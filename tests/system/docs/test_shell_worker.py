@@ -1,7 +1,5 @@
 """Tests for the curl-based producer in docs/guide/queues.md, and the worker examples/queue_worker.sh."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

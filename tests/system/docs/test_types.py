@@ -4,8 +4,6 @@ A block that begins with a docstring is a program. The other blocks of a page co
 keeps its number, so an error names the line of the page. Blocks with a title are copies of ``examples/``.
 """
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

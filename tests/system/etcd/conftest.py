@@ -1,7 +1,5 @@
 """Fixtures for etcd API tests: an in-process node that responds immediately, and JSON and gRPC clients."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import closing
 

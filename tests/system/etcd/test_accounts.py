@@ -1,7 +1,5 @@
 """Tests for users and roles in the etcd API: allowed names, revisions and concurrent updates."""
 
-from __future__ import annotations
-
 import asyncio
 from math import inf
 from typing import Any

@@ -3,8 +3,6 @@
 The reference server is etcd 3.5.1. For calls whose checks changed in 3.6, the expected errors are hard-coded.
 """
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from typing import Any

@@ -3,8 +3,6 @@
 tests/unit/features/etcd/test_differences.py maps each row in the guide to its tests.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from contextlib import closing

@@ -1,7 +1,5 @@
 """Tests that etcdctl 3.4 and 3.5 print the same for raftkv as for etcd 3.5, running etcdctl.sh."""
 
-from __future__ import annotations
-
 import difflib
 import os
 import re

@@ -1,7 +1,5 @@
 """Tests that the JSON gateway's responses match those of etcd 3.5 byte for byte, except for IDs."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests for ``--grpc-listen``, a second client port that differs only in preferring HTTP/2."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import ssl

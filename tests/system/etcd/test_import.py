@@ -1,7 +1,5 @@
 """Tests for migrating from etcd with ``raftkv import``, and back with a snapshot."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import signal

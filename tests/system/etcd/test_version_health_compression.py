@@ -1,7 +1,5 @@
 """Tests for the etcd API's version reporting, gRPC health checks and compression."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

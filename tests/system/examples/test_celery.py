@@ -1,7 +1,5 @@
 """Tests for the Celery example: a prefork worker, two beat schedulers and Redis, while nodes are killed."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

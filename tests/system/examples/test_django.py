@@ -1,7 +1,5 @@
 """Tests for the Django example under gunicorn and nginx, while nodes are killed."""
 
-from __future__ import annotations
-
 from itertools import accumulate
 
 import pytest

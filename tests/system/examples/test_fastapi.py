@@ -1,7 +1,5 @@
 """Tests for the FastAPI example under uvicorn and nginx, while nodes and a worker are killed."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

@@ -1,7 +1,5 @@
 """Tests for examples/feature_flags.py with the real OpenFeature SDK."""
 
-from __future__ import annotations
-
 import os
 import runpy
 import subprocess

@@ -1,7 +1,5 @@
 """Tests for examples/minimal_node.py, as real processes."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import math

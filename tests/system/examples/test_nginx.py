@@ -1,7 +1,5 @@
 """Tests for clients that reach the cluster only through nginx, under a path prefix."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for examples/shop.py on real nodes."""
 
-from __future__ import annotations
-
 import os
 import runpy
 import subprocess

@@ -1,7 +1,5 @@
 """Fuzz tests for the peer port: invalid input closes the link, logs little, and doesn't disrupt writes."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import struct

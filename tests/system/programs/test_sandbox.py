@@ -1,7 +1,5 @@
 """Tests for the sandbox, which denies real files, sockets, threads and processes to simulated code only."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import random

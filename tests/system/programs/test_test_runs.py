@@ -1,7 +1,5 @@
 """Tests of a user's test run as a process: what it shows, and what it leaves behind when it is killed."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

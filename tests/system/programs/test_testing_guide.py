@@ -1,7 +1,5 @@
 """Tests that run the example programs in docs/guide/testing.md."""
 
-from __future__ import annotations
-
 import os
 import re
 import runpy

@@ -1,7 +1,5 @@
 """Tests for downgrading a node whose log uses features of a newer release."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Tests that this build reads the files of every release. They use copies, which nodes may modify."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import subprocess

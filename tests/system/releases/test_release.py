@@ -1,7 +1,5 @@
 """Tests for ``scripts/release.py``, run in a temporary Git repository."""
 
-from __future__ import annotations
-
 import re
 import shutil
 from functools import partial

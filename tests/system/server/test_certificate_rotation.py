@@ -1,7 +1,5 @@
 """Tests for certificate rotation and expiry while nodes and clients are running."""
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import socket

@@ -1,7 +1,5 @@
 """Tests that with TLS, only a verified peer can stop a newly bootstrapped node with a cluster conflict."""
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests that a node's own requests ignore a proxy in the environment."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

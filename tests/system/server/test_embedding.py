@@ -1,7 +1,5 @@
 """Tests for nodes embedded in a program, with real threads and sockets: the guide's examples and logging."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import subprocess

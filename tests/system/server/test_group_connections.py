@@ -1,7 +1,5 @@
 """Tests for ``GroupConnectionPool`` with aiohttp and real sockets."""
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 from collections.abc import AsyncIterator

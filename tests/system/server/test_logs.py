@@ -1,7 +1,5 @@
 """Tests for the JSON and console log formats of a node's process."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """Tests for the handling of the signals that stop a node's process."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

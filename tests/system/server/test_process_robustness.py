@@ -1,7 +1,5 @@
 """Tests for process robustness: a second process on the same data, stalled log readers, and SIGHUP."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """Tests that ``raftkv serve`` verifies with the system's CAs, which it hides from aiohttp's import."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from contextlib import nullcontext

@@ -1,7 +1,5 @@
 """Tests for complete nodes with TLS: certificate checks at startup, rotation under load, and joining."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from collections.abc import Mapping, Sequence

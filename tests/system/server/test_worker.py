@@ -1,7 +1,5 @@
 """Tests for ``OsIoThread``, which runs a node's blocking disk calls."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from contextlib import closing

@@ -1,7 +1,5 @@
 """Tests that a simulator seed produces the same run in every process."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

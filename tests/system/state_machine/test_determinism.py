@@ -1,7 +1,5 @@
 """Tests that the state machine produces the same results in every process."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

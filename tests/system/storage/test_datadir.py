@@ -1,7 +1,5 @@
 """Tests for the data directory lock across processes."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

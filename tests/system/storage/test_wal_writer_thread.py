@@ -1,7 +1,5 @@
 """Tests for ``WalWriterThread``: ordering, batching, I/O failures and full disks."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import threading

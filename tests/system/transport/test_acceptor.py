@@ -1,7 +1,5 @@
 """Tests for ``TcpAcceptor``: bind errors, file descriptor exhaustion, and pending connections at close."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import socket

@@ -1,7 +1,5 @@
 """Tests that only one mechanism decides whether a bulk link has stalled."""
 
-from __future__ import annotations
-
 import socket
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for moving peer links to new connections before their certificates expire."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Tests for peer links on real sockets: socket options, process death, DNS changes and uvloop."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import socket

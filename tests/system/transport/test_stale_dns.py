@@ -1,7 +1,5 @@
 """Tests for reaching a peer at its new IP address while DNS still returns the old address."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from typing import Any

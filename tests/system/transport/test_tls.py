@@ -1,7 +1,5 @@
 """Tests for TLS on peer links: mutual verification, error logging, handshake limits and expiry."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import socket

@@ -1,7 +1,5 @@
 """Tests for content negotiation with ``Accept``, and for each representation's ETag and cache headers."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftkv.api.http.accept import (

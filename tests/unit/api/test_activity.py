@@ -1,7 +1,5 @@
 """Tests for ``GET /v1/activity``: request counts by user, client and prefix, and the slow request log."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Iterator

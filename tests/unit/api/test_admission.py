@@ -1,7 +1,5 @@
 """Tests for request admission: the REST and etcd APIs share credential checks and per-user limits."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from contextlib import closing

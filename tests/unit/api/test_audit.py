@@ -1,7 +1,5 @@
 """Tests for the audit log: record contents, omission of secrets, and lost records."""
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import Callable, Iterator

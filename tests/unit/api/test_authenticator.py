@@ -1,7 +1,5 @@
 """Tests for verifying, caching and revoking credentials: tokens, passwords and client certificates."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from math import inf
 from typing import Any

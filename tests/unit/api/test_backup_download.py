@@ -1,7 +1,5 @@
 """Tests for ``GET /v1/snapshot``: backups are complete and consistent, and don't block other requests."""
 
-from __future__ import annotations
-
 import asyncio
 import http.client
 import io

@@ -1,7 +1,5 @@
 """Tests that oversized, malformed and non-HTTP requests get a clear error, and don't harm the node."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, MutableMapping
 from dataclasses import replace
 from typing import Any

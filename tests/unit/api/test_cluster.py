@@ -1,7 +1,5 @@
 """Tests for ``/v1/cluster``, ``/v1/status``, and the liveness and readiness probes."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftkv.consensus.types import NodeId

@@ -1,7 +1,5 @@
 """Tests for the ``Raftkv-Cluster`` header in responses, and for rejecting requests for another cluster."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.support.api.client import Connection

@@ -1,7 +1,5 @@
 """Tests for conditional requests, with RFC 9110 headers or query parameters."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

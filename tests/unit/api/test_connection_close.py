@@ -1,7 +1,5 @@
 """Tests for requests in flight when a connection closes: idle eviction, client disconnect and shutdown."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import MutableMapping
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Tests for the connection limit, idle and stall timeouts, and the memory budget for buffers."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Tests for HTTP keep-alive, pipelining, ``Expect: 100-continue``, and connection reuse after errors."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.support.api.client import Connection, encode_chunked, encode_http_request

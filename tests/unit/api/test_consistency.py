@@ -1,7 +1,5 @@
 """Tests for the read parameters ``consistency``, ``max_staleness`` and ``min_revision``."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftkv.errors import NoQuorum, ShuttingDown

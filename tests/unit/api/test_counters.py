@@ -1,7 +1,5 @@
 """Tests for counters in the REST API: validation, upgrades and shards."""
 
-from __future__ import annotations
-
 import json
 from contextlib import closing
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests for the dashboard's origin policy and static files. ``tests/system/dashboard`` uses a browser."""
 
-from __future__ import annotations
-
 from urllib.parse import urljoin
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for the ``all_keys`` flag, which REST and the Python clients require to delete all keys."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Awaitable, Callable
 from typing import Any

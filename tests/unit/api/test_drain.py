@@ -1,7 +1,5 @@
 """Tests for draining at shutdown: each connection closes after a response with ``Connection: close``."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.support.api.barriers import HeldBarriers

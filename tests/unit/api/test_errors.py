@@ -1,7 +1,5 @@
 """Tests for error responses: problem documents with an outcome, wherever the error was raised."""
 
-from __future__ import annotations
-
 from collections.abc import MutableMapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests for encoding response documents as JSON and MessagePack, whole or in chunks."""
 
-from __future__ import annotations
-
 from typing import Any
 from unittest import mock
 

@@ -1,7 +1,5 @@
 """Tests for writes while the cluster's disks are nearly full."""
 
-from __future__ import annotations
-
 from tests.support.api.client import Connection, encode_http_request
 from tests.support.api.node import RestNode
 

@@ -1,7 +1,5 @@
 """Fuzz tests for the REST API: no request gets a 5xx, and errors for valid HTTP are problem documents."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

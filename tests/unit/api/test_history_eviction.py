@@ -1,7 +1,5 @@
 """Tests for historical reads and rollbacks after archive eviction: each is correct or reports the gap."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Sequence
 from functools import partial

@@ -1,7 +1,5 @@
 """Property test for key permissions: a user reads and changes only the keys that their roles permit."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from math import inf
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests for PUT, GET, HEAD and DELETE of a single key: values, headers and JSON."""
 
-from __future__ import annotations
-
 from base64 import b64encode
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for leadership transfer with ``POST /v1/cluster/leader``."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftkv.base.text import format_size

@@ -1,7 +1,5 @@
 """Tests that at feature level 1, keys with a TTL can't use up the leases that locks and workers need."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import closing
 from dataclasses import replace

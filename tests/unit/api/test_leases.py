@@ -1,7 +1,5 @@
 """Tests for ``/v1/leases``: granting, reading, renewing and revoking leases."""
 
-from __future__ import annotations
-
 import msgpack
 import pytest
 

@@ -1,7 +1,5 @@
 """Tests that an error about a size or count names the option that helps, or says that the limit is fixed."""
 
-from __future__ import annotations
-
 import json
 import re
 from contextlib import closing

@@ -1,7 +1,5 @@
 """Tests for ``after`` in listings, transactions and batches, compared with filtering a sorted list."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import closing
 from itertools import product

@@ -1,7 +1,5 @@
 """Tests for the work that a listing's pages share, in the REST API and in etcd's API."""
 
-from __future__ import annotations
-
 import json
 from base64 import b64decode, b64encode
 from collections.abc import Callable, Iterator

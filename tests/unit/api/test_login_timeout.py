@@ -1,7 +1,5 @@
 """Tests for timeouts of requests that wait for accounts to catch up, or for password hashing."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

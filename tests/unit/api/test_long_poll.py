@@ -1,7 +1,5 @@
 """Tests for long polling with ``GET /v1/kv/{key}?wait=``."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.support.api.client import Connection, encode_http_request

@@ -1,7 +1,5 @@
 """Tests for membership changes through ``/v1/cluster/members``, and for the quorum in ``/v1/cluster``."""
 
-from __future__ import annotations
-
 from typing import Any
 from urllib.parse import quote
 

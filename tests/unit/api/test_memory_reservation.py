@@ -1,7 +1,5 @@
 """Tests for the order in which large reads reserve memory."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for reads at old revisions, compaction, listing with a delimiter, counts, and range deletion."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

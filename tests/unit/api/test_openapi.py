@@ -1,7 +1,5 @@
 """Tests that the OpenAPI document is valid and matches the routes, their parameters and their errors."""
 
-from __future__ import annotations
-
 import re
 from copy import deepcopy
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests for parsing and validating the operations of a batch."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests for ``OPTIONS``: readiness for load balancers at ``/``, and the allowed methods elsewhere."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftkv.errors import NoQuorum

@@ -1,7 +1,5 @@
 """Tests for the Origin and Host checks and CORS, which keep other sites' pages from using a node."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Tests for ETags and revisions that a client has from another cluster, such as one that was wiped."""
 
-from __future__ import annotations
-
 from contextlib import closing
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for ``Prefer: raftkv-packed``, which combines raftkv's response headers into a single header."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftkv.protocol.packed_headers import unpack_headers

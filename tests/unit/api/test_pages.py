@@ -1,7 +1,5 @@
 """Tests for paginated key listings at ``GET /v1/kv``."""
 
-from __future__ import annotations
-
 from base64 import b64decode
 from collections.abc import Iterator
 from typing import Any

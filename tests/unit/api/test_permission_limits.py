@@ -3,8 +3,6 @@
 The limits exist because a user's first request merges all of their permissions.
 """
 
-from __future__ import annotations
-
 import asyncio
 from math import inf
 from typing import Any

@@ -3,8 +3,6 @@
 Each request must either use the correct state or be rejected.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests for write options (idempotency key, TTL and lease), and for writes near the quota."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """Tests for read-only batches, which are linearizable without going through the log."""
 
-from __future__ import annotations
-
 import json
 from contextlib import closing
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests for redirecting requests to the leader with ``?redirect=true``."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.support.api.client import Connection

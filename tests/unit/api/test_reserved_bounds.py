@@ -1,7 +1,5 @@
 """Tests for how errors and audit records name a range that starts or ends at a reserved key."""
 
-from __future__ import annotations
-
 from itertools import product
 from pathlib import Path
 

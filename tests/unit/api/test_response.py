@@ -1,7 +1,5 @@
 """Tests for common response headers, and for large responses that are written in chunks."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.support.api.client import Connection, encode_http_request

@@ -1,7 +1,5 @@
 """Tests for how a cluster restored from a backup handles revisions of the original cluster."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftkv.state_machine.engine.restore import convert_for_new_cluster

@@ -1,7 +1,5 @@
 """Tests for rollbacks that are interrupted or run in a full store."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests for WebSocket limits: invalid messages, floods, slow readers, idle sockets and shutdown."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from contextlib import ExitStack, closing

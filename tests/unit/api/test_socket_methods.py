@@ -1,7 +1,5 @@
 """Tests that a WebSocket only carries the methods that its client can also send over HTTP."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import closing
 

@@ -1,7 +1,5 @@
 """Tests for HTTP request framing: requests split across packets, and request smuggling."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

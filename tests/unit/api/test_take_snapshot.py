@@ -1,7 +1,5 @@
 """Tests for ``POST /v1/snapshot``, which makes the node take a snapshot immediately."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftkv.errors import Outcome, RaftkvError, SnapshotFailed, TimedOut

@@ -1,7 +1,5 @@
 """Tests that a truncated request body is freed immediately, because nodes rarely collect garbage."""
 
-from __future__ import annotations
-
 import gc
 import tracemalloc
 from collections.abc import Iterator

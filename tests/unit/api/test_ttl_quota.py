@@ -1,7 +1,5 @@
 """Tests that the quota limits keys with a TTL, and that a store full of them still serves locks."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import closing
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Tests for ``POST /v1/txn`` and ``POST /v1/batch``: results, validation and limits."""
 
-from __future__ import annotations
-
 import json
 import re
 from base64 import b64encode

@@ -1,7 +1,5 @@
 """Tests for per-user limits on request rate, connections and watches."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from math import inf
 

@@ -1,7 +1,5 @@
 """Tests for what all waiting requests share: their connection limit, and their end on a cut-off node."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Iterator, MutableMapping

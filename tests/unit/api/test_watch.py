@@ -1,7 +1,5 @@
 """Tests for ``GET /v1/watch``: events, formats, resuming and limits."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Iterator, MutableMapping
 from contextlib import closing

@@ -1,7 +1,5 @@
 """Tests for access that is withdrawn during long waits and streams. ``test_access.py`` tries every route."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from contextlib import ExitStack, closing

@@ -1,7 +1,5 @@
 """Tests for the history archive: reads, retention, purges, backfill and backpressure."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Iterator

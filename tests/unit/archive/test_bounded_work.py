@@ -1,7 +1,5 @@
 """Tests that the archive works in bounded steps and writes little, so that it doesn't delay requests."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests for MedianWallClock, which timestamps changes, and for parsing points in time."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, timedelta
 from zoneinfo import ZoneInfo
 

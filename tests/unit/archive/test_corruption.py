@@ -1,7 +1,5 @@
 """Tests for archive file corruption: a node returns the right result or an error, and keeps running."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import shutil

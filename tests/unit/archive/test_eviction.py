@@ -1,7 +1,5 @@
 """Tests for archive eviction: short-lived keys lose their history first, and reads report the gaps."""
 
-from __future__ import annotations
-
 import random
 import re
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Tests for the archive's index by key: its two levels, merges, and the conversion of earlier files."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import shutil

@@ -1,7 +1,5 @@
 """Floods, crashes and large deletions neither overfill the archive nor cost a quiet key its history."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests that members' archives are consistent: one may hold less history, but never contradicts another."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests for archive recovery: transient errors, refetching evicted history, and warnings about gaps."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import random

@@ -1,7 +1,5 @@
 """Tests that a resumed watch skips changes to other keys, in bounded steps, and misses none of its own."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests for backups on file systems without hard links, file locks or directory fsync."""
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import os

@@ -1,7 +1,5 @@
 """Tests for ``raftkv.backup``, the Python API that verifies and restores backups."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 from itertools import groupby
 from pathlib import Path

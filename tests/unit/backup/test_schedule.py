@@ -1,7 +1,5 @@
 """Tests for scheduled backups: file names, due times, retries and rotation."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests for backups of a sharded store: shard coverage, verification, and restoring each group."""
 
-from __future__ import annotations
-
 import os
 import tarfile
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Tests for the translation of S3 errors that the test server never sends."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftkv.backup.errors import BackupError, DestinationUnavailable

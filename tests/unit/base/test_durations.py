@@ -1,7 +1,5 @@
 """Tests for parsing durations and sizes, in Python arguments and CLI options."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 from typing import Any
 

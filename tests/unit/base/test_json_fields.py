@@ -1,7 +1,5 @@
 """Tests for the detection of repeated fields in JSON."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftkv.base.json_fields import RepeatedFieldError, reject_repeated_fields

@@ -1,7 +1,5 @@
 """Tests for the deduplication of repeated warnings and errors in the log."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

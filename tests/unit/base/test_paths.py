@@ -1,7 +1,5 @@
 """Tests that a path means the same in options, variables, config files and Python, or is refused."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import replace
 from pathlib import Path

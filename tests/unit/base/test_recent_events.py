@@ -1,7 +1,5 @@
 """Tests for RecentEventLog, the events that a node reports to the dashboard."""
 
-from __future__ import annotations
-
 import asyncio
 from unittest.mock import patch
 

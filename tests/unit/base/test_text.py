@@ -1,7 +1,5 @@
 """Tests for formatting sizes and durations in messages."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftkv.base.durations import to_milliseconds

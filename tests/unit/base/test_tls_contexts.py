@@ -1,7 +1,5 @@
 """Tests that all TLS contexts have the same settings on every Python version."""
 
-from __future__ import annotations
-
 import re
 import ssl
 from pathlib import Path

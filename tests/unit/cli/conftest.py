@@ -1,7 +1,5 @@
 """Fixtures for commands that run in virtual time."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import ExitStack, closing
 

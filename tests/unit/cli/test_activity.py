@@ -1,7 +1,5 @@
 """Tests for ``raftkv top`` and ``raftkv slow``."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftkv.api.stats import request_stats

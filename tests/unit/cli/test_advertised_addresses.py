@@ -1,7 +1,5 @@
 """Tests that an advertised URL gets credentials only after a node of the cluster has answered there."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from contextlib import AsyncExitStack, closing

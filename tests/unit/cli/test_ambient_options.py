@@ -1,7 +1,5 @@
 """Tests for ambient options: those read from the environment and from the top level of a config file."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from unittest.mock import patch
 

@@ -1,7 +1,5 @@
 """Tests for the options and destinations that ``raftkv backup`` rejects."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for ``raftkv bench``."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import random

@@ -1,7 +1,5 @@
 """Tests for ``raftkv cert``."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

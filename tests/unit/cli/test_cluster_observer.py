@@ -1,7 +1,5 @@
 """Tests for the events and views that ``raftkv status --watch`` derives from successive status reports."""
 
-from __future__ import annotations
-
 import io
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests that the CLI's client stays with a single cluster, even if its endpoints belong to several."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import closing
 

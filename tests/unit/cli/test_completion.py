@@ -1,7 +1,5 @@
 """Tests for ``raftkv completion`` and the shell completion suggestions."""
 
-from __future__ import annotations
-
 from click.testing import CliRunner
 
 from raftkv.cli import COMMANDS, main

@@ -1,7 +1,5 @@
 """Tests for reading options from the command line, the environment and a TOML file, in that precedence."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for the CLI's defaults and environment variables in containers."""
 
-from __future__ import annotations
-
 import re
 from unittest.mock import patch
 

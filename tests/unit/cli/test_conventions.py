@@ -1,7 +1,5 @@
 """Tests that all commands parse prefixes, times, sizes and durations alike, including legacy spellings."""
 
-from __future__ import annotations
-
 import re
 import shlex
 import time

@@ -1,7 +1,5 @@
 """Tests for listing, showing and deleting schedules with ``raftkv cron``."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import fields
 from datetime import datetime

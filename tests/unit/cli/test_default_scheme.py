@@ -1,7 +1,5 @@
 """Tests for endpoints that are written as ``HOST:PORT``."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 from unittest.mock import patch

@@ -1,7 +1,5 @@
 """Tests that long-running commands discover the other members, and that other commands don't."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Iterator
 from contextlib import AsyncExitStack

@@ -1,7 +1,5 @@
 """Tests for ``raftkv election``, in virtual time. ``test_lock`` covers the supervision of COMMAND."""
 
-from __future__ import annotations
-
 import json
 
 from raftkv import AsyncClient

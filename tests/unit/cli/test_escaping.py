@@ -1,7 +1,5 @@
 """Tests that users' text is escaped exactly once, on a terminal and in a pipe."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterator

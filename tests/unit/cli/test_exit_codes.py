@@ -1,7 +1,5 @@
 """Tests for the exit codes that let scripts distinguish an outage from other failures."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftkv.cli.output import CliError, translate_client_errors

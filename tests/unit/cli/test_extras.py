@@ -1,7 +1,5 @@
 """Tests for commands that need the "backup" extra when it isn't installed."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

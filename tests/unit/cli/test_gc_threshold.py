@@ -1,7 +1,5 @@
 """Tests that long-running commands undo the CLI's increased garbage collection threshold."""
 
-from __future__ import annotations
-
 import gc
 import signal
 

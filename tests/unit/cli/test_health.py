@@ -1,7 +1,5 @@
 """Tests for ``raftkv health``, which Docker runs every ten seconds."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftkv.errors import NoQuorum

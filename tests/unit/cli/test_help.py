@@ -1,7 +1,5 @@
 """Tests for the CLI's help output and usage errors."""
 
-from __future__ import annotations
-
 import re
 
 import click

@@ -1,7 +1,5 @@
 """Tests that ``diff``, ``history`` and ``rollback`` read pages, and no more than they show."""
 
-from __future__ import annotations
-
 import difflib
 import json
 from collections.abc import Iterator

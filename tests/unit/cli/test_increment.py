@@ -1,7 +1,5 @@
 """Tests for ``raftkv increment``."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -4,8 +4,6 @@ The client here is the blocking one, which runs the coroutines of ``AsyncClient`
 are tested in ``unit/api``, and curl and real nodes in ``system/cli/test_real_nodes``.
 """
 
-from __future__ import annotations
-
 import json
 import shlex
 from collections.abc import Iterator

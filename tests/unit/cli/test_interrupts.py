@@ -1,7 +1,5 @@
 """Tests for signals that arrive between the creation of a coroutine and its start."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import warnings

@@ -1,7 +1,5 @@
 """Tests for the Helm chart's pre-install, pre-upgrade and pre-rollback hooks."""
 
-from __future__ import annotations
-
 import time
 from contextlib import nullcontext
 from dataclasses import dataclass, field, replace

@@ -1,7 +1,5 @@
 """Tests for the planning and validation that ``raftkv local`` does before it starts any node."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -3,8 +3,6 @@
 Real child processes are tested in ``tests/system/cli``.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import time

@@ -1,7 +1,5 @@
 """Tests that listings have whole values in a pipe, and mark truncated ones on a terminal."""
 
-from __future__ import annotations
-
 import json
 import sys
 from datetime import UTC, datetime

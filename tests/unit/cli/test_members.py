@@ -1,7 +1,5 @@
 """Tests for the requests, output and exit codes of ``raftkv members`` and ``raftkv member``."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests for ``import keys`` and ``export`` between stores with different limits, conventions and systems."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from contextlib import closing

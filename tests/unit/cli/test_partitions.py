@@ -1,7 +1,5 @@
 """Tests for ``raftkv partitions``."""
 
-from __future__ import annotations
-
 import json
 
 from raftkv import AsyncClient, Client

@@ -1,7 +1,5 @@
 """Tests for progress bars, which appear only on a terminal and only for large totals."""
 
-from __future__ import annotations
-
 import io
 import sys
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Tests for ``raftkv get`` and ``list``: byte-exact output, pagination and failover between endpoints."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

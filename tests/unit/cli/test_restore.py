@@ -1,7 +1,5 @@
 """Tests for ``raftkv restore``, ``snapshot verify`` and ``snapshot list`` with backup files."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

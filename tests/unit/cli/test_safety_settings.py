@@ -1,7 +1,5 @@
 """Tests that commands honor settings such as ``RAFTKV_DRY_RUN``, or refuse to change the store."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from contextlib import closing

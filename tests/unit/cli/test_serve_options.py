@@ -1,7 +1,5 @@
 """Tests for how ``raftkv serve`` builds a ``Config`` from its options."""
 
-from __future__ import annotations
-
 from dataclasses import fields
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests for how ``raftkv serve`` combines its config file with the environment."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from unittest.mock import patch
 

@@ -1,7 +1,5 @@
 """Tests for ``raftkv service``, in virtual time."""
 
-from __future__ import annotations
-
 import json
 import time
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """Tests for ``list --after`` and ``delete --prefix`` in a sharded store."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import closing
 

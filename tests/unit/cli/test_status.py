@@ -1,7 +1,5 @@
 """Tests for ``raftkv status``: the table, warnings, exit codes, JSON output and ``--discover``."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from contextlib import closing

@@ -1,7 +1,5 @@
 """Tests for the ``raftkv status`` hint in CLI error messages."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftkv.cli.output import CliError, translate_client_errors

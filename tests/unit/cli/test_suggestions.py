@@ -1,7 +1,5 @@
 """Tests for hints about mistyped commands, and for the documented equivalents of other tools' commands."""
 
-from __future__ import annotations
-
 import re
 import shlex
 from contextlib import suppress

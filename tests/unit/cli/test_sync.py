@@ -1,7 +1,5 @@
 """Tests for ``raftkv sync``, ``export --format yaml``, and sync messages in ``history`` and ``diff``."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Tests for .env files as sources of ``raftkv sync``."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for the limits on the size, depth and expanded aliases of a source of ``raftkv sync``."""
 
-from __future__ import annotations
-
 import json
 import tomllib
 import tracemalloc

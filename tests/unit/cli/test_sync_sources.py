@@ -1,7 +1,5 @@
 """Tests for reading the files and directories that ``raftkv sync`` accepts, and for exporting YAML."""
 
-from __future__ import annotations
-
 import os
 import re
 from datetime import date

@@ -1,7 +1,5 @@
 """Tests for ``raftkv trace``, which prints simulations saved with ``--record``."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for the output, retries and exit codes of ``raftkv transfer``."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """Keeping, renewing and reading a key's TTL, through REST, the client and the command line."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from contextlib import closing

@@ -1,7 +1,5 @@
 """Keys with a TTL in exports, imports and rollbacks."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from contextlib import closing

@@ -3,8 +3,6 @@
 The commands run against the real REST handlers.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Tests that input means what its author meant, or is refused with the cause."""
 
-from __future__ import annotations
-
 import io
 import time
 from collections.abc import Iterator

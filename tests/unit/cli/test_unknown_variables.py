@@ -1,7 +1,5 @@
 """Tests for how ``raftkv serve`` reports environment variables that have no effect."""
 
-from __future__ import annotations
-
 import os
 import re
 from pathlib import Path

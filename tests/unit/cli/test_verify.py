@@ -1,7 +1,5 @@
 """Tests for ``raftkv verify``: exit codes, the violation diagram, and invalid files."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

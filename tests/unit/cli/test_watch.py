@@ -1,7 +1,5 @@
 """Tests for the output and failover of ``raftkv watch``."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

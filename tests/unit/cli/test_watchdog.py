@@ -1,7 +1,5 @@
 """Tests for the watchdog's timing, with a virtual clock. ``tests/system/cli`` covers real processes."""
 
-from __future__ import annotations
-
 import signal
 import sys
 import time

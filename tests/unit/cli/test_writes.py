@@ -4,8 +4,6 @@ Without an idempotency key, a write is retried on the next endpoint only if it d
 unknown outcome has exit code 3.
 """
 
-from __future__ import annotations
-
 import pytest
 from click.testing import CliRunner
 

@@ -1,7 +1,5 @@
 """Fixtures for client tests: a virtual clock, a REST node, and a client for that node."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from types import SimpleNamespace
 

@@ -1,7 +1,5 @@
 """Tests that a client uses a discovered address only after a node of its store has answered there."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Tests for API parity between the blocking and async clients, and for per-call timeouts."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 from collections.abc import AsyncIterator, Iterator

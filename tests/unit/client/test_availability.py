@@ -1,7 +1,5 @@
 """Tests for the client's connection state, state listeners and logging during cluster failures."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 

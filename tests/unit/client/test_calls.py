@@ -1,7 +1,5 @@
 """Tests for ``AsyncClient`` locks, elections, views and scans against the real REST server."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that a cancelled task releases its locks, leases and jobs, even if it is cancelled repeatedly."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractAsyncContextManager

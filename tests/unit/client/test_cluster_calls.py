@@ -1,7 +1,5 @@
 """Tests for the requests and results of the membership, readiness, snapshot and service list calls."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Awaitable, Callable
 from typing import Any

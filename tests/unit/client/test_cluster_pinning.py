@@ -1,7 +1,5 @@
 """Tests for cluster ID pinning, and for switching to a restored or recovered successor cluster."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for integer comparisons, and for increments with bounds or a TTL, against the real REST server."""
 
-from __future__ import annotations
-
 import asyncio
 import operator
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Tests for client credentials: arguments, environment variables and token files."""
 
-from __future__ import annotations
-
 import copy
 from base64 import b64encode
 from pathlib import Path

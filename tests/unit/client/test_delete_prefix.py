@@ -1,7 +1,5 @@
 """Tests for when ``delete_prefix`` uses pages, and what it reports if one fails."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftkv import AsyncClient, Outcome, RaftkvError

@@ -1,7 +1,5 @@
 """Tests that results are the same in msgpack as in JSON, and that their ``document`` has the JSON form."""
 
-from __future__ import annotations
-
 import copy
 import dataclasses
 import json

@@ -1,7 +1,5 @@
 """Tests for ``EndpointPool``: parsing, discovered endpoints and failure summaries."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for request execution: endpoint selection, retries, and the error that is finally raised."""
 
-from __future__ import annotations
-
 import asyncio
 import copy
 import errno

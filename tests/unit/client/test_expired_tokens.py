@@ -1,7 +1,5 @@
 """Tests that long-running operations treat an expired token as an outage until the token file is updated."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 

@@ -1,7 +1,5 @@
 """Tests for the names that ``raftkv`` and ``raftkv.testing`` export."""
 
-from __future__ import annotations
-
 from types import ModuleType
 
 import pytest

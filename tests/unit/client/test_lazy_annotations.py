@@ -3,8 +3,6 @@
 ``./scripts/e2e versions`` runs this file with a Python version that has lazy annotations.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from functools import partial

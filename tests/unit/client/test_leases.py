@@ -1,7 +1,5 @@
 """Tests for lease renewal, the detection of a lost lease, and how locks report the loss."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from contextlib import nullcontext

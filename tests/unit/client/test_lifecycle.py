@@ -3,8 +3,6 @@
 They check the table in docs/guide/workers.md. Add every new activity to ACTIVITIES.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import signal

@@ -1,7 +1,5 @@
 """Tests for the client's limits on concurrent requests, which are separate for each class of request."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from contextlib import asynccontextmanager

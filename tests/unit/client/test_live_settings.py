@@ -1,7 +1,5 @@
 """Tests for ``LiveSettings`` with an ``AsyncClient``."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

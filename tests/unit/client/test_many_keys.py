@@ -1,7 +1,5 @@
 """Tests for ``get_many``, ``scan`` with a limit, and ``delete_prefix`` across shards."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import closing
 from dataclasses import replace

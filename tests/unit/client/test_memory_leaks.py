@@ -1,7 +1,5 @@
 """Tests for memory leaks in a long-lived client that uses the same recipes repeatedly."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, Callable
 from contextlib import suppress

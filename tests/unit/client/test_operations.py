@@ -1,7 +1,5 @@
 """Tests for transaction operations and conditions, and for key and value encoding."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

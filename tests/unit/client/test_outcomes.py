@@ -1,7 +1,5 @@
 """Tests for failover and reported write outcomes after non-node responses and broken connections."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

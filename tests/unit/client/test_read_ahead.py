@@ -1,7 +1,5 @@
 """Tests for the read-ahead of a blocking watch, in virtual time. Threads and signals have system tests."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, Callable, Iterator
 from contextlib import ExitStack, closing
 from itertools import islice

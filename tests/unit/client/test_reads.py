@@ -1,7 +1,5 @@
 """Tests for read consistency options, freshness metadata and long polls."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftkv import AsyncClient, Item, NoSuchLease, ReadResult

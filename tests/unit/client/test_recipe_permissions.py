@@ -1,7 +1,5 @@
 """Tests for the permissions that recipes need, and that ``PermissionDenied`` names."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, aclosing

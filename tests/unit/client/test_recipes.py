@@ -3,8 +3,6 @@
 Docstrings name the pitfalls of other libraries that a test rules out.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress

@@ -3,8 +3,6 @@
 ``test_lifecycle.py`` covers the same for workers and other loops.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 

@@ -1,7 +1,5 @@
 """Tests for the timeout of a single ``HttpSession`` request."""
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 

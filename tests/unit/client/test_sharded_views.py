@@ -1,7 +1,5 @@
 """Tests for views of a prefix without a hash tag, which use polling in a sharded store."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from contextlib import closing

@@ -1,7 +1,5 @@
 """Tests for hedged requests: slow nodes get the full timeout, and hung nodes cost only seconds."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack, asynccontextmanager, suppress

@@ -1,7 +1,5 @@
 """Tests that recipes ignore the keys that an application stores below their prefixes."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftkv import AsyncClient

@@ -1,7 +1,5 @@
 """Tests for watch streams: parsing, failover, and exactly-once delivery of complete revisions."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator
 from dataclasses import FrozenInstanceError

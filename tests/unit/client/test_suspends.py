@@ -1,7 +1,5 @@
 """Tests that time spent in system suspend counts toward lease expiry, staleness and retry limits."""
 
-from __future__ import annotations
-
 import asyncio
 from types import SimpleNamespace
 

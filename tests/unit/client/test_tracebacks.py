@@ -1,7 +1,5 @@
 """Tests that a ``RaftkvError`` shows the application's frames, and few of the client's."""
 
-from __future__ import annotations
-
 from traceback import extract_tb
 
 import pytest

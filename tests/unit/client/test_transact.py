@@ -1,7 +1,5 @@
 """Tests for ``transact`` and ``update``."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import closing
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests that mistakes in a program are reported immediately, even in background work that nobody awaits."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

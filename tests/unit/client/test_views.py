@@ -1,7 +1,5 @@
 """Tests for views: callbacks, cache files, waiting for revisions, and outages."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import stat

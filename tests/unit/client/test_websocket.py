@@ -1,7 +1,5 @@
 """Tests for ``AsyncClient``'s transparent use of a WebSocket for frequent calls."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import pickle

@@ -1,7 +1,5 @@
 """Tests that build a failure, follow the advice of ``raftkv status`` or a log, and check the result."""
 
-from __future__ import annotations
-
 import re
 import shutil
 from itertools import product

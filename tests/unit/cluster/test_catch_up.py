@@ -1,7 +1,5 @@
 """Tests for what nodes report while a member receives a snapshot."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import AsyncIterator

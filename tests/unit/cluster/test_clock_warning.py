@@ -1,7 +1,5 @@
 """Tests that build a wrong clock, and follow the advice of its warning."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests that schedules and tokens use the median of the members' clocks instead of the host's clock."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests for stopping a node that accidentally bootstrapped a second cluster, once the original connects."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests of when a node stores its commit index, and that no trouble with that file stops it."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

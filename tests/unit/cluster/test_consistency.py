@@ -1,7 +1,5 @@
 """Tests for reads at every consistency level during a partition. See docs/guide/consistency.md."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

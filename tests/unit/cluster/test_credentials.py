@@ -1,7 +1,5 @@
 """Tests for authentication without a quorum: credentials that a node can't verify get a 503."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import AsyncIterator

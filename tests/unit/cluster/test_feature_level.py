@@ -1,7 +1,5 @@
 """Tests for feature level gating during an upgrade. ``increment`` stands in for a new operation."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 from unittest.mock import patch

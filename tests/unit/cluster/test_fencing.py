@@ -1,7 +1,5 @@
 """Tests that the members of a cluster stop serving once they find that ``raftkv recover`` has replaced it."""
 
-from __future__ import annotations
-
 import json
 from functools import partial
 from pathlib import Path

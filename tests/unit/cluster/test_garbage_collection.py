@@ -1,7 +1,5 @@
 """Tests for periodic full garbage collection in ``raftkv serve``."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 from unittest.mock import Mock

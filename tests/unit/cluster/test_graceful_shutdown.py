@@ -1,7 +1,5 @@
 """Tests for graceful shutdown: pending requests get a response, and the wait for clients is bounded."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests for delaying a member's removal while it has the only copy of some history."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, closing

@@ -1,7 +1,5 @@
 """Tests for invalid data and invalid handshakes on the peer port."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests for leadership transfers, on request and at shutdown."""
 
-from __future__ import annotations
-
 import json
 from functools import partial
 from pathlib import Path

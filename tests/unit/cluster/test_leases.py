@@ -3,8 +3,6 @@
 Times are those that a client can rely on: by its own clock, from when it *sent* a successful request.
 """
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass
 from itertools import pairwise

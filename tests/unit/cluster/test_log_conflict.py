@@ -1,7 +1,5 @@
 """Tests that a node keeps the committed entries that a rolled-back majority lacks."""
 
-from __future__ import annotations
-
 import shutil
 
 import pytest

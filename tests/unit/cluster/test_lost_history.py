@@ -1,7 +1,5 @@
 """Tests for how running nodes detect and report lost history."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import closing
 from pathlib import Path

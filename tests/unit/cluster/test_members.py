@@ -1,7 +1,5 @@
 """Tests for adding, removing and replacing members: writes are preserved, and removed nodes exit."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests for the values of metrics just after a start or an election."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

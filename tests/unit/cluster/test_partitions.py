@@ -1,7 +1,5 @@
 """Tests for network partitions between running nodes: silent, half-open, one-way and partial."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from pathlib import Path

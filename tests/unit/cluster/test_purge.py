@@ -1,7 +1,5 @@
 """Tests that a purge removes the old values from the nodes' logs and snapshots, and costs nothing else."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Iterable
 from contextlib import asynccontextmanager, closing

@@ -1,7 +1,5 @@
 """Tests for a queue worker whose node hangs."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests for reads of history on a member that has installed a snapshot, and is still fetching the history."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

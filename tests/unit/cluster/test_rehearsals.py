@@ -1,7 +1,5 @@
 """Tests that ``raftkv recover`` asks the old voters, and that the status notices a second cluster."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from dataclasses import replace

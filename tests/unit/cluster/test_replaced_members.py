@@ -1,7 +1,5 @@
 """Tests for clients' endpoint discovery when all original members are replaced."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

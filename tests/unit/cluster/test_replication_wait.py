@@ -1,7 +1,5 @@
 """Tests for writes with ``?replicated=all``. See docs/guide/consistency.md."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests that a restarted node is back without waiting for a timer, and disturbs nobody. Time is virtual."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """Tests for etcd watches that resume on a member that lags, restarted or needs a snapshot."""
 
-from __future__ import annotations
-
 import json
 import signal
 from collections.abc import Iterator

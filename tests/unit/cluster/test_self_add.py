@@ -1,7 +1,5 @@
 """Tests for ``--add-self``: a node without data adds itself, and replaces the member with its id."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import socket

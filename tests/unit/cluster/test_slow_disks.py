@@ -1,7 +1,5 @@
 """Tests for a cluster with slow disks, which must not delay heartbeats."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

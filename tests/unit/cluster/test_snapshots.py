@@ -1,7 +1,5 @@
 """Tests for snapshot transfers to followers during crashes and leader changes."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from functools import partial

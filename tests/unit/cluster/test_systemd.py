@@ -1,7 +1,5 @@
 """Tests for when a node sends its readiness notification and its status line to systemd."""
 
-from __future__ import annotations
-
 import asyncio
 from itertools import chain, repeat
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests that a starting node checks its addresses."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from tools.harness.cluster import launch_cluster

@@ -1,7 +1,5 @@
 """Tests that a whole home cluster reports a group that only its leader can't reach."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

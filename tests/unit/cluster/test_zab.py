@@ -1,7 +1,5 @@
 """Tests for the warnings of nodes that use Zab."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

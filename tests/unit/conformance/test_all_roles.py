@@ -6,8 +6,6 @@ TestStateTransition, TestAllServerStepdown, TestNonPromotableVoterWithCheckQuoru
 TestPromotable, TestCampaignWhileLeader and TestPreCampaignWhileLeader.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from raftkv.consensus import ConsensusNode, Envelope

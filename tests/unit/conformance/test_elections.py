@@ -1,7 +1,5 @@
 """Tests for cluster-wide elections: dead or more up-to-date peers, random timeouts, partial partitions."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for further pitfalls known from other Raft implementations (docs/internals/raft-in-the-code.md)."""
 
-from __future__ import annotations
-
 import heapq
 
 import pytest

@@ -5,8 +5,6 @@ which checks linearizability and exactly-once writes (docs/internals/how-it-is-t
 drive replicas directly.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import dataclass
 

@@ -3,8 +3,6 @@
 Disks either write instantly or queue their writes. A crash loses the queued writes.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for the consensus core from MIT 6.5840's Raft labs 3A and 3B: elections and agreement."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftkv.consensus import Envelope

@@ -3,8 +3,6 @@
 Every server takes a snapshot every few entries and compacts its log, so a lagging server needs a snapshot.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterable
 

@@ -1,7 +1,5 @@
 """Tests for the leader's per-follower progress: probing, the in-flight window, and late replies."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import pytest

@@ -6,8 +6,6 @@ TestLearnerReceiveSnapshot, TestRestoreIgnoreSnapshot and TestRestoreFromSnapMsg
 in docs/internals/raft-in-the-code.md.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from raftkv.consensus import ConsensusNode, Envelope, Log

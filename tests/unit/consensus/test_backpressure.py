@@ -1,7 +1,5 @@
 """Tests for the limit on a leader's unpersisted entries, which its followers may commit without it."""
 
-from __future__ import annotations
-
 from raftkv.consensus.types import RaftLimits
 from tests.support.consensus.harness import ConsensusCluster
 from tests.support.consensus.single_node import NodeHarness

@@ -1,7 +1,5 @@
 """Tests for how long a node lets the others campaign first."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for which members count as catching up, and for the membership changes that this prevents."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftkv.consensus.catch_up import find_awaited_voters

@@ -1,7 +1,5 @@
 """Tests for cluster time, which advances while any leader is available, and never faster than real time."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterator
 

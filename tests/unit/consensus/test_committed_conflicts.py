@@ -1,7 +1,5 @@
 """Tests that a follower notices a leader that lacks committed entries, and replaces uncommitted ones."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

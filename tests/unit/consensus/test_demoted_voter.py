@@ -1,7 +1,5 @@
 """Tests for a voter demoted to learner, which may lead until the demotion is committed (thesis 4.2.2)."""
 
-from __future__ import annotations
-
 from raftkv.consensus import ConsensusNode, Envelope, Log
 from raftkv.consensus.membership import encode_membership
 from raftkv.consensus.messages import Message, PreVoteReply, RequestVoteReply

@@ -3,8 +3,6 @@
 The time is virtual, so the results depend only on the seeds.
 """
 
-from __future__ import annotations
-
 import itertools
 import random
 from collections.abc import Callable, Iterable

@@ -1,7 +1,5 @@
 """Tests for elections with slow disks: a leader is elected quickly, and in few terms."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.support.consensus.harness import ConsensusCluster

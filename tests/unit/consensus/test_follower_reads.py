@@ -3,8 +3,6 @@
 See docs/internals/design.md#follower-reads.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from raftkv.consensus.messages import Heartbeat, HeartbeatReply, LeaseRead, ReadIndex, ReadIndexReply

@@ -1,7 +1,5 @@
 """Tests for the staleness bound ``ConsensusNode.up_to_date_at_ms``, which must never be too recent."""
 
-from __future__ import annotations
-
 from raftkv.consensus.messages import HeartbeatReply
 from tests.support.consensus.harness import ConsensusCluster, entry
 from tests.support.consensus.single_node import NodeHarness, make_append_entries

@@ -3,8 +3,6 @@
 A candidate that was slow to persist its vote allows its voters as much time. That must not block elections.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from raftkv.consensus.messages import RequestVote

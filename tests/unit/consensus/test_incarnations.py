@@ -1,7 +1,5 @@
 """Tests for incarnations: conflict detection, and registration in the membership."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftkv.consensus.incarnations import MAX_INCARNATIONS, find_incarnation_conflict, prune_incarnations

@@ -1,7 +1,5 @@
 """Tests that the safety checks, on which the simulator and the other tests rely, detect violations."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftkv.consensus import InvariantViolation, Log

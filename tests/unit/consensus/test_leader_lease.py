@@ -3,8 +3,6 @@
 The golden scripts in ``tests/unit/golden/leases`` cover the leader's side.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for a membership's lineage: the ids of ancestor clusters and replaced clusters."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from raftkv.consensus.lineage import ancestor_cluster_ids, build_lineage, replaced_cluster_ids

@@ -1,7 +1,5 @@
 """Tests for the Raft log against a naive model, and for quorums against brute force."""
 
-from __future__ import annotations
-
 from itertools import combinations, product
 
 import pytest

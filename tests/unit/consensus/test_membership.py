@@ -1,7 +1,5 @@
 """Tests for ``Membership``: encoding, history in the log, membership changes and joint quorums."""
 
-from __future__ import annotations
-
 from itertools import product
 
 import pytest

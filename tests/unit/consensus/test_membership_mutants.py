@@ -1,7 +1,5 @@
 """Tests that the golden scripts detect each membership mutant in ``tools/mutants/members.py``."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import cache

@@ -1,7 +1,5 @@
 """Tests that a handover without a target chooses the follower that replies fastest."""
 
-from __future__ import annotations
-
 from itertools import permutations
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that messages change nothing if later ones have overtaken them."""
 
-from __future__ import annotations
-
 from raftkv.consensus.messages import Heartbeat, HeartbeatReply
 from raftkv.consensus.types import Entry, EntryKind, Index, NodeId, Term
 from tests.support.consensus.single_node import NodeHarness, make_append_entries

@@ -1,7 +1,5 @@
 """Tests for section 5.1 of the Raft paper: terms."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftkv.consensus.messages import (

@@ -1,7 +1,5 @@
 """Tests for section 5.2 of the Raft paper: leader election. PreVote has its own test module."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

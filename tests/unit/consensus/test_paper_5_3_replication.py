@@ -1,7 +1,5 @@
 """Tests for section 5.3 of the Raft paper: log replication."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftkv.consensus import Envelope, InvariantViolation

@@ -1,7 +1,5 @@
 """Tests for section 5.4 of the Raft paper: safety, including Figures 3 and 8."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftkv.consensus.messages import AppendEntries, RequestVote

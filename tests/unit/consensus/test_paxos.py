@@ -1,7 +1,5 @@
 """Tests for delayed promises in Paxos elections."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftkv.consensus import Envelope

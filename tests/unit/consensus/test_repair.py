@@ -1,7 +1,5 @@
 """Tests for when a node that has lost entries to corruption may take part in elections again."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftkv.consensus import ConsensusNode, Envelope

@@ -1,7 +1,5 @@
 """Tests for pacing: a follower that the quorum doesn't need gets fewer messages, with bounded delay."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftkv.consensus.types import RaftLimits, RaftTiming

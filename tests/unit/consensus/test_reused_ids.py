@@ -1,7 +1,5 @@
 """Tests for a new member that reuses an id: the early memberships in its log refer to its predecessor."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftkv.consensus import ConsensusNode, Log

@@ -1,7 +1,5 @@
 """Tests for when a leader asks its caller to send snapshots."""
 
-from __future__ import annotations
-
 from raftkv.consensus.types import NodeId
 from tests.support.consensus.single_node import NodeHarness
 

@@ -4,8 +4,6 @@ A message that was sent stays deliverable forever, so it may arrive late, repeat
 start its next ballot at any time, so rejections need no messages.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Hashable, Iterator
 from typing import NamedTuple

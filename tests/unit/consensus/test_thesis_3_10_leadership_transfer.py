@@ -1,7 +1,5 @@
 """Tests for leadership transfer (Raft thesis 3.10). See also tests/unit/golden/transfer."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftkv.consensus import ConsensusNode, Envelope

@@ -1,7 +1,5 @@
 """Tests for read-only queries with ReadIndex (Raft thesis 6.4)."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftkv.consensus.messages import Heartbeat, HeartbeatReply, ReadIndex, ReadIndexReply

@@ -1,7 +1,5 @@
 """Tests for PreVote (Raft thesis 9.6), CheckQuorum (6.2), leader stickiness (4.2.3) and fast elections."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftkv.consensus.messages import Heartbeat, HeartbeatReply, PreVote, PreVoteReply, RequestVote

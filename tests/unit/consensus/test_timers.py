@@ -1,7 +1,5 @@
 """Tests that the election's rules work with the paper's timer, and are safe with any timer."""
 
-from __future__ import annotations
-
 from functools import partial
 from random import Random
 

@@ -1,7 +1,5 @@
 """Tests for which logs a voter accepts, and which entries it sends to a Paxos candidate."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftkv.consensus import ConsensusNode, Envelope, Log

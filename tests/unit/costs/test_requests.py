@@ -4,8 +4,6 @@ Work is measured in function calls, to be independent of the machine: each scann
 ``scripts/bench costly-requests`` measures the same requests in ms, with a million keys.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator
 from contextlib import closing, contextmanager

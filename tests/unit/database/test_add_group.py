@@ -1,7 +1,5 @@
 """Tests for the check of the advertised URLs, before a group is added."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftkv.errors import ChangeRefused, NoQuorum, RaftkvError

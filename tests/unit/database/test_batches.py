@@ -1,7 +1,5 @@
 """Tests for overlapping attempts of a batch, as when a client retries on a second node after a slow first."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from math import inf

@@ -1,7 +1,5 @@
 """Tests for ``DiskWriteBudget``, which limits writes between checks of free disk space."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftkv.database.write_admission import DiskWriteBudget

@@ -1,7 +1,5 @@
 """Tests for ``EmbeddedDatabase`` (``node.database``), which turns method calls into commands."""
 
-from __future__ import annotations
-
 from math import inf
 from unittest.mock import patch
 

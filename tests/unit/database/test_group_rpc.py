@@ -1,7 +1,5 @@
 """Tests for the RPC protocol between groups, which must stay compatible with earlier releases."""
 
-from __future__ import annotations
-
 import inspect
 from math import inf
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests for yielding to the event loop during long computations."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 

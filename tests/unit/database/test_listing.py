@@ -1,7 +1,5 @@
 """Tests for listing a range at a past revision."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftkv.database.listing import RangeView

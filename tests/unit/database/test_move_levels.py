@@ -1,7 +1,5 @@
 """Tests for shard moves between groups of different feature levels, and with many idempotency keys."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

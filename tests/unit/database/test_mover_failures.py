@@ -1,7 +1,5 @@
 """Tests for the shard mover while groups are silent, or while moves keep failing."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager

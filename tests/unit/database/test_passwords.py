@@ -1,7 +1,5 @@
 """Tests for login throttling, which makes password guessing slow and cheap for the node."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

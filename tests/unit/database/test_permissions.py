@@ -1,7 +1,5 @@
 """Tests for the keys that permissions cover, and the permissions that commands require."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import product
 

@@ -1,7 +1,5 @@
 """Tests for the limits on writes that a store still accepts when it is over quota."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from math import inf

@@ -1,7 +1,5 @@
 """Tests for finding the range deletes whose keys are counted before a command is proposed."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftkv.database.write_admission import find_unconditional_range_deletes

@@ -1,7 +1,5 @@
 """Tests that a session follows its credentials, and that a request's guard repeats the session's checks."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextlib import nullcontext

@@ -1,7 +1,5 @@
 """Tests for copying a shard during a move: chunk sizes, target capacity, TTLs and in-flight reads."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests that each alert in ``deploy/alerts.yml`` is documented and is named in the ``promtool`` tests."""
 
-from __future__ import annotations
-
 import re
 
 import yaml

@@ -1,7 +1,5 @@
 """Tests for how ``scripts/lock --audit`` reports pip-audit's results."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for ``requirements.lock``, in which ``scripts/lock`` pins versions for development and the image."""
 
-from __future__ import annotations
-
 import re
 import tomllib
 from itertools import chain

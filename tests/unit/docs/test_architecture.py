@@ -1,7 +1,5 @@
 """Tests for the package maps in ``docs/internals/architecture.md``, the README and ``help(raftkv)``."""
 
-from __future__ import annotations
-
 import re
 import tomllib
 from pathlib import Path

@@ -4,8 +4,6 @@ This covers errors, help texts, alerts, comments and configuration files alike. 
 checked by ``tests/unit/test_lint_rules.py``.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Tests for the README's comparison with etcd."""
 
-from __future__ import annotations
-
 import re
 
 from tools.harness.pages import extract_section, read_doc_page

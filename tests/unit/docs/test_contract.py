@@ -1,7 +1,5 @@
 """Tests that the contract suite covers the supported configurations and the documented guarantees."""
 
-from __future__ import annotations
-
 import re
 from itertools import combinations
 

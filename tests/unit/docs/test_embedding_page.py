@@ -1,7 +1,5 @@
 """Tests that the embedding guide's state machine rejects malformed commands, instead of stopping its node."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that the pages on stored formats and the peer protocol agree with the code."""
 
-from __future__ import annotations
-
 import ast
 import re
 

@@ -1,7 +1,5 @@
 """Tests that the framework guides show the example programs that other tests run."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

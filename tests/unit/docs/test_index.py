@@ -1,7 +1,5 @@
 """Tests for the tables of pages in the overview and the README."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for the output of examples/single_decree_paxos.py, and for its excerpt in paxos-and-zab.md."""
 
-from __future__ import annotations
-
 import re
 import runpy
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests for the code excerpts in ``docs/internals/put.md``."""
 
-from __future__ import annotations
-
 import ast
 import re
 

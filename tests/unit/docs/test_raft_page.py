@@ -1,7 +1,5 @@
 """Tests for the golden script excerpts and the timings in "Raft in ten minutes"."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

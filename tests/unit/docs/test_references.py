@@ -1,7 +1,5 @@
 """Tests for the documentation's references to tests, golden scripts, mutants and symbols."""
 
-from __future__ import annotations
-
 import pkgutil
 import re
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Tests for the output and the exit codes of ``./scripts/explore``. The gate runs all its scopes."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import replace
 from pathlib import Path

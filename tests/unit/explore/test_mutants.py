@@ -1,7 +1,5 @@
 """Tests that the model checker can fail: without each of these safeguards, it finds a counterexample."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftkv.consensus import node as node_module

@@ -1,7 +1,5 @@
 """Tests for the model checker's breadth-first search, on a puzzle with jugs of three and five litres."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from tools.explore.search import Search

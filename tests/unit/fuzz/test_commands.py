@@ -1,7 +1,5 @@
 """Fuzz tests for log entry payloads, the ``raftkv wal`` commands and the lock file."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from itertools import count

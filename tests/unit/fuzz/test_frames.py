@@ -1,7 +1,5 @@
 """Fuzz tests for peer frames, which must decode to valid messages or be rejected with a one-line error."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """Fuzz tests for the history files that ``raftkv verify`` reads."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from random import Random

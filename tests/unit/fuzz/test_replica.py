@@ -5,8 +5,6 @@ has. But they must not cause an unexpected exception or a memory leak. If a node
 violation locally, it stops (``consensus/invariants.py``). ``FATAL`` lists all such cases.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Fuzz tests for a running REST server, which must respond in the documented format and keep serving."""
 
-from __future__ import annotations
-
 import base64
 import tracemalloc
 from collections.abc import Iterator

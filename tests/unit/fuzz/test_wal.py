@@ -3,8 +3,6 @@
 Most inputs have valid checksums, so that random record types, lengths, numbers and names reach the parser.
 """
 
-from __future__ import annotations
-
 import struct
 import tracemalloc
 from typing import Any

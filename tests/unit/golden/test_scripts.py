@@ -1,7 +1,5 @@
 """Tests that run the golden scripts. ``pytest --rewrite`` updates them; review the diff afterwards."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Simulation tests for cloned processes that start with the same client ID and idempotency key numbers."""
 
-from __future__ import annotations
-
 import asyncio
 from copy import copy
 

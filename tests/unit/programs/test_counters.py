@@ -1,7 +1,5 @@
 """Buyers of one stock, with the real client on a simulated cluster with faults."""
 
-from __future__ import annotations
-
 from itertools import count
 from math import inf
 

@@ -1,7 +1,5 @@
 """Simulation tests for retrying and deleting groups of dead letters while nodes and clients fail."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 

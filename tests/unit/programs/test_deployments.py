@@ -1,7 +1,5 @@
 """Tests for simulated deployments, which send SIGTERM to a process and then start its replacement."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 from collections.abc import Awaitable, Callable

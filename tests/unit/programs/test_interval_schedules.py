@@ -1,7 +1,5 @@
 """Tests for schedules with an interval, such as ``@every 90s``."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from datetime import datetime, timedelta

@@ -1,7 +1,5 @@
 """Tests for long waits in locks, elections and watches, under ``simulate``'s faults and proxies."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress

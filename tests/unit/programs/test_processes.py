@@ -1,7 +1,5 @@
 """Tests for the lifecycle of simulated processes, and for the conditions that fail a simulation."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import sys

@@ -1,7 +1,5 @@
 """Tests that a long simulation shows its progress."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 import pytest

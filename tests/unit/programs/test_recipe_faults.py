@@ -1,7 +1,5 @@
 """Tests that the simulator aims faults at the requests of every recipe."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import Awaitable, Callable

@@ -4,8 +4,6 @@ Each program's name must be part of a test's. Live settings and a periodic job u
 tested here, too.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sqlite3
 import time

@@ -1,7 +1,5 @@
 """Simulation tests for injected authentication and permission rejections."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for the virtual clocks and seeded randomness of simulated code."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import secrets

@@ -1,7 +1,5 @@
 """Tests for when schedules run: across daylight saving time (DST) changes, outages and crashes."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import time

@@ -1,7 +1,5 @@
 """Tests for ``sim.service``, which makes fakes behave like remote services."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from types import SimpleNamespace

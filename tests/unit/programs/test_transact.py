@@ -1,7 +1,5 @@
 """Tests for ``transact``, ``update``, ``get_many`` and ``after`` in simulated programs, under faults."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from random import Random

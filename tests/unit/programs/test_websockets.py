@@ -1,7 +1,5 @@
 """Tests for WebSocket use by the clients of simulated programs."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import weakref

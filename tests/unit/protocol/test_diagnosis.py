@@ -1,7 +1,5 @@
 """Tests for the rules of a diagnosis that ``cluster/test_advice.py`` doesn't reach with running nodes."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for mapping keys to shards, and balancing shards across groups."""
 
-from __future__ import annotations
-
 import json
 import zlib
 from base64 import b64decode

@@ -1,7 +1,5 @@
 """Tests that read the data directories and backups of every release, without starting a node."""
 
-from __future__ import annotations
-
 import shutil
 from contextlib import closing
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests for files from before 0.1, and for a view's cache. tests/system/releases covers the other files."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests that groups send each other the same fields and msgpack types as in the last release."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

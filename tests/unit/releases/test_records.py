@@ -1,7 +1,5 @@
 """Tests that commands, results, snapshots and other records keep the encoding that the releases gave them."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import get_args
 

@@ -3,8 +3,6 @@
 A large batch is resent only after seconds, so a healthy cluster must not drop it.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from raftkv.config import MAX_BODY_BYTES

@@ -1,7 +1,5 @@
 """Tests for the limits on batch size and on in-flight batches."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftkv.consensus.messages import AppendEntries

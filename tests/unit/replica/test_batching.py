@@ -1,7 +1,5 @@
 """Tests for filling batches by estimated cost, without starving lease renewals or other commands."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftkv.replica.pending import ReplicaLimits

@@ -1,7 +1,5 @@
 """Tests for ``CommandQueue``, whose limits must neither leak nor allow an entry that is too large."""
 
-from __future__ import annotations
-
 from raftkv.consensus.types import MAX_ENTRY_BYTES
 from raftkv.replica.batching import MAX_COMMAND_BYTES, CommandQueue
 from raftkv.replica.pending import ReplicaLimits

@@ -1,7 +1,5 @@
 """Tests for requests that wait until every member has applied a write and has it on disk."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftkv.consensus.messages import AppendEntries, AppliedIndexReply, AppliedIndexRequest, Message

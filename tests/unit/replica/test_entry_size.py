@@ -1,7 +1,5 @@
 """Tests for the entry size limit, which ensures that every appended entry can be replicated."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftkv.config import MAX_BODY_BYTES

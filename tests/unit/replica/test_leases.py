@@ -1,7 +1,5 @@
 """Tests for lease expiry across leader changes: every lease expires, and none expires early."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftkv.consensus.roles import Leader

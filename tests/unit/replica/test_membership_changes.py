@@ -1,7 +1,5 @@
 """Tests for membership change requests, which complete when applied on the requesting node, or fail."""
 
-from __future__ import annotations
-
 from math import inf
 
 import pytest

@@ -3,8 +3,6 @@
 These are minimal cases of bugs that the simulator found.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from raftkv.consensus.messages import AppendEntries, Envelope, ReadIndexReply

@@ -1,7 +1,5 @@
 """Tests that a read proceeds only with a grant that was requested for it, and that no read is forgotten."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftkv.consensus import Envelope

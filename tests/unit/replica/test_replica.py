@@ -1,7 +1,5 @@
 """Tests for a replica's handling of writes, read barriers and deadlines."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftkv.consensus.messages import (

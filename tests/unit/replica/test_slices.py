@@ -1,7 +1,5 @@
 """Tests that a replica keeps running consensus between the slices of a large command."""
 
-from __future__ import annotations
-
 from raftkv.state_machine.commands.results import LeaseResult
 from tests.support.replica.expensive_commands import encode_expensive_command, make_upgraded_cluster, propose
 from tests.support.replica.harness import ReplicaCluster

@@ -1,7 +1,5 @@
 """Tests for replicating large values over slow links, without elections or needless resends."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftkv.state_machine.commands.results import PutResult

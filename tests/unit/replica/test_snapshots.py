@@ -1,7 +1,5 @@
 """Tests for a replica's handling of local snapshots and of snapshots from the leader."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftkv.consensus import ConsensusNode, Log

@@ -1,7 +1,5 @@
 """Tests for leadership transfer requests, and for reads and writes during a transfer."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftkv.consensus.messages import AppendEntries, TimeoutNow, TransferLeadership

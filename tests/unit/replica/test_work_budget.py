@@ -1,7 +1,5 @@
 """Tests for the work budget per entry and per turn, in the steps of ``state_machine/commands/cost.py``."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftkv.consensus.ready import Ready

@@ -1,7 +1,5 @@
 """Tests for the archive check that follows an unexpected error."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

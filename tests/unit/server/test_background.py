@@ -1,7 +1,5 @@
 """Tests for the supervision of a node's background tasks."""
 
-from __future__ import annotations
-
 import asyncio
 from itertools import pairwise
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests for backup streams (contents, concurrency limit, throttling) and log excerpts."""
 
-from __future__ import annotations
-
 import io
 from itertools import count
 from pathlib import Path

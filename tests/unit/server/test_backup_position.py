@@ -1,7 +1,5 @@
 """Tests for which readers of the log delay the erasure of purged values."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 

@@ -3,8 +3,6 @@
 They run in virtual time, with real directories and logs on simulated disks. Messages are delivered directly.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 from random import Random

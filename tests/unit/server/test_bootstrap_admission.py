@@ -1,7 +1,5 @@
 """Tests for admitting a late initial member, and for the advice that a rejection gives the operator."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftkv.consensus.log import Log

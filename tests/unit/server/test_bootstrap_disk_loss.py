@@ -1,7 +1,5 @@
 """Tests that a creator that loses its disk during bootstrap can't create a second cluster."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftkv.server.bootstrap.rules import (

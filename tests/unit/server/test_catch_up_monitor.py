@@ -1,7 +1,5 @@
 """Tests for ``CatchUpMonitor``: which peer reports it trusts, and when it advises waiting."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests that ``ClockOffsetMonitor`` doesn't blame a right clock."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftkv.consensus.types import NodeId

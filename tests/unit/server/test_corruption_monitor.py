@@ -1,7 +1,5 @@
 """Tests for the corruption monitor's removal of quarantined log segments."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

@@ -1,7 +1,5 @@
 """Tests for nodes that require credentials, during bootstrap and afterwards."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import AsyncExitStack
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Tests for backing up and restoring a custom state machine."""
 
-from __future__ import annotations
-
 from contextlib import AsyncExitStack, closing
 from pathlib import Path
 

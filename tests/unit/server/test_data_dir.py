@@ -1,7 +1,5 @@
 """Tests for a running node whose files are deleted or replaced."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shutil

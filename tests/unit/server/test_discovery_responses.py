@@ -1,7 +1,5 @@
 """Tests that discovery reads the whole response of another node, however the network splits it."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from pathlib import Path
 

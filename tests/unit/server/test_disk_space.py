@@ -1,7 +1,5 @@
 """Tests for disk space monitoring: a majority's free space, and reclaiming space on a nearly full disk."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests for ``DivergenceMonitor``, which compares the members' state machine checksums."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests that the driver processes each ``Ready`` in order, and acknowledges nothing before it is durable."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

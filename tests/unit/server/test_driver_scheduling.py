@@ -1,7 +1,5 @@
 """Tests that the driver resumes unblocked work immediately, without waiting for a heartbeat or timer."""
 
-from __future__ import annotations
-
 from unittest import mock
 
 import pytest

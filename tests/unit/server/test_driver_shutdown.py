@@ -1,7 +1,5 @@
 """Tests for driver shutdown after a disk error, an invariant violation, a bug or ``stop``."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests for the driver's timers: few turns while idle, and no spurious timeouts after a process pause."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from typing import Any

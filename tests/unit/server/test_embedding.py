@@ -1,7 +1,5 @@
 """Tests for embedded nodes, with and without a custom state machine."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import AsyncExitStack
 from pathlib import Path

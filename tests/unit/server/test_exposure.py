@@ -1,7 +1,5 @@
 """Tests for the warning about an unprotected node that other machines can reach."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

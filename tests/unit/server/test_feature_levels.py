@@ -1,7 +1,5 @@
 """Tests for the common feature level of the members, and for the version report."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for housekeeping: feature level upgrades, lease expiry and history trimming."""
 
-from __future__ import annotations
-
 import asyncio
 from types import SimpleNamespace
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests for when a node reports itself as idle. ``tools/mutants/idle_followers.py`` shows the effects."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager

@@ -1,7 +1,5 @@
 """Tests that nodes in containers advertise published URLs to the host, and internal URLs to containers."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 from unittest.mock import patch

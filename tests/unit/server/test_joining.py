@@ -1,7 +1,5 @@
 """Tests for how a starting node picks its cluster: from its data directory, by bootstrap or by ``--join``."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

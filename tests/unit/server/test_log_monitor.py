@@ -1,7 +1,5 @@
 """Tests for detecting a stuck log, whose entries aren't being committed."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from contextlib import AsyncExitStack

@@ -1,7 +1,5 @@
 """Tests for which event loop errors a node logs. The contexts are those of uvloop 0.24.0."""
 
-from __future__ import annotations
-
 import asyncio
 from types import SimpleNamespace
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests that bugs in a custom state machine are reported with their traceback, and lose no data."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from pathlib import Path

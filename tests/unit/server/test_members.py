@@ -1,7 +1,5 @@
 """Tests for ``MembershipMonitor``: peer connections, registration, removal and the member list."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests for detecting a node's memory limit, and keeping the store, history and log within it."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import resource

@@ -1,7 +1,5 @@
 """Tests for a node that doesn't have the cluster's data yet."""
 
-from __future__ import annotations
-
 import shutil
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests that ``node_config`` converts strings to the types of ``Config``."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests for raising the limit of open files at startup."""
 
-from __future__ import annotations
-
 import resource
 from resource import RLIM_INFINITY
 

@@ -1,7 +1,5 @@
 """Tests for periodic garbage collection, which frees old cycles that Python would keep for a long time."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import sys

@@ -1,7 +1,5 @@
 """Tests for the warnings about addresses that a node can't serve."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftkv.base.addresses import Address, BadConfig

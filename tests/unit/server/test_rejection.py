@@ -1,7 +1,5 @@
 """Tests for ``NodeRejectionMonitor``, which stops a node that was removed or that a majority rejects."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests for restoring a backup at startup, and for nodes with both ``--cluster`` and ``--join``."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from collections.abc import AsyncIterator

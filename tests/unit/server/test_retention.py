@@ -1,7 +1,5 @@
 """Tests for retaining the in-memory log for lagging members, as long as they make progress."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

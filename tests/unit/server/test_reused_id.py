@@ -1,7 +1,5 @@
 """Tests for a new member that reuses the ID of a removed one, which its log describes during catch-up."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

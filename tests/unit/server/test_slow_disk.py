@@ -1,7 +1,5 @@
 """Tests for the ``disk_slow`` warning in a node's status."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for ``SnapshotSender``: concurrent transfers, cancellation, backoff and the rate limit."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """Tests for how long snapshots and shutdown wait for an archive that is busy, slow or hung."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests for the node status schema. Clients and nodes of other releases read its fields by name."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import msgspec

@@ -1,7 +1,5 @@
 """Tests for status warnings, which nodes compute so that ``raftkv status`` and the dashboard agree."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests of the buffer that writes a snapshot's chunks while the next ones arrive."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any, cast
 

@@ -3,8 +3,6 @@
 It must wait until each peer has applied it or has been unreachable for a while, or else for two seconds.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """Tests for simulated disk replacements and faults during bootstrap."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from random import Random
 

@@ -1,7 +1,5 @@
 """Tests that the simulator's model expires leases like the state machine, also if very many are overdue."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

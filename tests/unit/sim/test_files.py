@@ -1,7 +1,5 @@
 """Tests for the simulated file system: power loss, I/O errors, locks and corruption."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from random import Random
 

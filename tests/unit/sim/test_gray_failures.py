@@ -1,7 +1,5 @@
 """Tests for simulated gray failures: their share of plans, full disks and limited bandwidth."""
 
-from __future__ import annotations
-
 import errno
 from pathlib import Path
 from random import Random

@@ -1,7 +1,5 @@
 """Tests for simulations with archives, and for the model that checks their point-in-time reads."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from functools import partial

@@ -1,7 +1,5 @@
 """Tests for the model against which the simulator checks reads of history."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests for resignations and ``--avoid-leadership`` on simulated nodes, with each election algorithm."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

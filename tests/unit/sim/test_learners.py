@@ -1,7 +1,5 @@
 """Tests for stale copies of data directories among nodes that aren't voters, as far as they know."""
 
-from __future__ import annotations
-
 import pytest
 
 from tools.mutants import learners

@@ -1,7 +1,5 @@
 """Replays each lesson, and checks the facts of each part in every frame that shows it."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from typing import Any
 

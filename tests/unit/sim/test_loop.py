@@ -1,7 +1,5 @@
 """Tests for ``VirtualLoop``: virtual time, timer order, pausing and killing."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Coroutine
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests for simulated membership changes, and the plans that include them."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for simulations with Paxos elections, in which voters send their logs to candidates."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for ``PaxosChecker``: every committed slot must have been chosen (the Raft paper's Figure 8)."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftkv.consensus.types import Entry, EntryKind, Index, InvariantViolation, NodeId, Term

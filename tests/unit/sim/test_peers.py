@@ -1,7 +1,5 @@
 """Tests for the simulated peer transport."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftkv.consensus.types import Incarnation

@@ -1,7 +1,5 @@
 """Tests for queue simulations, which run real producers and workers and compare the queues with a model."""
 
-from __future__ import annotations
-
 from collections import Counter
 from itertools import count
 

@@ -1,7 +1,5 @@
 """Tests for the check at the end of each simulation that all members have returned to full health."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

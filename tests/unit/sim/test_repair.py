@@ -1,7 +1,5 @@
 """Tests for corruption repair, in scripted scenarios and under random faults."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from random import Random
 

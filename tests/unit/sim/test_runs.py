@@ -1,7 +1,5 @@
 """Tests for the runs that a student drives: replays, errors, invariants and explanations."""
 
-from __future__ import annotations
-
 import importlib
 import inspect
 import json

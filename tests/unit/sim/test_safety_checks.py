@@ -3,8 +3,6 @@
 The checks evaluate a node by what it could know, not by the cluster's current state.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from raftkv.consensus.messages import Envelope, TimeoutNow

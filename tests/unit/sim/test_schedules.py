@@ -1,7 +1,5 @@
 """Tests for the simulation in which an operator pauses and triggers a schedule with real schedulers."""
 
-from __future__ import annotations
-
 from collections import Counter
 from itertools import count
 

@@ -1,7 +1,5 @@
 """Tests for simulations in which many tasks share real clients, whose calls go over WebSockets."""
 
-from __future__ import annotations
-
 from collections import Counter
 from itertools import count
 

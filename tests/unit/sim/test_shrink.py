@@ -1,7 +1,5 @@
 """Tests for shrinking a failing simulation to a minimal set of faults that causes the same failure."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 

@@ -1,7 +1,5 @@
 """Tests for the simulator's snapshot support: model checks, expected disk state, corruption and streams."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from random import Random
 

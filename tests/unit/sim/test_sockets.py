@@ -1,7 +1,5 @@
 """Tests for simulated socket faults, as seen from both ends of a connection."""
 
-from __future__ import annotations
-
 import asyncio
 from math import inf
 

@@ -1,7 +1,5 @@
 """Tests of the simulator's check of the cluster time at which a new leader begins."""
 
-from __future__ import annotations
-
 from contextlib import nullcontext
 from unittest.mock import Mock
 

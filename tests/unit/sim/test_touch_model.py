@@ -1,7 +1,5 @@
 """Tests that the simulator's model predicts touches and puts that keep a TTL, also in rare combinations."""
 
-from __future__ import annotations
-
 from itertools import count
 from random import Random
 

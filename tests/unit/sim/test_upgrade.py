@@ -1,7 +1,5 @@
 """Tests for simulated runs in which the feature level rises."""
 
-from __future__ import annotations
-
 from itertools import count, islice
 from random import Random
 

@@ -1,7 +1,5 @@
 """Tests for simulations with Zab, alone and mixed with the other algorithms."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftkv.sim import simulate_seed

@@ -1,7 +1,5 @@
 """Tests for ``BatchDeduplicator``: batches apply at most once, and are dropped only if abandoned or stale."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

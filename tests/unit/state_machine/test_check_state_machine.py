@@ -1,7 +1,5 @@
 """Tests for ``raftkv.testing.check_state_machine``."""
 
-from __future__ import annotations
-
 import json
 import pickle
 import sys

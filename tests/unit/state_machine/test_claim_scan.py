@@ -1,7 +1,5 @@
 """Tests that claims have the same results and budget charges as in 0.4.0. Otherwise, replicas diverge."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from random import Random
 from typing import Any

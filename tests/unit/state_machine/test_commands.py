@@ -1,7 +1,5 @@
 """Tests for the encoding of commands and batches, which is stored in logs and must never change."""
 
-from __future__ import annotations
-
 import tracemalloc
 from collections.abc import Callable
 from typing import Any, get_args

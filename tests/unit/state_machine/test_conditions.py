@@ -1,7 +1,5 @@
 """Tests for existence and revision conditions on puts, deletes and reads."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftkv.state_machine.commands.commands import BatchId

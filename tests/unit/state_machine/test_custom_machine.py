@@ -1,7 +1,5 @@
 """Tests for ``CompositeMachine``, which replicates a custom state machine alongside the key-value store."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgpack

@@ -1,7 +1,5 @@
 """Tests for etcd commands and imports. ``tests/system/etcd`` compares the results with real etcd."""
 
-from __future__ import annotations
-
 from random import Random
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests for the feature levels of commands, including commands nested in other commands."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from unittest.mock import patch
 from zlib import crc32

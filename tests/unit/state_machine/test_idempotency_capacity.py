@@ -1,7 +1,5 @@
 """Tests for the capacity of the table of user-supplied idempotency keys, and for its storage."""
 
-from __future__ import annotations
-
 from math import inf
 from random import Random
 

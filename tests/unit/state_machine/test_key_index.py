@@ -1,7 +1,5 @@
 """Tests for the history's key indexes, with which readers skip the changes of other keys."""
 
-from __future__ import annotations
-
 import sys
 import tracemalloc
 from random import Random

@@ -1,7 +1,5 @@
 """Tests for the leases of keys with a TTL: their limit, and the order in which leases expire."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftkv.errors import UpgradeUnfinished

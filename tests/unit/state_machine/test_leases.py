@@ -1,7 +1,5 @@
 """Tests for ``LeaseTable``: expiry across pauses, restarts and restores, snapshots, and the ID range."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

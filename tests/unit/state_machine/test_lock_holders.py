@@ -1,7 +1,5 @@
 """Tests for which entries hold a lock, over all short queues of writers, readers and semaphore permits."""
 
-from __future__ import annotations
-
 from itertools import product
 
 from raftkv.state_machine.store.locks import (

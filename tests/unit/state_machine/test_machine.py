@@ -1,7 +1,5 @@
 """Tests for ``KvMachine`` with arbitrary and malformed entries: it stays deterministic and doesn't raise."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgpack

@@ -1,7 +1,5 @@
 """Tests for ``KvMachine`` against a naive model, and for lease IDs, idempotency and compaction."""
 
-from __future__ import annotations
-
 from random import Random
 from typing import Any
 

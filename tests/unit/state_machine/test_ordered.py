@@ -1,7 +1,5 @@
 """Tests for ``OrderedRows``: equivalence to a sorted dict, bucket splits and merges, and lazy sorting."""
 
-from __future__ import annotations
-
 import gc
 import random
 import sys

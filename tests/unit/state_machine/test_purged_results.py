@@ -1,7 +1,5 @@
 """Tests that a purge removes a key's values from the results that are stored for retries."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftkv.protocol.numbered_keys import format_sequenced_key

@@ -1,7 +1,5 @@
 """Tests for the cache through which a listing's pages share the changes since its revision."""
 
-from __future__ import annotations
-
 import tracemalloc
 
 import pytest

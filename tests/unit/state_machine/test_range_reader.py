@@ -1,7 +1,5 @@
 """Tests for ``RangeReader`` against a sorted dict, at current and past revisions."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

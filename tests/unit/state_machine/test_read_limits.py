@@ -1,7 +1,5 @@
 """Tests for the limits on the bytes that a command reads, and on the lookback steps of a history read."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftkv.state_machine.commands import cost

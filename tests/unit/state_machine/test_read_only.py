@@ -1,7 +1,5 @@
 """Tests that the fast paths of reads give the results of the general code."""
 
-from __future__ import annotations
-
 from itertools import product
 
 from raftkv.state_machine.commands.operations import Get, Txn

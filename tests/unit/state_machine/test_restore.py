@@ -1,7 +1,5 @@
 """Tests for converting a snapshot into the initial state of a new cluster."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftkv.state_machine.commands.commands import BatchId

@@ -5,8 +5,6 @@ replaced, an operator may abort a move at any time, and a group may be restored 
 search visits all reachable states.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterator
 from typing import NamedTuple

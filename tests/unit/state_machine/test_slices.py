@@ -1,7 +1,5 @@
 """Tests for applying large commands in short slices, without exposing partial results."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable
 from random import Random

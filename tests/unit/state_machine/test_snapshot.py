@@ -1,7 +1,5 @@
 """Tests for exporting a state machine snapshot during writes, and for restoring it."""
 
-from __future__ import annotations
-
 import random
 import sys
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """Tests for ``SnapshotChecker``, which validates snapshot chunks without building a state machine."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import msgpack

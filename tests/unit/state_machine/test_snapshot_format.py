@@ -1,7 +1,5 @@
 """Tests for the on-disk format of snapshot chunks, and for the rejection of invalid chunks."""
 
-from __future__ import annotations
-
 import tracemalloc
 from collections.abc import Callable
 from struct import pack

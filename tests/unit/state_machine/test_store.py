@@ -1,7 +1,5 @@
 """Tests for ``Store``: puts, deletes and paged reads, compared with a dict model."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from hypothesis import given

@@ -1,7 +1,5 @@
 """Tests for ``Timeline``: history time is derived from the log, and stays monotonic across clock rewinds."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for transactions (atomicity, compares and conditions), and for claiming queue keys."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftkv.state_machine.commands.operations import (

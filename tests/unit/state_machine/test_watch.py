@@ -4,8 +4,6 @@ Each watcher must receive its changes once, in order and in whole revisions, or 
 watcher with pending changes must be woken.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
 

@@ -3,8 +3,6 @@
 Costs are counted in steps, so no clock is needed.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from raftkv.state_machine.commands import etcd

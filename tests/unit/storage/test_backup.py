@@ -1,7 +1,5 @@
 """Tests for checking and reading intact and corrupt backup files."""
 
-from __future__ import annotations
-
 import gzip
 from collections.abc import Iterable
 from pathlib import Path

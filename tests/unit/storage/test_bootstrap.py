@@ -1,7 +1,5 @@
 """Tests for bootstrapping a data directory: its identity, restored data and initial log."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 from random import Random

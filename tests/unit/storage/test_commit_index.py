@@ -1,7 +1,5 @@
 """Tests for the ``COMMIT_INDEX`` file: its format, corruption, and power cuts while it is written."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 import pytest

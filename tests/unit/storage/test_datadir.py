@@ -1,7 +1,5 @@
 """Tests for creating and locking the data directory, and for the resulting one-line errors."""
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import os

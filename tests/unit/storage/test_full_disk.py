@@ -1,7 +1,5 @@
 """Tests for storage on a full disk: no data is lost, and writes resume once space is freed."""
 
-from __future__ import annotations
-
 import errno
 import os
 import sys

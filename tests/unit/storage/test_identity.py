@@ -1,7 +1,5 @@
 """Tests for the node identity file: round trips, incarnations and corruption detection."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 from pathlib import Path

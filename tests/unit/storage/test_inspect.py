@@ -1,7 +1,5 @@
 """Tests for read-only WAL inspection with ``dump_wal`` and ``verify_data_dir``."""
 
-from __future__ import annotations
-
 import itertools
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests for the WAL manifest: a truncated log is detected and repaired, and no crash is mistaken for one."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field, replace

@@ -1,7 +1,5 @@
 """Tests for ``OsAppendFile``: zero-filling ahead of small appends, and page cache eviction."""
 
-from __future__ import annotations
-
 import errno
 import os
 from contextlib import closing

@@ -1,7 +1,5 @@
 """Tests for file preallocation in ``OsFileSystem``."""
 
-from __future__ import annotations
-
 import errno
 import os
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests for the WAL record format: byte layout, round trips and corruption detection."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import google_crc32c

@@ -1,7 +1,5 @@
 """Tests for WAL repair, which must preserve the term and the old log end, and for scrubbing."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Tests for snapshot files: round trips, atomic creation, corruption detection and pruning."""
 
-from __future__ import annotations
-
 import re
 import struct
 from contextlib import nullcontext

@@ -1,7 +1,5 @@
 """Tests for storage startup: choosing a snapshot, joining it to the log, and rejecting gaps."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from copy import deepcopy

@@ -4,8 +4,6 @@ After every startup, the snapshot and the log together must contain every acknow
 in-flight write must be either complete or absent.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from random import Random

@@ -1,7 +1,5 @@
 """Tests for the term tracker of ``RecoveredLog``, which decides which writes may follow."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

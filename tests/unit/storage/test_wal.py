@@ -1,7 +1,5 @@
 """Tests for ``Wal``: appends, recovery, segment rotation, ownership checks and disk failures."""
 
-from __future__ import annotations
-
 import errno
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests for WAL compaction and snapshot boundary records."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

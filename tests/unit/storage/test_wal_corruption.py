@@ -7,8 +7,6 @@ copies of the log itself.
 These tests cover the segments alone. ``test_manifest.py`` covers the checks that need the manifest.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import itertools
 import re

@@ -4,8 +4,6 @@ After every startup, all acknowledged batches must be present, in order. An in-f
 complete or absent.
 """
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, precondition, rule

@@ -1,7 +1,5 @@
 """Mark the tests of the developer tools as deep, so that only the full run includes them."""
 
-from __future__ import annotations
-
 import pytest
 
 

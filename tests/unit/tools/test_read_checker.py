@@ -1,7 +1,5 @@
 """Tests for the upgrade test's checker of linearizable reads."""
 
-from __future__ import annotations
-
 import asyncio
 from unittest.mock import Mock
 

@@ -1,7 +1,5 @@
 """Tests for the timeout of a request to another member's archive."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 

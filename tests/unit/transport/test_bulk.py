@@ -1,7 +1,5 @@
 """Tests for the bulk connection, which carries large messages independently of the main link."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

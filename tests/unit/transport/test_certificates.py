@@ -1,7 +1,5 @@
 """Tests for validating and reloading TLS certificate files, and for expiry warnings."""
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import shutil

@@ -1,7 +1,5 @@
 """Tests for the heartbeat link, which carries copies of heartbeats and their replies."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

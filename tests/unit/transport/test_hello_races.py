@@ -1,7 +1,5 @@
 """Tests for hellos that are in flight while newer state of their sender arrives on other connections."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests for PeerNetwork: message delivery, peer status, loss detection and reconnection."""
 
-from __future__ import annotations
-
 import asyncio
 
 import aiohttp

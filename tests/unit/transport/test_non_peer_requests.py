@@ -1,7 +1,5 @@
 """Tests for rejecting browser and client API requests on the peer port."""
 
-from __future__ import annotations
-
 import aiohttp
 import pytest
 

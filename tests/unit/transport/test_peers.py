@@ -1,7 +1,5 @@
 """Tests for added, removed and moved peers, non-member links, and data directory conflicts."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests for the send queue's limits and ordering, including with a peer that never reads."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

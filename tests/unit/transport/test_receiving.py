@@ -1,7 +1,5 @@
 """Tests for receiving invalid, slow and partial frames."""
 
-from __future__ import annotations
-
 import gc
 import tracemalloc
 

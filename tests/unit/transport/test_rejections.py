@@ -1,7 +1,5 @@
 """Tests for rejecting invalid hellos, frames and garbage on the peer port, and invalid link settings."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

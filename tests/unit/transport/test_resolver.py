@@ -1,7 +1,5 @@
 """Tests for slow and hanging DNS lookups, in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from pathlib import Path

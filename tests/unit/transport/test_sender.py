@@ -1,7 +1,5 @@
 """Tests for FrameSender: immediate sends, backpressure and connection errors."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests for snapshot transfers between peers: completion, rejection, aborts and timeouts."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import random

@@ -1,7 +1,5 @@
 """Tests for TlsConnection in memory, with fragmented, invalid and large data."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import ssl

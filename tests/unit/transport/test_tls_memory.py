@@ -1,7 +1,5 @@
 """Tests that a closed TLS connection frees OpenSSL's memory without garbage collection."""
 
-from __future__ import annotations
-
 import ssl
 import weakref
 from unittest.mock import Mock

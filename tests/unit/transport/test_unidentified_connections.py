@@ -1,7 +1,5 @@
 """Tests for the limit on unidentified connections to the peer port."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 

@@ -4,8 +4,6 @@ Histories generated from the real state machine must pass. With one result mutat
 with a brute-force search of all permutations.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from itertools import combinations, permutations

@@ -1,7 +1,5 @@
 """Tests for the linearizability check of increments, with bounds and integer comparisons."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from math import inf
 from random import Random

@@ -1,7 +1,5 @@
 """Tests for reading and writing histories as JSON Lines."""
 
-from __future__ import annotations
-
 import json
 from random import Random
 

@@ -1,7 +1,5 @@
 """Tests for the revision and linearizability checkers, with handwritten valid and invalid histories."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftkv.verify import linearizability, revisions

@@ -1,7 +1,5 @@
 """Tests for the text and HTML reports of a non-linearizable history."""
 
-from __future__ import annotations
-
 from raftkv.verify import check, linearizability, read_history, report, revisions
 from raftkv.verify.history import Operation
 from tests.support.verify.notation import LOST, get, put

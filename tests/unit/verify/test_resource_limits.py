@@ -1,7 +1,5 @@
 """Tests for the linearizability checker's speed, and its time and memory limits."""
 
-from __future__ import annotations
-
 import time
 from dataclasses import replace
 from random import Random

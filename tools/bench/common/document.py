@@ -1,7 +1,5 @@
 """Publishing of results in docs/. Each benchmark replaces its own section, between two HTML comments."""
 
-from __future__ import annotations
-
 import importlib.util
 import math
 import os

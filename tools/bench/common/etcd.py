@@ -1,7 +1,5 @@
 """Clusters of etcd processes with default settings, used through etcd's JSON gateway."""
 
-from __future__ import annotations
-
 import base64
 import json
 import os

@@ -1,7 +1,5 @@
 """Sharded stores that consist of several groups of nodes."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Harness for clusters of real ``raftkv serve`` processes, with their data on a real disk."""
 
-from __future__ import annotations
-
 import argparse
 import shutil
 import sys

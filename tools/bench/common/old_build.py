@@ -1,7 +1,5 @@
 """Cached builds of raftkv's git revisions, each in its own virtual environment."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 import shutil

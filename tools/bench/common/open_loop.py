@@ -5,8 +5,6 @@ few requests ("coordinated omission"). Here, each request's latency is measured 
 includes waiting for a free connection, and up to a millisecond of this program's own delay.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import re

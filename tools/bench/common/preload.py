@@ -1,7 +1,5 @@
 """Preloading of raftkv or etcd with the keys that ``requests.lua`` uses."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Iterable

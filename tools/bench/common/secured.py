@@ -1,7 +1,5 @@
 """Clusters with TLS and access control."""
 
-from __future__ import annotations
-
 import secrets
 import ssl
 from collections.abc import Sequence

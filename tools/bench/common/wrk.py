@@ -1,7 +1,5 @@
 """Wrapper for the load generator wrk, with the requests of ``requests.lua``."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -5,8 +5,6 @@ keep their connections open, and both servers have their default settings. Worke
 Python 3.12 or newer, which ``--python`` can name.
 """
 
-from __future__ import annotations
-
 import argparse
 import shutil
 from collections import Counter, defaultdict

@@ -11,8 +11,6 @@ does.
 Celery has that option only on a synced Redis, and uses its default pool, ``prefork``.
 """
 
-from __future__ import annotations
-
 import argparse
 import shutil
 from collections.abc import Iterator, Mapping, Sequence

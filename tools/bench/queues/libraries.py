@@ -1,7 +1,5 @@
 """Adapters that enqueue and process jobs with raftkv, rq and Celery."""
 
-from __future__ import annotations
-
 import subprocess
 import tempfile
 from collections.abc import Callable, Iterator

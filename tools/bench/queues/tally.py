@@ -1,7 +1,5 @@
 """The benchmark's job, which only records in shared memory that it has run."""
 
-from __future__ import annotations
-
 import time
 from multiprocessing import get_context
 from typing import ClassVar

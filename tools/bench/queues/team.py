@@ -1,7 +1,5 @@
 """Measurements with one producer and its workers. Each measurement checks that every job ran."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager

@@ -4,8 +4,6 @@ Requests go to the leader. The nodes run on this machine, with real fsync, and s
 Results are medians of several runs. Any failed request fails the benchmark.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import os

@@ -4,8 +4,6 @@ Each cluster has its own wrk, which keeps its connections open, so that handshak
 wrk processes alternate in short bursts, so that a busy machine affects both equally.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import os

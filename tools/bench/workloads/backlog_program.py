@@ -3,8 +3,6 @@
 Each build runs this file with its own Python, so it must import nothing from ``tools``.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import secrets

@@ -6,8 +6,6 @@ The stores run in interleaved rounds of about two seconds, or 1,000 jobs for a b
 once.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import math

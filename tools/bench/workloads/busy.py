@@ -5,8 +5,6 @@ bytes. etcd is compacted after every 300,000. With 5,000 keys, the archive evict
 key's tenth. With 100,000, it evicts the oldest changes of all keys.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import random

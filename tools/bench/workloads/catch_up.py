@@ -8,8 +8,6 @@ values don't compress and the nodes use loopback, so the result doesn't show wha
 link.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import random

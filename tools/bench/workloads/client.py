@@ -4,8 +4,6 @@ Threads and tasks share one client, or one gRPC channel. Each lock has its own l
 with etcd: grant, lock and revoke.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import os

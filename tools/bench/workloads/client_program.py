@@ -5,8 +5,6 @@ CALLERS is ``one``, ``threads`` or ``tasks``.
 Each build runs this file with its own Python, so it must import nothing from ``tools``.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import time

@@ -1,7 +1,5 @@
 """Workloads in which many tasks buy from one stock: with increments, and with etcd's compare-and-swap."""
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import time

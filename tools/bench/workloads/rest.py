@@ -1,7 +1,5 @@
 """Workloads of the REST API. etcd gets the bare requests through its JSON gateway."""
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import secrets

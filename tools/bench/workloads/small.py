@@ -1,7 +1,5 @@
 """What a small cluster costs: its idle CPU time, and a follower's restart."""
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import time

@@ -1,7 +1,5 @@
 """The stores that are compared."""
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import AsyncIterator, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager

@@ -1,7 +1,5 @@
 """Measurement and formatting of the result table's rows."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import sys

@@ -4,8 +4,6 @@ It also runs with the last release's client, so it uses only the standard librar
 run uses unique keys. It leaves behind a lease, a job and a dead letter, so that later snapshots include them.
 """
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 import sys

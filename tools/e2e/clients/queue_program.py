@@ -4,8 +4,6 @@ It also runs with the last release's client, so it uses only that release's API.
 and prints a JSON line for each job that it enqueues or starts.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import os

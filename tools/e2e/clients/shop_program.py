@@ -8,8 +8,6 @@ The program also runs with the last release. It connects using the standard envi
 SIGTERM, and prints a JSON line for each unit of work. It uses a fixed set of keys, so the store doesn't grow.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging

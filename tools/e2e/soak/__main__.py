@@ -1,7 +1,5 @@
 """Command-line entry point for the soak test."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 from collections.abc import Sequence

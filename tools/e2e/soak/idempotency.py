@@ -4,8 +4,6 @@ The shop supplies no keys, and the metrics omit those that clients generate. Exp
 a write with a lasting key. So any change of the table, even a decrease, reveals such a write.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import NamedTuple
 

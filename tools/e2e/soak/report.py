@@ -1,7 +1,5 @@
 """The plot and Markdown summary of a soak run."""
 
-from __future__ import annotations
-
 import textwrap
 from collections import Counter
 from itertools import accumulate

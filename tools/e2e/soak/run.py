@@ -1,7 +1,5 @@
 """The phases of a soak run: startup on the last release, upgrade, event cycles, and final checks."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import time

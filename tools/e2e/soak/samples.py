@@ -3,8 +3,6 @@
 Times are in seconds since the start of the run.
 """
 
-from __future__ import annotations
-
 import os
 from contextlib import suppress
 from dataclasses import dataclass, field

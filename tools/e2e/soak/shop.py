@@ -1,7 +1,5 @@
 """The soak test's application: ``shop_program.py`` processes, and checks of their results."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import time

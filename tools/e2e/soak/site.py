@@ -1,7 +1,5 @@
 """The soak test's infrastructure: three secured nodes behind nginx, and operator actions on them."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import ssl

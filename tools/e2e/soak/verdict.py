@@ -5,8 +5,6 @@ cache or pool increases it only once. Bursts only add to the usage, so each cycl
 the lower quartile of its samples.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import pairwise
 from typing import NamedTuple

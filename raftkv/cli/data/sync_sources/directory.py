@@ -1,7 +1,5 @@
 """A directory as a source: each file is a key."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Iterator

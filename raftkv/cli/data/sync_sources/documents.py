@@ -1,7 +1,5 @@
 """Conversion of a parsed YAML, TOML or JSON file to names and stored values."""
 
-from __future__ import annotations
-
 import json
 import math
 import re

@@ -1,7 +1,5 @@
 """Parsing of .env files."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from io import StringIO
 

@@ -4,8 +4,6 @@ The parsers build a whole document, which can take hundreds of times the memory 
 punctuation is counted first. That only rejects what is far too large: ``check_limits`` has the exact limits.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import string

@@ -3,8 +3,6 @@
 They are stated in docs/reference/limits.md.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from raftkv.base.text import format_size

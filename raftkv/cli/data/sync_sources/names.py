@@ -1,7 +1,5 @@
 """Rules for the names in a source."""
 
-from __future__ import annotations
-
 import os
 import unicodedata
 from collections import Counter

@@ -1,7 +1,5 @@
 """Reading a source of any kind, and reporting its errors."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Iterator
 from pathlib import Path

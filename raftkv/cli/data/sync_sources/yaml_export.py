@@ -1,7 +1,5 @@
 """Export of keys as a YAML source."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from contextlib import suppress

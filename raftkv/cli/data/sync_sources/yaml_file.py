@@ -1,7 +1,5 @@
 """Parsing of YAML sources."""
 
-from __future__ import annotations
-
 import re
 import warnings
 from typing import Any

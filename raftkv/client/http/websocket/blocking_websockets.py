@@ -6,8 +6,6 @@
 - Threads share the pool without a lock, because a signal handler may make a call at any time.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Mapping
 from contextlib import suppress

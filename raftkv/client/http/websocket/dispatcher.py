@@ -16,8 +16,6 @@ A *call* is one request and its response on a WebSocket, or *socket* for short.
 This module does no I/O and imports no WebSocket library, so that a client without sockets starts quickly.
 """
 
-from __future__ import annotations
-
 import ssl
 import sys
 from collections.abc import Awaitable, Mapping

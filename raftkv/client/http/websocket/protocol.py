@@ -3,8 +3,6 @@
 A *call* is one REST request and its response, matched by a call number.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Sequence
 

@@ -7,8 +7,6 @@ HPACK compresses headers with a table that all requests on a connection share, s
 headers must be re-encoded too. If the first request is valid, the connection isn't inspected any further.
 """
 
-from __future__ import annotations
-
 import re
 
 import hpack

@@ -11,8 +11,6 @@ grpcio isn't used: it needs its own socket, which the node's TLS and limits woul
 nghttp2's binding, ngh2, is young, so its minor version is pinned.
 """
 
-from __future__ import annotations
-
 import asyncio
 import zlib
 from contextlib import suppress

@@ -3,8 +3,6 @@
 As in etcd, the only service name is "", which means the whole node. Its health doesn't depend on a quorum.
 """
 
-from __future__ import annotations
-
 from raftkv.features.etcd.api.calls import EtcdCall, rpc_method
 from raftkv.features.etcd.api.status import SERVER_STOPPED, GrpcError, StatusCode
 from raftkv.features.etcd.formats.messages import Fields, Message

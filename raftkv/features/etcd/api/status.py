@@ -4,8 +4,6 @@ The messages must match etcd's exactly: clients identify errors by their text, a
 text to decide whether to retry.
 """
 
-from __future__ import annotations
-
 from enum import IntEnum
 
 from raftkv import errors

@@ -12,8 +12,6 @@ continues in overflow pages. For example, this leaf page holds a=xy and b=z::
     byte 48  axybz
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
 from struct import Struct
 from typing import Any, NamedTuple

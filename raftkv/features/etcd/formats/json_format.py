@@ -6,8 +6,6 @@ The decoder also accepts the notations that etcd 3.6 added: integers written as 
 URL-safe or unpadded base64.
 """
 
-from __future__ import annotations
-
 import binascii
 import json
 import re

@@ -10,8 +10,6 @@ The descriptors are committed, so that a build needs no protobuf compiler. After
 ``pytest tests/system/etcd/test_descriptors.py --rewrite``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import cache, partial

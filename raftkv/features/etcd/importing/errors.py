@@ -1,7 +1,5 @@
 """Exceptions that abort an import from etcd. Failures of the raftkv cluster raise ``RaftkvError`` instead."""
 
-from __future__ import annotations
-
 
 class ImportFailed(Exception):
     """An import can't continue. The message explains what is wrong with etcd or its data, and what to do."""

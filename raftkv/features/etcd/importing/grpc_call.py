@@ -4,8 +4,6 @@ etcd's JSON gateway won't do: with authentication, it rejects every client certi
 This module uses nghttp2, which nodes need anyway, with the TLS settings of all other connections.
 """
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Iterator
 from contextlib import ExitStack

@@ -4,8 +4,6 @@ An import copies a snapshot, and can then follow etcd's changes until the operat
 history and leases are sent as numbered commands, which ``state_machine/engine/etcd/importing.py`` applies.
 """
 
-from __future__ import annotations
-
 import mmap
 import queue
 import secrets

@@ -1,7 +1,5 @@
 """Detects security downgrades in ``raftkv import``: protections that etcd has and the target lacks."""
 
-from __future__ import annotations
-
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from typing import NamedTuple

@@ -5,8 +5,6 @@ for 10,000 objects at a time. Reading the range twice would need no memory per k
 compaction would break a response that has begun.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 

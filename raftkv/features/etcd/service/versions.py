@@ -8,8 +8,6 @@ Versions are ordered by revision, then by *sub-revision*, a change's position wi
 keys (below ``FIRST_CLIENT_KEY``) are omitted.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterator
 from heapq import merge

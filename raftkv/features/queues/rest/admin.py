@@ -1,7 +1,5 @@
 """REST handlers that inspect and manage queues, their jobs and their dead letters."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from dataclasses import asdict

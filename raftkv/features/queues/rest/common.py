@@ -1,7 +1,5 @@
 """The parameters and helpers that the queues' routes share."""
 
-from __future__ import annotations
-
 from raftkv.api.http.parameters import (
     IDEMPOTENCY_KEY,
     Parameter,

@@ -1,7 +1,5 @@
 """The request and response bodies of the queues' routes."""
 
-from __future__ import annotations
-
 from datetime import datetime
 from typing import Annotated, Literal
 

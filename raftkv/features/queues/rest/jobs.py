@@ -9,8 +9,6 @@ A request that adds or acknowledges jobs may have an *attached transaction*: con
 operations (``then``) that are applied atomically with it.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Sequence
 from functools import partial

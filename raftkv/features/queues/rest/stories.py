@@ -1,7 +1,5 @@
 """REST handlers for the stories of a queue's jobs (``story.py``)."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """Execution of etcd API commands on the state machine."""
 
-from __future__ import annotations
-
 from typing import assert_never
 
 from raftkv.state_machine.commands.cost import WorkBudget

@@ -5,8 +5,6 @@ are collected page by page, so that a large range can be read incrementally. Val
 are needed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import cmp_to_key, partial

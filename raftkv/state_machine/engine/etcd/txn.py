@@ -7,8 +7,6 @@
 Methods that return ``Sliced`` are generators that yield every few milliseconds, to keep the node responsive.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple, assert_never
 

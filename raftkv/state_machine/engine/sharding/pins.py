@@ -4,8 +4,6 @@ A key *pins* its shard, which prevents it from moving, if the key is attached to
 sharding. Such a lease may have keys in many shards, so it can't move with any of them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import NamedTuple
 

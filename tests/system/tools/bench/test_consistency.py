@@ -1,7 +1,5 @@
 """Smoke test for the consistency benchmark and its page update. The measurements aren't checked."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Tests for ``JobTally``, with which ``scripts/bench queues`` detects lost and duplicated jobs."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

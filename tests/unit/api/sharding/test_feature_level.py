@@ -1,7 +1,5 @@
 """Tests for forwarding between groups with different feature levels."""
 
-from __future__ import annotations
-
 from contextlib import closing
 
 import pytest

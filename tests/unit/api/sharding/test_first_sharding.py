@@ -1,7 +1,5 @@
 """Tests for requests that overlap the switch to a sharded store: lagging nodes and retries."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import closing
 from math import inf

@@ -3,8 +3,6 @@
 The group that owns a key checks the end user. No request is forwarded with the permissions of a node.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from contextlib import closing

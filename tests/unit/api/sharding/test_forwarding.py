@@ -1,7 +1,5 @@
 """Tests for streaming large responses that are forwarded from another group."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from typing import Any
 

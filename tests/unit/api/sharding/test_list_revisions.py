@@ -1,7 +1,5 @@
 """Tests for the revision of a sharded list: a watch from there gets every later change, or an error."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from pathlib import Path
 

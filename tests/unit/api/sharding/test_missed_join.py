@@ -1,7 +1,5 @@
 """Tests for a node that hasn't yet applied its group's join, and so must not act as the whole store."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for watches of keys whose shard moves to another group."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import closing
 from math import inf

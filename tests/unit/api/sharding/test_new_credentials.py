@@ -3,8 +3,6 @@
 A group rejects credentials only if it has the home cluster's latest accounts.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from contextlib import closing

@@ -1,7 +1,5 @@
 """Tests for adding a group: validation, and then large accounts and batches."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from math import inf

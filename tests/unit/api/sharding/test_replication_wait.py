@@ -1,7 +1,5 @@
 """Tests for ``?replicated=all`` in a sharded store: the groups that own a write's keys must confirm it."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from typing import Any
 

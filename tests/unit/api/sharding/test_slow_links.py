@@ -1,7 +1,5 @@
 """Tests for shard moves and account copies through a slow TCP proxy that buffers all data."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import closing
 from itertools import chain, repeat

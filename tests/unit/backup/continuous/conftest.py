@@ -1,7 +1,5 @@
 """Fixtures that run a continuous backup's background work inline, without threads."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from concurrent.futures import Executor, Future
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests for BackupBucket: object names, the object format, and validation of the destination."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests for continuous backup maintenance: lost objects, scrubbing, retention and full buckets."""
 
-from __future__ import annotations
-
 import errno
 import os
 import time

@@ -1,7 +1,5 @@
 """Tests for point-in-time recovery: a restore is exact, or its error suggests a restorable time."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterator
 

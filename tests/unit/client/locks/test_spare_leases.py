@@ -1,7 +1,5 @@
 """Tests for spare leases, which give a frequently used lock a fresh lease at two commits per use."""
 
-from __future__ import annotations
-
 import asyncio
 from types import SimpleNamespace
 

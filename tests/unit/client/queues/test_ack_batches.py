@@ -1,7 +1,5 @@
 """Tests for acknowledgements that share a request."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import AsyncIterator, Awaitable, Callable

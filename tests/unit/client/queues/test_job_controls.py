@@ -1,7 +1,5 @@
 """Tests for cancelling a running job, snoozing a job, and retrying a job that awaits its next attempt."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import suppress

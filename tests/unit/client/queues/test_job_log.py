@@ -1,7 +1,5 @@
 """Tests the line that is logged for each job that is done."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from typing import Any

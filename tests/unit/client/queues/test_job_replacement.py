@@ -1,7 +1,5 @@
 """Tests for ``put(..., if_duplicate="replace")``: replacing a waiting job, and a running job's successor."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import nullcontext

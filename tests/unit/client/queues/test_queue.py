@@ -1,7 +1,5 @@
 """Tests for job queues: job ids, retries, graceful shutdown, dead letters and statistics."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import suppress

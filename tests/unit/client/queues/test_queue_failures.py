@@ -1,7 +1,5 @@
 """Tests for the error, traceback and worker name that are recorded for a job."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for job priorities, transactional puts, pausing, inspection and multi-queue workers."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from datetime import UTC, datetime, timedelta, timezone

@@ -1,7 +1,5 @@
 """Tests for listing all queues with ``client.queues()``."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftkv import Permission

@@ -1,7 +1,5 @@
 """Tests for the number of requests per job, and for failed or interrupted requests."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import suppress

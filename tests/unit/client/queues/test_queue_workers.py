@@ -1,7 +1,5 @@
 """Tests that a queue is listed with its live workers, and what that costs."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Coroutine
 from contextlib import asynccontextmanager, suppress

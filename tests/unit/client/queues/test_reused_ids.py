@@ -1,7 +1,5 @@
 """Tests for a dead letter whose id a new job reuses."""
 
-from __future__ import annotations
-
 import json
 import pickle
 from collections.abc import Awaitable, Callable

@@ -1,7 +1,5 @@
 """Tests for asyncio workers whose functions outlast their cancellation."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from unittest.mock import Mock

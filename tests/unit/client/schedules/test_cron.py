@@ -4,8 +4,6 @@ Every form of expression is compared with a reference model that checks the cloc
 no parser: each form is listed with its meaning.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from calendar import monthrange
 from collections.abc import Callable, Collection, Iterator

@@ -1,7 +1,5 @@
 """Tests for pausing, resuming and triggering a schedule. Times are in seconds since the test began."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

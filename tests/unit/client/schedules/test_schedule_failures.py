@@ -1,7 +1,5 @@
 """Tests for retrying, reporting and repeating a failed run. Times are in seconds since the test began."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import random

@@ -1,7 +1,5 @@
 """Tests for schedules after a restore from backup. A run is due every ten seconds from ``EPOCH_S``."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

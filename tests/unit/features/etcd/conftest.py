@@ -1,7 +1,5 @@
 """Fixtures for an in-memory node and a JSON gateway client. Tests with grpcio or etcd are system tests."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for the effect of etcd alarms on the health check."""
 
-from __future__ import annotations
-
 from raftkv.state_machine.commands import steps
 from raftkv.state_machine.engine.sharding.moves import execute_sharding_step
 from tests.support.api.node import RestNode

@@ -1,7 +1,5 @@
 """Tests for the compacted revision itself, which etcd 3.5.16 and later still serve."""
 
-from __future__ import annotations
-
 import json
 from base64 import b64decode
 

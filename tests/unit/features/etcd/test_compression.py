@@ -1,7 +1,5 @@
 """Tests for invalid and oversized compressed gRPC messages."""
 
-from __future__ import annotations
-
 import gzip
 import tracemalloc
 

@@ -1,7 +1,5 @@
 """Tests for the "Differences from etcd" table in docs/guide/etcd.md."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

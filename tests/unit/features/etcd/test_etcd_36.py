@@ -1,7 +1,5 @@
 """Tests for JSON forms and snapshot records that etcd 3.6 supports but etcd 3.5 doesn't."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

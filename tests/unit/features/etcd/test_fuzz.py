@@ -5,8 +5,6 @@ randomly. Nothing may be written, and the node must keep serving. ``conftest.nod
 logged and that all memory is freed.
 """
 
-from __future__ import annotations
-
 import json
 from contextlib import suppress
 from typing import Any

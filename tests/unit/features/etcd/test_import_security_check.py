@@ -1,7 +1,5 @@
 """Tests for the refusals and warnings of ``raftkv import`` when the target is less secure than the source."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftkv.features.etcd.importing.errors import ImportFailed

@@ -1,7 +1,5 @@
 """Tests for the etcd API on a node that learns during a call that the store is sharded."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftkv.state_machine.commands import steps

@@ -1,7 +1,5 @@
 """Tests that the REST API's limits on work, memory and connections also apply to the etcd API."""
 
-from __future__ import annotations
-
 import asyncio
 from itertools import pairwise
 

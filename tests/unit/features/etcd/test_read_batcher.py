@@ -1,7 +1,5 @@
 """Tests for read batching: concurrent ``Range`` calls transparently share a read barrier and a task."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from collections.abc import Iterator

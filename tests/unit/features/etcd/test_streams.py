@@ -3,8 +3,6 @@
 They must stay open whenever etcd's do, because many clients never resume them.
 """
 
-from __future__ import annotations
-
 import json
 from base64 import b64encode
 from collections.abc import Callable, Iterator

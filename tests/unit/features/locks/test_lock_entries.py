@@ -1,7 +1,5 @@
 """Tests for the removal of lock queue entries and the renewal of waiters' leases."""
 
-from __future__ import annotations
-
 import asyncio
 from math import inf
 from typing import Any

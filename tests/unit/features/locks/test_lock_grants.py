@@ -4,8 +4,6 @@ Only the change under test can wake a waiter: these nodes send no periodic heart
 own leases, and no wait times out.
 """
 
-from __future__ import annotations
-
 import asyncio
 import cProfile
 from collections import Counter

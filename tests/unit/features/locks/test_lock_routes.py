@@ -3,8 +3,6 @@
 The wait queue itself is tested in ``tests/unit/features/locks/test_locks.py``.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from contextlib import contextmanager

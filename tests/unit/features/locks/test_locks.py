@@ -1,7 +1,5 @@
 """Tests for acquisition order and mutual exclusion of locks and elections."""
 
-from __future__ import annotations
-
 from math import inf
 
 import pytest

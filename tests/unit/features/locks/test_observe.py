@@ -1,7 +1,5 @@
 """Tests for the streams at ``/v1/elections/{name}/observe`` and ``/v1/services/{name}?watch=true``."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from contextlib import contextmanager

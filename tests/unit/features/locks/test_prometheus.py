@@ -3,8 +3,6 @@
 ``tests/system/deploy/test_prometheus_discovery.py`` runs against a real Prometheus.
 """
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

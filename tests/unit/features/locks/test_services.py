@@ -1,7 +1,5 @@
 """Tests for service registration and discovery at ``/v1/services``."""
 
-from __future__ import annotations
-
 import msgpack
 import pytest
 

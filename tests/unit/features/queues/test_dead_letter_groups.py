@@ -1,7 +1,5 @@
 """Tests for counting, retrying and deleting dead letters by task and error type."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.support.api.node import RestNode

@@ -1,7 +1,5 @@
 """Tests for the stories of jobs and the list of finished jobs, which both come from the key history."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import closing
 from datetime import datetime

@@ -1,7 +1,5 @@
 """Tests that race every pair of a job's transitions in every state, on a bare state machine."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import product
 

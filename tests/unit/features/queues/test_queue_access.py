@@ -1,7 +1,5 @@
 """Tests for access control on queue routes, which use the permissions on ``queues/{NAME}/*``."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from contextlib import closing

@@ -1,7 +1,5 @@
 """Tests for requests that acknowledge several jobs."""
 
-from __future__ import annotations
-
 from datetime import datetime, timedelta
 
 import pytest

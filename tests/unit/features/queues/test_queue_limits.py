@@ -1,7 +1,5 @@
 """Tests that queues make progress with maximum sizes, a full store, and many jobs."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import closing
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Tests for the registration of a queue's workers, and for the counters of attempt outcomes."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.support.api.client import Connection

@@ -1,7 +1,5 @@
 """Tests for the queue routes over plain HTTP: job lifecycle, waiting, and idempotency keys."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

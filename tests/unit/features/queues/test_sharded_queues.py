@@ -1,7 +1,5 @@
 """Tests for job queues in a sharded store."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftkv import AsyncClient

@@ -1,7 +1,5 @@
 """Tests for schedules in a sharded store."""
 
-from __future__ import annotations
-
 import json
 from datetime import datetime
 

@@ -1,7 +1,5 @@
 """Tests for requests to other groups: identity checks, failover, write outcomes and the connection pool."""
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Tests for how ``scripts/bench profile`` attributes py-spy samples to components."""
 
-from __future__ import annotations
-
 import pytest
 
 from tools.bench.cpu_profile import CpuProfile, classify_stack, compute_shares, format_table

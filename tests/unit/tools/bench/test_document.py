@@ -1,7 +1,5 @@
 """Tests for writing benchmark results into marked sections of the benchmarks page."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

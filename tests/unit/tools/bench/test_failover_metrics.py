@@ -1,7 +1,5 @@
 """Tests for the metrics of ``scripts/bench failover``."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import pytest

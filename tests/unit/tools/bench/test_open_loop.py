@@ -1,7 +1,5 @@
 """Tests for the open-loop load generator of ``scripts/bench move-shards``."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """Tests for the result table of ``scripts/bench queues``."""
 
-from __future__ import annotations
-
 from tools.bench.queues.bench import format_table
 
 

@@ -1,7 +1,5 @@
 """Tests that the docs match the settings and measurements of ``scripts/bench sites``."""
 
-from __future__ import annotations
-
 from tools.bench.sites import PROBES, SETTINGS, format_table
 from tools.harness.pages import read_doc_page
 

@@ -1,7 +1,5 @@
 """Tests for the result table of ``scripts/bench workloads``."""
 
-from __future__ import annotations
-
 from tools.bench.workloads.store import ETCD, NEW, OLD
 from tools.bench.workloads.table import WorkloadRow
 

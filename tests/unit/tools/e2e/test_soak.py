@@ -1,7 +1,5 @@
 """Tests for the soak test's verdicts, using synthetic samples and metrics."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from pathlib import Path

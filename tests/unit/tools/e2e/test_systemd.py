@@ -1,7 +1,5 @@
 """Tests that the checks of ``tools/e2e/systemd.py`` can fail."""
 
-from __future__ import annotations
-
 from unittest.mock import Mock
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for the access workload's checker: unauthorized requests must be rejected or fail."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftkv.verify.history import RecordedOutcome

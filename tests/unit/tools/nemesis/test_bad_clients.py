@@ -1,7 +1,5 @@
 """Tests for the client that sends expensive commands, and for relay bandwidth limits."""
 
-from __future__ import annotations
-
 import math
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests for the bank workload's checker."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

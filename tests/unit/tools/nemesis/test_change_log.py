@@ -1,7 +1,5 @@
 """Tests for checking the change log, both internally and against the clients' history."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

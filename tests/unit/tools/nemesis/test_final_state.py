@@ -1,7 +1,5 @@
 """Tests for the nemesis final-state checks, recovery time limits and report."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

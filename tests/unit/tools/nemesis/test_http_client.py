@@ -1,7 +1,5 @@
 """Tests for how the nemesis HTTP clients send requests and record their outcomes."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import math

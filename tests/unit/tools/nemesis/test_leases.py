@@ -1,7 +1,5 @@
 """Tests for the checkers of the lease and lock workloads."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for the nemesis membership changes: retries, response counts and host reuse."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, cast

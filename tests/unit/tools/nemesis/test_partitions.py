@@ -1,7 +1,5 @@
 """Tests for the partition workload's checker."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.support.tools.nemesis_histories import make_change_log, make_request, make_revision_times

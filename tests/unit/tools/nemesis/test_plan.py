@@ -1,7 +1,5 @@
 """Tests for the random fault plans of the nemesis."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that the bugs planted by the nemesis are undone afterwards."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftkv.server.driver import Driver

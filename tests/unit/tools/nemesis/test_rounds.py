@@ -1,7 +1,5 @@
 """Tests for the number of rounds in a nemesis run, and its exit code."""
 
-from __future__ import annotations
-
 from collections import Counter
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests for the checkers of the watch and read consistency workloads, and for workload coverage."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from collections.abc import Sequence

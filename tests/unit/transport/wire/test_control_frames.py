@@ -1,7 +1,5 @@
 """Tests for encoding and validating hello and status frames."""
 
-from __future__ import annotations
-
 import contextlib
 from typing import Any
 

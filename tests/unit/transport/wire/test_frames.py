@@ -1,7 +1,5 @@
 """Tests for frame validation, size limits, and memory use with malicious frames."""
 
-from __future__ import annotations
-
 import contextlib
 import tracemalloc
 from typing import Any

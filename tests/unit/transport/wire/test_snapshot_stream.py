@@ -1,7 +1,5 @@
 """Tests for the snapshot stream's encoding and corruption detection."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterator
 

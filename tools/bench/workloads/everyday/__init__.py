@@ -1,7 +1,5 @@
 """Everyday tasks through each interface, measured as the CPU time of the client and all nodes together."""
 
-from __future__ import annotations
-
 import argparse
 
 from tools.bench.workloads.everyday import commands, python, rest

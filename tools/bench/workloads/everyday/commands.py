@@ -1,7 +1,5 @@
 """Everyday tasks on the command line: with ``raftkv``, and with the ``etcdctl`` beside etcd."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from tools.bench.common.etcd import encode_base64

@@ -1,7 +1,5 @@
 """Everyday tasks of a Python program: with each build's own client, and with grpcio for etcd."""
 
-from __future__ import annotations
-
 import sys
 import time
 from dataclasses import dataclass

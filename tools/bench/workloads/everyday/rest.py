@@ -1,7 +1,5 @@
 """Everyday tasks over plain HTTP: with the REST API, and with etcd's JSON gateway."""
 
-from __future__ import annotations
-
 import json
 import time
 from base64 import b64decode

@@ -1,7 +1,5 @@
 """The measurement of an everyday task, and the data that it finds in the store."""
 
-from __future__ import annotations
-
 import resource
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
