@@ -17,7 +17,7 @@ from math import inf
 from typing import Any, cast
 from weakref import WeakSet
 
-from raftkv.sim.world.internals import get_running_loop_or_none, set_running_loop
+from raftkv.sim.world.internals import switch_loop
 from raftkv.sim.world.loop import ITERATION_MS, VirtualLoop
 from raftkv.sim.world.network_loop import isolate_clients
 from raftkv.sim.world.sockets import SocketNetwork
@@ -93,12 +93,11 @@ class MemoryLoop(VirtualLoop):
 
     def call[T](self, function: Callable[..., T], *args: object) -> T:
         """Call ``function`` now, as if from a callback of this loop."""
-        previous_loop = get_running_loop_or_none()
-        set_running_loop(self)
+        previous = switch_loop(self)
         try:
             return function(*args)
         finally:
-            set_running_loop(previous_loop)
+            switch_loop(*previous)
 
     def skip(self, seconds: float) -> None:
         """Run the loop for ``seconds`` of virtual time."""
@@ -129,7 +128,7 @@ class MemoryLoop(VirtualLoop):
     def finish(self) -> None:
         """Reset all connections and cancel all tasks, once the test and its fixtures have finished."""
         self.sockets.reset_connections(self)
-        while tasks := [task for task in self._tasks if not task.done()]:
+        while tasks := self.running_tasks:
             for task in tasks:
                 task.cancel()
             self.start(asyncio.wait(tasks)).result(_READ_DEADLINE_S)

@@ -98,7 +98,7 @@ class ProgramLoop(HostLoop):
         self.run.world.record_timeline_event(self.name, action)
 
     def create_task(self, coro: Any, **options: Any) -> asyncio.Task[Any]:
-        task = super().create_task(coro, name=options.get("name"), context=options.get("context"))
+        task = super().create_task(coro, **options)
         task.add_done_callback(self._on_task_done)
         return task
 
@@ -117,10 +117,6 @@ class ProgramLoop(HostLoop):
         return [
             error for task in self.failed_tasks if get_unretrieved_error(task) and (error := task.exception())
         ]
-
-    @property
-    def running_tasks(self) -> list[asyncio.Task[Any]]:
-        return [] if self._closed else [task for task in self._tasks if not task.done()]
 
     def get_exception_handler(self) -> Any:
         return self._exception_handler

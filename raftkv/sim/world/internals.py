@@ -9,7 +9,7 @@ import ctypes
 import gc
 import sys
 import sysconfig
-from asyncio import events, mixins
+from asyncio import events, mixins, tasks
 from functools import cache
 from types import AsyncGeneratorType, CoroutineType, GeneratorType
 from typing import Any
@@ -17,15 +17,30 @@ from typing import Any
 get_running_loop_or_none = events._get_running_loop
 """The running event loop of this thread, or None."""
 
-set_running_loop = events._set_running_loop
-
 LOOP_BINDING_METHOD = mixins._LoopBoundMixin, "_get_loop"
 """The class and the method by which locks, events and queues bind themselves to one event loop."""
+
+_swap_current_task = tasks._swap_current_task  # type: ignore[attr-defined]
 
 _SUSPENDABLE_TYPES = frozenset({GeneratorType, CoroutineType, AsyncGeneratorType})
 
 # The bit in an object's GC header that marks the object as finalized.
 _FINALIZED_BIT = 1
+
+
+def switch_loop(
+    loop: asyncio.AbstractEventLoop | None, task: asyncio.Task[Any] | None = None
+) -> tuple[asyncio.AbstractEventLoop | None, asyncio.Task[Any] | None]:
+    """Set this thread's running loop and current task. Return the previous ones, to switch back to them.
+
+    A thread has one current task for all its loops, and no other task can run until that one is set aside.
+    """
+    previous_loop = get_running_loop_or_none()
+    previous_task = None if previous_loop is None else _swap_current_task(previous_loop, None)
+    events._set_running_loop(loop)
+    if task is not None:
+        _swap_current_task(loop, task)
+    return previous_loop, previous_task
 
 
 def suppress_pending_task_warning(task: asyncio.Task[Any]) -> None:

@@ -19,11 +19,7 @@ from contextvars import Context, copy_context
 from functools import partial
 from typing import Any
 
-from raftkv.sim.world.internals import (
-    get_running_loop_or_none,
-    set_running_loop,
-    suppress_pending_task_warning,
-)
+from raftkv.sim.world.internals import get_running_loop_or_none, suppress_pending_task_warning, switch_loop
 from raftkv.sim.world.world import SimWorld
 
 ITERATION_MS = 0.01
@@ -219,8 +215,7 @@ class VirtualLoop(asyncio.AbstractEventLoop):
 
         # Prevent callbacks in this iteration from starting another iteration.
         self._iteration_pending = True
-        previous_loop = get_running_loop_or_none()
-        set_running_loop(self)
+        previous = switch_loop(self)
         try:
             for _ in range(len(ready)):
                 handle = ready.popleft()
@@ -232,7 +227,7 @@ class VirtualLoop(asyncio.AbstractEventLoop):
                 if self.after_callback is not None:
                     self.after_callback()
         finally:
-            set_running_loop(previous_loop)
+            switch_loop(*previous)
         if ready:
             self._schedule_iteration()
         else:
@@ -243,6 +238,17 @@ class VirtualLoop(asyncio.AbstractEventLoop):
     @property
     def is_paused(self) -> bool:
         return self._paused
+
+    @property
+    def running_tasks(self) -> list[asyncio.Task[Any]]:
+        """The unfinished tasks, in the same order in every run."""
+        if self._closed:
+            return []
+        tasks = [task for task in self._tasks if not task.done()]
+        # ``asyncio.Task(...)`` bypasses ``create_task``. aiohttp and ``FrameSender`` start eager tasks that
+        # way. Their default names end in a growing number.
+        others = asyncio.all_tasks(self).difference(tasks)
+        return tasks + sorted(others, key=lambda task: (len(task.get_name()), task.get_name()))
 
     def pause(self) -> None:
         self._paused = True
@@ -261,17 +267,18 @@ class VirtualLoop(asyncio.AbstractEventLoop):
         """
         if self._closed:
             return
+        tasks = self.running_tasks
         self._closed = True
         self._iteration_pending = True
         self._deferred_until_resume.clear()
-        previous_loop = get_running_loop_or_none()
-        set_running_loop(self)
-        for task in self._tasks:
-            if not task.done():
-                suppress_pending_task_warning(task)
+        previous = switch_loop(self)
+        for task in tasks:
+            suppress_pending_task_warning(task)
+            # Only an eager task that has finished has no coroutine.
+            if (coroutine := task.get_coro()) is not None:
                 with suppress(BaseException):
-                    task.get_coro().close()
-        set_running_loop(previous_loop)
+                    coroutine.close()
+        switch_loop(*previous)
         self._tasks.clear()
         self._ready.clear()
 
@@ -290,12 +297,17 @@ class VirtualLoop(asyncio.AbstractEventLoop):
         return asyncio.Future(loop=self)
 
     def create_task(
-        self, coro: Any, *, name: str | None = None, context: Context | None = None
+        self,
+        coro: Any,
+        *,
+        name: str | None = None,
+        context: Context | None = None,
+        eager_start: bool | None = None,
     ) -> asyncio.Task[Any]:
         if self._closed:
             coro.close()
             raise RuntimeError("the event loop is closed")
-        task = self.task_class(coro, loop=self, name=name, context=context)
+        task = self.task_class(coro, loop=self, name=name, context=context, eager_start=bool(eager_start))
         if len(self._tasks) >= self._prune_threshold:
             self._tasks = [existing for existing in self._tasks if not existing.done()]
             self._prune_threshold = _MIN_PRUNE_THRESHOLD + 2 * len(self._tasks)

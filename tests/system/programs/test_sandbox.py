@@ -26,8 +26,8 @@ async def test_simulation_leaves_outer_event_loop_threads_and_globals_unaffected
     """A notebook, for example, has its own running event loop and threads."""
 
     def state() -> tuple[object, ...]:
-        loop = asyncio.get_running_loop()
-        return loop, time.time, datetime, random.getstate(), dict(os.environ), raftkv.AsyncClient.put
+        running = asyncio.get_running_loop(), asyncio.current_task()
+        return running, time.time, datetime.now, random.getstate(), dict(os.environ), raftkv.AsyncClient.put
 
     before = state()
     with ThreadPoolExecutor(1) as pool:

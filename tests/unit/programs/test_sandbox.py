@@ -68,3 +68,14 @@ def test_random_values_and_start_time_are_determined_by_seed() -> None:
 def test_is_user_file_accepts_test_module_and_rejects_raftkv_package() -> None:
     assert is_user_file(__file__)
     assert not is_user_file(raftkv.__file__)
+
+
+@once
+async def test_program_can_start_eager_tasks(sim: Sim) -> None:
+    async def answer() -> int:
+        return 42
+
+    assert asyncio.create_task(answer(), eager_start=True).result() == 42
+    async with asyncio.TaskGroup() as group:
+        assert group.create_task(answer(), eager_start=True).done()
+        assert not group.create_task(answer()).done()

@@ -116,3 +116,43 @@ def test_callback_exception_propagates_out_of_simulation() -> None:
     VirtualLoop(world).call_soon(lambda: 1 / 0)
     with pytest.raises(ZeroDivisionError):
         world.run(10)
+
+
+@pytest.mark.parametrize("create", [asyncio.create_task, asyncio.Task])
+def test_eager_tasks_start_at_once_and_are_closed_in_order_by_kill(create: Any) -> None:
+    seen: list[str] = []
+    tasks: list[asyncio.Task[None]] = []
+
+    async def work(number: int) -> None:
+        seen.append(f"start {number}")
+        try:
+            if number > 0:
+                await virtual_sleep(1)
+        finally:
+            seen.append(f"end {number}")
+
+    async def program() -> None:
+        tasks.extend(create(work(number), eager_start=True) for number in range(12))
+        seen.append("created")
+
+    world, loop = start(program())
+    world.run(500)
+    assert seen == ["start 0", "end 0", *(f"start {number}" for number in range(1, 12)), "created"]
+    assert loop.running_tasks == tasks[1:]
+    seen.clear()
+    loop.kill()
+    assert seen == [f"end {number}" for number in range(1, 12)]
+
+
+async def test_loop_runs_inside_task_of_another_loop() -> None:
+    outer_task = asyncio.current_task()
+    seen: list[object] = []
+
+    async def program() -> None:
+        await virtual_sleep(1)
+        seen.append(asyncio.get_running_loop())
+
+    world, loop = start(program())
+    world.run(2_000)
+    assert seen == [loop]
+    assert asyncio.current_task() is outer_task
