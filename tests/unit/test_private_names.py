@@ -82,9 +82,7 @@ def find_inherited_names(node: ast.ClassDef, imported: dict[str, str]) -> set[st
     names = set()
     for base in node.bases:
         first, dot, rest = ast.unparse(base).partition("[")[0].partition(".")
-
-        # Django 6 isn't installed for development.
-        if first in imported and not imported[first].startswith("django.tasks."):
+        if first in imported:
             base_class = pkgutil.resolve_name(imported[first] + dot + rest)
             for ancestor in getattr(base_class, "__mro__", ()):
                 names |= find_class_member_names(ancestor)

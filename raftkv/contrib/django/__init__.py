@@ -1,6 +1,6 @@
 """Django integration: a shared client, rate limiting, a task backend, schedules and system checks.
 
-See docs/guide/django.md. Only tasks require Django 6. Every module can be imported with older versions.
+See docs/guide/django.md.
 """
 
 from raftkv.contrib.django.conf import client

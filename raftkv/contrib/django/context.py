@@ -4,15 +4,11 @@ from contextlib import suppress
 from contextvars import Context, copy_context
 from typing import Any
 
-import django
 from django.core.cache import caches
+from django.tasks import task_backends
 
 # These registries store their backends in context variables. Database connections are thread-local instead.
-_BACKEND_REGISTRIES: list[Any] = [caches]
-if django.VERSION >= (6,):
-    from django.tasks import task_backends
-
-    _BACKEND_REGISTRIES.append(task_backends)
+_BACKEND_REGISTRIES: list[Any] = [caches, task_backends]
 
 
 def copy_task_context() -> Context:

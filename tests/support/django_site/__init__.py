@@ -28,7 +28,8 @@ SETTINGS: dict[str, Any] = {
     "DATABASES": {"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"}},
     "LOGGING_CONFIG": None,
     "RAFTKV": LONG_TIMEOUTS,
-} | ({"TASKS": make_tasks_setting()} if django.VERSION >= (6,) else {})
+    "TASKS": make_tasks_setting(),
+}
 
 
 def set_up() -> None:

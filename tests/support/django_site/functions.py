@@ -1,4 +1,4 @@
-"""Functions for schedules to call in Django 5.2, which has no tasks framework."""
+"""Functions for schedules to call, which aren't tasks."""
 
 import multiprocessing
 import signal

@@ -1,4 +1,4 @@
-"""Tests for the Django plugin's client, rate limits, checks and scheduler, which also support Django 5.2."""
+"""Tests for the Django plugin's client, rate limits, checks and scheduler."""
 
 import asyncio
 import os
@@ -18,19 +18,15 @@ from types import ModuleType, SimpleNamespace
 from typing import Any
 from unittest.mock import Mock
 
-import django
 import pytest
 from django.apps import apps
 from django.conf.urls.i18n import i18n_patterns
 from django.core import checks
-from django.core.exceptions import ImproperlyConfigured
-from django.core.management import CommandError, call_command
 from django.http import HttpRequest, HttpResponse
 from django.test import RequestFactory, override_settings
 from django.urls import path, resolve
 from django.utils import translation
 from django.utils.decorators import method_decorator
-from django.utils.module_loading import import_string
 from django.views import View
 from django.views.decorators.cache import never_cache
 
@@ -41,7 +37,7 @@ from raftkv.contrib.django.schedules import load_schedules as configured_schedul
 from raftkv.launcher import reserve_ports
 from raftkv.testing import LocalCluster
 from raftkv.testing.isolation import isolate_clients
-from tests.support.django_site import BACKEND, LONG_TIMEOUTS, run_management_commands, set_up
+from tests.support.django_site import LONG_TIMEOUTS, run_management_commands, set_up
 from tools.harness.waiting import DEADLINE_S, block_until
 
 set_up()
@@ -364,16 +360,6 @@ def test_only_deploy_check_reports_unreachable_cluster() -> None:
     with override_settings(RAFTKV={"ENDPOINTS": unreachable_url(), "TIMEOUT": 0.1}), current_client():
         assert run_system_checks() == {}
         assert list(run_system_checks(deploy=True)) == ["raftkv.E004"]
-
-
-@pytest.mark.skipif(django.VERSION >= (6,), reason="Not applicable: Django 6 has tasks")
-def test_task_backend_on_older_django_reports_that_django_6_is_required() -> None:
-    with override_settings(TASKS={"default": {"BACKEND": BACKEND}}):
-        assert "need Django 6" in run_system_checks()["raftkv.E003"]
-    with pytest.raises(CommandError, match="need Django 6"):
-        call_command("raftkv_worker")
-    with pytest.raises(ImproperlyConfigured, match="need Django 6"):
-        import_string(BACKEND)("default", {})
 
 
 def test_every_app_module_is_importable() -> None:

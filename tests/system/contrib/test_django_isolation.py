@@ -29,28 +29,24 @@ if __name__ == "__main__":
 """
 
 APP = """
-import django
 from django.core.management import call_command
 from django.http import HttpResponse
+from django.tasks import task
 from django.test import RequestFactory
 from raftkv.contrib.django import client, rate_limit
 from raftkv.contrib.django.conf import add_namespace
 
-if django.VERSION >= (6,):
-    from django.tasks import task
-
-    @task
-    def noop():
-        pass
+@task
+def noop():
+    pass
 
 def use_empty_namespace():
     view = rate_limit(1, "1h", name="page")(lambda request: HttpResponse())
     assert [view(RequestFactory().get("/")).status_code for _ in range(2)] == [200, 429]
     assert client.queue(add_namespace("default")).stats().waiting == 0
-    if django.VERSION >= (6,):
-        result = noop.enqueue()
-        call_command("raftkv_worker", "--until-empty")
-        assert noop.get_result(result.id).status == "SUCCESSFUL"
+    result = noop.enqueue()
+    call_command("raftkv_worker", "--until-empty")
+    assert noop.get_result(result.id).status == "SUCCESSFUL"
     client.queue(add_namespace("default")).put("leftover")
 """
 

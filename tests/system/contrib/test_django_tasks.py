@@ -1,4 +1,4 @@
-"""Tests for the ``django.tasks`` backend. They need Django 6: ``./scripts/e2e versions`` runs them."""
+"""Tests for the ``django.tasks`` backend."""
 
 import asyncio
 import re
@@ -12,9 +12,6 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-
-pytest.importorskip("django.tasks", reason="Not applicable: tasks need Django 6")
-
 from django.core import checks
 from django.core.exceptions import ImproperlyConfigured
 from django.core.management import CommandError, call_command

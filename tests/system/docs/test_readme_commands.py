@@ -221,8 +221,6 @@ def test_documented_restore_of_local_cluster_loses_only_later_writes(tmp_path: P
 
 
 def test_django_guide_commands_print_documented_log_message(tmp_path: Path) -> None:
-    """``e2e versions`` runs this with a Python that has Django 6."""
-    pytest.importorskip("django.tasks")
     (expected_message,) = re.findall(r"logs `(.*?)`", DJANGO)
 
     # The packages are installed already.
@@ -233,7 +231,6 @@ def test_django_guide_commands_print_documented_log_message(tmp_path: Path) -> N
 
 
 def test_settings_of_django_guide_pass_djangos_checks(tmp_path: Path) -> None:
-    pytest.importorskip("django.tasks")
     settings = find_code_blocks(read_doc_page("docs/guide/django.md"), "python")[0]
     (tmp_path / "guide_settings.py").write_text(settings)
     command = [sys.executable, "-m", "django", "check", "--settings", "guide_settings"]
