@@ -207,10 +207,15 @@ class Shell:
     """A shell with job control on a terminal of its own."""
 
     def __init__(self, node: RestNode) -> None:
-        self._pid, self._terminal = pty.fork()
-        if self._pid == 0:
-            os.environ.update(build_cli_environment(node.url), PS1="> ", TERM="dumb")
-            os.execvp("bash", ["bash", "--norc", "--noprofile", "--noediting", "-i"])
+        self._terminal, device = pty.openpty()
+        # ``pty.fork`` isn't safe in a process with threads, so a new Python takes the terminal.
+        login = "import os, sys; os.login_tty(0); os.execvp(sys.argv[1], sys.argv[1:])"
+        self._process = subprocess.Popen(
+            [sys.executable, "-c", login, "bash", "--norc", "--noprofile", "--noediting", "-i"],
+            stdin=device,
+            env=os.environ | build_cli_environment(node.url) | {"PS1": "> ", "TERM": "dumb"},
+        )
+        os.close(device)
         self._said = b""
         self.type(f"stty -echo; alias raftkv='{sys.executable} -m raftkv'; echo beg''un")
         self.until("begun")  # from here on, what is typed isn't shown
@@ -221,7 +226,7 @@ class Shell:
     def interrupt(self) -> None:
         """Press Ctrl-C, and wait for the prompt, because the terminal discards earlier input."""
         # After "fg", the shell keeps the terminal for a moment.
-        block_until(lambda: os.tcgetpgrp(self._terminal) != self._pid)
+        block_until(lambda: os.tcgetpgrp(self._terminal) != self._process.pid)
         self.type("\x03", end="")
         self.until("> ")
 
@@ -232,8 +237,8 @@ class Shell:
         self._said = self._said.split(expected.encode(), 1)[1]
 
     def close(self) -> None:
-        os.kill(self._pid, signal.SIGKILL)
-        os.waitpid(self._pid, 0)
+        self._process.kill()
+        self._process.wait()
         os.close(self._terminal)
 
 

@@ -1,4 +1,4 @@
-"""Tests for the CLI without the server extra, in a non-UTF-8 locale, and with shell completion.
+"""Tests for the CLI without its extras, in a non-UTF-8 locale, and with shell completion.
 
 ``scripts/e2e packages`` tests the extras with real installations.
 """
@@ -51,6 +51,17 @@ def test_server_commands_print_install_hint_without_server_extra(missing: str) -
     assert version[0] == 0
     assert others == [[1, f"Error: {HINT}\n"]] * len(SERVER_COMMANDS)
     assert (client, node) == ("Client", HINT)
+
+
+@pytest.mark.parametrize("command", ["backup --follow", "snapshot verify"])
+def test_continuous_backup_commands_print_install_hint_without_backup_extra(
+    command: str, tmp_path: Path
+) -> None:
+    program = "import sys; sys.modules['obstore'] = None; from raftkv.cli import main; main()"
+    arguments = [sys.executable, "-c", program, *command.split(), tmp_path]
+    result = subprocess.run(arguments, capture_output=True, text=True, check=False)
+    assert (result.returncode, "Traceback" in result.stderr) == (1, False)
+    assert "pip install '.[backup]'" in result.stderr
 
 
 @pytest.mark.parametrize(

@@ -17,7 +17,7 @@ TIMEOUT_S = 1.0
 def test_expired_request_is_not_applied_and_http_response_constructor_does_not_raise(
     raftkv_cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Since Python 3.13, a response whose constructor has failed prints a traceback when it is finalized."""
+    """A response whose constructor has failed prints a traceback when it is finalized."""
     construct = http.client.HTTPResponse.__init__
     completed: list[bool] = []
 

@@ -120,7 +120,8 @@ async def test_endless_100_continue_responses_do_not_extend_timeout(exchange: Fe
             while True:
                 writer.write(b"HTTP/1.1 100 Continue\r\n\r\n")
                 await writer.drain()
-                await asyncio.sleep(0)
+                # Several arrive within the timeout, but not the 100 after which http.client gives up.
+                await asyncio.sleep(SHORT_S / 3)
         ended.set()
 
     ended = asyncio.Event()

@@ -14,7 +14,7 @@ from raftkv.testing import LocalCluster
 from tools.harness.browser import CHROMIUM, chromium
 from tools.harness.waiting import DEADLINE_S
 
-AXE = "axe-core@4.14.1"
+AXE = "axe-core@4.14.2"
 
 
 @pytest.fixture(scope="module")

@@ -1,10 +1,6 @@
-"""Tests for callbacks whose annotations can't be evaluated.
-
-``./scripts/e2e versions`` runs this file with a Python version that has lazy annotations.
-"""
+"""Tests for callbacks whose annotations can't be evaluated."""
 
 import asyncio
-import sys
 from functools import partial
 from typing import Any
 
@@ -14,10 +10,6 @@ from raftkv import AsyncClient
 from raftkv.testing import simulate
 from tests.support.api.node import RestNode
 from tests.support.virtual_time import MemoryLoop
-
-pytestmark = pytest.mark.skipif(
-    sys.version_info < (3, 14), reason="Not applicable: annotations are lazy since Python 3.14"
-)
 
 PROGRAM = """
 import functools
