@@ -10,7 +10,6 @@
 . "$(dirname "${BASH_SOURCE[0]}")/../scripts/venv.sh"
 
 readonly conda=${XDG_CACHE_HOME:-$HOME/.cache}/raftkv-ci
-readonly newest_python=python3.15
 PATH=$PATH:/usr/sbin:/sbin:$conda/bin
 results=()
 has_failed=
@@ -55,10 +54,10 @@ provide() {
     docker) why="it needs a running Docker engine, and docker compose"; provide_docker ;;
     # Only exit code 3 means that the release is missing. A crash is no reason to skip the step.
     last-release) why=$("$venv_bin/python" -m tools.e2e.last_release 2>&1) || [ "$?" -ne 3 ] ;;
-    newest-python) from_conda "$newest_python" "python=${newest_python#python}" ;;
     actionlint | shellcheck | traefik) from_conda "$1" "$1" ;;
     helm) from_conda helm kubernetes-helm ;;
     minio) from_conda minio minio-server ;;
+    weed) from_conda weed seaweedfs ;;
     etcd) from_debian /usr/bin/etcd etcd-server && from_debian /usr/bin/etcdctl etcd-client ;;
     h2load) from_debian h2load nghttp2-client ;;
     ip) from_debian ip iproute2 ;;

@@ -27,12 +27,14 @@ sys.exit(not sysconfig.get_config_var("PGO_PROF_USE_FLAG")
          or "--enable-optimizations" in (sysconfig.get_config_var("CONFIG_ARGS") or ""))' >/dev/null 2>&1
 }
 
+is_new_enough() { "$1" -c 'import sys; sys.exit(sys.version_info < (3, 15))' >/dev/null 2>&1; }
+
 # Prints the first Python that is new enough and can create environments, preferably one that is fast.
 find_python() {
   local candidate found_old="" found_bare="" found_slow=""
-  for candidate in ${PYTHON:-python3 /usr/bin/python3 python3.13 python3.12 python3.11 python3.14 python}; do
+  for candidate in ${PYTHON:-python3 /usr/bin/python3 python3.15 python}; do
     # Run it: a pyenv shim may exist for a version that isn't installed.
-    if ! "$candidate" -c 'import sys; sys.exit(sys.version_info < (3, 11))' >/dev/null 2>&1; then
+    if ! is_new_enough "$candidate"; then
       found_old="$found_old $candidate"
     elif ! "$candidate" -c 'import venv, ensurepip' >/dev/null 2>&1; then
       found_bare="$found_bare $candidate"
@@ -46,10 +48,11 @@ find_python() {
   [ -z "$found_slow" ] || { printf '%s\n' "$found_slow"; return 0; }
   if [ -n "$found_bare" ]; then
     say "Found Python ($(echo $found_bare)), but its venv and ensurepip modules are missing."
-    say "Debian, Ubuntu: apt install python3-venv (or python3.13-venv, for your version). Then try again."
+    say "Debian, Ubuntu: apt install python3-venv (or python3.15-venv). Then try again."
   else
-    say "No Python 3.11 or newer was found (tried:$found_old)."
-    say "Install one (https://www.python.org/downloads/), or set its path: PYTHON=/path/to/python3.13 $0"
+    say "raftkv needs Python 3.15 or newer, but none was found (tried:$found_old)."
+    say "Install it from https://www.python.org/downloads/, or with 'uv python install 3.15', and try again."
+    say "If it isn't on the PATH: PYTHON=/path/to/python3.15 $0"
   fi
   return 1
 }
@@ -68,10 +71,10 @@ run_python() {
   exec "$venv_bin/python" "$@"
 }
 
-# Creates the environment if there is none, and installs the locked version of uv there.
+# Creates the environment if there is none or its Python is too old, and installs the locked version of uv there.
 ensure_uv() {
   local python
-  if ! "$venv_bin/python" -m pip --version >/dev/null 2>&1; then
+  if ! is_new_enough "$venv_bin/python" || ! "$venv_bin/python" -m pip --version >/dev/null 2>&1; then
     if [ -e "$venv_dir" ] && [ ! -f "$venv_dir/pyvenv.cfg" ] && [ -n "$(ls -A "$venv_dir")" ]; then
       die "$venv_dir is not a virtual environment. Move it, or set VENV_DIR"
     fi

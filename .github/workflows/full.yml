@@ -24,6 +24,12 @@ jobs:
           # The compatibility checks build the commit of the last release, and fail without it.
           fetch-depth: 0
           persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version-file: .python-version
+      - uses: actions/setup-node@v6
+        with:
+          node-version: 26
       - uses: mamba-org/setup-micromamba@v2
       # As root, the script can install the programs that tests need, partition networks, and mount disks.
       - run: sudo env "PATH=$PATH" bash .ci/full ${{ matrix.part }}

@@ -24,6 +24,9 @@ jobs:
       - uses: actions/checkout@v4
         with:
           persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version-file: .python-version
       - run: ./scripts/e2e packages
       - name: Check that the tag names the version that was built
         run: test -f "dist/raftkv-${GITHUB_REF_NAME#v}.tar.gz"

@@ -1,8 +1,7 @@
-"""The factory for all of raftkv's TLS contexts, so that every Python version accepts the same certificates.
+"""The factory for all of raftkv's TLS contexts, so that all accept the same certificates.
 
-``ssl.create_default_context`` varies by version. Since Python 3.13, it rejects CAs that lack optional
-extensions, such as a CA from a plain ``openssl req -x509``. Earlier versions reject a trusted CA that isn't a
-root CA. raftkv accepts both, like Go and therefore etcd.
+``ssl.create_default_context`` rejects CAs that lack optional extensions, such as a CA from a plain
+``openssl req -x509``. raftkv accepts them, and a trusted CA that isn't a root CA, like Go and therefore etcd.
 """
 
 import ssl

@@ -21,8 +21,6 @@ _DISK_SHARE_DIVISOR = 32
 _MAX_RESERVE_BYTES = 32 << 20
 # The reserve is split into several files, so that it can be released in steps.
 _MAX_RESERVE_FILES = 8
-# NB: pathlib interns file names, and a node checks these files several times a second. If nothing kept their
-# names alive, Python's table of interned strings would grow in steps (seen with CPython 3.11).
 _RESERVE_FILES = tuple(Path(f"RESERVE.{number}") for number in range(_MAX_RESERVE_FILES))
 _MIN_FILE_BYTES = 8192
 # Space that startup may need for files other than the log.

@@ -23,12 +23,10 @@ TASKS = {{"default": {{"BACKEND": "raftkv.contrib.django.tasks.TaskBackend"}}}}
 class DjangoProject:
     """A project from ``startproject``, in its own virtual environment, without raftkv's server extra."""
 
-    def __init__(
-        self, programs: ProgramRunner, python: str, endpoints: str, database_port: int, tasks: Path
-    ) -> None:
+    def __init__(self, programs: ProgramRunner, endpoints: str, database_port: int, tasks: Path) -> None:
         self._programs = programs
         self._python = str(programs.directory / "venv/bin/python")
-        programs.run(*UV, "venv", "--python", python, "venv")
+        programs.run(*UV, "venv", "--python", sys.executable, "venv")
         self.install(f"--editable={ROOT}[django]", "psycopg==3.3.11")
         programs.run(self._python, "-m", "django", "startproject", "shop", ".")
         shutil.copy(tasks, programs.directory / "shop/tasks.py")

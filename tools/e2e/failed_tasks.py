@@ -42,13 +42,13 @@ WITH_RETRIES = 'TASKS["default"]["OPTIONS"] = {"RETRY": True}\n'
 class FailedTasksScenario:
     """Runs the manual-retry and automatic-retry rounds on the same cluster and project."""
 
-    def __init__(self, programs: ProgramRunner, cluster: LocalCluster, python: str) -> None:
+    def __init__(self, programs: ProgramRunner, cluster: LocalCluster) -> None:
         self._cluster = cluster
         self._queue = programs.enter_context(cluster.client(timeout=DEADLINE_S)).queue(QUEUE)
         self._database = Postgres(programs)
         self._database.query("CREATE TABLE sent (number integer PRIMARY KEY, address text)")
         endpoints = ",".join(node.url for node in cluster.nodes)
-        self._project = DjangoProject(programs, python, endpoints, self._database.port, TASKS_MODULE)
+        self._project = DjangoProject(programs, endpoints, self._database.port, TASKS_MODULE)
         self._prometheus = FakePrometheus(dict.fromkeys(cluster.nodes, "raftkv"))
 
     def run(self, screenshot_dir: Path) -> None:
@@ -138,7 +138,6 @@ def repair_in_browser(url: str, failed: int, screenshot_dir: Path) -> None:
 
 def main(arguments: Sequence[str] | None) -> int:
     parser = make_parser("e2e failed-tasks", "Stop PostgreSQL while Django tasks run, then retry them.")
-    parser.add_argument("--python", default=">=3.12", help="the project's Python version or executable")
     parser.add_argument("--screenshots", type=Path, metavar="DIR", help="save dashboard screenshots here")
     options = parser.parse_args(arguments)
     if CHROMIUM is None or shutil.which("promtool") is None:
@@ -149,7 +148,7 @@ def main(arguments: Sequence[str] | None) -> int:
             LocalCluster(directory=directory, options=LONG_ELECTION_TIMEOUTS) as cluster,
             ProgramRunner(directory) as programs,
         ):
-            FailedTasksScenario(programs, cluster, options.python).run(options.screenshots or directory)
+            FailedTasksScenario(programs, cluster).run(options.screenshots or directory)
     except AssertionError as error:
         return report_verdict("failed-tasks", [str(error)], [directory])
     shutil.rmtree(directory)

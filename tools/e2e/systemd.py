@@ -34,7 +34,7 @@ CHECKOUT_FILES = ("pyproject.toml", "README.md", "LICENSE")
 # The base image's Python is removed, so that the page must install Debian's. The masked units would change
 # the kernel or the devices, which the containers share with this machine.
 DOCKERFILE = r"""
-FROM python:3.13-slim
+FROM python:3.15-slim
 ENV container=docker
 RUN rm -f /usr/local/bin/python* /usr/local/bin/pip* \
  && apt-get update && apt-get install -y --no-install-recommends systemd dbus openssh-server \

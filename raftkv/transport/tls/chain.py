@@ -1,6 +1,6 @@
 """Predicting which certificates OpenSSL uses to verify a node, now and as they expire.
 
-Python exposes the verified chain only since 3.13, and never for a future time. So this module repeats how
+Python exposes the verified chain of a handshake, but not for a future time. So this module repeats how
 OpenSSL looks for each issuer, with the flags of ``base/tls_contexts.py``:
 
 - A *trusted* CA, from ``--tls-ca``, comes first, and ends the chain. If all such CAs have expired,

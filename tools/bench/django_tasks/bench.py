@@ -1,8 +1,7 @@
 """Benchmark of Django task throughput with both backends.
 
 Each has one producer and three queues. A task only appends a line to a file. Both backends store results and
-keep their connections open, and both servers have their default settings. Workers warm up first. It needs
-Python 3.12 or newer, which ``--python`` can name.
+keep their connections open, and both servers have their default settings. Workers warm up first.
 """
 
 import argparse
@@ -83,7 +82,7 @@ def compare(programs: ProgramRunner, cluster: LocalCluster, options: argparse.Na
     database = Postgres(programs)
     runs = programs.directory / "runs"
     module = Path(__file__).with_name("tasks.py")
-    project = DjangoProject(programs, options.python, cluster.leader().url, database.port, module)
+    project = DjangoProject(programs, cluster.leader().url, database.port, module)
     project.install("django-tasks-db==0.13.0", "psycopg[binary]")
     project.configure(f"{SETTINGS}RUNS = {str(runs)!r}\n")
     project.manage("migrate")
@@ -108,7 +107,6 @@ def compare(programs: ProgramRunner, cluster: LocalCluster, options: argparse.Na
 
 def main(arguments: Sequence[str] | None) -> int:
     parser = make_parser("bench django", "Compare Django's tasks with django-tasks-db on PostgreSQL.")
-    parser.add_argument("--python", default=">=3.12", help="the project's Python: a version or a program")
     parser.add_argument("--tasks", type=int, default=1000, help="tasks per measurement")
     parser.add_argument("--repetitions", type=int, default=3, help="runs of each backend")
     parser.add_argument("--write", action="store_true", help="update docs/reference/benchmarks.md")
