@@ -18,7 +18,7 @@ from raftkv.archive.archive import Archive
 from raftkv.archive.size_limit import EVICTION_TARGET_RATIO
 from raftkv.base.text import format_size
 from raftkv.consensus.membership import promote_learner
-from raftkv.consensus.types import Membership, NodeId, RemovalBlocker
+from raftkv.consensus.types import ChangeBlocker, Membership, NodeId
 from raftkv.replica.interfaces import PeerView
 from raftkv.server.environment import NodeContext
 from raftkv.state_machine.store.row import MAX_REVISION
@@ -52,7 +52,7 @@ def find_removal_blocker(
     leaving_id: NodeId,
     leaving_coverage: MemberArchiveCoverage,
     staying_coverages: Mapping[NodeId, MemberArchiveCoverage | None],
-) -> RemovalBlocker | None:
+) -> ChangeBlocker | None:
     """Return the reason why the member ``leaving_id`` can't be removed, or None if it can.
 
     ``staying_coverages`` maps each remaining member to its coverage, or to None if that isn't known yet.
@@ -75,7 +75,7 @@ def find_removal_blocker(
     if has_nothing_to_hand_over or is_covered:
         return None
     if not candidates:
-        return RemovalBlocker(
+        return ChangeBlocker(
             f"no other working member has space for the history of {leaving_id} "
             f"({format_size(leaving_coverage.size_bytes)}). "
             "Raise --archive-bytes on one of them, or free its disk, or use --force to give up that history",
@@ -86,7 +86,7 @@ def find_removal_blocker(
     # shorter retention period or couldn't fetch any more.
     fetching = [node for node, coverage in candidates.items() if coverage is None or coverage.is_fetching]
     if fetching:
-        return RemovalBlocker(f"{fetching[0]} is still fetching history that only {leaving_id} has")
+        return ChangeBlocker(f"{fetching[0]} is still fetching history that only {leaving_id} has")
     return None
 
 
@@ -123,7 +123,7 @@ class HistoryGuard:
             return {}
         return {"blocked" if blocker.is_permanent else "waiting": blocker.reason}
 
-    def find_membership_change_blocker(self, target: Membership) -> RemovalBlocker | None:
+    def find_membership_change_blocker(self, target: Membership) -> ChangeBlocker | None:
         """Return why the change to ``target`` must wait for a history handover, or None if it needn't."""
         current = self._node.membership
         leaving_ids = [node for node in current.members if node not in target.members]

@@ -53,7 +53,8 @@ class Member(ApiDocument):
     or lacks entries that were committed about five seconds ago. It may be `healthy` meanwhile.
 
     A learner doesn't replace its predecessor while the predecessor has history that would be lost. The reason
-    is in `waiting` if the delay will end automatically, and in `blocked` if it won't.
+    is in `waiting` if the delay will end automatically, and in `blocked` if it won't. A learner is also
+    `blocked` if its release is too old for the cluster's feature level.
     """
 
     id: str

@@ -16,6 +16,7 @@ from raftkv.consensus.types import EntryKind, Incarnation, Index, Membership, No
 from raftkv.errors import RaftkvError
 from raftkv.replica.interfaces import PeerView
 from raftkv.server.environment import NodeContext
+from raftkv.server.level_guard import LevelGuard
 from raftkv.server.monitors.rejection import find_replaced_members
 from raftkv.transport.hello import CloseCode
 
@@ -47,6 +48,7 @@ class MembershipMonitor:
         self._node = context.replica.node
         self._driver = context.driver
         self._network = context.network
+        self._level_guard = LevelGuard(context)
 
         # The address at which peers reach this node, or "" if unknown.
         self._peer_address = context.config.peer_address
@@ -283,7 +285,7 @@ class MembershipMonitor:
                 "lag": None if match_index is None else max(0, commit_index - match_index),
                 "healthy": is_self or self._is_peer_responsive(peer, progress, now_ms),
                 "version": version if type(version) is str else None,
-                **_build_learner_fields(membership, member),
+                **self._build_learner_fields(member),
             }
             if peer is not None and peer.rejection_reason:
                 row["rejected"] = peer.rejection_reason
@@ -295,6 +297,15 @@ class MembershipMonitor:
             "index": node.membership_index,
             "committed": node.membership_index <= node.commit_index,
         }
+
+    def _build_learner_fields(self, member: NodeId) -> dict[str, Any]:
+        """Return a learner's extra fields for the member list. Empty for any other member."""
+        learner = self._node.membership.get_learner(member)
+        if learner is None:
+            return {}
+        fields = {"promote": learner.promote, "replaces": learner.replaces}
+        blocker = self._level_guard.find_promotion_blocker(member)
+        return {**fields, "blocked": blocker.reason} if blocker and blocker.is_permanent else fields
 
     def _is_peer_responsive(self, peer: PeerView | None, progress: Progress | None, now_ms: float) -> bool:
         if progress is None:
@@ -330,9 +341,3 @@ def _get_member_role(membership: Membership, member: NodeId, leader: NodeId | No
     if membership.get_learner(member) is not None:
         return "learner"
     return "voter" if member in membership.voters else "leaving"
-
-
-def _build_learner_fields(membership: Membership, member: NodeId) -> dict[str, Any]:
-    """Return a learner's extra fields for the member list. Empty for any other member."""
-    learner = membership.get_learner(member)
-    return {} if learner is None else {"promote": learner.promote, "replaces": learner.replaces}

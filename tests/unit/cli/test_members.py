@@ -23,7 +23,7 @@ PATH = "/v1/cluster/members"
 MEMBER_LIST = [
     make_member_row("n1", "leader", version="0.1.0"),
     make_member_row("n2", "voter", match_index=None, lag=None, healthy=False),
-    make_member_row("n4", "learner", match_index=3, lag=4, promote=True, replaces="n2"),
+    make_member_row("n4", "learner", match_index=3, lag=4, promote=True, replaces="n2", version="0.1.0"),
     make_member_row("n5", "learner", promote=False, replaces=None),
     make_member_row("n6", "learner", promote=True, replaces=None),
     make_member_row("n7", "learner", promote=False, replaces=None, healthy=False),
@@ -44,7 +44,7 @@ def test_members_table_shows_role_lag_health_and_note_per_member(node: FaultyNod
         "ID  ADDRESS  ROLE     LOG INDEX  LAG  HEALTHY  VERSION  NOTE",
         "n1  n1:9001  leader   7          0    yes      0.1.0    -",
         "n2  n2:9001  voter    -          -    no       -        doesn't respond",
-        "n4  n4:9001  learner  3          4    yes      -        replaces n2 once it has caught up",
+        "n4  n4:9001  learner  3          4    yes      0.1.0    replaces n2 once it has caught up",
         "n5  n5:9001  learner  7          0    yes      -        has no vote",
         "n6  n6:9001  learner  7          0    yes      -        votes once it has caught up",
         "n7  n7:9001  learner  7          0    no       -        has no vote; not reached yet: "
@@ -76,7 +76,7 @@ def test_members_json_output_contains_unmodified_member_list(node: FaultyNode) -
 def members_with_replacement(**fields: Any) -> dict[str, Any]:
     return make_member_list(
         make_member_row("n1", "leader"),
-        make_member_row("n4", "learner", promote=True, replaces="n1", **fields),
+        make_member_row("n4", "learner", promote=True, replaces="n1", version="1", **fields),
     )
 
 
@@ -99,6 +99,23 @@ def test_replace_exits_1_with_reason_if_new_member_cannot_be_promoted(
     result = run_at(node.url, "member", "replace", "n1", "n4", "d:4")
     assert result.exit_code == 1
     assert result.stderr == "Error: n4 is a learner, but doesn't replace n1 yet: no room\n"
+
+
+def test_add_waits_for_report_of_new_member_and_exits_1_if_its_release_is_too_old(
+    node: FaultyNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def list_with(**fields: Any) -> dict[str, Any]:
+        learner = make_member_row("n4", "learner", promote=True, **fields)
+        return make_member_list(make_member_row("n1", "leader"), learner)
+
+    lists = [list_with(), list_with(), list_with(healthy=False, blocked="Upgrade n4")]
+    monkeypatch.setattr(node.service, "members", lambda: lists.pop(0))
+    result = run_at(node.url, "member", "add", "n4", "d:4")
+    assert (result.exit_code, result.stderr) == (
+        1,
+        "Error: n4 is a learner, but can't vote yet: Upgrade n4\n",
+    )
+    assert result.stdout.endswith("can't vote yet: Upgrade n4\n")
 
 
 CHANGES: list[tuple[tuple[str, ...], str, dict[str, Any] | None, str]] = [

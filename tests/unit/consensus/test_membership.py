@@ -28,6 +28,7 @@ from raftkv.consensus.quorum import (
 from raftkv.consensus.types import (
     NO_MEMBERS,
     AddLearner,
+    ChangeBlocker,
     Entry,
     EntryKind,
     Incarnation,
@@ -40,7 +41,6 @@ from raftkv.consensus.types import (
     NodeId,
     PromoteLearner,
     RegisterIncarnation,
-    RemovalBlocker,
     RemoveMember,
     Term,
     UpdateAddress,
@@ -326,7 +326,7 @@ def test_blocked_member_is_removed_or_replaced_only_by_force(change: MembershipC
     cluster.elect(N1)
     cluster.join(N4)
     leader = cluster.node(N1)
-    blocker = RemovalBlocker("only n3 has the history")
+    blocker = ChangeBlocker("only n3 has the history")
     leader.set_member_removal_check(lambda target: None if N3 in target.voters else blocker)
     cluster.change_members(N1, change, force=force)
     cluster.run(500)

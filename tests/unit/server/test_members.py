@@ -73,6 +73,7 @@ class MonitorHarness:
             timing=RaftTiming(),
             log=log or Log(),
             can_campaign=N1 in membership.all_voters,
+            set_member_admission_check=lambda check: None,
         )
         self.replica: Any = SimpleNamespace(node=self.node, last_applied=Index(0), catch_up_reason="")
         self.linked: list[Mapping[NodeId, str]] = []
