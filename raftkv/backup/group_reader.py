@@ -43,25 +43,27 @@ class GroupReader:
             lambda client: client.snapshots.download(consistency=consistency, history=history)
         )
 
-    def read_log(self, after_index: int) -> bytes:
-        """Return the encoded log entries that follow ``after_index``.
+    def read_log(self, after_index: int, backup_id: str) -> bytes:
+        """Return the encoded log entries that follow ``after_index``, for the backup ``backup_id``.
 
         Raises ``RevisionCompacted`` only if none of the cluster's reachable nodes has the entries.
         """
         # Errors carry no cluster id, so ``RevisionCompacted`` may come from the wrong cluster.
         with suppress(RevisionCompacted):
-            excerpt = self._request_from_pinned_cluster(lambda client: client.snapshots.read_log(after_index))
+            excerpt = self._request_from_pinned_cluster(
+                lambda client: client.snapshots.read_log(after_index, backup_id=backup_id)
+            )
             return excerpt.data
-        return self._read_log_from_any_member(after_index)
+        return self._read_log_from_any_member(after_index, backup_id)
 
-    def _read_log_from_any_member(self, after_index: int) -> bytes:
+    def _read_log_from_any_member(self, after_index: int, backup_id: str) -> bytes:
         error_to_raise: RaftkvError = Unreachable(f"no node of cluster {self._cluster_id} responds")
         self._recheck_addresses()
         for endpoint in self._client.endpoints:
             with suppress(RaftkvError), self._client.with_endpoints(endpoint) as node_client:
                 try:
                     if node_client.shards.table().cluster_id == self._cluster_id:
-                        return node_client.snapshots.read_log(after_index).data
+                        return node_client.snapshots.read_log(after_index, backup_id=backup_id).data
                 except RevisionCompacted as compacted:
                     error_to_raise = compacted
         raise error_to_raise

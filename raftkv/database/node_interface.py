@@ -215,10 +215,11 @@ class NodeInterface(UnprivilegedNode, Protocol):
         """
         ...
 
-    def read_log(self, after: int, deadline: float) -> Awaitable[bytes]:
+    def read_log(self, after: int, deadline: float, backup_id: str = "") -> Awaitable[bytes]:
         """Return an encoded ``replica.excerpt.LogExcerpt`` with the committed entries after index ``after``.
 
         It contains all entries that were acknowledged before the call, or the first few MiB of them.
+        ``backup_id`` identifies the continuous backup for which the node should retain the later entries.
 
         Raises ``RevisionCompacted`` if this node no longer has these entries, and ``BadRequest`` if there is
         no such index or the node has a custom state machine. Also raises the errors of ``read_barrier``.

@@ -33,6 +33,12 @@ SNAPSHOT_HISTORY_HEADER = "Raftkv-Snapshot-History"
 It isn't a query parameter, because nodes of 0.9.0 would reject that. They ignore the header.
 """
 
+BACKUP_ID_HEADER = "Raftkv-Backup-Id"
+"""In a request for the log: identifies a continuous backup, so that nodes can wait for each of several.
+
+It isn't a query parameter, because nodes of 0.10.0 would reject that. They ignore the header.
+"""
+
 # The following headers are used between the groups of a sharded store.
 
 # In requests and responses: the identity of the sending group.

@@ -9,6 +9,7 @@ The *final writes* are those acknowledged before the stop signal. Copying contin
 restored. All timestamps in this module are values of ``time.monotonic()``.
 """
 
+import secrets
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -60,12 +61,13 @@ class _RemoteClusterSource:
         self._client = client
         self._cluster_id = cluster_id
         self._reader: GroupReader | None = None
+        self._backup_id = secrets.token_hex(8)
 
     def fetch_shard_table(self) -> ShardTable:
         return self._call_with_cached_reader(GroupReader.fetch_shard_table)
 
     def read_log(self, after: int) -> bytes:
-        return self._call_with_cached_reader(lambda reader: reader.read_log(after))
+        return self._call_with_cached_reader(lambda reader: reader.read_log(after, self._backup_id))
 
     @contextmanager
     def open_snapshot(self) -> Iterator[ReadableFile]:

@@ -5,7 +5,12 @@ from dataclasses import dataclass
 from raftkv.base.durations import Duration
 from raftkv.client.http.executor import ApiNamespace, StreamingDownload
 from raftkv.client.requests import Consistency, Request, build_query
-from raftkv.protocol.cluster_id import CLUSTER_HEADER, SNAPSHOT_GROUP_HEADER, SNAPSHOT_HISTORY_HEADER
+from raftkv.protocol.cluster_id import (
+    BACKUP_ID_HEADER,
+    CLUSTER_HEADER,
+    SNAPSHOT_GROUP_HEADER,
+    SNAPSHOT_HISTORY_HEADER,
+)
 
 # A download fails if the node sends no data for this long.
 _STALL_TIMEOUT_S = 30.0
@@ -100,11 +105,15 @@ class AsyncSnapshots(ApiNamespace):
             await self._executor.start_download(request, stall_s=_STALL_TIMEOUT_S, timeout=timeout)
         )
 
-    async def read_log(self, after: int, *, timeout: Duration | None = None) -> LogExcerpt:
+    async def read_log(
+        self, after: int, *, backup_id: str | None = None, timeout: Duration | None = None
+    ) -> LogExcerpt:
         """Read the log entries that follow a snapshot, as ``raftkv backup --follow`` does.
 
         Args:
             after: The index of the last entry that you have.
+            backup_id: A unique id of this reader, with up to 64 letters, digits, dots, underscores or
+                hyphens. The nodes use it to wait for the slowest of several readers, for up to a minute.
             timeout: The time limit in seconds. Defaults to the client's timeout.
 
         Returns:
@@ -114,5 +123,7 @@ class AsyncSnapshots(ApiNamespace):
             RevisionCompacted: The node that responded no longer has these entries.
             NoQuorum: The cluster had no leader in time.
         """
-        response = await self._executor.call(Request("GET", "/v1/log", build_query(after=after)), timeout)
+        headers = {} if backup_id is None else {BACKUP_ID_HEADER: backup_id}
+        request = Request("GET", "/v1/log", build_query(after=after), headers)
+        response = await self._executor.call(request, timeout)
         return LogExcerpt(response.body, response.endpoint, response.headers.get(CLUSTER_HEADER.lower(), ""))

@@ -48,7 +48,7 @@ class SnapshotSubsystem:
     def on_peer_connected(self, peer: NodeId) -> None:
         self._sender.on_peer_connected(peer)
 
-    def read_log(self, after_index: Index, confirmed_at_ms: int) -> bytes:
+    def read_log(self, backup_id: str, after_index: Index, confirmed_at_ms: int) -> bytes:
         """Return the encoded result of ``read_log_excerpt``, and record how far the backup has read."""
         context = self._context
         excerpt = read_log_excerpt(
@@ -58,13 +58,13 @@ class SnapshotSubsystem:
             confirmed_at_ms,
             self._purged_log.hidden_through_index,
         )
-        self.coordinator.log_retention.record_backup_progress(after_index)
-        self._purged_log.record_excerpt(after_index, excerpt.last_position.index)
+        self.coordinator.log_retention.record_backup_progress(backup_id, after_index)
+        self._purged_log.record_excerpt(backup_id, after_index, excerpt.last_position.index)
         return excerpt.encode()
 
-    def status_fields(self) -> dict[str, int]:
+    def status_fields(self) -> dict[str, Any]:
         """Return the fields for the status report to peers."""
-        return self._purged_log.backup_position.status_fields()
+        return self._purged_log.backup_positions.status_fields()
 
     def status(self) -> dict[str, Any]:
         """Return the state of all snapshot jobs as JSON types."""

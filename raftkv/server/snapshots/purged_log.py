@@ -11,7 +11,7 @@ from math import inf
 from raftkv.consensus.types import Index
 from raftkv.errors import RaftkvError
 from raftkv.server.environment import NodeContext
-from raftkv.server.snapshots.backup_position import BackupPosition
+from raftkv.server.snapshots.backup_position import BackupPositions
 from raftkv.server.snapshots.coordinator import SnapshotCoordinator
 
 # The longest wait for a continuous backup or for the archive, and the time that a member has to return.
@@ -31,7 +31,7 @@ class PurgedLog:
         self._context = context
         self._snapshots = snapshots
         self._now_s = asyncio.get_running_loop().time
-        self.backup_position = BackupPosition(self._now_s, context.network.get_peer_views)
+        self.backup_positions = BackupPositions(self._now_s, context.network.get_peer_views)
 
         # An index at or soon after the last purge.
         self._purged_through_index = Index(0)
@@ -46,14 +46,14 @@ class PurgedLog:
         self._purged_through_index = self._context.replica.last_applied
         self._has_entries_to_hide.set()
 
-    def record_excerpt(self, after_index: Index, last_index: Index) -> None:
+    def record_excerpt(self, backup_id: str, after_index: Index, last_index: Index) -> None:
         """Record that a client has read the entries after ``after_index``, up to ``last_index``."""
         # A client that was refused the hidden entries starts over at their end, even if it is no backup.
-        if after_index > self.hidden_through_index:
-            self.backup_position.record_excerpt(after_index, last_index)
+        if backup_id or after_index > self.hidden_through_index:
+            self.backup_positions.record_excerpt(backup_id, after_index, last_index)
 
     async def run_hiding(self) -> None:
-        """Hide the entries from clients, once a continuous backup has them. Runs until cancelled."""
+        """Hide the entries from clients, once the continuous backups have them. Runs until cancelled."""
         while True:
             await self._has_entries_to_hide.wait()
             index = self._purged_through_index
@@ -75,12 +75,14 @@ class PurgedLog:
                 self._has_entries_to_drop.clear()
 
     async def wait_for_backup(self, index: Index) -> None:
-        """Give a continuous backup a limited time to store the entries up to ``index``."""
+        """Give the continuous backups a limited time to store the entries up to ``index``."""
         # Nobody can read the log without a quorum, for example after a restart, so that time doesn't count.
         while not await self._has_quorum():  # noqa: ASYNC110 - no event to wait for
             await asyncio.sleep(POLL_INTERVAL_S)
         await asyncio.sleep(_GRACE_S)
-        await poll_until(lambda: not self.backup_position.needs_entry(index), timeout_s=MAX_WAIT_S - _GRACE_S)
+        await poll_until(
+            lambda: not self.backup_positions.needs_entry(index), timeout_s=MAX_WAIT_S - _GRACE_S
+        )
 
     async def _has_quorum(self) -> bool:
         try:

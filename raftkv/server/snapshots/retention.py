@@ -7,7 +7,7 @@ Entries are retained only for a member that is making progress: it is receiving 
 its acknowledged index has changed within ``STALL_TIMEOUT_S``. That index is sampled during compaction. A
 disconnected member's acknowledgements don't count, because it may never come back.
 
-In the same way, every node retains entries for the continuous backup that most recently read its log.
+In the same way, every node retains entries for each continuous backup that reads its log.
 """
 
 from collections.abc import Callable, Iterator
@@ -23,8 +23,8 @@ STALL_TIMEOUT_S = 60.0
 # How long both nodes keep an interrupted snapshot transfer.
 RESUME_TIMEOUT_S = 60.0
 
-# The pseudo peer id of the continuous backup. No member can have this id.
-BACKUP_PEER_ID = NodeId("(backup)")
+# A node forgets the continuous backups beyond this number, beginning with the one that is silent longest.
+MAX_TRACKED_BACKUPS = 32
 
 
 @dataclass(slots=True, eq=False)
@@ -38,7 +38,7 @@ class _SnapshotTransferRetention:
 
 
 class _AckProgress(NamedTuple):
-    """The index that a member or the backup has acknowledged, and when that index last changed."""
+    """The index that a member or a backup has acknowledged, and when that index last changed."""
 
     acked_index: Index
     changed_at_s: float
@@ -48,19 +48,24 @@ class _AckProgress(NamedTuple):
 
 
 class LogRetention:
-    """Tracks the progress of members and the continuous backup, to find the entries they still need."""
+    """Tracks the progress of members and continuous backups, to find the entries they still need."""
 
     def __init__(self, clock: Callable[[], float]) -> None:
         """``clock`` returns the time in seconds."""
         self._clock = clock
         self._snapshot_holds: list[_SnapshotTransferRetention] = []
         self._last_progress: dict[NodeId, _AckProgress] = {}
+        # By backup id, in the order of their last requests.
+        self._backup_progress: dict[str, _AckProgress] = {}
 
-    def record_backup_progress(self, index: Index) -> None:
+    def record_backup_progress(self, backup_id: str, index: Index) -> None:
         """Record that a continuous backup has requested the entries after ``index``."""
-        previous = self._last_progress.get(BACKUP_PEER_ID)
-        if previous is None or previous.acked_index != index:
-            self._last_progress[BACKUP_PEER_ID] = _AckProgress(index, self._clock())
+        progress = self._backup_progress.pop(backup_id, None)
+        if progress is None or progress.acked_index != index:
+            progress = _AckProgress(index, self._clock())
+        self._backup_progress[backup_id] = progress
+        if len(self._backup_progress) > MAX_TRACKED_BACKUPS:
+            del self._backup_progress[next(iter(self._backup_progress))]
 
     @contextmanager
     def retain_while_sending(self, peer: NodeId, index: Index) -> Iterator[None]:
@@ -79,16 +84,17 @@ class LogRetention:
         retention.expires_at_s = self._clock() + STALL_TIMEOUT_S
 
     def refresh_retention_indexes(self, role: Role, log_boundary: Index) -> dict[NodeId, Index]:
-        """Return, for each member and the backup, the index after which it still needs the log.
+        """Return, for each member and backup, the index after which it still needs the log.
 
         ``log_boundary`` is the index of the last compacted entry. Members that are behind it are omitted,
         because they need a snapshot anyway.
         """
         now_s = self._clock()
         needed_after = self._refresh_member_retention(role, now_s) if isinstance(role, Leader) else {}
-        backup_progress = self._last_progress.get(BACKUP_PEER_ID)
-        if backup_progress is not None and backup_progress.is_recent(now_s):
-            needed_after[BACKUP_PEER_ID] = backup_progress.acked_index
+        for backup_id, progress in self._backup_progress.items():
+            if progress.is_recent(now_s):
+                # No member can have such an id.
+                needed_after[NodeId(f"(backup {backup_id})")] = progress.acked_index
         return {peer: index for peer, index in needed_after.items() if index >= log_boundary}
 
     def _refresh_member_retention(self, leader: Leader, now_s: float) -> dict[NodeId, Index]:

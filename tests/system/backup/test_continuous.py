@@ -33,7 +33,7 @@ def read_log(*nodes: RestNode) -> LogExcerpt:
         Client([node.url for node in nodes], timeout=DEADLINE_S) as client,
         closing(GroupReader(client, OWNER.cluster_id, ())) as reader,
     ):
-        return LogExcerpt.decode(reader.read_log(7))
+        return LogExcerpt.decode(reader.read_log(7, "nightly"))
 
 
 @pytest.mark.usefixtures("no_retries")

@@ -9,6 +9,7 @@ import apsw
 import pytest
 
 from raftkv.errors import SnapshotFailed
+from raftkv.protocol.cluster_id import BACKUP_ID_HEADER
 from raftkv.replica.excerpt import LogExcerpt
 from raftkv.server.history import ARCHIVE_NAME
 from raftkv.server.snapshots.purged_log import MAX_WAIT_S
@@ -80,14 +81,17 @@ async def restart(cluster: ProcessCluster, node: HarnessNode) -> None:
 class Backup:
     """Reads a node's log as a continuous backup does."""
 
-    def __init__(self, cluster: ProcessCluster, node: HarnessNode) -> None:
+    def __init__(self, cluster: ProcessCluster, node: HarnessNode, backup_id: str = "backup") -> None:
         self._cluster = cluster
+        self._headers = {BACKUP_ID_HEADER: backup_id} if backup_id else {}
         self.node = node
         self._index = 0
 
     async def poll(self, times: int = 1, *, stores: bool = True) -> None:
         for _ in range(times):
-            response = await self._cluster.request("GET", self.node, f"/v1/log?after={self._index}")
+            response = await self._cluster.request(
+                "GET", self.node, f"/v1/log?after={self._index}", headers=self._headers
+            )
             assert response.status == 200, "the backup has a gap"
             if stores:
                 self._index = LogExcerpt.decode(response.raw).last_position.index
@@ -217,11 +221,12 @@ async def test_backup_that_keeps_up_gets_no_gap_and_delays_nothing(tmp_path: Pat
         assert not await is_served(cluster, node)
 
 
-async def test_backup_that_pauses_can_continue_at_another_node(tmp_path: Path) -> None:
+@pytest.mark.parametrize("backup_id", ["backup", ""])
+async def test_backup_that_pauses_can_continue_at_another_node(tmp_path: Path, backup_id: str) -> None:
     async with cluster_with_secret(tmp_path, 3) as cluster:
         leader = await cluster.leader()
         first, second = cluster.others(leader)
-        backup = Backup(cluster, first)
+        backup = Backup(cluster, first, backup_id)
         await backup.poll(3)
         await purge(cluster, leader)
         first.kill()
@@ -229,6 +234,31 @@ async def test_backup_that_pauses_can_continue_at_another_node(tmp_path: Path) -
         backup.node = second
         await backup.poll(PROMISED_S)
         assert not find_secret([leader, second])
+
+
+@pytest.mark.parametrize("is_same_node", [True, False])
+async def test_slower_of_two_backups_gets_no_gap(tmp_path: Path, is_same_node: bool) -> None:
+    async with cluster_with_secret(tmp_path, 3) as cluster:
+        leader = await cluster.leader()
+        first, second = cluster.others(leader)
+        slow = Backup(cluster, first, "slow")
+        fast = Backup(cluster, first if is_same_node else second, "fast")
+        await asyncio.gather(slow.poll(3), fast.poll(3))
+        await purge(cluster, leader)
+        await fast.poll(2 * PROMISED_S)
+
+        # The node that it has left doesn't wait for its old position.
+        slow.node = leader
+        await asyncio.gather(slow.poll(PROMISED_S), fast.poll(PROMISED_S))
+        assert not find_secret(cluster.nodes)
+
+
+async def test_invalid_backup_id_is_rejected(tmp_path: Path) -> None:
+    async with launch_cluster(tmp_path, 1) as cluster:
+        leader = await cluster.leader()
+        for backup_id, status in (("x" * 64, 200), ("x" * 65, 400), ("a b", 400)):
+            response = await cluster.request("GET", leader, "/v1/log", headers={BACKUP_ID_HEADER: backup_id})
+            assert response.status == status
 
 
 async def test_stuck_backup_is_waited_for_only_so_long(tmp_path: Path) -> None:

@@ -12,7 +12,7 @@ from raftkv.consensus.types import EntryKind, Index, NodeId
 from raftkv.errors import BadRequest, NoQuorum, RevisionCompacted, TooManyRequests
 from raftkv.server.snapshots import backup as backup_module
 from raftkv.server.snapshots.backup import BackupStream, create_backup_stream, read_log_excerpt
-from raftkv.server.snapshots.retention import BACKUP_PEER_ID, STALL_TIMEOUT_S, LogRetention
+from raftkv.server.snapshots.retention import MAX_TRACKED_BACKUPS, STALL_TIMEOUT_S, LogRetention
 from raftkv.server.snapshots.throttle import EventLoopThrottle
 from raftkv.state_machine.engine.machine import KvMachine
 from raftkv.state_machine.store.store import MAX_OPEN_SNAPSHOTS
@@ -123,7 +123,8 @@ async def test_log_is_read_in_pages_and_compacted_only_up_to_backup_progress(
         with pytest.raises(BadRequest, match="doesn't exist"):
             read_log_excerpt(node.replica, node.machine, Index(last + 1), 900)
 
-        node.snapshots.log_retention.record_backup_progress(part.last_position.index)
+        node.snapshots.log_retention.record_backup_progress("slow", part.last_position.index)
+        node.snapshots.log_retention.record_backup_progress("fast", rest.last_position.index)
         await node.snapshots.take_snapshot()
         assert read_log_excerpt(node.replica, node.machine, part.last_position.index, 900) == rest
         with pytest.raises(RevisionCompacted):
@@ -134,8 +135,17 @@ def test_log_is_not_retained_for_stalled_backup() -> None:
     now_s = 0.0
     follower = cast(Any, None)
     retention = LogRetention(lambda: now_s)
-    retention.record_backup_progress(Index(5))
-    assert retention.refresh_retention_indexes(follower, Index(0)) == {BACKUP_PEER_ID: 5}
+    retention.record_backup_progress("a", Index(5))
+    assert retention.refresh_retention_indexes(follower, Index(0)) == {"(backup a)": 5}
     now_s = STALL_TIMEOUT_S
-    retention.record_backup_progress(Index(5))
+    retention.record_backup_progress("a", Index(5))
     assert retention.refresh_retention_indexes(follower, Index(0)) == {}
+
+
+def test_log_is_retained_for_a_limited_number_of_backups() -> None:
+    retention = LogRetention(lambda: 0.0)
+    for number in range(100):
+        retention.record_backup_progress("steady", Index(5))
+        retention.record_backup_progress(str(number), Index(9))
+    needed_after = retention.refresh_retention_indexes(cast(Any, None), Index(0))
+    assert (len(needed_after), min(needed_after.values())) == (MAX_TRACKED_BACKUPS, 5)

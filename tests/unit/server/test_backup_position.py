@@ -4,19 +4,19 @@ from types import SimpleNamespace
 from typing import Any
 
 from raftkv.consensus.types import Index
-from raftkv.server.snapshots.backup_position import BackupPosition
-from raftkv.server.snapshots.retention import STALL_TIMEOUT_S
+from raftkv.server.snapshots.backup_position import BackupPositions
+from raftkv.server.snapshots.retention import MAX_TRACKED_BACKUPS, STALL_TIMEOUT_S
 
 
 class Node:
     def __init__(self) -> None:
         self.now_s = 0.0
         self.peers: list[Any] = []
-        self.position = BackupPosition(lambda: self.now_s, lambda: self.peers)
+        self.position = BackupPositions(lambda: self.now_s, lambda: self.peers)
 
-    def serve(self, *excerpts: tuple[int, int]) -> None:
+    def serve(self, *excerpts: tuple[int, int], to: str = "") -> None:
         for after, last in excerpts:
-            self.position.record_excerpt(Index(after), Index(last))
+            self.position.record_excerpt(to, Index(after), Index(last))
 
     def hear(self, status: dict[str, Any] | None, age_s: float = 0) -> None:
         self.peers.append(SimpleNamespace(status=status, status_age_ms=1000 * age_s))
@@ -66,6 +66,49 @@ def test_outdated_and_invalid_reports_are_ignored() -> None:
     node = Node()
     node.hear({"backup_position": 1}, age_s=STALL_TIMEOUT_S)
     node.hear({"backup_position": "1"})
+    node.hear({"backup_positions": {"a": "1"}})
+    node.hear({"backup_positions": [1]})
     node.hear({})
     node.hear(None)
     assert not node.waits_for(2)
+
+
+def test_slowest_backup_is_waited_for_at_every_node_until_it_is_silent_too_long() -> None:
+    node, other = Node(), Node()
+    node.serve((5, 5), to="slow")
+    node.serve((5, 5), (5, 9), (9, 9), to="fast")
+    other.serve((9, 9), to="fast")
+    other.hear(node.position.status_fields())
+    assert node.waits_for(6)
+    assert other.waits_for(6)
+    node.now_s += STALL_TIMEOUT_S
+    node.serve((9, 9), to="fast")
+    assert not node.waits_for(9)
+
+
+def test_backup_with_id_is_followed_to_another_node() -> None:
+    node, other = Node(), Node()
+    node.serve((5, 5), to="moved")
+    other.serve((5, 9), (9, 9), to="moved")
+    node.hear(other.position.status_fields())
+    assert not node.waits_for(9)
+    assert node.waits_for(10)
+
+
+def test_positions_are_exchanged_with_nodes_that_know_only_one() -> None:
+    node = Node()
+    node.serve((7, 7), to="slow")
+    node.serve((9, 9), to="fast")
+    assert node.position.status_fields()["backup_position"] == 7
+    assert not node.waits_for(6)
+    node.hear({"backup_position": 5})
+    assert node.waits_for(6)
+
+
+def test_report_has_a_limited_number_of_backups() -> None:
+    node = Node()
+    for number in range(100):
+        node.serve((5, 5), to="steady")
+        node.serve((9, 9), to=str(number))
+    assert len(node.position.status_fields()["backup_positions"]) == MAX_TRACKED_BACKUPS
+    assert node.waits_for(6)
