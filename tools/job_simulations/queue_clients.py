@@ -101,6 +101,19 @@ class Producer:
         with suppress(*UNAVAILABLE):
             self._probes["job cleared"] += await self._client.queue(name).clear()
 
+    async def clear_counted(self, name: str, delay_s: float, timeout_s: float) -> None:
+        """Check that a confirmed clear removes a delayed job that it has counted, but not a later one."""
+        self._model.cleared.add(name)
+        queue = self._client.queue(name)
+        counted = self._new_job(name, _SMALL, delay_s=delay_s)
+        await queue.put(counted.value, id=counted.id, delay=delay_s, timeout=timeout_s)
+        _, cursor = await queue._api.count_jobs()
+        later = self._new_job(name, _SMALL, delay_s=delay_s)
+        await queue.put(later.value, id=later.id, delay=delay_s, timeout=timeout_s)
+        await queue._api.clear(None, timeout_s, cursor)
+        later.require(later.final_state != "cancelled", "is cleared, although it wasn't counted")
+        counted.require(counted.final_state or counted.deliveries, "was counted, but isn't cleared")
+
     async def put_now(self, name: str, timeout_s: float) -> ModelJob:
         """Put a small job with no delay. Raises ``RaftkvError``."""
         job = self._new_job(name, _SMALL)

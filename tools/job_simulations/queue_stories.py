@@ -63,6 +63,7 @@ class _StorySimulation(QueueSimulation):
 
     async def _run_after_faults(self, producer: Producer, client: AsyncClient) -> None:
         await self._race_with_clears(producer)
+        await producer.clear_counted(next(iter(QUEUES)), _RACE_INTERVAL_S, _PUT_TIMEOUT_S)
         await self._drain(client)
         for name in QUEUES:
             queue = client.queue(name)

@@ -23,6 +23,7 @@ from raftkv.cli.output import (
     is_stdout_terminal,
 )
 from raftkv.client.encoding import encode_bytes_field
+from raftkv.client.queues.calls import DeadLetterId
 
 JOB_COLUMNS = ("job", "state", "priority", "attempts", "time", "worker", "error", "value")
 DEAD_LETTER_COLUMNS = ("dead letter", "time", "attempts", "error", "value")
@@ -31,6 +32,7 @@ FINISHED_JOB_COLUMNS = ("job", "outcome", "enqueued", "ended", "attempts", "work
 _ATTEMPT_COLUMNS = ("ATTEMPT", "DUE", "WAITED", "STARTED", "DURATION", "WORKER", "RESULT", "ERROR")
 _TASK_METADATA_FIELDS = {"queue", "priority", "run_after", "enqueued_at"}
 _TASK_ID_PATTERN = re.compile(r"(?P<queue>.+)\.(?P<job_id>[0-9a-f]{24})", re.DOTALL)
+_OWN_ID_PATTERN = re.compile(r".+\.dead-[0-9]+", re.DOTALL)
 
 
 def list_possible_job_ids(queue_name: str, job_or_task_id: str) -> list[str]:
@@ -45,16 +47,28 @@ def list_possible_job_ids(queue_name: str, job_or_task_id: str) -> list[str]:
     return [job_or_task_id]
 
 
+def _choose_listed_id(job_id: str) -> str:
+    """Return the id to print. A dead letter is listed by its own id, which a new job doesn't take over."""
+    if isinstance(job_id, DeadLetterId) and not _OWN_ID_PATTERN.fullmatch(job_id):
+        return job_id.letter
+    return job_id
+
+
 def job_to_json(job: JobInfo | DeadLetter) -> dict[str, object]:
-    """Return all fields of a job as a JSON-serializable dict."""
-    return asdict(job, dict_factory=_build_json_fields) | encode_bytes_field("value", job.value)
+    """Return all fields of a job as a JSON-serializable dict. ``job_id`` is the id that workers see."""
+    ids = {"id": _choose_listed_id(job.id), "job_id": job.id}
+    return asdict(job, dict_factory=_build_json_fields) | ids | encode_bytes_field("value", job.value)
+
+
+def dead_letter_group_to_json(group: DeadLetterGroup) -> dict[str, object]:
+    return asdict(group) | {"example_id": _choose_listed_id(group.example_id)}
 
 
 def format_job_row(job: JobInfo) -> list[str]:
     """Return the cells for ``JOB_COLUMNS``. For a running job, the time column shows its start time."""
     time = _format_time(job.started if job.state == "running" else job.time)
     return [
-        escape_text(job.id),
+        escape_text(_choose_listed_id(job.id)),
         job.state,
         str(job.priority),
         str(job.attempts),
@@ -68,7 +82,7 @@ def format_job_row(job: JobInfo) -> list[str]:
 def format_dead_letter_row(letter: DeadLetter) -> list[str]:
     """Return the cells for ``DEAD_LETTER_COLUMNS``."""
     return [
-        escape_text(letter.id),
+        escape_text(_choose_listed_id(letter.id)),
         _format_time(letter.time),
         str(letter.attempts),
         escape_text(letter.error),
@@ -82,7 +96,7 @@ def format_dead_letter_group_row(group: DeadLetterGroup) -> list[str]:
         str(group.count),
         escape_text(group.task),
         escape_text(group.error_type),
-        escape_text(group.example_id),
+        escape_text(_choose_listed_id(group.example_id)),
     ]
 
 

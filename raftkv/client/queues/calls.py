@@ -16,8 +16,8 @@ from typing import Any, Literal, NamedTuple
 from raftkv.base.durations import Duration
 from raftkv.client.encoding import build_path, decode_bytes_field, decode_key, encode_bytes_field, encode_key
 from raftkv.client.http.executor import RequestExecutor
-from raftkv.client.requests import Request, build_json_request, build_query
-from raftkv.errors import BadRequest, Outcome, RaftkvError
+from raftkv.client.requests import BufferedResponse, Request, build_json_request, build_query
+from raftkv.errors import Outcome, RaftkvError
 
 JobState = Literal["waiting", "delayed", "running", "dead"]
 
@@ -129,7 +129,7 @@ class DeadLetterGroup:
         task: The field ``task`` of jobs that are JSON objects, such as Django's tasks. Otherwise empty.
         error_type: The error up to its first colon or parenthesis, which is usually the exception's class.
         count: The number of dead letters.
-        example_id: The id of one of the dead letters.
+        example_id: The id of one of the dead letters, like ``DeadLetter.id``.
         example_error: The first 200 characters of that dead letter's error.
     """
 
@@ -192,20 +192,25 @@ def parse_queue_stats(document: Mapping[str, Any]) -> QueueStats:
     )
 
 
-class _DeadLetterId(str):
+class DeadLetterId(str):
     """The id of a listed dead letter. It still means that one if a new job reuses the id."""
 
+    # The dead letter's own id, such as ``report.dead-4711``.
     letter: str
+
+
+def _parse_job_id(document: Mapping[str, Any], field_prefix: str = "") -> str:
+    job_id = decode_key(decode_bytes_field(document, f"{field_prefix}id"))
+    if (letter := document.get(f"{field_prefix}letter")) is not None:
+        job_id = DeadLetterId(job_id)
+        job_id.letter = letter
+    return job_id
 
 
 def parse_job_info(document: Mapping[str, Any]) -> JobInfo:
     time = document["time"]
-    job_id = decode_key(decode_bytes_field(document, "id"))
-    if "letter" in document:
-        job_id = _DeadLetterId(job_id)
-        job_id.letter = document["letter"]
     return JobInfo(
-        id=job_id,
+        id=_parse_job_id(document),
         value=decode_bytes_field(document, "value"),
         state=document["state"],
         priority=document["priority"],
@@ -299,14 +304,8 @@ class QueueApiClient:
     ) -> dict[str, Any]:
         """Send a write for one job, or for exactly the listed dead letter. ``action`` ends the path."""
         path = self.build_job_path(job_id) + action
-        request = Request(method, path, accepts_idempotency_key=True, idempotency_key=idempotency_key)
-        if isinstance(job_id, _DeadLetterId):
-            try:
-                return await self.send(request._replace(query=build_query(letter=job_id.letter)), timeout)
-            except BadRequest as error:
-                # During an upgrade, the request may reach a node of 0.9.0.
-                if "unknown query parameter 'letter'" not in str(error):
-                    raise
+        query = build_query(letter=job_id.letter if isinstance(job_id, DeadLetterId) else None)
+        request = Request(method, path, query, accepts_idempotency_key=True, idempotency_key=idempotency_key)
         return await self.send(request, timeout)
 
     async def get_json(
@@ -317,19 +316,49 @@ class QueueApiClient:
             Request("GET", path, build_query(**query), allows_websocket=bool(path)), timeout
         )
 
-    async def list_dead_letter_groups(self, timeout: Duration | None) -> tuple[DeadLetterGroup, ...]:
-        """Sum the dead letter groups across all pages, and return them sorted by descending size."""
+    async def count_jobs(self) -> tuple[QueueStats, str | None]:
+        """Return the statistics, and the cursor for ``clear``. A node of 0.10.0 has no such cursor."""
+        document = await self.get_json(QUEUE_STATUS_PATH, None)
+        return parse_queue_stats(document), document.get("cursor")
+
+    async def clear(self, state: JobState | None, timeout: Duration | None, cursor: str | None = None) -> int:
+        """Remove jobs in batches, and return their number. With ``cursor``, remove only the counted jobs."""
+        removed_count = 0
+        while True:
+            query = build_query(state=state, cursor=cursor)
+            try:
+                batch = await self.send(
+                    Request("DELETE", "/jobs", query, accepts_idempotency_key=True), timeout
+                )
+            except RaftkvError as error:
+                if removed_count:
+                    error.outcome = Outcome.UNKNOWN
+                raise
+            removed_count += int(batch["deleted"])
+            if not batch["more"]:
+                return removed_count
+            cursor = batch.get("cursor")
+
+    async def list_dead_letter_groups(
+        self, timeout: Duration | None
+    ) -> tuple[tuple[DeadLetterGroup, ...], str]:
+        """Sum the dead letter groups across all pages, and return them sorted by descending size.
+
+        Also return a cursor with which ``retry_or_delete_dead_letters`` spares jobs that have failed since.
+        """
         # Both are keyed by (task, error type).
         counts: Counter[tuple[str, str]] = Counter()
         examples: dict[tuple[str, str], _DeadLetterExample] = {}
         cursor = None
+        revision = None
         while True:
-            request = Request("GET", "/dead/groups", build_query(cursor=cursor))
-            page = await self.send(request, timeout)
+            response = await self._call(Request("GET", "/dead/groups", build_query(cursor=cursor)), timeout)
+            revision = revision or response.headers["raftkv-revision"]
+            page = response.json()
             for group in page["groups"]:
                 group_key = (group["task"], group["error_type"])
                 counts[group_key] += group["count"]
-                job_id = decode_key(decode_bytes_field(group, "example_id"))
+                job_id = _parse_job_id(group, "example_")
                 examples.setdefault(group_key, _DeadLetterExample(job_id, group["example_error"]))
             if (cursor := page["cursor"]) is None:
                 break
@@ -338,7 +367,7 @@ class QueueApiClient:
         for (task, error_type), count in counts.most_common():
             example = examples[task, error_type]
             groups.append(DeadLetterGroup(task, error_type, count, example.job_id, example.error))
-        return tuple(groups)
+        return tuple(groups), f"{revision}."
 
     async def retry_or_delete_dead_letters(
         self,
@@ -346,6 +375,7 @@ class QueueApiClient:
         task: str | None,
         error_type: str | None,
         timeout: Duration | None,
+        cursor: str | None = None,
     ) -> int:
         """Retry or delete the matching dead letters in batches, and return the number of jobs affected."""
         body = {
@@ -355,6 +385,8 @@ class QueueApiClient:
             raise ValueError("select the dead letters with task, error_type or both")
         affected_count = 0
         while True:
+            if cursor is not None:
+                body["cursor"] = cursor
             request = build_json_request("POST", f"/dead/{action}", body, accepts_idempotency_key=True)
             try:
                 batch = await self.send(request, timeout)
@@ -364,9 +396,8 @@ class QueueApiClient:
                     error.outcome = Outcome.UNKNOWN
                 raise
             affected_count += int(batch["count"])
-            if batch["cursor"] is None:
+            if (cursor := batch["cursor"]) is None:
                 return affected_count
-            body["cursor"] = batch["cursor"]
 
     async def poll_for_job(self, request: Request, wait_s: float, timeout: Duration | None) -> dict[str, Any]:
         """Poll once for a job, waiting for up to ``wait_s``. The node may respond earlier without a job.
@@ -395,8 +426,11 @@ class QueueApiClient:
 
     async def send(self, request: Request, timeout: Duration | None) -> dict[str, Any]:
         """Send a request whose path is relative to the queue's URL."""
+        return (await self._call(request, timeout)).json()
+
+    async def _call(self, request: Request, timeout: Duration | None) -> BufferedResponse:
         request = request._replace(path=self._queue_path + request.path, routing_key=self.prefix)
-        return await self.executor.call_json(request, timeout)
+        return await self.executor.call(request, timeout)
 
 
 async def list_queues(executor: RequestExecutor, timeout: Duration | None) -> dict[str, QueueStats]:

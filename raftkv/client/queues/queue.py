@@ -44,7 +44,6 @@ from raftkv.client.recipes.lifecycle import (
     ClientLifecycle,
     parse_time_limit_s,
 )
-from raftkv.client.requests import Request, build_query
 from raftkv.errors import NoSuchJob, Outcome, RaftkvError
 from raftkv.protocol.queues import (
     MAX_ATTEMPTS,
@@ -485,18 +484,7 @@ class AsyncQueue:
         Raises:
             RaftkvError: The call failed. If the first jobs were removed, its ``outcome`` is ``unknown``.
         """
-        request = Request("DELETE", "/jobs", build_query(state=state), accepts_idempotency_key=True)
-        removed_count = 0
-        while True:
-            try:
-                response = await self._api.send(request, timeout)
-            except RaftkvError as error:
-                if removed_count:
-                    error.outcome = Outcome.UNKNOWN
-                raise
-            removed_count += int(response["deleted"])
-            if not response["more"]:
-                return removed_count
+        return await self._api.clear(state, timeout)
 
     async def pause(self, *, timeout: Duration | None = None) -> None:
         """Stop delivering jobs to all workers. Running jobs may finish, and jobs can still be added.
@@ -563,7 +551,8 @@ class AsyncQueue:
         Returns:
             The groups, largest first.
         """
-        return await self._api.list_dead_letter_groups(timeout)
+        groups, _ = await self._api.list_dead_letter_groups(timeout)
+        return groups
 
     async def retry_dead_letters(
         self, *, task: str | None = None, error_type: str | None = None, timeout: Duration | None = None

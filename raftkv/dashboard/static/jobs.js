@@ -271,7 +271,7 @@ async function jobList(queue, state, cursor, actionButton) {
         stats.dead > 0 &&
         queue.mayChange && [
           actionButton("Retry all", null, (onProgress) => queue.retryAll(onProgress)),
-          actionButton("Delete all", null, () => queue.deleteAll(), "main bad"),
+          actionButton("Delete all", null, () => queue.deleteAll(stats), "main bad"),
         ],
       stats.paused && badge("warn", "paused"),
     ),
@@ -326,10 +326,10 @@ function groupList(queue, groups, actionButton) {
 function jobButtons(queue, job, actionButton) {
   const id = getBytesField(job, "id");
   if (!queue.mayChange) return null;
-  if (job.state !== "dead") return actionButton("Cancel", displayBytes(id), () => queue.cancel(id));
+  if (job.state !== "dead") return actionButton("Cancel", displayBytes(id), () => queue.cancel(job));
   return [
-    actionButton("Retry", displayBytes(id), () => queue.retry(id)),
-    actionButton("Delete", displayBytes(id), () => queue.delete(id), "bad"),
+    actionButton("Retry", displayBytes(id), () => queue.retry(job)),
+    actionButton("Delete", displayBytes(id), () => queue.delete(job), "bad"),
   ];
 }
 

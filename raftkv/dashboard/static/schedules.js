@@ -31,19 +31,25 @@ export const schedulesCard = (signal, cursor, actionButton) =>
     ];
   });
 
+/** Resolve to the response for a page of schedules, with this `schedule` if it exists. */
+async function readSchedule(name) {
+  // A cursor is the key at which the page starts, in hexadecimal.
+  const cursor = [...schedulePrefix(name)].map(toHex).join("");
+  const page = await read("/v1/schedules", { limit: 1, cursor });
+  return { ...page, schedule: page.schedules.find((schedule) => getBytesField(schedule, "name") === name) };
+}
+
 /** Return the content of a schedule's page. `outcome` shows the results of `actionButton`. */
 export const schedulePage = (name, signal, outcome, actionButton) => [
   h("div", {}, h("a", { href: "#jobs" }, "All schedules")),
   outcome,
   liveCard(`Schedule ${displayBytes(name)}`, signal, async () => {
-    // A cursor is the key at which the page starts, in hexadecimal.
-    const cursor = [...schedulePrefix(name)].map(toHex).join("");
     const [page, records] = await Promise.all([
-      read("/v1/schedules", { limit: 1, cursor }),
+      readSchedule(name),
       // Run numbers are padded with zeros. The limit allows for an application's keys among the records.
       read("/v1/kv", { prefix: `${schedulePrefix(name)}runs/0`, reverse: true, limit: 5 * RETAINED_RUNS }),
     ]);
-    const schedule = page.schedules.find((schedule) => getBytesField(schedule, "name") === name);
+    const { schedule } = page;
     if (!schedule) return [h("div", {}, staleNotice(page)), mutedText("There is no such schedule.")];
     const runs = records.items.flatMap((item) => parseRun(item, schedule));
     return [
@@ -132,8 +138,7 @@ function scheduleButtons(schedule, name, actionButton) {
       : actionButton("Pause", `schedule ${title}`, () => pauseSchedule(title, path)),
     actionButton("Trigger", `schedule ${title}`, () => confirmTrigger(name, schedule.failed_due)),
     // A running scheduler would recreate its deleted schedule.
-    !schedule.has_scheduler &&
-      actionButton("Delete", title, () => deleteSchedule(title, schedulePrefix(name))),
+    !schedule.has_scheduler && actionButton("Delete", title, () => deleteSchedule(name)),
   ];
 }
 
@@ -183,10 +188,13 @@ async function triggerSchedule(name, query) {
   return has_scheduler ? result : `${result} It has no scheduler, so the run waits until one starts.`;
 }
 
-async function deleteSchedule(title, prefix) {
+async function deleteSchedule(name) {
+  const title = displayBytes(name);
   const consequences =
     "Its run history is deleted, and its alerts clear. It returns if a scheduler runs it again.";
   if (!(await confirmDialog(`Delete the schedule ${title}?`, consequences))) return;
-  await write("DELETE", "/v1/kv", { prefix });
+  if ((await readSchedule(name)).schedule?.has_scheduler)
+    throw new Error(`${title} wasn't deleted, because a scheduler runs it now.`);
+  await write("DELETE", "/v1/kv", { prefix: schedulePrefix(name) });
   return `Deleted the schedule ${title}.`;
 }

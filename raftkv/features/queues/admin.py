@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Sequence
 from itertools import islice
+from typing import NamedTuple
 
 from raftkv.database.auth.permissions import Action
 from raftkv.database.large_requests import TimeSlicer
@@ -35,6 +36,17 @@ _MAX_SCAN_BYTES = 16 << 20
 # could be too large to store (``MAX_STORED_RESULT_BYTES``), so a duplicate request couldn't report how many
 # were removed.
 _MAX_DEAD_LETTER_REMOVALS = 16
+
+
+class CountCursor(NamedTuple):
+    """When a queue's jobs were counted, and the position at which their removal resumes.
+
+    The time is needed because a delayed job becomes a waiting one without a write.
+    """
+
+    revision: int
+    now_us: int
+    after: bytes = b""
 
 
 def _has_deleted_keys(result: TxnResult) -> bool:
@@ -137,8 +149,27 @@ class QueueAdmin:
         self._executor.require_permissions(Action.WRITE)
         await self._executor.node_interface.read_barrier(request.deadline)
         jobs = islice(self._executor.make_view().iter_removable_jobs(state), MAX_TXN_JOBS)
-        removals = [self._make_removal_txn(job) for job in jobs]
-        if removals:
+        return await self._remove_jobs(list(jobs), request)
+
+    async def remove_counted_job_batch(
+        self, state: JobState | None, cursor: CountCursor, request: QueueRequestContext
+    ) -> tuple[int, CountCursor | None]:
+        """Like ``remove_job_batch``, but spare the jobs that have arrived or changed since they were counted.
+
+        Return the number of removed jobs, and the next cursor (None at the end).
+        """
+        self._executor.require_permissions(Action.WRITE)
+        await self._executor.node_interface.read_barrier(request.deadline)
+        jobs, after = self._executor.make_view(cursor.now_us).find_unchanged_jobs(
+            state, cursor.after, max_revision=cursor.revision, limit=MAX_TXN_JOBS
+        )
+        removed_count, _ = await self._remove_jobs(jobs, request)
+        return removed_count, None if after is None else cursor._replace(after=after)
+
+    async def _remove_jobs(
+        self, jobs: Sequence[StoredJob | StoredDeadLetter], request: QueueRequestContext
+    ) -> tuple[int, bool]:
+        if removals := [self._make_removal_txn(job) for job in jobs]:
             # A job that was claimed in the meantime is skipped, because claiming changes its key's revision.
             result = await self._executor.commit(unconditional_txn(removals), request)
         elif request.idempotency_key is not None:
@@ -179,8 +210,12 @@ class QueueAdmin:
             nonlocal size_bytes
             group_key = (extract_task_name(job), extract_error_type(job))
             if group_key not in groups:
+                own_id = self._executor.make_view().get_own_id(job)
                 groups[group_key] = DeadLetterGroupSummary(
-                    *group_key, job.id, job.failure.error[:MAX_LABEL_CHARACTERS]
+                    *group_key,
+                    example_id=job.id,
+                    example_letter=own_id.decode(errors="backslashreplace"),
+                    example_error=job.failure.error[:MAX_LABEL_CHARACTERS],
                 )
                 size_bytes += groups[group_key].size_bytes
             groups[group_key].count += 1

@@ -6,6 +6,7 @@ import re
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
+from threading import Thread
 
 import pytest
 from playwright.sync_api import Locator, Page, expect
@@ -13,7 +14,7 @@ from playwright.sync_api import Locator, Page, expect
 from raftkv import Client, Job, Permission
 from raftkv.testing import LocalCluster
 from tools.harness.browser import click, expect_text
-from tools.harness.waiting import DEADLINE_S
+from tools.harness.waiting import DEADLINE_S, block_until
 
 pytestmark = pytest.mark.deep
 
@@ -149,7 +150,7 @@ def test_retries_show_in_overview_and_with_error_and_attempts_in_lists(
 
 @pytest.mark.parametrize(
     ("name", "result", "waiting"),
-    [("Retry all", "Retried 60 of 60 jobs.", 61), ("Delete all", "Deleted 60 jobs.", 1)],
+    [("Retry all", "Retried 59 of 59 jobs.", 60), ("Delete all", "Deleted 59 jobs.", 1)],
 )
 def test_retry_all_and_delete_all_cover_every_page_of_dead_letters(
     page: Page, client: Client, name: str, result: str, waiting: int
@@ -166,8 +167,9 @@ def test_retry_all_and_delete_all_cover_every_page_of_dead_letters(
     click(page, "Delete job-01")
     client.queue("mail").put("a new job", id="job-01")
     click(page, "Confirm")
-    expect_text(page, "a job with this id is waiting now")
+    expect_text(page, "Deleted job-01.")
     confirm(page, "Delete job-00", "Deleted job-00.")
+    expect_text(page, "Failed 59")
     confirm(page, name, result)
     assert client.queue("mail").stats().waiting == waiting
 
@@ -195,19 +197,69 @@ def test_retry_or_delete_of_failed_job_group_does_not_affect_other_groups(
     assert queue.stats().waiting == 30
 
 
-@pytest.mark.parametrize(("action", "result"), [("Retry", "Retried 2 jobs."), ("Delete", "Deleted 2 jobs.")])
-def test_group_action_spares_job_that_fails_during_the_confirmation(
-    page: Page, client: Client, action: str, result: str
+@pytest.mark.parametrize(
+    ("name", "result"),
+    [
+        ("Retry group OSError", "Retried 2 jobs."),
+        ("Delete group OSError", "Deleted 2 jobs."),
+        ("Delete all", "Deleted 2 jobs."),
+    ],
+)
+def test_counted_action_spares_job_that_fails_during_the_confirmation(
+    page: Page, client: Client, name: str, result: str
 ) -> None:
     add_dead_letters(client, "mail", {"a": "x", "c": "x"})
     visit(page, client)
     click(page, "mail")
-    click(page, f"{action} group OSError")
-    expect_text(page, f"{action} 2 failed jobs?")
+    click(page, name)
+    expect(page.get_by_role("dialog")).to_contain_text("2 failed jobs")
     add_dead_letters(client, "mail", {"b": "x"})
     click(page, "Confirm")
     expect_text(page, result)
     assert [letter.id for letter in client.queue("mail").dead_letters()] == ["b"]
+
+
+def test_delete_and_cancel_spare_job_that_takes_the_id_during_the_confirmation(
+    page: Page, client: Client
+) -> None:
+    queue = client.queue("mail")
+    add_dead_letters(client, "mail", {"report": "monday"})
+    visit(page, client)
+    click(page, "mail")
+    click(page, "Delete report")
+    add_dead_letters(client, "mail", {"report": "tuesday"})
+    click(page, "Confirm")
+    expect_text(page, "Deleted report.")
+    assert [letter.text for letter in queue.dead_letters()] == ["tuesday"]
+
+    queue.put("wednesday", id="report")
+    click(page, "Waiting 1")
+    click(page, "Cancel report")
+    queue.get().ack()
+    queue.put("thursday", id="report")
+    click(page, "Confirm")
+    expect_text(page, "another job has the id report now")
+    assert [job.text for job in queue.jobs()] == ["thursday"]
+
+
+def test_delete_spares_schedule_whose_scheduler_starts_during_the_confirmation(
+    page: Page, client: Client
+) -> None:
+    state = {"cron": "0 0 1 1 *", "timezone": "UTC", "last": time.time(), "runs": 0}
+    client.put("schedules/{report}/state", state)
+    visit(page, client)
+    click(page, "Delete report")
+    with Client(client.endpoints, token=ROOT_TOKEN, timeout=DEADLINE_S) as scheduler:
+        thread = Thread(target=scheduler.schedule, args=("report", "0 0 1 1 *", lambda _: None))
+        thread.start()
+        try:
+            block_until(lambda: client.schedules()["report"].has_scheduler, "a scheduler")
+            click(page, "Confirm")
+            expect_text(page, "because a scheduler runs it now")
+        finally:
+            scheduler.stop()
+            thread.join()
+    assert client.get("schedules/{report}/state") is not None
 
 
 def test_error_of_grouping_failed_jobs_is_shown_until_grouping_works(page: Page, client: Client) -> None:

@@ -1,6 +1,7 @@
 """REST handlers that inspect and manage queues, their jobs and their dead letters."""
 
 import asyncio
+import re
 from contextlib import suppress
 from dataclasses import asdict
 from functools import partial
@@ -27,6 +28,7 @@ from raftkv.api.sharding.scatter_gather import gather_from_groups
 from raftkv.base.base64url import encode_base64url
 from raftkv.database.large_requests import TimeSlicer
 from raftkv.errors import BadRequest, DiskFull, NoSuchJob, QuotaExceeded, RaftkvError
+from raftkv.features.queues.admin import CountCursor
 from raftkv.features.queues.authorized import QUEUES
 from raftkv.features.queues.dead_letter_groups import DeadLetterCursor, DeadLetterFilter
 from raftkv.features.queues.executor import format_iso_time
@@ -108,6 +110,27 @@ _QUEUE_LIMIT = integer_param(
     "limit", low=1, high=100, default=100, description="The maximum number of queues", component="QueueLimit"
 )
 _CURSOR = string_param("cursor", "Continue after an earlier response", string_schema(), component="JobCursor")
+_COUNT_CURSOR_RE = re.compile(r"([0-9]{1,19})\.([0-9]{1,17})\.(.*)")
+
+
+def _parse_count_cursor(data: bytes, _: object) -> CountCursor:
+    if (match := _COUNT_CURSOR_RE.fullmatch(data.decode(errors="replace"))) is None:
+        raise BadRequest("the cursor is invalid: send the cursor from a response, unchanged")
+    return CountCursor(int(match[1]), int(match[2]), parse_base64url("cursor", match[3]))
+
+
+def _format_count_cursor(cursor: CountCursor) -> str:
+    return f"{cursor.revision}.{cursor.now_us}.{encode_base64url(cursor.after)}"
+
+
+_COUNT_CURSOR: Parameter[CountCursor | None] = Parameter(
+    "cursor",
+    "From `GET /v1/queues/{name}`: spare the jobs that have arrived or changed since that count",
+    string_schema(minLength=1),
+    _parse_count_cursor,
+    default=None,
+    component="CountCursor",
+)
 _WORKER_LEASE = lease_id_param(
     "lease", None, "Instead, list all jobs that run with this lease", component="WorkerLease"
 )
@@ -169,7 +192,9 @@ async def get_queue(request: Request) -> Response:
         await request.run_wait(partial(queue.claims.wait_for_job, request.wait_deadline))
         request.restart_timeout_after_wait()
     await request.wait_for_fresh_state()
-    return request.respond(QueueStats(request[QUEUE_NAME], *queue.open_view().compute_metrics()))
+    view = queue.open_view()
+    cursor = _format_count_cursor(CountCursor(request.database.revision, view.now_us))
+    return request.respond(QueueStats(request[QUEUE_NAME], *view.compute_metrics(), cursor))
 
 
 @routes.add(
@@ -342,6 +367,7 @@ async def retry_job(request: Request) -> Response:
     "DELETE /v1/queues/{name}/jobs",
     QUEUE_NAME,
     _STATE_TO_CLEAR,
+    _COUNT_CURSOR,
     *WRITE_PARAMS,
     returns=response_spec("The number of jobs that were removed", RemoveJobsResponse),
 )
@@ -352,6 +378,13 @@ async def clear_queue(request: Request) -> Response:
     """
     queue = get_requested_queue(request)
     context = await build_queue_request_context(request, request[_STATE_TO_CLEAR])
+    if (cursor := request[_COUNT_CURSOR]) is not None:
+        deleted, cursor = await queue.admin.remove_counted_job_batch(
+            request[_STATE_TO_CLEAR], cursor, context
+        )
+        next_cursor = UNSET if cursor is None else _format_count_cursor(cursor)
+        return request.respond(RemoveJobsResponse(deleted, cursor is not None, next_cursor))
+
     loop = asyncio.get_running_loop()
     # Start no further batch once half of the timeout has passed.
     soft_deadline = request.deadline - request.timeout_s / 2
@@ -412,12 +445,14 @@ async def list_dead_letter_groups(request: Request) -> Response:
     """Count dead letters by task and error type."""
     start_id = parse_base64url("cursor", request[_CURSOR])
     await request.wait_for_fresh_state()
+    # Report the revision before the scan, because a dead letter that arrives during it isn't counted.
+    revision = request.database.revision
     counts, next_id = await get_requested_queue(request).admin.count_dead_letters_by_group(
         start_id, _PAGE_BYTES
     )
     groups = [DeadLetterGroup(**asdict(group)) for group in counts]
     return request.respond(
-        DeadLetterGroupsResponse(groups, None if next_id is None else encode_base64url(next_id))
+        DeadLetterGroupsResponse(groups, None if next_id is None else encode_base64url(next_id)), revision
     )
 
 

@@ -219,7 +219,8 @@ class QueueStats(ApiDocument):
     """The number of jobs in each state, and how long the oldest waiting one has been due.
 
     `failing` counts the waiting, delayed and running jobs that have a stored failure. `worker_count` is the
-    number of live workers, and `workers` names up to 20 of them.
+    number of live workers, and `workers` names up to 20 of them. With `cursor`, `DELETE /jobs` removes only
+    the jobs that are counted here. A list of queues has no such cursors.
     """
 
     name: bytes
@@ -232,6 +233,7 @@ class QueueStats(ApiDocument):
     failing: NonNegativeInt
     worker_count: NonNegativeInt
     workers: list[str]
+    cursor: str | UnsetType = UNSET
 
 
 class ListQueuesResponse(ApiDocument):
@@ -242,10 +244,14 @@ class ListQueuesResponse(ApiDocument):
 
 
 class RemoveJobsResponse(ApiDocument):
-    """The number of removed jobs. With `more`, repeat the request with a new idempotency key."""
+    """The number of removed jobs. With `more`, repeat the request with a new idempotency key.
+
+    If the request had a `cursor`, replace it with this one.
+    """
 
     deleted: NonNegativeInt
     more: bool
+    cursor: str | UnsetType = UNSET
 
 
 class RetryJobResponse(ApiDocument):
@@ -258,13 +264,15 @@ class DeadLetterGroup(ApiDocument):
     """The number of dead letters with one task and error type, and one of them as an example.
 
     `task` is the `task` field in the job's JSON value, or empty. `error_type` is the error up to its first
-    colon or parenthesis. Both, and `example_error`, are truncated to 200 characters.
+    colon or parenthesis. Both, and `example_error`, are truncated to 200 characters. `example_letter` is the
+    example's `letter`.
     """
 
     task: str
     error_type: str
     count: PositiveInt
     example_id: bytes
+    example_letter: str
     example_error: str
 
 

@@ -53,6 +53,25 @@ def test_dead_letter_retry_cursor_stays_valid_after_shard_move(groups: GroupPair
     assert [group["error_type"] for group in curl.request_ok("GET /dead/groups")["groups"]] == ["Declined"]
 
 
+@pytest.mark.slow
+def test_counted_clear_survives_duplicate_request_and_shard_move(groups: GroupPair) -> None:
+    curl = RestQueueClient(groups.home)
+    curl.put(*map(str, range(50)))
+    curl.put("50", "51")
+    cursor = curl.request_ok("GET")["cursor"]
+    curl.put("before-move")
+    once = curl.with_idempotency_key("once")
+    first, duplicate = (once.request_ok(f"DELETE /jobs?cursor={cursor}") for _ in range(2))
+    assert (first["deleted"], duplicate["deleted"], curl.counts()) == (25, 25, {"waiting": 28})
+    groups.move("g2")
+    curl.put("after-move")
+    batch = duplicate
+    while batch["more"]:
+        batch = curl.request_ok(f"DELETE /jobs?cursor={batch['cursor']}")
+    assert curl.drain() == ["before-move", "after-move"]
+    assert curl.request_error_code("DELETE /jobs?cursor=7.") == "bad_request"
+
+
 def test_queue_list_paginates_over_all_groups_in_order(groups: GroupPair) -> None:
     groups.move("g2")
     names = sorted([*"abcxyz", KEY], key=lambda name: name + "}")
