@@ -51,10 +51,12 @@ _CLAIM_PADDING = b" " * 200
 # Set in the state of a job that returns to its trigger's times after its due run. APScheduler ignores it.
 _REALIGN_FLAG = "realign_after_run"
 # APScheduler's default ``misfire_grace_time``. A stall, an election or a takeover takes longer, so a job
-# without a chosen grace time gets None instead, and runs however late it is.
+# without a chosen grace time gets None instead, and makes up its latest missed run however late it is.
 _DEFAULT_GRACE_S = 1
 # Set in the state of a job whose author has chosen that same grace time. APScheduler ignores it.
 _CHOSEN_GRACE_FLAG = "chose_default_grace"
+# Likewise for a chosen grace time of None, with which every missed run may be made up.
+_CHOSEN_NO_GRACE_FLAG = "chose_no_grace"
 _MAY_REPEAT_WARNING = "raftkv was restored or recovered, so the job %r may repeat runs"
 # After a restore, a run that is overdue by more than this gets the warning above.
 _OVERDUE_THRESHOLD = timedelta(seconds=1)
@@ -71,12 +73,12 @@ class RaftkvJobStore(BaseJobStore):  # type: ignore[misc]
     """A job store that keeps jobs in raftkv and assigns each run to one of the schedulers sharing it.
 
     Jobs are pickled, so anyone who can write the store's keys can run code in its schedulers. Calls such as
-    the scheduler's ``start`` and ``add_job`` raise ``RaftkvError`` if the cluster is unavailable. A late run
-    is only skipped if you have chosen a ``misfire_grace_time``.
+    the scheduler's ``start`` and ``add_job`` raise ``RaftkvError`` if the cluster is unavailable.
 
-    - The default grace time is None, because an election or a takeover would exceed APScheduler's one second.
-      To choose one second, set it on the job: in ``job_defaults``, it looks like the default. A grace time
-      counts from the run's scheduled time.
+    - Unless you choose a ``misfire_grace_time``, the latest missed run is made up however late it is, because
+      an election or a takeover would exceed APScheduler's one second. To make up every missed run, choose
+      None, with ``coalesce=False``. To choose one second, set it on the job: in ``job_defaults``, it looks
+      like the default. A grace time counts from the run's scheduled time.
     - Any process can add, change or pause jobs, and the others notice immediately. A process that shouldn't
       run jobs calls ``start(paused=True)``.
     - A process that lacks a job's function or executor logs that, and leaves the job to the others, so a
@@ -233,6 +235,7 @@ class RaftkvJobStore(BaseJobStore):  # type: ignore[misc]
                     job_id, due_timestamp, entry, claim_expires_at=started_at + self._takeover_delay
                 )
                 if job is not None:
+                    _skip_superseded_runs(job, now)
                     claimed_jobs.append(job)
         except raftkv.RaftkvError:
             # Jobs that are already claimed should still run. Without any, raising is safe: the scheduler logs
@@ -312,8 +315,7 @@ class RaftkvJobStore(BaseJobStore):  # type: ignore[misc]
         The old cluster may already have started those runs. For example, if a backup from 9:30 is restored at
         11:30, an hourly job skips 10:00 and 11:00, and next runs at 12:00.
 
-        Nothing is skipped if the time of the restore is unknown, or if the job asks for every missed run
-        (``coalesce=False``).
+        Nothing is skipped if the time of the restore is unknown, or if the job has ``coalesce=False``.
         """
         # Detect a restore by the index entry's ``create_revision``, which doesn't change when
         # ``replace_existing`` rewrites the job at startup.
@@ -466,9 +468,9 @@ class RaftkvJobStore(BaseJobStore):  # type: ignore[misc]
         try:
             stored_state = _unpickle_job_state(item)
             job.__setstate__(stored_state)
-            # Releases up to 0.9 stored the default.
-            if job.misfire_grace_time == _DEFAULT_GRACE_S and not stored_state.get(_CHOSEN_GRACE_FLAG):
+            if not _has_chosen_grace_time(stored_state):
                 job.misfire_grace_time = None
+                job.has_chosen_grace_time = False
             # The job itself doesn't keep ``_REALIGN_FLAG``.
             job.original_state = stored_state | _get_job_state(job)
         except Exception as error:
@@ -484,6 +486,13 @@ class _LoadedJob(Job):  # type: ignore[misc]
     """A job that remembers its state as loaded from the store, so that later changes can be detected."""
 
     original_state: JobState
+    has_chosen_grace_time: bool
+
+    def __setattr__(self, name: str, value: object) -> None:
+        # ``modify_job(misfire_grace_time=None)`` is a choice, even if the value stays the same.
+        if name == "misfire_grace_time":
+            self.has_chosen_grace_time = True
+        super().__setattr__(name, value)
 
 
 class _UnchosenGraceTime(int):
@@ -497,6 +506,38 @@ def _raise_if_interpreter_is_exiting() -> None:
     """Submit a no-op to a pool. Every pool raises ``RuntimeError`` while Python is shutting down."""
     with ThreadPoolExecutor() as pool:
         pool.submit(lambda: None)
+
+
+def _has_chosen_grace_time(state: JobState) -> bool:
+    """Return whether a stored job's grace time comes from its author, rather than from a default."""
+    if state["misfire_grace_time"] is None:
+        # Releases up to 0.9 stored no flags, and only stored None if it was chosen.
+        return bool(state.get(_CHOSEN_NO_GRACE_FLAG, _CHOSEN_GRACE_FLAG not in state))
+    return state["misfire_grace_time"] != _DEFAULT_GRACE_S or bool(state.get(_CHOSEN_GRACE_FLAG))
+
+
+def _skip_superseded_runs(job: _LoadedJob, now: datetime) -> None:
+    """Without a chosen grace time, drop a claimed job's missed runs after which another run is due.
+
+    Unlike ``coalesce``, this keeps the runs within APScheduler's default grace time, which aren't missed.
+    """
+    if job.has_chosen_grace_time or job.coalesce:
+        return
+    now = now.astimezone(UTC)
+    first_run_time = job.next_run_time
+    while now - job.next_run_time > timedelta(seconds=_DEFAULT_GRACE_S):
+        later_run_time = job.trigger.get_next_fire_time(job.next_run_time, now)
+        if later_run_time is None or later_run_time > now:
+            break
+        job.next_run_time = later_run_time
+    if job.next_run_time is not first_run_time:
+        logger.warning(
+            "Skipping the missed runs of the job %r from %s until its run at %s. To make them all up, choose "
+            "a misfire_grace_time",
+            job.id,
+            first_run_time,
+            job.next_run_time,
+        )
 
 
 def _merge_job_state(stored_state: JobState, job: Job) -> JobState:
@@ -594,6 +635,8 @@ def _read_due_timestamp(item: raftkv.Item) -> str:
 
 def _get_job_state(job: Job) -> JobState:
     state: JobState = job.__getstate__()
+    is_chosen = not isinstance(job, _LoadedJob) or job.has_chosen_grace_time
+    state[_CHOSEN_NO_GRACE_FLAG] = is_chosen and state["misfire_grace_time"] is None
     if isinstance(state["misfire_grace_time"], _UnchosenGraceTime):
         state["misfire_grace_time"] = None
     state[_CHOSEN_GRACE_FLAG] = state["misfire_grace_time"] == _DEFAULT_GRACE_S

@@ -558,6 +558,56 @@ def test_late_job_that_was_stored_with_default_grace_time_runs(
     assert runs == ([] if chooses_grace_time else ["run"])
 
 
+@pytest.mark.parametrize(
+    ("added", "modified", "run_count"),
+    [
+        ({}, {"name": "renamed"}, 1),
+        ({}, {"misfire_grace_time": None}, 4),
+        ({"misfire_grace_time": None}, {"name": "renamed"}, 4),
+        ({"misfire_grace_time": 2 * 86400}, {}, 2),
+    ],
+)
+def test_earlier_missed_runs_are_made_up_only_with_chosen_grace_time(
+    *,
+    pair: tuple[SteppedScheduler, SteppedScheduler],
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
+    added: dict[str, Any],
+    modified: dict[str, Any],
+    run_count: int,
+) -> None:
+    monkeypatch.setattr("apscheduler.executors.base.datetime", FakeDatetime)
+    one, other = pair
+    add_daily(one, coalesce=False, **added)
+    one.modify_job("daily", **modified)
+    # The second outage shows that a run doesn't change what was chosen.
+    for last_missed_day in (3, 7):
+        runs.clear()
+        other.step(START + last_missed_day * DAY + HOUR)
+        job = one.get_job("daily")
+        assert (len(runs), job.next_run_time) == (run_count, START + (last_missed_day + 1) * DAY)
+    assert ("Skipping the missed runs" in caplog.text) is (run_count == 1)
+
+
+def test_runs_of_frequent_job_within_default_grace_time_all_happen(
+    pair: tuple[SteppedScheduler, SteppedScheduler],
+) -> None:
+    pair[0].add_job(work, "interval", seconds=0.25, start_date=START, id="often", coalesce=False)
+    pair[0].step(START + timedelta(seconds=60.1))
+    assert len(runs) == 4
+
+
+@pytest.mark.parametrize(("flags", "run_count"), [({}, 4), ({"chose_default_grace": False}, 1)])
+def test_grace_time_of_none_counts_as_chosen_in_jobs_of_0_9_but_not_of_0_10(
+    pair: tuple[SteppedScheduler, SteppedScheduler], flags: dict[str, bool], run_count: int
+) -> None:
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(raftkv.contrib.apscheduler, "_get_job_state", lambda job: job.__getstate__() | flags)
+        add_daily(pair[0], coalesce=False, misfire_grace_time=None)
+    pair[0].step(START + 3 * DAY + HOUR)
+    assert len(runs) == run_count
+
+
 def test_other_job_store_of_scheduler_keeps_default_grace_time(client: Client) -> None:
     scheduler = SteppedScheduler(**options(client))
     scheduler.add_jobstore(MemoryJobStore(), "other")
