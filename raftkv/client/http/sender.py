@@ -181,12 +181,14 @@ class RequestSender:
             # Cancel the call, because a call that is reported as unsent must not be sent later.
             call.close()
         if isinstance(result, RestFallbackRequired):
+            self.websockets.record_declined_call(request, endpoint)
             attempt.timeout_s = deadline - self.runtime.time()
             attempt.request = result.to_rest_request(request)
             return await self.send_attempt(attempt)
         if not isinstance(result, BufferedResponse):
             self.endpoints.record_failure(endpoint, result)
             return _to_client_error(result, request, endpoint)
+        self.websockets.record_carried_call(request, endpoint)
         if self.record_response_and_check_success(request, result):
             return result
         if isinstance(error := parse_error_response(result), NoQuorum | TimedOut):

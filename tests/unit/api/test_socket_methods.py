@@ -1,11 +1,14 @@
 """Tests that a WebSocket only carries the methods that its client can also send over HTTP."""
 
+import asyncio
 from collections.abc import Iterator
 from contextlib import closing
+from unittest import mock
 
 import pytest
 
 from raftkv import AsyncClient
+from raftkv.api.http.socket_methods import SocketMethodRegistry, SocketMethods
 from raftkv.protocol.packed_headers import SOCKET_ID_HEADER
 from raftkv.protocol.socket_messages import STATUS_USE_REST
 from tests.support.api.call_socket import RawCallSocket
@@ -104,3 +107,46 @@ async def test_client_sends_only_first_write_of_each_method_over_http(loop: Memo
             assert (await client.increment("n")).value == count
             await client.delete("k")
         assert relay.requests == ["PUT /v1/kv/k", "POST /v1/txn", "DELETE /v1/kv/k"]
+
+
+@pytest.mark.slow
+async def test_client_rarely_offers_writes_to_socket_that_declines_them_until_it_carries_one(
+    loop: MemoryLoop,
+) -> None:
+    async with (
+        RestNode(loop) as node,
+        ClientRelay(node.port) as relay,
+        AsyncClient(relay.url, learn=False) as client,
+    ):
+        await relay.warm_up(lambda: client.get("k"))
+        with (
+            # As if the balancer sent each plain write to another node.
+            mock.patch.object(SocketMethodRegistry, "unlock", return_value=True),
+            mock.patch.object(
+                SocketMethods, "decline_call", autospec=True, side_effect=SocketMethods.decline_call
+            ) as decline_call,
+        ):
+            for _ in range(100):
+                await client.put("k", "v")
+            assert decline_call.call_count < 20
+            assert (await client.get("k")).version == 100
+            assert set(relay.requests) == {"PUT /v1/kv/k"}, "reads stay on the socket"
+
+        await relay.warm_up(lambda: client.put("k", "v"))
+        for _ in range(40):
+            await client.put("k", "v")
+        assert relay.requests == []
+
+
+@pytest.mark.slow
+async def test_concurrent_first_writes_that_are_all_declined_move_to_socket(loop: MemoryLoop) -> None:
+    async with (
+        RestNode(loop) as node,
+        ClientRelay(node.port) as relay,
+        AsyncClient(relay.url, learn=False) as client,
+    ):
+        await relay.warm_up(lambda: client.get("k"))
+        for _ in range(3):
+            relay.requests.clear()
+            await asyncio.gather(*(client.put("k", "v") for _ in range(40)))
+        assert relay.requests == []

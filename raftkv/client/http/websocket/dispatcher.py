@@ -7,7 +7,8 @@ A *call* is one request and its response on a WebSocket, or *socket* for short.
   the limit on concurrent REST requests may use a socket.
 - No call waits for a socket to open. A node *offers* a socket with a header in its REST response to an
   eligible request. The socket is opened if another eligible request follows soon.
-- A node declines a socket's writes until one with the same method has been resent to it over REST.
+- A node declines a socket's writes until one with the same method has been resent to it over REST. A load
+  balancer may never let that happen, so after many declined writes in a row, only a few are still offered.
 - A socket is bound to the credentials and certificate with which it was opened, so it is replaced when they
   change.
 - A socket stays connected to one node, even behind a load balancer, so it is *retired* if that node has no
@@ -51,6 +52,11 @@ OPEN_FAILURE_BACKOFF_S = 60.0
 
 # After ``WebSocketDispatcher.retire_and_back_off``, no socket is opened for this long.
 _RETIREMENT_BACKOFF_S = 1.0
+
+# After this many declined writes in a row with one method, an endpoint's sockets only get one in
+# ``_PROBE_INTERVAL_WRITES``. That is a prime, so that the probes don't keep in step with a load balancer.
+_MAX_DECLINED_WRITES = 16
+_PROBE_INTERVAL_WRITES = 31
 
 # Lowercase, like the header names in a ``BufferedResponse``.
 _SOCKET_OFFER_HEADER = SOCKET_OFFER_HEADER.lower()
@@ -176,6 +182,9 @@ class WebSocketDispatcher:
 
         # By endpoint, the earliest time at which a socket may be opened.
         self._backoff_until: dict[str, float] = {}
+
+        # By endpoint and method, the writes that were declined or withheld since a socket last carried one.
+        self._missed_write_counts: dict[tuple[str, str], int] = {}
         self._is_closed = False
         if enabled:
             transport.preload_websocket_module()
@@ -202,6 +211,8 @@ class WebSocketDispatcher:
         # Only tests set an allowlist. The REST path raises the error for a disallowed endpoint.
         if allowed_endpoints.allowlist is not None and not allowed_endpoints.is_allowed(endpoint):
             return None
+        if self._missed_write_counts and self._should_withhold(request, endpoint):
+            return None
         target = build_request_target(request, timeout_params)
         headers = (
             request.headers
@@ -224,6 +235,23 @@ class WebSocketDispatcher:
         if call is None:
             self._open_socket_if_offered(endpoint, credentials, cluster_id, cached=cached)
         return call
+
+    def record_declined_call(self, request: Request, endpoint: str) -> None:
+        count = self._missed_write_counts.get((endpoint, request.method), 0)
+        if request.method != "GET" and count < _MAX_DECLINED_WRITES:
+            self._missed_write_counts[endpoint, request.method] = count + 1
+
+    def record_carried_call(self, request: Request, endpoint: str) -> None:
+        if self._missed_write_counts:
+            self._missed_write_counts.pop((endpoint, request.method), None)
+
+    def _should_withhold(self, request: Request, endpoint: str) -> bool:
+        """Return whether a socket would probably decline the request. If so, count it, for the next probe."""
+        count = self._missed_write_counts.get((endpoint, request.method), 0)
+        if count < _MAX_DECLINED_WRITES:
+            return False
+        self._missed_write_counts[endpoint, request.method] = count + 1
+        return count % _PROBE_INTERVAL_WRITES != 0
 
     def _open_socket_if_offered(
         self, endpoint: str, credentials: Credentials, cluster_id: str, *, cached: _CachedPool | None
@@ -259,7 +287,7 @@ class WebSocketDispatcher:
 
     def reopen(self) -> None:
         """Make the dispatcher usable again after ``close``. This opens no socket."""
-        self._pools, self._offered_at_s, self._backoff_until = {}, {}, {}
+        self._pools, self._offered_at_s, self._backoff_until, self._missed_write_counts = {}, {}, {}, {}
         self._is_closed = False
 
     async def close(self) -> None:
