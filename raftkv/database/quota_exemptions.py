@@ -5,14 +5,15 @@ therefore exceed the quota by a few percent. ``QuotaExemptionKind`` lists them. 
 docs/operations/cluster.md.
 """
 
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from contextlib import contextmanager
 from enum import IntEnum
 from typing import NamedTuple, assert_never
 
 from raftkv.base.text import format_size
-from raftkv.database.types import KEY_OVERHEAD_BYTES, LEASE_OVERHEAD_BYTES, Quota
+from raftkv.database.types import Quota
 from raftkv.errors import QuotaExceeded
+from raftkv.protocol.quota import KEY_OVERHEAD_BYTES, LEASE_ID_BYTES, LEASE_OVERHEAD_BYTES, count_row_bytes
 from raftkv.state_machine.commands.commands import (
     BatchCommand,
     Compact,
@@ -37,6 +38,7 @@ from raftkv.state_machine.commands.operations import (
     GetRange,
     Increment,
     Put,
+    PutKeepingTtl,
     Touch,
     Txn,
 )
@@ -44,7 +46,7 @@ from raftkv.state_machine.engine.etcd.state import ACCOUNTS_CHANGED_MARKER
 from raftkv.state_machine.engine.state import MachineState
 from raftkv.state_machine.store.fair_share import NO_USER
 from raftkv.state_machine.store.locks import ELECTION, LOCK
-from raftkv.state_machine.store.row import pack_row, unpack_lease_id
+from raftkv.state_machine.store.row import unpack_lease_id
 
 # Exemption limits are computed as if the quota were at least this large.
 _MIN_QUOTA_BYTES = 16 << 20
@@ -127,7 +129,7 @@ class QuotaExemptionPolicy:
             )
             if exemption is None and _is_lock_request(command):
                 return QuotaExemptWrite(
-                    QuotaExemptionKind.LEASES_AND_WAITERS, self._estimate_stored_bytes(command)
+                    QuotaExemptionKind.LEASES_AND_WAITERS, self._estimate_growth_bytes(command)
                 )
             return exemption
         # Every change of users, roles or tokens includes the marker write ``ACCOUNTS_CHANGED_MARKER``.
@@ -137,7 +139,7 @@ class QuotaExemptionPolicy:
         strictest_kind = min(_iter_claim_and_lease_exemptions(command), default=None)
         if strictest_kind is None:
             return None
-        return QuotaExemptWrite(strictest_kind, self._estimate_stored_bytes(command))
+        return QuotaExemptWrite(strictest_kind, self._estimate_growth_bytes(command))
 
     def observe_size_and_check_limit(self, write: QuotaExemptWrite, user: str) -> bool:
         """Record the full store's size, and return whether ``write`` is within its exemption's limit."""
@@ -200,13 +202,9 @@ class QuotaExemptionPolicy:
                 if existing_bytes:
                     freed_bytes_by_key[operation.key] = existing_bytes
         freed_keys = frozenset(freed_bytes_by_key)
-        freed_overhead_bytes = self._overhead_charged_to_quota(KEY_OVERHEAD_BYTES) * len(freed_keys)
-        freed_overhead_bytes += self._next_key_ttl_bytes * sum(map(self._has_key_ttl, freed_keys))
-        freed_bytes = sum(freed_bytes_by_key.values()) + freed_overhead_bytes
-
-        growth_bytes = self._estimate_stored_bytes(txn) - freed_bytes
-        if not self._next_key_ttl_bytes:
-            # The estimate has omitted the leases, but only the first ones may be free.
+        growth_bytes = self._estimate_growth_bytes(txn, freed_keys)
+        if not self._quota.key_ttl_bytes(self._machine.leases.key_ttl_count + 1):
+            # The next TTLs seem free, but in-flight writes may take them.
             growth_bytes += lease_bytes
         unused_quota_bytes = max(0, self._quota.limit_bytes - self._used_bytes - self._pending_growth_bytes)
         if growth_bytes <= unused_quota_bytes:
@@ -236,45 +234,66 @@ class QuotaExemptionPolicy:
             if isinstance(operation, Put) and operation != ACCOUNTS_CHANGED_MARKER
         ]
         # An empty value isn't an account, but the flag that turns on authentication.
-        growth_bytes = sum(
-            _estimate_row_bytes(put.key, put.value) - self._existing_row_bytes(put.key)
-            for put in puts
-            if put.value
-        )
+        growth_bytes = sum(self._estimate_growth_bytes(put, {put.key}) for put in puts if put.value)
         return QuotaExemptWrite(QuotaExemptionKind.ACCOUNTS, growth_bytes) if growth_bytes > 0 else None
 
-    def _estimate_stored_bytes(self, command: RequestCommand) -> int:
-        """Estimate the bytes that all branches of ``command`` store, ignoring any data that they replace."""
+    def _estimate_growth_bytes(self, command: RequestCommand, freed_keys: Collection[bytes] = ()) -> int:
+        """Estimate how much ``command`` grows the store at most, if it deletes or replaces ``freed_keys``."""
+        parts = list(command.walk())
+        ttl_keys = {
+            part.key for part in parts if isinstance(part, Put | BoundedIncrement | Touch) and part.ttl_ms
+        }
+        key_overhead = self._overhead_charged_to_quota(KEY_OVERHEAD_BYTES)
+        freed_bytes = sum(size + key_overhead for size in map(self._existing_row_bytes, freed_keys) if size)
+
+        # A key's TTL is freed or reused, unless the key keeps it, or the command attaches a key to its lease.
+        kept_keys = {part.key for part in parts if isinstance(part, PutKeepingTtl)}
+        attached_leases = {part.lease for part in parts if isinstance(part, Put | Claim)}
+        ending_keys = ttl_keys.union(key for key in freed_keys if key not in kept_keys)
+        ended_count = sum(
+            self._has_unshared_key_ttl(key) and self._get_lease_id(key) not in attached_leases
+            for key in ending_keys
+        )
+        old_count = self._machine.leases.key_ttl_count
+        new_count = old_count + len(ttl_keys) - ended_count
+        ttl_bytes = self._quota.key_ttl_bytes(new_count) - self._quota.key_ttl_bytes(old_count)
+        return self._estimate_stored_bytes(command, ttl_keys) + ttl_bytes - freed_bytes
+
+    def _estimate_stored_bytes(self, command: RequestCommand, ttl_keys: Collection[bytes]) -> int:
+        """Estimate the bytes that all branches of ``command`` store, ignoring any data that they replace.
+
+        ``ttl_keys`` are the keys that may get a TTL. Their leases aren't included.
+        """
         key_overhead = self._overhead_charged_to_quota(KEY_OVERHEAD_BYTES)
         match command:
-            case Put(key=key, value=value, content_type=content_type, lease=lease, ttl_ms=ttl_ms):
-                lease_bytes = self._next_key_ttl_bytes if ttl_ms else 0
-                row_bytes = _estimate_row_bytes(key, value, content_type, is_leased=bool(lease or ttl_ms))
-                return row_bytes + key_overhead + lease_bytes
-            case BoundedIncrement() if command.ttl_ms:
-                return self._estimate_stored_bytes(
-                    Put(command.key, _LONGEST_INCREMENT_VALUE, ttl_ms=command.ttl_ms)
-                )
-            case Increment():
-                return _estimate_row_bytes(command.key, _LONGEST_INCREMENT_VALUE) + key_overhead
+            case Put(key=key):
+                lease = self._get_lease_id(key) if isinstance(command, PutKeepingTtl) else command.lease
+                is_leased = bool(lease) or key in ttl_keys
+                row_bytes = count_row_bytes(key, command.value, command.content_type, is_leased=is_leased)
+                return row_bytes + key_overhead
+            case Increment(key=key):
+                row_bytes = count_row_bytes(key, _LONGEST_INCREMENT_VALUE, is_leased=key in ttl_keys)
+                return row_bytes + key_overhead
             case Touch():
-                return self._next_key_ttl_bytes if command.ttl_ms else 0
+                gets_lease = command.ttl_ms and not self._get_lease_id(command.key)
+                return LEASE_ID_BYTES if gets_lease else 0
             case Claim():
                 # A claim stores one key: a marker next to the job or, if there is no job, an entry for the
                 # waiting worker. The job isn't known yet, so estimate with the first key in the range.
                 first_key = next((key for key, _ in self._store.iter_rows(command.start, command.end)), b"")
                 claim_key = first_key + CLAIM_SUFFIX
                 waiter_key = command.waiter_prefix + command.waiter
-                claim_bytes = _estimate_row_bytes(max(claim_key, waiter_key, key=len))
+                claim_bytes = count_row_bytes(max(claim_key, waiter_key, key=len), is_leased=True)
 
                 # A command that has no lease hands the job to a waiting worker. The *receipt*, a copy of the
                 # job, takes the place of that worker's key, so only its value counts.
                 job_copy_bytes = 0 if command.lease else MAX_RECEIPT_BYTES
                 return claim_bytes + key_overhead + job_copy_bytes
             case Txn():
-                return sum(map(self._estimate_stored_bytes, (*command.then, *command.otherwise)))
+                operations = (*command.then, *command.otherwise)
+                return sum(self._estimate_stored_bytes(operation, ttl_keys) for operation in operations)
             case BatchCommand():
-                return sum(map(self._estimate_stored_bytes, command.commands))
+                return sum(self._estimate_stored_bytes(part, ttl_keys) for part in command.commands)
             case GrantLease() | EtcdEnvelope(EtcdGrant()):
                 return self._overhead_charged_to_quota(LEASE_OVERHEAD_BYTES)
             case Get() | GetRange() | Delete() | DeleteRange() | PurgeKeyHistory() | Compact():
@@ -284,15 +303,14 @@ class QuotaExemptionPolicy:
             case _:
                 assert_never(command)
 
-    @property
-    def _next_key_ttl_bytes(self) -> int:
-        count = self._machine.leases.key_ttl_count
-        return self._quota.key_ttl_bytes(count + 1) - self._quota.key_ttl_bytes(count)
+    def _get_lease_id(self, key: bytes) -> int:
+        return 0 if (row := self._store.get_row(key)) is None else unpack_lease_id(row)
 
-    def _has_key_ttl(self, key: bytes) -> bool:
-        row = self._store.get_row(key)
-        lease = None if row is None else self._machine.leases.get(unpack_lease_id(row))
-        return lease is not None and lease.is_key_ttl
+    def _has_unshared_key_ttl(self, key: bytes) -> bool:
+        """Return whether ``key`` is the only key of a key TTL's lease, which therefore ends with it."""
+        lease_id = self._get_lease_id(key)
+        lease = self._machine.leases.get(lease_id)
+        return lease is not None and lease.is_key_ttl and self._store.count_leased_keys(lease_id) == 1
 
     def _existing_row_bytes(self, key: bytes) -> int:
         return 0 if (row := self._store.get_row(key)) is None else len(key) + len(row)
@@ -326,18 +344,6 @@ def _unwrap_single_txn(command: RequestCommand, adds_bytes: int) -> Txn | None:
             return txn if is_whole_batch else None
         case _:
             return None
-
-
-def _estimate_row_bytes(
-    key: bytes, value: bytes = b"", content_type: str | None = None, *, is_leased: bool = False
-) -> int:
-    """Return the size of a key plus its *row*: the stored value and metadata."""
-    # The metadata's size doesn't depend on the actual revisions or lease id.
-    lease = 1 if is_leased else 0
-    metadata = pack_row(
-        b"", create_revision=1, mod_revision=1, version=1, content_type=content_type, lease=lease
-    )
-    return len(key) + len(value) + len(metadata)
 
 
 def _iter_claim_and_lease_exemptions(command: RequestCommand) -> Iterator[QuotaExemptionKind]:

@@ -4,14 +4,8 @@ from dataclasses import dataclass
 from math import inf
 from typing import Any, NamedTuple, Protocol
 
-# The memory used per key, in addition to the bytes of the key and its row (the stored value and metadata).
-KEY_OVERHEAD_BYTES = 150
-
-# The memory used per lease, including the set of its keys.
-LEASE_OVERHEAD_BYTES = 600
-
-# This many keys with a TTL don't pay for their leases in a quota that ``--quota-bytes`` sets.
-FREE_KEY_TTLS = 200_000
+from raftkv.protocol.quota import FREE_KEY_TTLS, KEY_OVERHEAD_BYTES
+from raftkv.protocol.quota import LEASE_OVERHEAD_BYTES as LEASE_OVERHEAD_BYTES  # noqa: PLC0414
 
 
 class KeyExpiry(NamedTuple):

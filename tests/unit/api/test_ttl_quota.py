@@ -9,7 +9,8 @@ from typing import Any
 import pytest
 
 from raftkv.database import quota_exemptions, types
-from raftkv.database.types import LEASE_OVERHEAD_BYTES, Quota
+from raftkv.database.types import Quota
+from raftkv.protocol.quota import LEASE_OVERHEAD_BYTES
 from raftkv.state_machine.engine import txn
 from tests.support.api.accounts import ROOT_TOKEN, create_accounts
 from tests.support.api.node import RestNode

@@ -9,8 +9,8 @@ import pytest
 
 from raftkv.database.auth.permissions import Action, Permission
 from raftkv.database.quota_exemptions import QuotaExemptionKind
-from raftkv.database.types import KEY_OVERHEAD_BYTES, LEASE_OVERHEAD_BYTES
 from raftkv.errors import QuotaExceeded
+from raftkv.protocol.quota import KEY_OVERHEAD_BYTES, LEASE_OVERHEAD_BYTES
 from raftkv.state_machine.commands.commands import BatchCommand, EtcdEnvelope, GrantLease, RequestCommand
 from raftkv.state_machine.commands.etcd import EtcdGrant
 from raftkv.state_machine.commands.operations import Claim, Delete, Operation, Put, Txn

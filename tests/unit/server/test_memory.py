@@ -13,8 +13,9 @@ import pytest
 
 from raftkv.config import parse_cluster_members
 from raftkv.consensus.types import Index, Learner, Membership, NodeId
-from raftkv.database.types import KEY_OVERHEAD_BYTES, LEASE_OVERHEAD_BYTES, Quota
+from raftkv.database.types import Quota
 from raftkv.errors import Overloaded, QuotaExceeded
+from raftkv.protocol.quota import KEY_OVERHEAD_BYTES, LEASE_OVERHEAD_BYTES
 from raftkv.replica.interfaces import PeerView
 from raftkv.server import memory
 from raftkv.server.housekeeping import LeaderHousekeeper
