@@ -10,6 +10,7 @@ from raftkv.cli.output import escape_bytes, print_json_or_table
 from raftkv.cli.prefixes import KeyPrefixCommand, prefix_option
 from raftkv.cli.progress import show_progress_bar
 from raftkv.client.encoding import encode_bytes_field, encode_key
+from raftkv.protocol.quota import FREE_KEY_TTLS, KEY_OVERHEAD_BYTES, LEASE_OVERHEAD_BYTES, count_row_bytes
 
 
 @click.command("du", cls=KeyPrefixCommand)
@@ -37,12 +38,18 @@ def show_usage_by_prefix(
     """Show the number of keys, and their bytes, by prefix.
 
     The largest prefixes come first, and the total last. Each key is counted in only one line. The command
-    reads all keys that begin with PREFIX, and adds up the lengths of keys and values.
+    reads all keys that begin with PREFIX. BYTES is the length of keys and values. STORE BYTES, by which the
+    lines are sorted, is what the storage quota counts: it adds the overhead of keys, TTLs and leases.
     """
     if not delimiter:
         raise click.UsageError("--delimiter must not be empty.")
     key_counts = Counter[bytes]()
     sizes = Counter[bytes]()
+    row_sizes = Counter[bytes]()
+    # Each lease counts once, for its first key. Only a key's own TTL needs no id to ensure that.
+    lease_counts = Counter[bytes]()
+    ttl_counts = Counter[bytes]()
+    seen_leases: set[int] = set()
     with show_progress_bar("keys", None, output) as advance:
         for item in client.scan(prefix, at=at):
             key = encode_key(item.key)
@@ -51,16 +58,47 @@ def show_usage_by_prefix(
             directory = key[: len(key) - len(suffix)]
             key_counts[directory] += 1
             sizes[directory] += len(key) + len(item.value)
+            is_leased = item.lease is not None
+            row_sizes[directory] += count_row_bytes(key, item.value, item.content_type, is_leased=is_leased)
+            if item.ttl_s is not None:
+                ttl_counts[directory] += 1
+            elif item.lease is not None and item.lease not in seen_leases:
+                seen_leases.add(item.lease)
+                lease_counts[directory] += 1
             advance(1)
-    usage = [(directory, key_counts[directory], size_bytes) for directory, size_bytes in sizes.most_common()]
+    store_sizes = row_sizes + _count_overhead_bytes(client, key_counts, ttl_counts, lease_counts)
+    usage = [(name, key_counts[name], sizes[name], size) for name, size in store_sizes.most_common()]
     document = {
         "prefixes": [
-            {**encode_bytes_field("prefix", name), "keys": count, "bytes": size}
-            for name, count, size in usage
+            {**encode_bytes_field("prefix", name), "keys": count, "bytes": size, "store_bytes": store_size}
+            for name, count, size, store_size in usage
         ],
         "keys": key_counts.total(),
         "bytes": sizes.total(),
+        "store_bytes": store_sizes.total(),
     }
-    rows = [(str(size), str(count), escape_bytes(name) or "(no prefix)") for name, count, size in usage]
-    rows.append((str(sizes.total()), str(key_counts.total()), "(total)"))
-    print_json_or_table(document, output, ("bytes", "keys", "prefix"), rows, numbers=("bytes", "keys"))
+    rows = [
+        (str(size), str(count), escape_bytes(name) or "(no prefix)", str(store_size))
+        for name, count, size, store_size in usage
+    ]
+    rows.append((str(sizes.total()), str(key_counts.total()), "(total)", str(store_sizes.total())))
+    columns = ("bytes", "keys", "prefix", "store bytes")
+    print_json_or_table(document, output, columns, rows, numbers=("bytes", "keys", "store bytes"))
+
+
+def _count_overhead_bytes(
+    client: Client, key_counts: Counter[bytes], ttl_counts: Counter[bytes], lease_counts: Counter[bytes]
+) -> Counter[bytes]:
+    """Return what the cluster's kind of quota counts for each prefix, in addition to its keys and rows."""
+    status = client.status()
+    if "quota_bytes" in status and status.get("quota_member") is None:
+        # ``--quota-bytes`` only counts the TTLs beyond the free ones. Each prefix gets its share of those.
+        ttl_count = ttl_counts.total()
+        ttl_bytes = LEASE_OVERHEAD_BYTES * max(0, ttl_count - FREE_KEY_TTLS)
+        return Counter({name: ttl_bytes * count // ttl_count for name, count in ttl_counts.items()})
+    return Counter(
+        {
+            name: KEY_OVERHEAD_BYTES * count + LEASE_OVERHEAD_BYTES * (ttl_counts[name] + lease_counts[name])
+            for name, count in key_counts.items()
+        }
+    )
