@@ -14,7 +14,7 @@ PYTHON_VERSION = f"{sys.version_info.major}.{sys.version_info.minor}"
 
 
 class ReplaySpec(NamedTuple):
-    """A simulated run to replay. The text ``17:2,5@python3.11`` means seed 17 with only faults 2 and 5."""
+    """A simulated run to replay. The text ``17:2,5@python3.15`` means seed 17 with only faults 2 and 5."""
 
     seed: int
     # The numbers of the faults to inject, or None for all faults.

@@ -33,7 +33,8 @@ _FORBIDDEN_AUDIT_EVENTS = {
     "os.forkpty": "start a process",
     "os.posix_spawn": "start a process",
     "os.system": "start a process",
-    "threading.Thread.start": "start a thread",
+    "_thread.start_joinable_thread": "start a thread",
+    "_thread.start_new_thread": "start a thread",
 }
 
 # Only the thread that runs a unit test has the attribute ``violations``.
@@ -50,15 +51,6 @@ def _guard(event: str, arguments: object) -> None:
 
 
 sys.addaudithook(_guard)
-
-
-def _start_audited(thread: threading.Thread, start: Callable[..., None] = threading.Thread.start) -> None:
-    """Raise a custom audit event, because some releases of Python 3.11 have none for threads."""
-    sys.audit("threading.Thread.start")
-    start(thread)
-
-
-threading.Thread.start = _start_audited  # type: ignore[method-assign, assignment]
 
 
 @pytest.hookimpl(wrapper=True, trylast=True)

@@ -123,8 +123,6 @@ def _get_code_object(condition: Any) -> CodeType | None:
 def _always_returns_none(code: CodeType) -> bool:
     """Return whether every return instruction in the bytecode returns the constant None."""
     for previous, instruction in pairwise(dis.get_instructions(code)):
-        if instruction.opname == "RETURN_CONST" and instruction.argval is not None:
-            return False
         has_loaded_none = (
             previous.opname in ("LOAD_CONST", "LOAD_COMMON_CONSTANT") and previous.argval is None
         )

@@ -5,7 +5,8 @@ There are two mechanisms:
 - ``sandbox`` replaces functions such as ``time.time`` and ``os.urandom`` with fakes that take their results
   from the simulation (see ``_FAKES_BY_REAL_FUNCTION``). After ``from time import time``, a module has its own
   reference to the real function, so every loaded module is searched for such references.
-- An audit hook raises ``NotSimulated`` on real I/O. Guards do the same for threads and ``time.sleep``.
+  A name that is imported later, as by ``lazy from time import time``, gets the fake from its patched module.
+- An audit hook raises ``NotSimulated`` on real I/O and new threads. A fake does the same for ``time.sleep``.
 
 Both act only while a simulated event loop is running, so other threads are unaffected. A ``HostLoop`` is any
 simulated loop, and a ``ProgramLoop`` is one that runs the user's code rather than a raftkv node.
@@ -14,20 +15,21 @@ The sandbox is a testing aid, not a security boundary.
 """
 
 import asyncio
+import builtins
 import datetime
 import gc
+import importlib
 import os
 import random
 import socket
 import sys
 import sysconfig
-import threading
 import time
 import traceback
 import zoneinfo
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
-from functools import cache, partialmethod, update_wrapper
+from functools import cache, partial, partialmethod, update_wrapper
 from pathlib import Path
 from types import BuiltinMethodType, FunctionType, ModuleType
 from typing import Any
@@ -36,7 +38,12 @@ import raftkv
 from raftkv.client import forks
 from raftkv.sim.programs.host import USE_FAKE_HINT, USE_TASKS_HINT, HostLoop, ProgramLoop
 from raftkv.sim.programs.run import get_program_run
-from raftkv.sim.world.internals import LOOP_BINDING_METHOD, get_running_loop_or_none
+from raftkv.sim.world.internals import (
+    LOOP_BINDING_METHOD,
+    get_running_loop_or_none,
+    replace_builtin_method,
+    switch_loop,
+)
 
 _PACKAGE_PATH = f"{Path(raftkv.__file__).parent}{os.sep}"
 _STDLIB_PATH_PREFIXES = (sysconfig.get_path("stdlib") + os.sep, "<frozen")
@@ -64,6 +71,7 @@ _FORBIDDEN_AUDIT_EVENTS = {
     "socket.bind": 1,
     "socket.sendto": 1,
 }
+_THREAD_AUDIT_EVENTS = frozenset({"_thread.start_joinable_thread", "_thread.start_new_thread"})
 # I/O by these packages is allowed: they read source code or write diagnostics, which doesn't affect the
 # simulated program.
 _TOOLING_PACKAGES = frozenset(
@@ -96,7 +104,8 @@ def sandbox() -> Iterator[None]:
     _install_audit_hook()
     with ExitStack() as stack:
         stack.callback(random.setstate, random.getstate())
-        _patch_method(stack, threading.Thread, "start", _guard_thread_start)
+        for (cls, name), method in _CLASS_METHOD_REPLACEMENTS.items():
+            stack.enter_context(replace_builtin_method(cls, name, method))
         asyncio_primitive_base, get_loop_name = LOOP_BINDING_METHOD
         _patch_method(stack, asyncio_primitive_base, get_loop_name, _get_loop_without_binding_check)
         modules = [module for module in list(sys.modules.values()) if type(module) is ModuleType]
@@ -123,12 +132,12 @@ def _patch_method(stack: ExitStack, cls: type, name: str, wrapper: Callable[...,
 def _patch_library_module(stack: ExitStack, module: ModuleType) -> None:
     """Patch the real functions among the globals of a module that isn't user code."""
     real_functions = [
-        (name, value) for name, value in list(vars(module).items()) if id(value) in _LIBRARY_REPLACEMENTS
+        (name, value) for name, value in list(vars(module).items()) if id(value) in _REPLACEMENTS
     ]
     for name, function in real_functions:
         is_only_for_metrics = name == "perf_counter" and module.__name__.startswith("raftkv.")
         if not is_only_for_metrics:
-            patch(stack, module, name, _LIBRARY_REPLACEMENTS[id(function)])
+            patch(stack, module, name, _REPLACEMENTS[id(function)])
 
 
 def _patch_user_namespace(stack: ExitStack, owner: object, module_name: str) -> None:
@@ -166,9 +175,11 @@ def _patch_defaults_and_closure(stack: ExitStack, function: FunctionType) -> Non
 def _get_replacement_or_original(value: object) -> object:
     """Return the simulated replacement for ``value`` in user code, or ``value`` itself if there is none."""
     # A bound class method, such as ``datetime.now``, is a new object on each access, so its id is useless.
-    if type(value) is BuiltinMethodType and value.__self__ is datetime.datetime:
-        return getattr(_SimulatedDatetime, value.__name__)
-    return _USER_CODE_REPLACEMENTS.get(id(value), value)
+    if type(value) is BuiltinMethodType and any(
+        value.__self__ is cls and value.__name__ == name for cls, name in _FAKES_BY_CLASS_METHOD
+    ):
+        return getattr(value.__self__, value.__name__)
+    return _REPLACEMENTS.get(id(value), value)
 
 
 def _is_user_module(module: ModuleType) -> bool:
@@ -218,16 +229,16 @@ def _guard_time_sleep(loop: ProgramLoop, seconds: float) -> None:
     _real_time_sleep(seconds)
 
 
-def _guard_thread_start(thread: threading.Thread, real_start: Callable[[threading.Thread], None]) -> None:
-    """Reject ``threading.Thread.start`` in simulated code. Python 3.11 has no audit event for it."""
+def _guard_thread_start(function: object) -> None:
+    """Reject a thread in simulated code. For a ``threading.Thread``, ``function`` is one of its methods."""
     loop = get_running_loop_or_none()
     if isinstance(loop, ProgramLoop) and not _is_called_by_tooling():
-        if thread.name == "raftkv-client":
+        thread = getattr(function, "__self__", None)
+        if getattr(thread, "name", "") == "raftkv-client":
             loop.raise_not_simulated(
                 "The thread of raftkv.Client", "Use the process's client, which is an AsyncClient"
             )
         loop.raise_not_simulated("threading.Thread.start()", USE_TASKS_HINT)
-    real_start(thread)
 
 
 def _get_loop_without_binding_check(primitive: object, real_get_loop: Callable[[object], object]) -> object:
@@ -278,31 +289,26 @@ def _default_to_simulated_time(real: Callable[..., Any]) -> Callable[..., Any]:
     return lambda loop, seconds=None: real(_read_unix_time_s(loop) if seconds is None else seconds)
 
 
-class _SimulatedDatetimeMeta(type):
-    """Makes ``isinstance(value, _SimulatedDatetime)`` true for ordinary datetimes."""
-
-    def __instancecheck__(cls, instance: object) -> bool:
-        return isinstance(instance, datetime.datetime)
+def _fake_now(loop: HostLoop, cls: type[datetime.datetime], tz: datetime.tzinfo | None = None) -> object:
+    return cls.fromtimestamp(_read_unix_time_s(loop), tz)
 
 
-class _SimulatedDatetime(datetime.datetime, metaclass=_SimulatedDatetimeMeta):
-    """A replacement for ``datetime.datetime`` in user code, whose ``now`` reads the simulated clock.
+def _fake_utcnow(loop: HostLoop, cls: type[datetime.datetime]) -> object:
+    return cls.fromtimestamp(_read_unix_time_s(loop), datetime.UTC).replace(tzinfo=None)
 
-    A subclass is needed because the real class can't be patched. Calling it creates ordinary datetimes.
+
+def _import_outside_simulation(real: Callable[..., Any], loop: HostLoop, /, *args: Any, **kwargs: Any) -> Any:
+    """Import a module as if that had happened before the run. Lazy imports also get here, on first use.
+
+    Only one run executes the module's code. If that used the run's random numbers, a replay would differ.
     """
-
-    def __new__(cls, *args: Any, **options: Any) -> Any:
-        return datetime.datetime.__new__(
-            datetime.datetime if cls is _SimulatedDatetime else cls, *args, **options
-        )
-
-    @classmethod
-    def now(cls, tz: datetime.tzinfo | None = None) -> Any:
-        return datetime.datetime.fromtimestamp(time.time(), tz)
-
-    @classmethod
-    def utcnow(cls) -> Any:
-        return cls.now(datetime.UTC).replace(tzinfo=None)
+    random_state = random.getstate()
+    previous = switch_loop(None)
+    try:
+        return real(*args, **kwargs)
+    finally:
+        switch_loop(*previous)
+        random.setstate(random_state)
 
 
 # Each fake takes the simulated event loop as an extra first argument.
@@ -324,21 +330,29 @@ _FAKES_BY_REAL_FUNCTION: dict[Any, Callable[..., Any]] = {
     # A killed process must not run its ``finally`` blocks. ``internals.disable_coroutine_finalizers`` ensures
     # that, but only for coroutines created since the last collection, so collecting is disabled.
     gc.collect: lambda loop, generation=2: 0,
+    builtins.__import__: partial(_import_outside_simulation, builtins.__import__),
+    importlib.import_module: partial(_import_outside_simulation, importlib.import_module),
 }
 # Not available on Windows.
 if hasattr(time, "clock_gettime"):
     _FAKES_BY_REAL_FUNCTION[time.clock_gettime] = _fake_clock_gettime
-# A copy of the ``datetime`` module with the simulated class, for user code that has ``import datetime``.
-_SIMULATED_DATETIME_MODULE = ModuleType("datetime")
-vars(_SIMULATED_DATETIME_MODULE).update(vars(datetime), datetime=_SimulatedDatetime)
-# Both tables are keyed by the ``id`` of the real object. ``datetime`` is replaced only in user code.
-_LIBRARY_REPLACEMENTS: dict[int, object] = {
-    id(real): _SandboxedFunction(real, fake) for real, fake in _FAKES_BY_REAL_FUNCTION.items()
+    _FAKES_BY_REAL_FUNCTION[time.clock_gettime_ns] = lambda loop, clock: round(
+        _fake_clock_gettime(loop, clock) * 1e9
+    )
+# These methods read the clock in C. Replacing their classes instead would miss names that are imported during
+# a run, and would confuse libraries that recognize a class in an annotation.
+_FAKES_BY_CLASS_METHOD: dict[tuple[type, str], Callable[..., Any]] = {
+    (datetime.datetime, "now"): _fake_now,
+    (datetime.datetime, "utcnow"): _fake_utcnow,
+    (datetime.date, "today"): lambda loop, cls: cls.fromtimestamp(_read_unix_time_s(loop)),
 }
-_USER_CODE_REPLACEMENTS = {
-    **_LIBRARY_REPLACEMENTS,
-    id(datetime): _SIMULATED_DATETIME_MODULE,
-    id(datetime.datetime): _SimulatedDatetime,
+_CLASS_METHOD_REPLACEMENTS: dict[tuple[type, str], object] = {
+    (cls, name): classmethod(_SandboxedFunction(vars(cls)[name], fake))
+    for (cls, name), fake in _FAKES_BY_CLASS_METHOD.items()
+}
+# Keyed by the ``id`` of the real function.
+_REPLACEMENTS: dict[int, object] = {
+    id(real): _SandboxedFunction(real, fake) for real, fake in _FAKES_BY_REAL_FUNCTION.items()
 }
 
 
@@ -350,6 +364,8 @@ def _install_audit_hook() -> None:
 
 def _on_audit_event(event: str, arguments: tuple[Any, ...]) -> None:
     """Raise ``NotSimulated`` if the user's code performs real I/O. In-memory SQLite databases are allowed."""
+    if event in _THREAD_AUDIT_EVENTS:
+        _guard_thread_start(arguments[0])
     if event not in _FORBIDDEN_AUDIT_EVENTS:
         return
     loop = get_running_loop_or_none()

@@ -26,8 +26,8 @@ class Sim:
     - On SIGTERM, a process's handler from ``loop.add_signal_handler`` runs. Without one, its workers,
       schedules and ``run_as_leader`` shut down gracefully, and with neither, it exits as if killed. It always
       restarts. A ``signal.signal`` handler is never called.
-    - ``datetime.now()`` is only simulated in modules that import it at module level. A clock function that
-      was saved before the test returns the real time.
+    - A clock function that was saved before the test returns the real time. So do the clocks that a module
+      reads while it is imported, even if that happens during a run.
     - Processes can share an ``asyncio.Event`` or ``Queue``. But a killed process remains among a queue's
       waiters, and keeps any ``asyncio.Lock``. Put those into a fake service.
     - ``os.stat``, I/O in C extensions, and I/O on files and connections from before the test aren't detected.

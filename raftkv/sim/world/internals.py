@@ -9,7 +9,10 @@ import ctypes
 import gc
 import sys
 import sysconfig
+import uuid
 from asyncio import events, mixins, tasks
+from collections.abc import Iterator
+from contextlib import contextmanager
 from functools import cache
 from types import AsyncGeneratorType, CoroutineType, GeneratorType
 from typing import Any
@@ -23,6 +26,19 @@ LOOP_BINDING_METHOD = mixins._LoopBoundMixin, "_get_loop"
 _swap_current_task = tasks._swap_current_task  # type: ignore[attr-defined]
 
 _SUSPENDABLE_TYPES = frozenset({GeneratorType, CoroutineType, AsyncGeneratorType})
+
+# The globals of ``uuid`` at the start of a run.
+_INITIAL_UUID_STATE = {
+    # Versions 1, 6 and 7 never go back behind their previous timestamp.
+    "_last_timestamp": None,
+    "_last_timestamp_v6": None,
+    "_last_timestamp_v7": None,
+    "_last_counter_v7": 0,
+    # Versions 1 and 6 contain the machine's MAC address. This one is locally administered.
+    "_node": 0x02_00_00_00_00_01,
+    # The system's generator of version 1 reads the real clock.
+    "_generate_time_safe": None,
+}
 
 # The bit in an object's GC header that marks the object as finalized.
 _FINALIZED_BIT = 1
@@ -41,6 +57,32 @@ def switch_loop(
     if task is not None:
         _swap_current_task(loop, task)
     return previous_loop, previous_task
+
+
+@contextmanager
+def replace_builtin_method(cls: type, name: str, method: object) -> Iterator[None]:
+    """Within the block, replace a method of a class that is written in C, and so refuses ``setattr``."""
+    (namespace,) = gc.get_referents(vars(cls))
+    original = namespace[name]
+    namespace[name] = method
+    # The interpreter caches the results of attribute lookups, without owning a reference to them.
+    sys._clear_internal_caches()
+    try:
+        yield
+    finally:
+        namespace[name] = original
+        sys._clear_internal_caches()
+
+
+@contextmanager
+def isolate_uuid_state() -> Iterator[None]:
+    """Keep the UUIDs within the block independent of the machine, and of those before and after the block."""
+    saved = {name: vars(uuid)[name] for name in _INITIAL_UUID_STATE}
+    vars(uuid).update(_INITIAL_UUID_STATE)
+    try:
+        yield
+    finally:
+        vars(uuid).update(saved)
 
 
 def suppress_pending_task_warning(task: asyncio.Task[Any]) -> None:

@@ -1,5 +1,6 @@
 """Tests for the sandbox, which denies real files, sockets, threads and processes to simulated code only."""
 
+import _thread
 import asyncio
 import os
 import random
@@ -63,6 +64,7 @@ def spin() -> None:
         (lambda: socket.create_connection(("127.0.0.1", 1)), "getaddrinfo.*127.0.0.1"),
         (lambda: subprocess.run(["true"], check=True), "subprocess.Popen"),
         (lambda: threading.Thread().start(), "Thread.*create_task"),
+        (lambda: _thread.start_new_thread(int, ()), "Thread.*create_task"),
         (lambda: asyncio.to_thread(int), "to_thread"),
         (lambda: asyncio.open_connection("127.0.0.1", 1), "connection to 127.0.0.1:1"),
         (lambda: asyncio.create_subprocess_exec("true"), "create_subprocess_exec"),

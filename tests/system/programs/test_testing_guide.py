@@ -96,7 +96,7 @@ def test_printed_replay_command_reproduces_failure_in_another_process(tmp_path: 
     assert "leader" in [node.role for node in recorded.first_cluster.nodes.values()]
     if rewrite:
         PAGE.write_text(re.sub(r"(?s)(?<=```text\n).*?(?=\n```)", story, TEXT), encoding="utf-8")
-    elif sys.version_info[:2] == (3, 11):  # the version that generated the page's output
+    else:
         assert story in TEXT, "pytest --rewrite updates the page"
 
 

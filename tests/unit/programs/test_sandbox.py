@@ -1,16 +1,21 @@
 """Tests for the virtual clocks and seeded randomness of simulated code."""
 
 import asyncio
+import importlib
 import random
 import secrets
+import sys
 import time
 import uuid
 from dataclasses import dataclass, field
-from datetime import UTC, datetime
+from datetime import UTC, date, datetime
+from pathlib import Path
 from time import monotonic
 from typing import Any
+from unittest.mock import patch
 from zoneinfo import ZoneInfo
 
+import msgspec
 import pytest
 
 import raftkv
@@ -63,6 +68,96 @@ def test_random_values_and_start_time_are_determined_by_seed() -> None:
     run()
     assert drawn[:2] == drawn[2:]
     assert drawn[0].isdisjoint(drawn[1])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("generate", [uuid.uuid1, uuid.uuid6, uuid.uuid7, uuid.uuid8])
+def test_uuids_are_determined_by_seed(generate: Any) -> None:
+    drawn = []
+
+    @once
+    async def run(sim: Sim) -> None:
+        drawn.append((generate(), generate()))
+
+    run()
+    with patch("uuid.getnode", return_value=1):  # The real function may start a process.
+        generate()
+    run()
+    assert drawn[0] == drawn[1]
+    assert len(set(drawn[0])) == 2
+
+
+def test_uuid_after_run_has_real_time_even_if_simulated_time_was_later() -> None:
+    @once
+    async def run(sim: Sim) -> None:
+        with patch("time.time_ns", return_value=2**62):
+            uuid.uuid7()
+
+    run()
+    assert uuid.uuid7().time <= time.time() * 1000
+
+
+def read_calendar() -> list[date]:
+    return [date.today(), datetime.today().date(), datetime.now().date()]
+
+
+def test_calendar_is_simulated_only_during_run_even_in_code_that_python_has_optimized() -> None:
+    @once
+    async def run(sim: Sim) -> None:
+        for _ in range(5000):
+            assert read_calendar() == [date.fromtimestamp(time.time())] * 3
+        assert datetime.utcnow() == datetime.now(UTC).replace(tzinfo=None)
+        assert time.clock_gettime_ns(time.CLOCK_REALTIME) == time.time_ns()
+
+    first_day = min(min(read_calendar()) for _ in range(5000))
+    run()
+    assert all(first_day <= day <= date.fromtimestamp(time.time()) for day in read_calendar())
+
+
+@once
+async def test_libraries_recognize_datetime_class(sim: Sim) -> None:
+    assert type(msgspec.convert("2030-01-02T03:04:05", datetime)) is datetime
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "source",
+    [
+        "lazy from datetime import datetime\ndef read(): return datetime.now().timestamp()",
+        "lazy import datetime as dt\ndef read(): return dt.datetime.now().timestamp()",
+        "lazy from time import time\ndef read(): return time()",
+        "lazy import late\ndef read(): return late.datetime.now().timestamp()",
+        "lazy from late import datetime\ndef read(): return datetime.now().timestamp()",
+        "def read():\n from late import time\n return time()",
+        "from importlib import import_module\ndef read(): return import_module('late').time()",
+    ],
+)
+def test_first_run_equals_second_although_it_imports_clock(
+    source: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "late.py").write_text(
+        "import os, random\nfrom datetime import datetime\nfrom time import time\n"
+        "ID = os.urandom(8), random.random()"
+    )
+    (tmp_path / "program.py").write_text(source)
+    monkeypatch.syspath_prepend(tmp_path)
+    seen = []
+
+    @once
+    async def run(sim: Sim) -> None:
+        assert program.read() == pytest.approx(time.time(), abs=0.001)
+        seen.append((uuid.uuid4(), random.random()))
+
+    with patch.dict(sys.modules):
+        # Python doesn't defer the import of a name from a module that is already loaded.
+        del sys.modules["datetime"], sys.modules["time"]
+        program = importlib.import_module("program")
+    try:
+        run()
+        run()
+    finally:
+        sys.modules.pop("late", None)
+    assert seen[0] == seen[1]
 
 
 def test_is_user_file_accepts_test_module_and_rejects_raftkv_package() -> None:
