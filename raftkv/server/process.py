@@ -32,9 +32,16 @@ _GC_THRESHOLDS = (10_000, 1, 150)
 
 _FULL_GC_INTERVAL_S = 60.0
 
-# The periodic full collection is skipped above this object count. About half of that count is the program
-# itself, which ``gc.freeze`` excludes. Scanning the other half takes up to about 50 ms.
-_MAX_GC_OBJECTS = 600_000
+# The periodic full collection is skipped above this object count. About 400,000 objects are the program
+# itself, which ``gc.freeze`` excludes. Scanning the others takes up to about 100 ms, a third of the default
+# election timeout.
+_MAX_GC_OBJECTS = 1_000_000
+
+# Each stored key has two bytes objects: the key and its row (the encoded value and metadata). The collector
+# visits both, but they refer to nothing. Together they take about 80 ns, half as long as a costly object,
+# or 140 ns on an overloaded machine.
+_BLOCKS_PER_KEY = 2
+_GC_OBJECTS_PER_KEY = 0.5
 
 # A second signal within this time is ignored, because `timeout` sends its signal twice: to its child and to
 # the process group.
@@ -170,15 +177,12 @@ async def run_periodic_gc(count_keys: Callable[[], int]) -> None:
     Breaking the cycles would need aiohttp's private attributes, and wouldn't help against the next library
     that makes one. With many objects, a collection could pause the node long enough to cause an election.
     """
-    # Each stored key accounts for two bytes objects: the key and its row (the encoded value and metadata). Up
-    # to Python 3.13, the collector skips them, because it doesn't track a dict that contains only bytes.
-    unscanned_objects_per_key = 0 if gc.is_tracked({b"key": b"row"}) else 2
     while True:
         await asyncio.sleep(_FULL_GC_INTERVAL_S)
 
         # Estimate one object per memory block. With another allocator, as under PYTHONMALLOC=malloc, Python
         # reports no blocks at all, so the cost is unknown and the collection is skipped.
-        object_count = sys.getallocatedblocks() - unscanned_objects_per_key * count_keys()
+        object_count = sys.getallocatedblocks() - (_BLOCKS_PER_KEY - _GC_OBJECTS_PER_KEY) * count_keys()
         if 0 < object_count < _MAX_GC_OBJECTS:
             gc.collect()
 

@@ -1,13 +1,9 @@
-"""A sorted map from bytes to bytes that avoids long pauses for resizing and garbage collection.
+"""A sorted map from bytes to bytes that avoids long pauses for resizing.
 
 The keys are partitioned into *buckets*: key ranges with at most ``MAX_BUCKET_KEYS`` keys, located by binary
 search over their first keys. A bucket is a plain dict. It is sorted lazily on iteration, and stays sorted
-until a key is added. A single dict with a sorted list of keys would have two problems:
-
-- A growing dict is resized in one step, which takes 40 ms at 700,000 keys. Splitting a bucket takes half a
-  millisecond.
-- The garbage collector tracks lists, and visits all of their elements in every full collection. It doesn't
-  track a dict that contains only bytes (CPython 3.11 to 3.13).
+until a key is added. A single dict would be resized in one step, which takes 40 ms at 700,000 keys. Splitting
+a bucket takes half a millisecond.
 """
 
 from bisect import bisect_left, bisect_right
@@ -190,7 +186,7 @@ class OrderedRows:
         bucket = self._buckets[index]
         if not self._is_sorted[index]:
             # Rebuild the dict instead of caching a tuple of sorted keys. The garbage collector would visit
-            # every key of such a tuple before untracking it, which takes 70 ms for 700 new tuples.
+            # every key of such a tuple, too, which takes 70 ms for 700 new tuples.
             bucket = self._buckets[index] = {key: bucket[key] for key in sorted(bucket)}
             self._is_sorted[index] = True
         return bucket

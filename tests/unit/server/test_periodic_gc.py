@@ -25,21 +25,20 @@ def without_other_collections() -> Iterator[None]:
 
 
 @pytest.mark.parametrize(
-    ("objects", "keys", "visits_rows", "is_freed"),
+    ("objects", "keys", "is_freed"),
     [
-        pytest.param(320_000, 0, False, True, id="idle"),
-        pytest.param(2_320_000, 1_000_000, False, True, id="many keys"),
-        pytest.param(1_000_000, 0, False, False, id="many watches"),
-        pytest.param(340_000, 10_000, True, True, id="few keys on Python 3.14"),
-        pytest.param(2_320_000, 1_000_000, True, False, id="many keys on Python 3.14"),
-        pytest.param(0, 0, False, False, id="unknown number of objects"),
+        pytest.param(420_000, 0, True, id="idle"),
+        pytest.param(1_530_000, 500_000, True, id="half a million keys"),
+        pytest.param(1_720_000, 500_000, True, id="half a million keys and a large history"),
+        pytest.param(4_420_000, 2_000_000, False, id="two million keys"),
+        pytest.param(1_100_000, 0, False, id="many watches"),
+        pytest.param(0, 0, False, id="unknown number of objects"),
     ],
 )
 async def test_old_reference_cycle_is_freed_within_minute_unless_gc_could_be_slow(
-    objects: int, keys: int, visits_rows: bool, is_freed: bool, monkeypatch: pytest.MonkeyPatch
+    objects: int, keys: int, is_freed: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(sys, "getallocatedblocks", lambda: objects)
-    monkeypatch.setattr(gc, "is_tracked", lambda bucket: visits_rows)
     collecting = asyncio.create_task(run_periodic_gc(lambda: keys))
     for _ in range(2):
         connection = Connection()

@@ -2,7 +2,6 @@
 
 import gc
 import random
-import sys
 from itertools import pairwise, takewhile
 
 import pytest
@@ -144,16 +143,16 @@ def test_merged_bucket_iterates_in_key_order() -> None:
     ]
 
 
-@pytest.mark.skipif(sys.version_info >= (3, 14), reason="Not applicable: CPython 3.14 tracks every dict")
-def test_buckets_are_not_tracked_by_garbage_collector() -> None:
+def test_garbage_collector_visits_only_key_and_row_for_each_key() -> None:
+    """``run_periodic_gc`` estimates the duration of a collection from this."""
     rng = random.Random(1)
     rows = OrderedRows()
     for number in rng.sample(range(100_000), 5 * MAX_BUCKET_KEYS):
         rows.add(b"%06d" % number, b"row")
-    rows.remove(next(rows.iter_ascending(b""))[0])
-    assert not [bucket for bucket in rows.list_buckets() if gc.is_tracked(bucket)]
     assert len(list(rows.iter_ascending(b""))) == len(rows)
-    assert not [bucket for bucket in rows.list_buckets() if gc.is_tracked(bucket)], "put in order, too"
+    visited = gc.get_referents(*rows.list_buckets())
+    assert len(visited) == 2 * len(rows)
+    assert not any(map(gc.is_tracked, visited))
 
 
 def test_short_scan_sorts_only_bucket_that_it_reads() -> None:
