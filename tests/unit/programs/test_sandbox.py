@@ -148,14 +148,16 @@ def test_first_run_equals_second_although_it_imports_clock(
         assert program.read() == pytest.approx(time.time(), abs=0.001)
         seen.append((uuid.uuid4(), random.random()))
 
-    with patch.dict(sys.modules):
+    with monkeypatch.context() as hidden:
         # Python doesn't defer the import of a name from a module that is already loaded.
-        del sys.modules["datetime"], sys.modules["time"]
+        hidden.delitem(sys.modules, "datetime")
+        hidden.delitem(sys.modules, "time")
         program = importlib.import_module("program")
     try:
         run()
         run()
     finally:
+        del sys.modules["program"]
         sys.modules.pop("late", None)
     assert seen[0] == seen[1]
 
