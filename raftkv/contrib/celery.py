@@ -210,16 +210,18 @@ class RaftkvScheduler(Scheduler):  # type: ignore[misc]
         if _is_fixed_interval(entry) or last_run_offset == current_offset:
             zone = timezone(last_run_offset)
         entry.last_run_at = last_run_at.astimezone(zone)
-        original_nowfun = schedule.nowfun
+        original_nowfun, original_zone = schedule.nowfun, schedule.tz
         schedule.nowfun = lambda: now.astimezone(zone)
+        # A crontab converts both times to this zone.
+        schedule.tz = zone
         try:
             is_due, next_check_in_s = self.is_due(entry)
         except Exception:
-            # Like Celery 5.7's scheduler, continue with the other entries.
+            # Like Celery's own scheduler, continue with the other entries.
             logger.exception("Can't calculate the next run of %s. Correct its schedule", entry.name)
             return _ScheduleStatus(is_due=False, next_check_in_s=None)
         finally:
-            schedule.nowfun = original_nowfun
+            schedule.nowfun, schedule.tz = original_nowfun, original_zone
         return _ScheduleStatus(is_due, next_check_in_s)
 
     def _take_over_unsent_runs(self, entry: ScheduleEntry, markers: list[raftkv.Item]) -> None:

@@ -286,7 +286,10 @@ def test_beat_entries_with_names_over_key_size_limit_do_not_collide(beats: BeatH
 def test_impossible_crontab_is_logged_and_does_not_block_other_beat_entries(
     beats: BeatHarness, caplog: pytest.LogCaptureFixture
 ) -> None:
-    schedules = {"typo": crontab(0, 0, day_of_month=31, month_of_year=4), "report": DAY}
+    april_31 = crontab(0, 0, day_of_month=31, month_of_year=3)
+    # Celery's constructor would refuse this date.
+    april_31.month_of_year = {4}
+    schedules = {"typo": april_31, "report": DAY}
     entries = {name: {"task": name, "schedule": schedule} for name, schedule in schedules.items()}
     beats.tick(DAY, beats.start(beat_schedule=entries))
     assert len(beats.sent) == 1
