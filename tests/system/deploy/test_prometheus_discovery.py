@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
+from urllib.error import HTTPError
 from urllib.request import urlopen
 
 import pytest
@@ -48,6 +49,9 @@ def active_targets(address: str) -> list[dict[str, Any]]:
     try:
         with urlopen(f"http://{address}/api/v1/targets", timeout=DEADLINE_S) as response:
             return list(json.load(response)["data"]["activeTargets"])
+    except HTTPError as error:
+        error.close()
+        return []
     except OSError:
         return []
 

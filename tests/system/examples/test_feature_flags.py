@@ -1,7 +1,6 @@
 """Tests for examples/feature_flags.py with the real OpenFeature SDK."""
 
 import os
-import runpy
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -11,6 +10,7 @@ from openfeature import api
 from openfeature.client import OpenFeatureClient
 from openfeature.exception import ErrorCode
 
+from examples.feature_flags import RaftkvProvider
 from raftkv import Client
 from tests.support.examples.programs import EXAMPLES
 
@@ -21,7 +21,7 @@ PROGRAM = EXAMPLES / "feature_flags.py"
 def flags(raftkv_client: Client) -> Iterator[OpenFeatureClient]:
     for name, value in {"on": "true", "one": "1", "colour": "blue", "sizes": '{"s": 1}'}.items():
         raftkv_client.put(f"flags/{name}", value)
-    api.set_provider_and_wait(runpy.run_path(str(PROGRAM))["RaftkvProvider"](raftkv_client))
+    api.set_provider_and_wait(RaftkvProvider(raftkv_client))
     yield api.get_client()
     api.shutdown()
 
