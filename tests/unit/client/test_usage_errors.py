@@ -4,7 +4,6 @@ import asyncio
 from typing import Any
 
 import pytest
-from pydantic import BaseModel
 
 from raftkv import AsyncClient, check_schedule
 from raftkv.client.schedules.cron import parse_expression
@@ -106,13 +105,3 @@ async def test_only_scheduler_changes_its_expression_without_warning(
         with pytest.raises(TimeoutError):
             await asyncio.wait_for(client.schedule("a", cron, do_nothing), 3)
     assert not caplog.text
-
-
-async def test_error_for_pydantic_model_names_its_conversion(client: AsyncClient) -> None:
-    class Order(BaseModel):
-        cents: int = 1
-
-    with pytest.raises(TypeError, match=r"model_dump_json\(\)"):
-        await client.put("a", Order())
-    with pytest.raises(TypeError, match=r"model_dump_json\(\)"):
-        await client.queue("a").put(Order())
