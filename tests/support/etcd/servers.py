@@ -5,7 +5,7 @@ import re
 import shutil
 import subprocess
 from base64 import b64encode
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass
 from http.client import HTTPConnection, HTTPResponse
@@ -104,7 +104,9 @@ class GatewayClient:
 
 
 @contextmanager
-def run_etcd(directory: Path, version: str = "3.5", port: int | None = None) -> Iterator[GatewayClient]:
+def run_etcd(
+    directory: Path, version: str = "3.5", port: int | None = None, extra_options: Sequence[str] = ()
+) -> Iterator[GatewayClient]:
     server = GatewayClient(port or reserve_ports(1)[0])
     peer = f"http://127.0.0.1:{server.port + PEER_PORT_OFFSET}"
     options = (
@@ -112,7 +114,7 @@ def run_etcd(directory: Path, version: str = "3.5", port: int | None = None) -> 
         f"--listen-peer-urls={peer} --initial-advertise-peer-urls={peer} --initial-cluster=n1={peer} "
         "--heartbeat-interval=20 --election-timeout=1000 --bcrypt-cost=4 --max-txn-ops=3000 --unsafe-no-fsync"
     )
-    command = [find_etcd_binary("etcd", version), f"--data-dir={directory}", *options.split()]
+    command = [find_etcd_binary("etcd", version), f"--data-dir={directory}", *options.split(), *extra_options]
     with directory.with_suffix(".log").open("wb") as log, subprocess.Popen(command, stderr=log) as process:
         try:
             block_until(server.is_healthy)
