@@ -60,16 +60,17 @@ class S3Path:
         return False
 
     def is_file(self) -> bool:
-        """Return whether the object exists, and these credentials may read it."""
-        # A policy that only allows PATH/* denies access to PATH itself. Treat that as "not a file".
-        return bool(self._find_by_reading())
+        """Return whether the object exists, isn't empty, and these credentials may read it."""
+        # A policy that only allows PATH/* denies access to PATH itself. Some servers, such as SeaweedFS,
+        # serve a directory as an empty object, even after its files were deleted.
+        return bool(self._find_by_reading(min_bytes=1))
 
     def exists(self) -> bool:
         """Return whether the object is known to exist. Unlike ``Path.exists``, false for a directory."""
         return bool(self._find_by_reading_or_listing())
 
-    def _find_by_reading(self) -> bool | None:
-        """Return whether the object exists, or None if access is denied.
+    def _find_by_reading(self, *, min_bytes: int = 0) -> bool | None:
+        """Return whether the object exists with at least ``min_bytes``, or None if access is denied.
 
         S3 denies access to an existing object without the permission to read, and to a missing object without
         the permission to list.
@@ -77,7 +78,7 @@ class S3Path:
         with translate_store_errors(str(self)):
             try:
                 # Use GET, because a HEAD response has no body that would explain an error.
-                return bool(self.key and self.store.get(self.key).meta)
+                return bool(self.key) and self.store.get(self.key).meta["size"] >= min_bytes
             except PermissionDeniedError as error:
                 if is_archived_object_error(error):
                     return True

@@ -28,6 +28,7 @@ from raftkv.backup.continuous.retention import RetentionPeriodTracker
 from raftkv.backup.continuous.warning_throttle import WarningThrottle
 from raftkv.backup.errors import BackupError, DestinationFull, DestinationUnavailable, translate_node_errors
 from raftkv.backup.group_reader import GroupReader
+from raftkv.backup.locations import parse_location
 from raftkv.base.text import format_duration
 from raftkv.base.threads import run_in_daemon_thread
 from raftkv.client.retry_state import is_transient
@@ -260,6 +261,7 @@ class ContinuousBackup:
         with closing(_RemoteClusterSource(self._client, home.cluster_id, home.urls)) as home_source:
             self._run_startup_step_with_retries(home_source.check_backup_possible)
             chains = self._run_startup_step_with_retries(self._claim_bucket)
+            self._run_startup_step_with_retries(self._check_restore_finds_bucket)
             self._run_startup_step_with_retries(lambda: self._retention.initialize(self._retain_s))
             table = self._run_startup_step_with_retries(home_source.fetch_shard_table)
             self._reconcile_groups(table, chains)
@@ -344,6 +346,14 @@ class ContinuousBackup:
                 "A cluster that was restored or recreated needs a new path"
             )
         return chains
+
+    def _check_restore_finds_bucket(self) -> None:
+        """Raise ``BackupError`` if a restore would take the bucket's URL for a single backup."""
+        if parse_location(self._bucket.url).is_file():
+            raise BackupError(
+                f"{self._bucket.url} can't be used, because the server returns a file for that name, which a "
+                "restore would read instead. Nothing was copied. Move that file, or choose another path"
+            )
 
     def _reconcile_groups(self, table: ShardTable, chains: dict[str, BackupChain]) -> None:
         """Start and stop copy threads to match ``table``. A new group's chain is popped from ``chains``."""

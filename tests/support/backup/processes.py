@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import subprocess
 import sys
 from pathlib import Path
 from typing import Any
@@ -30,3 +31,24 @@ async def back_up_cluster(cluster: ProcessCluster, path: Path) -> dict[str, Any]
 async def restore_node(path: Path, node: HarnessNode, *options: object) -> dict[str, Any]:
     node_options = ("--data-dir", node.data_dir, "--id", node.name, "--cluster", node.cluster)
     return await run_raftkv_json("restore", path, *node_options, *options)
+
+
+def run_backup_until(text: str, *arguments: object, count: int = 1) -> str:
+    """Run a scheduled or continuous backup until it has printed ``text`` that often. Return its output."""
+    command = [sys.executable, "-m", "raftkv", "backup", *map(str, arguments), f"--timeout={DEADLINE_S}s"]
+    if "--follow" in arguments:
+        command.append(f"--stop-timeout={DEADLINE_S}s")
+    with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True) as process:
+        try:
+            assert process.stdout is not None
+            output = ""
+            while output.count(text) < count:
+                line = process.stdout.readline()
+                assert line, output
+                output += line
+            process.terminate()
+            output += process.stdout.read()
+            assert process.wait(DEADLINE_S) == 0, output
+            return output
+        finally:
+            process.kill()

@@ -19,6 +19,7 @@ from raftkv.backup.locations import parse_location
 from raftkv.backup.receipts import check_not_already_restored, write_restore_receipt
 from raftkv.backup.s3 import PART_BYTES
 from raftkv.backup.schedule import next_backup_path, run_backup_schedule
+from raftkv.backup.source import open_backup
 from raftkv.storage.segment import OwningNode
 from raftkv.storage.snapshot import SnapshotEncoder
 from tests.support.api.node import BACKUP_META, OWNER, RestNode
@@ -109,13 +110,14 @@ def test_single_backup_in_s3_is_saved_verified_and_restored(node: RestNode, tmp_
 
 
 @pytest.mark.usefixtures("s3")
-def test_file_larger_than_s3_part_size_uploads_and_downloads_intact(tmp_path: Path) -> None:
+def test_file_larger_than_s3_part_size_uploads_and_downloads_intact() -> None:
     data = os.urandom(PART_BYTES + 1000)
     url = f"{BUCKET}/large"
     with open_destination(url) as sink:
         sink.write(data)
-    backup.extract(url, tmp_path / "copy")
-    assert (tmp_path / "copy").read_bytes() == data
+    with open_backup(url, None, None) as downloaded:
+        downloaded.file.seek(0)
+        assert downloaded.file.read() == data
 
 
 @pytest.mark.usefixtures("s3")

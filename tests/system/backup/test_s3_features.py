@@ -19,9 +19,11 @@ from raftkv.backup.continuous.bucket import BackupBucket
 from raftkv.backup.errors import DestinationUnavailable
 from raftkv.backup.s3_path import S3Path
 from raftkv.backup.schedule import rotate_backups, run_backup_schedule
+from raftkv.testing import LocalCluster
 from tests.support.api.node import RestNode
 from tests.support.backup.commands import run_cli
 from tests.support.backup.files import SAMPLE_KEY_COUNT
+from tests.support.backup.processes import run_backup_until
 from tests.support.s3 import BUCKET, use_s3_at
 from tools.harness.waiting import DEADLINE_S
 
@@ -398,8 +400,37 @@ def test_empty_object_is_never_restored_and_displaces_no_backup(
     restore = "restore", url, "--id", "n1", "--cluster", "n1=127.0.0.1:1", "--data-dir", str(tmp_path)
     for command in (("snapshot", "verify", url), restore):
         refused = run_cli(*command)
-        assert (refused.exit_code, "ends within its header" in refused.stderr) == (1, True)
+        assert (refused.exit_code, "has no backup" in refused.stderr) == (1, True)
     assert not list(tmp_path.iterdir())
+
+
+@pytest.mark.parametrize("content", [b"", b"a note", "truncated"])
+def test_extract_copies_only_an_intact_backup(
+    server: Server, node: RestNode, tmp_path: Path, content: bytes | str
+) -> None:
+    assert run_cli("backup", OBJECT, "--endpoints", node.url).exit_code == 0
+    server.objects["other"] = content if isinstance(content, bytes) else server.objects["one"][:-1]
+    # A directory of the same name doesn't hide a backup.
+    server.objects["one/note"] = b"text"
+    assert run_cli("snapshot", "extract", f"{BUCKET}/other", tmp_path / "other").exit_code == 1
+    assert run_cli("snapshot", "extract", OBJECT, tmp_path / "one").exit_code == 0
+    assert [path.read_bytes() for path in tmp_path.iterdir()] == [server.objects["one"]]
+
+
+def test_continuous_backup_refuses_name_at_which_a_restore_finds_a_file(
+    server: Server, node: RestNode
+) -> None:
+    assert run_cli("backup", OBJECT, "--endpoints", node.url).exit_code == 0
+    refused = run_cli("backup", "--follow", OBJECT, "--endpoints", node.url)
+    assert (refused.exit_code, "a restore would read instead" in refused.stderr) == (1, True)
+    assert list(server.objects) == ["one", "one/owner.raftkv"]
+
+
+def test_continuous_backup_starts_if_it_may_only_read_below_its_name(server: Server) -> None:
+    server.find_refusal = lambda request: ACCESS_DENIED if request.name == "one" else None
+    with LocalCluster(1) as cluster:
+        run_backup_until("is up to date", "--follow", OBJECT, "--endpoints", cluster.endpoints)
+    assert backup.verify(OBJECT)["keys"] == 0
 
 
 def upload(kind: str, name: str) -> None:
@@ -513,3 +544,41 @@ def test_archived_backup_is_named_and_kept_while_others_rotate(server: Server, n
     with pytest.raises(BackupError, match=r"is archived.*Retrieve it"):
         backup.verify(f"{BUCKET}/{archived}")
     assert "already exists" in run_cli("backup", f"{BUCKET}/{archived}", "--endpoints", node.url).stderr
+
+
+def store_four_backups(server: Server, node: RestNode) -> list[str]:
+    assert run_cli("backup", OBJECT, "--endpoints", node.url).exit_code == 0
+    names = [f"raftkv-2026010{day}T000000Z.snap" for day in (1, 2, 3, 4)]
+    server.objects = dict.fromkeys(names, server.objects["one"])
+    return names
+
+
+@pytest.mark.parametrize(
+    "refusal",
+    [ACCESS_DENIED, (400, "KMS.DisabledException", "The key is disabled"), (500, "InternalError", "Lost")],
+)
+def test_backup_that_server_cannot_read_is_kept_while_others_rotate(
+    server: Server, node: RestNode, refusal: Refusal
+) -> None:
+    _, unreadable, _, newest = store_four_backups(server, node)
+    server.find_refusal = lambda request: refusal if request.name == unreadable else None
+    directory = S3Path.from_url(BUCKET)
+    warnings: list[str] = []
+    rotate_backups(directory, directory / newest, 1, warnings.append)
+    assert list(server.objects) == [unreadable, newest]
+    assert [f"({unreadable}) won't be deleted: unreadable" in warning for warning in warnings] == [True]
+
+
+def test_rotation_deletes_nothing_if_server_becomes_unavailable(server: Server, node: RestNode) -> None:
+    names = store_four_backups(server, node)
+    requested: set[str] = set()
+
+    def fail_from_second_backup_on(request: Handler) -> Refusal | None:
+        requested.add(request.name)
+        return SLOW_DOWN if names[1] in requested else None
+
+    server.find_refusal = fail_from_second_backup_on
+    directory = S3Path.from_url(BUCKET)
+    with pytest.raises(DestinationUnavailable):
+        rotate_backups(directory, directory / names[-1], 1, pytest.fail)
+    assert list(server.objects) == names
