@@ -90,10 +90,11 @@ class NestedTxnResult(ApiDocument):
 
 
 class OperationError(ApiDocument):
-    """The error of an operation that wasn't applied."""
+    """The error of an operation that wasn't applied. `key` is the counter of `out_of_bounds`."""
 
     code: ErrorCode
     detail: str
+    key: bytes | UnsetType = UNSET
 
 
 class OperationResponse(ApiDocument):
