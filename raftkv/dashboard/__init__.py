@@ -4,10 +4,11 @@ The files contain no cluster data. The page fetches its data from the REST API, 
 """
 
 import re
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from functools import cache
 from pathlib import Path
 from secrets import token_urlsafe
+from urllib.parse import urlsplit
 
 HeadersAndBody = tuple[dict[str, str], bytes]
 """The headers and body of an HTTP response."""
@@ -34,7 +35,7 @@ def extract_origins(urls: Iterable[str | None]) -> set[str]:
     return origins
 
 
-def render_page(path: str, origins: Iterable[str], script: str = "dashboard.js") -> HeadersAndBody:
+def render_page(path: str, origins: Collection[str], script: str = "dashboard.js") -> HeadersAndBody:
     """Render the HTML page for a request to ``path``.
 
     The Content Security Policy allows requests to ``origins`` and to the page's own origin. ``script`` is the
@@ -51,6 +52,9 @@ def render_page(path: str, origins: Iterable[str], script: str = "dashboard.js")
         "frame-ancestors 'none'"
     )
     headers = {"Content-Type": "text/html; charset=utf-8", "Content-Security-Policy": policy}
+    if any(urlsplit(origin).hostname not in _LOOPBACK_HOSTS for origin in origins):
+        # A page in the back/forward cache wouldn't learn of a sign-out on another site (see session.js).
+        headers["Cache-Control"] = "no-store"
     html = _load_static_files()["index.html"].decode().format(nonce=nonce, files=static_url, script=script)
     return _COMMON_HEADERS | headers, html.encode()
 

@@ -19,9 +19,10 @@ expect.set_options(timeout=DEADLINE_S * 1000)
 
 
 @contextmanager
-def chromium() -> Iterator[Browser]:
+def chromium(*, has_back_forward_cache: bool = False) -> Iterator[Browser]:
+    ignored = ["--disable-back-forward-cache"] if has_back_forward_cache else []
     with sync_playwright() as playwright:
-        yield playwright.chromium.launch(executable_path=CHROMIUM)
+        yield playwright.chromium.launch(executable_path=CHROMIUM, ignore_default_args=ignored)
 
 
 @contextmanager

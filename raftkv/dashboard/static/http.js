@@ -1,9 +1,9 @@
 // Low-level HTTP: sends a single request to a single node, with the signed-in user's credentials.
 
+import { session } from "./session.js";
+
 /** Base URL of the node that served this page. Behind a reverse proxy, it may include a path. */
 export const servingNodeUrl = new URL("..", import.meta.url).href.slice(0, -1);
-
-export const session = { authorization: sessionStorage.getItem("authorization"), cluster: null };
 
 /** A failed request. `status` is 0 if no response arrived. `code` and `outcome` are as in the REST API. */
 export class RequestError extends Error {

@@ -9,10 +9,11 @@
 import { KEYSPACE_END, getBytesField } from "./bytes.js";
 import { pollWhileVisible } from "./dom.js";
 import { EventLog } from "./events.js";
-import { send, servingNodeUrl, session, verifyClusterId } from "./http.js";
+import { send, servingNodeUrl, verifyClusterId } from "./http.js";
 import { parseLog } from "./log.js";
 import { findSides } from "./partition.js";
 import { analyzeRejections } from "./rejections.js";
+import { session } from "./session.js";
 
 const POLL_INTERVAL_MS = 500;
 const SILENCE_TIMEOUT_MS = 1500;

@@ -16,9 +16,10 @@ import {
   pollWhileVisible,
   setChildren,
 } from "./dom.js";
+import { dropAllDrafts, dropOwnDrafts } from "./drafts.js";
 import { healthBanner } from "./health.js";
-import { session } from "./http.js";
 import { cluster, reconnect, subscribe } from "./model.js";
+import { loadSession, session, signOut, storeCredentials } from "./session.js";
 
 const $ = (selector) => document.querySelector(selector);
 const root = document.documentElement;
@@ -30,7 +31,7 @@ let fragments = { shown: "", replacement: null };
 /** Change the query in the URL, without showing the view anew. */
 export function replaceQuery(query) {
   if (location.hash !== fragments.replacement) fragments.shown = location.hash;
-  history.replaceState(null, "", `${location.hash.split("?")[0]}?${query}`);
+  history.replaceState(history.state, "", `${location.hash.split("?")[0]}?${query}`);
   fragments.replacement = location.hash;
 }
 
@@ -83,11 +84,7 @@ export function startApp(views) {
     patchChildren(
       $("#account"),
       button("Theme", switchTheme),
-      !denied &&
-        user?.name && [
-          h("span", {}, user.name),
-          session.authorization && button("Sign out", () => signIn(null)),
-        ],
+      !denied && user?.name && [h("span", {}, user.name), session.authorization && button("Sign out", leave)],
     );
     const reloadNotice =
       needsReload &&
@@ -108,6 +105,23 @@ export function startApp(views) {
     if (!denied && (user || view.isIndependent)) view.show($("#view"), viewController.signal, parameters);
   }
 
+  function leave() {
+    dropOwnDrafts();
+    signOut();
+    reconnect();
+    draw();
+  }
+
+  /** A page that returns from the back/forward cache still has the credentials and data that it was left with. */
+  function resume() {
+    const { visit, authorization } = session;
+    loadSession();
+    if (visit === session.visit && authorization === session.authorization) return;
+    if (visit !== session.visit) dropAllDrafts();
+    reconnect();
+    draw();
+  }
+
   root.dataset.theme = localStorage.getItem("theme") ?? "";
   ignoreDoubleClicks();
   addEventListener(
@@ -121,6 +135,7 @@ export function startApp(views) {
     draw();
     $("#view").focus({ preventScroll: true });
   });
+  addEventListener("pageshow", ({ persisted }) => persisted && resume());
   subscribe(undefined, draw);
 }
 
@@ -131,22 +146,11 @@ function switchTheme() {
   localStorage.setItem("theme", (root.dataset.theme = isDark ? "light" : "dark"));
 }
 
-/** Store the credentials until the tab is closed, or clear them if `authorization` is null. */
-function storeCredentials(authorization) {
-  session.authorization = authorization;
-  if (authorization) sessionStorage.setItem("authorization", authorization);
-  else sessionStorage.removeItem("authorization");
-}
-
-function signIn(authorization) {
-  storeCredentials(authorization);
-  reconnect();
-}
-
 function signInForms(denied) {
   async function trySignIn(Authorization) {
     await request("/v1/overview", {}, { headers: { Authorization } });
-    signIn(Authorization);
+    storeCredentials(Authorization);
+    reconnect();
   }
   const input = (label, name, type, autocomplete) =>
     field(label, h("input", { name, type, autocomplete, required: "" }), { class: "wide" });

@@ -178,7 +178,7 @@ def create_admin_tokens(root: GatewayClient) -> list[dict[str, str]]:
     ],
     ids=["access", "operations", "rollback"],
 )
-def test_typed_text_survives_a_sign_in_and_is_shown_to_no_other_user(
+def test_typed_text_survives_an_expiry_but_no_sign_out_and_is_shown_to_no_other_user(
     page: Page, root: GatewayClient, view: str, labels: list[str]
 ) -> None:
     first, second = create_admin_tokens(root)
@@ -188,8 +188,9 @@ def test_typed_text_survives_a_sign_in_and_is_shown_to_no_other_user(
     for field in fields:
         field.fill("typed")
     root.send(f"/v1/tokens/{first['id']}", method="DELETE")
-    for token, text in ((TOKEN, ""), (second["token"], "typed")):
+    for token, text in ((TOKEN, ""), (second["token"], "typed"), (second["token"], "")):
         sign_in(page, token)
+        page.evaluate("(view) => (location.hash = view)", view)
         for field in fields:
             expect(field).to_have_value(text)
         click(page, "Sign out")
