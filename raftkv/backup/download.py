@@ -6,6 +6,9 @@ and shards.
 Backups never block shard moves, so a backup can miss a shard if the target group is read before the move and
 the source group after it. To make that unlikely, all snapshots are requested concurrently. If a shard is
 missed anyway, all parts are downloaded again.
+
+A cluster may have a later feature level than this release. That must not stop its backups, so such a snapshot
+is saved if its checksums hold.
 """
 
 import hashlib
@@ -17,8 +20,8 @@ from contextlib import ExitStack, closing, contextmanager, suppress
 from pathlib import Path
 from typing import IO, Any, cast
 
-from raftkv import Client, SnapshotDownload, Unreachable
-from raftkv.backup.errors import BackupError, translate_os_errors
+from raftkv import Client, ShardTable, SnapshotDownload, Unreachable
+from raftkv.backup.errors import BackupError, format_later_release_warning, translate_os_errors
 from raftkv.backup.file_systems import sync_directory
 from raftkv.backup.group_reader import GroupReader
 from raftkv.backup.locations import parse_location
@@ -63,7 +66,8 @@ def save(
 
     Returns:
         A summary of the backup, including its ``keys``, ``bytes`` and ``sha256``. For a sharded store,
-        ``groups`` describes each part.
+        ``groups`` describes each part. If the cluster has a later feature level than this release, only the
+        checksums are verified. Then ``warning`` says so, and ``keys`` is None.
 
     Raises:
         BackupError: The download was incomplete, or the backup can't be written.
@@ -186,18 +190,25 @@ def _save_unsharded_snapshot(
 ) -> dict[str, Any]:
     """Copy the snapshot to ``sink`` while verifying it, and return its description."""
     try:
-        verified = verify_snapshot(display_path, TeeReader(download, sink.write), download.keys, progress)
+        reader = TeeReader(download, sink.write)
+        verified = verify_snapshot(display_path, reader, download.keys, progress, accepts_later=True)
     except Unreachable as error:
         raise BackupError(f"{error}. No backup was made. Try again") from error
     except FatalNodeError as error:
         # The snapshot reader is shared with the server, so it reports invalid data as ``FatalNodeError``.
         raise BackupError(f"{download.endpoint} sent an incomplete backup: {error}") from error
+    if verified.later_format:
+        return _describe_later_backup(verified.later_format)
     if verified.group is not None:
         raise BackupError(
             f"{download.endpoint} sent only group {verified.group} of a sharded store, without the header "
             f"{SNAPSHOT_GROUP_HEADER}. No backup was made. Check that no proxy removes this header"
         )
     return verified.describe()
+
+
+def _describe_later_backup(later_format: str) -> dict[str, Any]:
+    return {"keys": None, "warning": format_later_release_warning(later_format)}
 
 
 # -- a sharded store -----------------------------------------------------------------------------------------
@@ -223,13 +234,14 @@ class _ShardedStoreDownloader:
     ) -> dict[str, Any]:
         """Download until the parts cover every shard, write the tar file, and return its description."""
         for _ in range(MAX_ATTEMPTS):
-            readers_by_group = self._discover_groups()
+            table = self._fetch_home_table()
+            readers_by_group = self._get_group_readers(table)
             with ExitStack() as stack:
                 files = {name: stack.enter_context(sink.create_temporary_file()) for name in readers_by_group}
                 try:
                     _download_all_groups(readers_by_group, consistency, files)
                 except (RaftkvError, BackupError) as error:
-                    if self._discover_groups() == readers_by_group:
+                    if self._get_group_readers(self._fetch_home_table()) == readers_by_group:
                         raise
 
                     # The groups have changed, so the error may be from a group that was just removed.
@@ -240,7 +252,7 @@ class _ShardedStoreDownloader:
                     for name, file in files.items()
                 ]
                 try:
-                    description = describe_sharded_backup([verify_part(part, progress) for part in parts])
+                    description = self._verify_parts(parts, table, progress)
                 except FatalNodeError as error:
                     raise BackupError(f"a group sent an incomplete backup: {error}") from error
                 except IncompleteBackupError as error:
@@ -253,13 +265,30 @@ class _ShardedStoreDownloader:
             "No backup was made. Check the groups with raftkv shards, and try again"
         )
 
-    def _discover_groups(self) -> dict[str, GroupReader]:
-        """Return a reader for each group that the home cluster lists. The initial cluster comes first."""
+    def _verify_parts(
+        self, parts: Sequence[BackupPart], earlier_table: ShardTable, progress: Progress | None
+    ) -> dict[str, Any]:
+        """Return the backup's description. Raises ``FatalNodeError`` and ``IncompleteBackupError``."""
+        verified = [verify_part(part, progress, accepts_later=True) for part in parts]
+        later_format = next((part.later_format for part in verified if part.later_format), None)
+        if later_format is None:
+            return describe_sharded_backup(verified)
+        # The parts don't reveal their shards, but a group drops a shard only after the table has changed.
+        if self._fetch_home_table().version != earlier_table.version:
+            raise IncompleteBackupError(
+                f"shards moved meanwhile, and only a later release can find them in parts with {later_format}"
+            )
+        return _describe_later_backup(later_format)
+
+    def _fetch_home_table(self) -> ShardTable:
         # Ask the initial cluster where the home cluster is, and then fetch the current table from there.
         initial_table = self._get_or_create_reader(self._initial_cluster_id, urls=()).fetch_shard_table()
         home = initial_table.group(initial_table.home)
         with _annotate_errors_with_group(home.name):
-            home_table = self._get_or_create_reader(home.cluster_id, home.urls).fetch_shard_table()
+            return self._get_or_create_reader(home.cluster_id, home.urls).fetch_shard_table()
+
+    def _get_group_readers(self, home_table: ShardTable) -> dict[str, GroupReader]:
+        """Return a reader for each group that the home cluster lists. The initial cluster comes first."""
         # False sorts before True, so the initial cluster comes first.
         groups = sorted(home_table.groups, key=lambda group: group.cluster_id != self._initial_cluster_id)
         if groups[0].cluster_id != self._initial_cluster_id:

@@ -55,3 +55,11 @@ def translate_node_errors() -> Iterator[None]:
     except FatalNodeError as error:
         error_class = BadArgument if _OPTION_PATTERN.search(str(error)) else BackupError
         raise error_class(str(error)) from error
+
+
+def format_later_release_warning(later_format: str) -> str:
+    """Return the warning for a backup that is saved, although this release can't read it."""
+    return (
+        f"the cluster has {later_format}. The backup is saved, but only its checksums are checked. Upgrade "
+        "raftkv here to check the rest, or to restore it"
+    )

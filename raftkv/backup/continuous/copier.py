@@ -78,6 +78,8 @@ class ClusterCopier:
         self._segment_written_at_s = -inf
         # Whether to store the next segment even if it is empty and the idle interval hasn't passed.
         self._is_segment_forced = False
+        # The cluster's feature level, once its log has been read.
+        self.feature_level = 0
 
         # Whether the backup has the snapshot and segments needed to restore the last copied entry.
         self.is_restorable = False
@@ -232,6 +234,7 @@ class ClusterCopier:
                 f"from the one in {self._bucket.url}. Were its disks rolled back? Keep this backup, and "
                 "start a new one at another path"
             )
+        self.feature_level = excerpt.feature_level
         idle_s = requested_at_s - self._segment_written_at_s
         if excerpt.entries or self._is_segment_forced or idle_s >= IDLE_SEGMENT_INTERVAL_S:
             # ``since_ms`` must be a time by which all earlier entries were committed. The excerpt's end time

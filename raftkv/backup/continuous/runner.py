@@ -26,7 +26,13 @@ from raftkv.backup.continuous.maintenance import MAINTENANCE_INTERVAL_S, BackupM
 from raftkv.backup.continuous.metrics import BackupMetrics
 from raftkv.backup.continuous.retention import RetentionPeriodTracker
 from raftkv.backup.continuous.warning_throttle import WarningThrottle
-from raftkv.backup.errors import BackupError, DestinationFull, DestinationUnavailable, translate_node_errors
+from raftkv.backup.errors import (
+    BackupError,
+    DestinationFull,
+    DestinationUnavailable,
+    format_later_release_warning,
+    translate_node_errors,
+)
 from raftkv.backup.group_reader import GroupReader
 from raftkv.backup.locations import parse_location
 from raftkv.base.text import format_duration
@@ -34,6 +40,7 @@ from raftkv.base.threads import run_in_daemon_thread
 from raftkv.client.retry_state import is_transient
 from raftkv.errors import BadRequest, RaftkvError
 from raftkv.replica.excerpt import CUSTOM_STATE_UNSUPPORTED
+from raftkv.state_machine.commands.feature_levels import FEATURE_LEVEL
 from raftkv.state_machine.engine.custom_chunks import is_custom_state_chunk
 from raftkv.storage.files import ReadableFile
 from raftkv.storage.snapshot import SnapshotReader
@@ -382,6 +389,7 @@ class ContinuousBackup:
     def _run_copy_loop(self, group: _GroupBackupState, chain: BackupChain) -> None:
         """Copy a group until the backup is complete. A removed group gets one last attempt."""
         has_reported_up_to_date = False
+        warned_level = FEATURE_LEVEL
         is_last_pass = False
         with closing(group.remote):
             while not is_last_pass and not self._final_writes_verified.is_set():
@@ -397,6 +405,11 @@ class ContinuousBackup:
                         # During shutdown, store a log segment even if it is empty, so that an idle group's
                         # restore point advances past the stop signal.
                         has_more_work = copier.copy_new_entries(force_segment=self._stop_requested.is_set())
+                    if copier.feature_level > warned_level:
+                        warned_level = copier.feature_level
+                        level_text = f"feature level {warned_level} (this release supports {FEATURE_LEVEL})"
+                        # Copying needs no command of that level, so this doesn't count as a failure.
+                        self._warning_throttle.warn(_GENERAL_TOPIC, format_later_release_warning(level_text))
 
                     is_up_to_date = (
                         group.is_restorable_to(pass_started_at_s) and not copier.is_snapshot_failing
