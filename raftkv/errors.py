@@ -9,6 +9,7 @@ changes of the store.
 """
 
 from enum import StrEnum
+lazy from base64 import b64decode
 
 
 class Outcome(StrEnum):
@@ -193,6 +194,16 @@ class OutOfBounds(RaftkvError):
     status = 409
     code = "out_of_bounds"
     title = "Counter would be out of bounds"
+
+    @property
+    def key(self) -> str | None:
+        """The counter's key. None if several such increments have the same first 150 bytes in their keys."""
+        key = self.extra.get("key")
+        if isinstance(encoded := self.extra.get("key_base64"), str):
+            key = b64decode(encoded)
+        if isinstance(key, bytes):
+            return key.decode(errors="surrogateescape")
+        return key if isinstance(key, str) else None
 
 
 class RevisionCompacted(RaftkvError):

@@ -1,10 +1,10 @@
 """``AsyncJob``: the public API of a delivered job."""
 
-import json
 from types import TracebackType
-from typing import Any, Self
+from typing import Any, Self, TypeForm, overload
 
 from raftkv.base.durations import Duration
+from raftkv.client.json_values import decode_json
 from raftkv.client.operations import Compare, CreateRevision, Operation
 from raftkv.client.queues.claimed_job import ClaimedJob, format_error_and_traceback
 from raftkv.client.results import OpResult
@@ -37,9 +37,23 @@ class AsyncJob:
         """The value as UTF-8 text."""
         return self.value.decode()
 
-    def json(self) -> Any:
-        """Return the value, parsed as JSON."""
-        return json.loads(self.value)
+    @overload
+    def json(self, /) -> Any: ...
+    @overload
+    def json[T](self, kind: TypeForm[T], /) -> T: ...
+    def json(self, kind: Any = None, /) -> Any:
+        """Decode the value as JSON.
+
+        Args:
+            kind: The type to validate and return, as for an item's ``json``.
+
+        Returns:
+            A value of that type. Without one, the result of ``json.loads``.
+
+        Raises:
+            ValueError: The value isn't JSON, or doesn't fit the type.
+        """
+        return decode_json(self.value, kind)
 
     @property
     def lost(self) -> bool:

@@ -169,7 +169,7 @@ class AsyncQueue:
         """Add a job.
 
         Args:
-            value: The payload: bytes, text, or a dict or list that is stored as JSON.
+            value: The payload: bytes, text, or a dict, list, dataclass or model that is stored as JSON.
             id: The job id, up to 200 characters. None generates an id.
             delay: Seconds until the job is due. None means no delay.
             at: The due time, instead of ``delay``. A past time means now. A naive datetime is local time.
@@ -197,12 +197,7 @@ class AsyncQueue:
             raise ValueError(f"if_duplicate must be 'ignore', 'raise' or 'replace', got {if_duplicate!r}")
         if if_duplicate == "replace" and id is None:
             raise ValueError("if_duplicate='replace' needs the id of the job to replace")
-        job_id = self._generate_job_id(idempotency_key, position=0) if id is None else validate_job_id(id)
-        document = {
-            "id": job_id,
-            **encode_job_value(encode_value(value)),
-            **_build_delivery_options(delay, at, priority),
-        }
+        job_id, document = self._build_job(value, id, delay, at, priority, idempotency_key=idempotency_key)
         if if_duplicate == "replace":
             document["if_duplicate"] = if_duplicate
         if writes or when:
@@ -625,6 +620,21 @@ class AsyncQueue:
                                 if cancellation_tracker.was_cancelled:
                                     await self._runtime.shield(_release_job_and_close_slot(job, slot))
                                 raise
+
+    def _build_job(
+        self,
+        value: Data,
+        id: str | None,
+        delay: Duration | None,
+        at: datetime | None,
+        priority: int,
+        *,
+        idempotency_key: str | None = None,
+    ) -> tuple[str, dict[str, Any]]:
+        """Return a new job's id, and its fields for a request."""
+        job_id = self._generate_job_id(idempotency_key, position=0) if id is None else validate_job_id(id)
+        options = _build_delivery_options(delay, at, priority)
+        return job_id, {"id": job_id, **encode_job_value(encode_value(value)), **options}
 
     def _generate_job_id(self, idempotency_key: str | None, position: int) -> str:
         """Return a random id, or derive it from ``idempotency_key`` so that a retry uses the same id.

@@ -10,6 +10,7 @@ Each of these modules imports only those in later rows:
 |---|---|
 | ``queue`` | how the parts are connected |
 | ``producer``, ``acks``, ``admin`` | put and replace; acknowledge; cancel, retry, clear and pause |
+| ``further_jobs`` | how jobs for other queues join a put or an acknowledgement |
 | ``finished`` | which jobs have ended, according to the archive |
 | ``claims`` | when a worker waits, and when it claims |
 | ``nacks`` | retry, dead letter or successor, and how much of an error fits |

@@ -27,6 +27,7 @@ from raftkv.features.queues.requests import (
     check_only_txn,
     extract_client_write_results,
     is_successful_txn,
+    join_further_jobs,
 )
 from raftkv.features.queues.transitions import DeliveryReceipt, merge
 from raftkv.state_machine.commands.operations import CLAIM_SUFFIX, Claim, Txn
@@ -49,12 +50,14 @@ class AckHandler:
         adds_bytes: int,
         request: QueueRequestContext,
         worker: TakeJobOptions | None = None,
+        *,
+        further_jobs: Txn | None = None,
     ) -> tuple[ClientWritesResult, TakeResult]:
         """Remove finished jobs, and atomically apply ``writes``, which add ``adds_bytes`` to the store.
 
         If ``worker`` is given, the same transaction claims up to as many jobs again, provided that one is
         available after at most a brief wait. Raises ``JobLost`` if any delivery has ended, or
-        ``ConditionFailed`` if the conditions of ``writes`` don't hold.
+        ``ConditionFailed`` if the conditions of ``writes``, or those of ``further_jobs``, don't hold.
         """
         if worker is None:
             self._executor.require_permissions(Action.WRITE)
@@ -62,6 +65,25 @@ class AckHandler:
             self._executor.authorize_worker(worker)
         if writes.then or writes.compares:
             self._executor.authorizer.authorize(writes)
+        if further_jobs is None:
+            result, next_delivery = await self._commit_ack(receipts, writes, adds_bytes, request, worker)
+        else:
+            all_writes, adds_bytes = join_further_jobs(writes, adds_bytes, further_jobs)
+            await self._executor.require_room_for_jobs(adds_bytes, request)
+            with self._executor.node_state.admission.reserve_bytes(adds_bytes):
+                result, next_delivery = await self._commit_ack(
+                    receipts, all_writes, adds_bytes, request, worker
+                )
+        return extract_client_write_results(result, writes), next_delivery
+
+    async def _commit_ack(
+        self,
+        receipts: Sequence[DeliveryReceipt],
+        writes: Txn,
+        adds_bytes: int,
+        request: QueueRequestContext,
+        worker: TakeJobOptions | None,
+    ) -> tuple[TxnResult, TakeResult]:
         transitions = self._executor.transitions
         sees_successor = any(map(self._has_changed_claim, receipts))
         end_delivery = transitions.ack_or_supersede if sees_successor else transitions.ack
@@ -82,7 +104,7 @@ class AckHandler:
                 next_delivery = await self._claims.deliver_or_dead_letter(
                     result, worker, request, len(receipts)
                 )
-        return extract_client_write_results(result, writes), next_delivery
+        return result, next_delivery
 
     def _has_changed_claim(self, receipt: DeliveryReceipt) -> bool:
         """Return whether this node knows that the delivery's job has got a successor."""

@@ -6,6 +6,7 @@ next request for a job promotes it, so nodes need no periodic work.
 """
 
 import asyncio
+from collections.abc import Sequence
 from contextlib import suppress
 
 from raftkv.database.auth.permissions import Action
@@ -22,9 +23,9 @@ from raftkv.features.queues.keys import (
     encode_priority_position,
     priority_position_range,
 )
-from raftkv.features.queues.requests import QueueRequestContext, unconditional_txn
+from raftkv.features.queues.requests import NewJob, QueueRequestContext, unconditional_txn
 from raftkv.features.queues.view import QueueView
-from raftkv.state_machine.commands.operations import Delete, Operation
+from raftkv.state_machine.commands.operations import Delete, Operation, Txn
 
 # The number of writes that a request waits for when it promotes due jobs.
 _MAX_PROMOTION_WRITES = 3
@@ -35,6 +36,20 @@ class JobOrdering:
 
     def __init__(self, executor: QueueExecutor) -> None:
         self._executor = executor
+
+    async def plan_additions(self, jobs: Sequence[NewJob], request: QueueRequestContext) -> list[Txn]:
+        """Place new jobs in the queue, and return the transaction that adds each."""
+        if any(job.priority and not job.delay_ms for job in jobs):
+            await self.catch_up_and_promote_jobs(request)
+        placed = [
+            job.place_at(self.allocate_position(job.priority, self.compute_delay_us(job))) for job in jobs
+        ]
+        return [self._executor.transitions.add(job) for job in placed]
+
+    def compute_delay_us(self, job: NewJob) -> int:
+        if job.due_at_ms is None:
+            return job.delay_ms * 1000
+        return job.due_at_ms * 1000 - self._executor.node_state.next_timestamp_us()
 
     def allocate_position(self, priority: int, delay_us: int) -> int:
         """Return a new job's position: the number in its key by which the queue is sorted."""

@@ -5,6 +5,8 @@ the dead letter under that id even before the move. Only a write that would over
 letter depends on the move.
 """
 
+import asyncio
+from collections.abc import Iterable
 from contextlib import suppress
 
 from raftkv.errors import RaftkvError
@@ -36,3 +38,12 @@ async def try_rename_dead_letter(
     """Like ``rename_dead_letter``, for a request that must succeed without it."""
     with suppress(RaftkvError):
         await rename_dead_letter(executor, job_id, request)
+
+
+async def try_rename_dead_letters(
+    executor: QueueExecutor, job_ids: Iterable[bytes], request: QueueRequestContext
+) -> None:
+    """Call ``try_rename_dead_letter`` for those of these new jobs whose id a dead letter has."""
+    store, prefix = executor.node_state.store, executor.keys.dead_letter_prefix
+    if dead_ids := [job_id for job_id in job_ids if store.get_row(prefix + job_id) is not None]:
+        await asyncio.gather(*(try_rename_dead_letter(executor, job_id, request) for job_id in dead_ids))

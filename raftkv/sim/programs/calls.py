@@ -12,6 +12,7 @@ Each ``_observe_...`` function receives the original function and its arguments,
 
 import asyncio
 import inspect
+import json
 import sys
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
@@ -20,7 +21,6 @@ from functools import cache, partial, wraps
 from itertools import tee
 from typing import Any
 
-from raftkv.client import transact
 from raftkv.client.async_client import AsyncClient
 from raftkv.client.calls.leases import AsyncKeptLease
 from raftkv.client.http.executor import RequestExecutor
@@ -29,7 +29,8 @@ from raftkv.client.locks.lock import BaseLock
 from raftkv.client.recipes import lifecycle
 from raftkv.client.recipes.partitions import AsyncPartitions
 from raftkv.client.requests import Request
-from raftkv.client.transact import AsyncTxnBuilder
+from raftkv.client.transact import reads, transaction
+from raftkv.client.transact.builder import AsyncTxnBuilder
 from raftkv.errors import Outcome, RaftkvError
 from raftkv.protocol.numbered_keys import SequencedKey, parse_sequenced_key
 from raftkv.sim.programs.faults import ProgramWrite
@@ -76,10 +77,11 @@ _IGNORED_METHODS = {
 _WORKER_METHODS = {"work", "schedule", "run_as_leader"}
 
 # The gets and commits of ``transact`` and ``update`` are recorded as if the program had made them.
-_TRANSACT_MODULE = transact.__name__
+_TRANSACT_MODULES = {reads.__name__, transaction.__name__}
 
 # Background lease requests are so frequent that they would draw most faults away from the program's steps.
 _LEASES_PATH = "/v1/leases"
+_QUEUES_PATH = "/v1/queues/"
 
 # The task whose current call triggers faults as a whole. A flag would be inherited by background tasks.
 _observed_task: ContextVar[object] = ContextVar("observed_task", default=None)
@@ -137,7 +139,9 @@ def _wrap_with_observer(method: Method, observer: Method) -> Method:
     def wrapper(*args: Any, **options: Any) -> Any:
         loop = get_running_loop_or_none()
         caller_module = str(sys._getframe(1).f_globals.get("__name__"))
-        is_from_library = caller_module.startswith("raftkv.client.") and caller_module != _TRANSACT_MODULE
+        is_from_library = (
+            caller_module.startswith("raftkv.client.") and caller_module not in _TRANSACT_MODULES
+        )
         is_internal_request = observer is _observe_request and is_from_library
         if not isinstance(loop, ProgramLoop) or is_internal_request:
             return method(*args, **options)
@@ -218,6 +222,8 @@ async def _observe_recipe_request(
     request_text = f"{request.method} {request.path}"
     is_write = request.is_write
     write_id = object()
+    if request.path.startswith(_QUEUES_PATH) and request.body:
+        run.history.record_attached_writes(json.loads(request.body).get("then", ()))
     await run.faults.maybe_inject_fault_around_request(process_loop)
     # An idle long poll would attract the faults that are aimed at other processes' commits.
     if is_write and not request.wait_s:

@@ -13,7 +13,7 @@ from math import inf
 from typing import Any
 
 from raftkv.client import operations, results
-from raftkv.client.encoding import encode_key, encode_value
+from raftkv.client.encoding import decode_bytes_field, encode_key, encode_value
 from raftkv.database import prefix_end
 from raftkv.errors import ConditionFailed, KeyNotFound, Outcome, RaftkvError
 from raftkv.sim.world.world import SimWorld
@@ -46,6 +46,7 @@ class CallHistory:
     def __init__(self, world: SimWorld) -> None:
         self._world = world
         self._calls: list[RecordedClientCall] = []
+        self._ranges_written_with_jobs: set[KeyRange] = set()
 
     def record_call(self, process: str, method: str, arguments: Mapping[str, Any]) -> RecordedClientCall:
         if isinstance(value := arguments.get("value"), dict | list):
@@ -58,10 +59,20 @@ class CallHistory:
         call.finished_at_s = self._world.now_ms / 1000
         call.result = result
 
+    def record_attached_writes(self, documents: Iterable[Mapping[str, Any]]) -> None:
+        """Untrack the keys that the ``then`` of a request to a queue may change."""
+        for document in documents:
+            ((kind, fields),) = document.items()
+            if kind == "txn":
+                self.record_attached_writes([*fields["then"], *fields["else"]])
+            elif kind != "get":
+                self._ranges_written_with_jobs.add(_parse_selected_range(fields))
+
     def to_operations(self) -> list[history.Operation]:
         """Convert the calls to the checker's operations, omitting invalid calls and untracked keys."""
         calls = [call for call in self._calls if not isinstance(call.result, TypeError | ValueError)]
         untracked = {key_range for call in calls for key_range in _find_untracked_ranges(call)}
+        untracked |= self._ranges_written_with_jobs
         untracked |= set(map(_single_key_range, _find_untracked_ttl_keys(calls)))
         recorded = []
         for call in calls:
@@ -102,6 +113,16 @@ def _single_key_range(key: str | bytes) -> KeyRange:
     start = encode_key(key)
     # Appending a zero byte gives the next possible key.
     return start, start + b"\0"
+
+
+def _parse_selected_range(fields: Mapping[str, Any]) -> KeyRange:
+    key, prefix, start, end = (
+        decode_bytes_field(fields, name) if {name, f"{name}_base64"} & fields.keys() else None
+        for name in ("key", "prefix", "start", "end")
+    )
+    if key is not None:
+        return _single_key_range(key)
+    return (start or b"", end) if prefix is None else (prefix, prefix_end(prefix))
 
 
 def _find_untracked_ranges(call: RecordedClientCall) -> Iterator[KeyRange]:

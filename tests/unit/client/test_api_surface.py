@@ -32,8 +32,8 @@ WITHOUT_TIMEOUT = {
     # These send no request.
     *("Client.close", "View.close", "View.stop", "Watch.close", "Watch.aclose"),
     *("SnapshotDownload.read", "SnapshotDownload.close"),
-    # It has the timeout of ``transact``.
-    "Transaction.get",
+    # These have the timeout of ``transact``.
+    *("Transaction.get", "Transaction.get_many", "Transaction.scan"),
 }
 
 # Arguments for all calls, by parameter name.

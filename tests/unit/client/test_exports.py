@@ -12,7 +12,8 @@ from raftkv.errors import RaftkvError
 @pytest.mark.parametrize("package", [raftkv, raftkv.testing])
 def test_every_exported_name_resolves_and_is_listed_by_dir(package: ModuleType) -> None:
     for name in package.__all__:
-        assert getattr(package, name).__name__ == name
+        export = getattr(package, name)
+        assert (export.name if name.isupper() else export.__name__) == name
         assert name in dir(package)
     assert not hasattr(package, "Nothing")
 

@@ -49,11 +49,24 @@ class JobSpec(ApiDocument, kw_only=True):
     at: Annotated[datetime, Meta(tz=True)] | UnsetType = UNSET
 
 
+class FurtherJob(JobSpec, kw_only=True):
+    """A job for any `queue`, which is added atomically with the rest of the request.
+
+    If its `id` is in use, the request fails with `condition_failed`, whose `duplicate` has the `queue` and
+    the `id`. In a sharded store, the queues must share a shard.
+    """
+
+    queue: str
+
+
+FurtherJobs = Annotated[list[FurtherJob], Meta(max_length=MAX_JOBS_PER_PUT)]
+
+
 class PutJobsRequest(JobSpec, kw_only=True):
     """One job, or several in `jobs`.
 
-    With conditions in `if` or operations in `then`, all jobs are added and the operations are applied, or
-    nothing is. In a sharded store, their keys must contain the queue's name in braces.
+    With conditions in `if`, operations in `then` or `further_jobs`, all jobs are added and the operations are
+    applied, or nothing is. In a sharded store, the keys must contain the queue's name in braces.
 
     If `if_duplicate` is `replace`, which needs one job with an `id`, the job is always added. It replaces the
     job and the dead letter with that id. A running job isn't stopped: the new one starts after its delivery.
@@ -63,6 +76,7 @@ class PutJobsRequest(JobSpec, kw_only=True):
     jobs: Annotated[list[JobSpec], Meta(min_length=1, max_length=MAX_JOBS_PER_PUT)] | UnsetType = UNSET
     compares: list[Comparison] = field(name="if", default_factory=list)
     then: list[OperationRequest] = field(default_factory=list)
+    further_jobs: FurtherJobs = field(default_factory=list)
 
 
 class PutJobResult(ApiDocument):
@@ -73,11 +87,15 @@ class PutJobResult(ApiDocument):
 
 
 class PutJobsResponse(ApiDocument):
-    """The jobs, and the operations' results. `results` is `null` if they were too large to store."""
+    """The jobs, and the operations' results. `results` is `null` if they were too large to store.
+
+    `further_ids` has the ids of any `further_jobs`. They were added if the `jobs` were.
+    """
 
     jobs: list[PutJobResult]
     results: list[OperationResponse] | None
     revision: NonNegativeInt
+    further_ids: list[str] | UnsetType = UNSET
 
 
 class RegisterWorkerRequest(ApiDocument, kw_only=True):
@@ -133,26 +151,30 @@ class FinishDeliveryRequest(ApiDocument, kw_only=True):
 class AckJobRequest(FinishDeliveryRequest, kw_only=True):
     """A request to acknowledge a job. The `then` operations are applied with it, if the `if` conditions hold.
 
-    With `next`, which needs a `lease`, the same write may take the next job. `also` has the receipts of
-    further jobs. All are acknowledged or none is, and `next` may take one more job for each.
+    So are the `further_jobs`. With `next`, which needs a `lease`, the same write may take the next job.
+    `also` has the receipts of other jobs. All are acknowledged or none is, and `next` may take one more job
+    for each.
     """
 
     also: Annotated[list[str], Meta(max_length=MAX_JOBS_PER_ACK - 1)] = field(default_factory=list)
     compares: list[Comparison] = field(name="if", default_factory=list)
     then: list[OperationRequest] = field(default_factory=list)
+    further_jobs: FurtherJobs = field(default_factory=list)
     next: TakeJobRequest | UnsetType = UNSET
 
 
 class AckJobResponse(ApiDocument):
     """The operations' results (`null` if they were too large to store), and the next job, if any.
 
-    `also` has any further jobs that were taken for the receipts in the request's `also`.
+    `also` has any other jobs that were taken for the receipts in the request's `also`. `further_ids` has the
+    ids of any `further_jobs`.
     """
 
     results: list[OperationResponse] | None
     job: JobDelivery | None
     revision: NonNegativeInt
     also: list[JobDelivery] | UnsetType = UNSET
+    further_ids: list[str] | UnsetType = UNSET
 
 
 class FailJobRequest(FinishDeliveryRequest, kw_only=True):

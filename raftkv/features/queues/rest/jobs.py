@@ -6,7 +6,7 @@ with the job, and sends it back to acknowledge, fail or release the job. A *dead
 used up its attempts.
 
 A request that adds or acknowledges jobs may have an *attached transaction*: conditions (``if``) and
-operations (``then``) that are applied atomically with it.
+operations (``then``) that are applied atomically with it. So are its ``further_jobs``.
 """
 
 import hashlib
@@ -14,13 +14,14 @@ from collections.abc import Sequence
 from functools import partial
 from secrets import token_hex
 
-from msgspec import UNSET
+from msgspec import UNSET, UnsetType
 
 from raftkv.api.http.documents import EmptyBody, parse_bytes_field
 from raftkv.api.http.parameters import IDEMPOTENCY_KEY, WRITE_PARAMS, parse_duration_ms
 from raftkv.api.http.request import Request
 from raftkv.api.http.response import Response
 from raftkv.api.http.routes import RouteTable, body_spec, response_spec
+from raftkv.api.rest.increment_errors import name_failed_increment
 from raftkv.api.rest.operations import Comparison, OperationParser, OperationRequest, TxnRequest
 from raftkv.api.rest.txn_results import OperationResponse, serialize_operation_results
 from raftkv.base.text import format_size_over_limit
@@ -36,6 +37,7 @@ from raftkv.errors import (
     NumberTooLarge,
     OutOfBounds,
     QuotaExceeded,
+    RaftkvError,
     TooLarge,
     TooManyLeases,
 )
@@ -56,6 +58,7 @@ from raftkv.features.queues.rest.documents import (
     AckJobResponse,
     FailJobRequest,
     FailJobResponse,
+    FurtherJob,
     JobDelivery,
     JobSpec,
     PutJobResult,
@@ -122,6 +125,7 @@ async def put_jobs(request: Request) -> Response:
     if body.jobs is not UNSET and _get_job_spec_values(body) != _get_job_spec_values(JobSpec()):
         raise BadRequest("give the fields of one job, or a list of jobs in jobs, not both")
     jobs = [_parse_job(request, spec, position) for position, spec in enumerate(body.jobs or [body])]
+    further_jobs, further_ids = _parse_further_jobs(request, body.further_jobs, jobs)
     if (body.compares or body.then) and len({job.id for job in jobs}) < len(jobs):
         raise BadRequest("with if or then, the jobs must have different ids")
     if body.if_duplicate == "replace" and body.id is UNSET:
@@ -130,21 +134,45 @@ async def put_jobs(request: Request) -> Response:
     queue = get_requested_queue(request)
     context = await build_queue_request_context(request)
     added_flags: Sequence[bool | None]
-    if body.if_duplicate == "replace":
-        write_result = await queue.producer.replace(jobs[0], attached_txn, max_added_bytes, context)
-        added_flags = [True]
-    else:
-        writes = attached_txn if body.compares or body.then else None
-        added_flags, write_result = await queue.producer.put(jobs, writes, max_added_bytes, context)
+    try:
+        async with queue.plan_further_jobs(further_jobs, context) as further:
+            if body.if_duplicate == "replace":
+                result = await queue.producer.replace(
+                    jobs[0], attached_txn, max_added_bytes, context, further
+                )
+                added_flags = [True]
+            else:
+                writes = attached_txn if body.compares or body.then else None
+                added_flags, result = await queue.producer.put(
+                    jobs, writes, max_added_bytes, context, further
+                )
+    except RaftkvError as error:
+        name_failed_increment(error, TxnRequest(then=body.then))
+        raise
     job_results = [
         PutJobResult(job.id.decode(), was_added) for job, was_added in zip(jobs, added_flags, strict=True)
     ]
+    results = _serialize_txn_results(request, body.then, result)
     return request.respond(
-        PutJobsResponse(
-            job_results, _serialize_txn_results(request, body.then, write_result), write_result.revision
-        ),
-        write_result.revision,
+        PutJobsResponse(job_results, results, result.revision, further_ids), result.revision
     )
+
+
+def _parse_further_jobs(
+    request: Request, specs: Sequence[FurtherJob], own_jobs: Sequence[NewJob] = ()
+) -> tuple[dict[str, list[NewJob]], list[str] | UnsetType]:
+    """Return the jobs by queue, and their ids in order. ``own_jobs`` are the request's other new jobs."""
+    if not specs:
+        return {}, UNSET
+    jobs_by_queue: dict[str, list[NewJob]] = {}
+    all_ids = [(request[QUEUE_NAME], job.id) for job in own_jobs]
+    for position, spec in enumerate(specs, start=len(own_jobs)):
+        job = _parse_job(request, spec, position)
+        all_ids.append((QUEUE_NAME.parse(spec.queue.encode(), request.limits), job.id))
+        jobs_by_queue.setdefault(spec.queue, []).append(job)
+    if len(set(all_ids)) < len(all_ids):
+        raise BadRequest("with further_jobs, the jobs of a queue must have different ids")
+    return jobs_by_queue, [job_id.decode() for _, job_id in all_ids[len(own_jobs) :]]
 
 
 def _get_job_spec_values(job: JobSpec) -> list[object]:
@@ -256,15 +284,25 @@ async def acknowledge_job(request: Request) -> Response:
     receipts = [_parse_receipt(receipt) for receipt in (body.receipt, *body.also)]
     if len(set(receipts)) < len(receipts):
         raise BadRequest('"also" repeats a receipt: send each receipt only once')
+    further_jobs, further_ids = _parse_further_jobs(request, body.further_jobs)
     attached_txn, max_added_bytes = _prepare_attached_txn(request, body.compares, body.then)
     context = await build_queue_request_context(request)
     count_outcome = queue.prepare_outcome_count(context)
-    write_result, take_result = await queue.acks.ack(receipts, attached_txn, max_added_bytes, context, worker)
+    try:
+        async with queue.plan_further_jobs(further_jobs, context) as further:
+            write_result, take_result = await queue.acks.ack(
+                receipts, attached_txn, max_added_bytes, context, worker, further_jobs=further
+            )
+    except RaftkvError as error:
+        name_failed_increment(error, TxnRequest(then=body.then))
+        raise
     count_outcome("succeeded", len(receipts))
     jobs = [] if worker is None else [_build_delivery(queue, job, worker) for job in take_result.jobs]
     results = _serialize_txn_results(request, body.then, write_result)
     return request.respond(
-        AckJobResponse(results, jobs[0] if jobs else None, write_result.revision, jobs[1:] or UNSET),
+        AckJobResponse(
+            results, jobs[0] if jobs else None, write_result.revision, jobs[1:] or UNSET, further_ids
+        ),
         write_result.revision,
     )
 
