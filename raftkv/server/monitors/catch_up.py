@@ -51,7 +51,21 @@ class CatchUpMonitor:
     def get_progress(self) -> dict[NodeId, CatchUpProgress]:
         """Return the progress of the connected members that are catching up, which may include this node."""
         report = self._get_leader_report()
-        return {member: progress for member, progress in report.items() if member in self._get_connected()}
+        return {
+            member: self._correct_progress(member, progress)
+            for member, progress in report.items()
+            if member in self._get_connected()
+        }
+
+    def _correct_progress(self, member: NodeId, progress: CatchUpProgress) -> CatchUpProgress:
+        """Add what the member itself knows. Until it hears a reply, a leader assumes that its probe fits."""
+        node = self._node
+        is_self = member == node.node_id
+        last_index = node.log.last_index if is_self else self._get_peer_report(member).get("last_index")
+        commit_index = self._get_peer_report(node.leader).get("commit_index", node.commit_index)
+        if type(last_index) is not int or type(commit_index) is not int:
+            return progress
+        return {**progress, "missing_entries": max(progress["missing_entries"], commit_index - last_index)}
 
     def build_warnings(self) -> dict[str, str]:
         report = self.get_progress()

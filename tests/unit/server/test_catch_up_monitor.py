@@ -24,7 +24,9 @@ def make_monitor(
         PeerView(NodeId("n3"), "c:3", True, None, member_status, member_report_age_ms),
     ]
     membership = Membership.from_voters("n1", "n2", "n3", "n4", "n5")
-    node = SimpleNamespace(node_id="n2", leader="n1", role=None, current_term=TERM, membership=membership)
+    node = SimpleNamespace(
+        node_id="n2", leader="n1", role=None, current_term=TERM, commit_index=100, membership=membership
+    )
     context: Any = SimpleNamespace(
         replica=SimpleNamespace(node=node, disk_full_reason=""),
         network=SimpleNamespace(get_peer_views=lambda: views),
@@ -36,6 +38,12 @@ def make_monitor(
 
 def test_follower_repeats_the_leaders_report() -> None:
     assert set(make_monitor().build_warnings()) == {"n3/catching_up", "quorum_catching_up"}
+
+
+@pytest.mark.parametrize(("last_index", "expected"), [(40, 60), (95, 9), (120, 9), ("40", 9)])
+def test_member_lacks_at_least_what_follows_its_last_entry(last_index: object, expected: int) -> None:
+    progress = make_monitor(member_report={"last_index": last_index}).get_progress()
+    assert progress[NodeId("n3")]["missing_entries"] == expected
 
 
 def test_report_from_an_earlier_term_is_ignored() -> None:
