@@ -96,7 +96,9 @@ export function runPlayer(container, signal, query, lessons) {
   }
   // Doing by hand what Next would do stays in the lesson.
   const asScripted = (action) => (scriptedAction() === "next" && frame.same_as_next[action]) || action;
-  const perform = (action) => go(() => frame?.actions.includes(action) && [...actions, asScripted(action)]);
+  const withAction = (action) => frame?.actions.includes(action) && [...actions, asScripted(action)];
+  const perform = (action) => go(() => withAction(action));
+  const performOn = (verb, item) => go(() => withAction(`${verb}-${findLabel(item, frame.pending)}`));
 
   function saveInUrl() {
     // A link changes the fragment a moment before `signal` aborts.
@@ -114,7 +116,7 @@ export function runPlayer(container, signal, query, lessons) {
     patchChildren(
       scene,
       networkCard(frame, perform),
-      pendingCard(frame, actionButton),
+      pendingCard(frame, performOn),
       nodesCard(frame, actionButton),
     );
     backButton.ariaDisabled = actions.length > firstStep ? null : "true";
@@ -258,17 +260,28 @@ function networkCard({ nodes, pending, cuts, delivered }, perform) {
   );
 }
 
-function pendingCard({ pending, writes }, actionButton) {
-  const items = pending.map(({ label, from, to, type, node, fields }, position) => {
+/** Return the label that `item` has now. Labels number similar messages, so an earlier click may change it. */
+function findLabel(item, pending) {
+  const content = ({ label, ...rest }) => JSON.stringify(rest);
+  const equal = pending.filter((other) => content(other) === content(item));
+  return (equal.find(({ label }) => label === item.label) ?? equal.at(-1))?.label;
+}
+
+function pendingCard({ pending, writes, actions }, performOn) {
+  const items = pending.map((item, position) => {
+    const { label, from, to, type, node, fields } = item;
     const title = node ? `Disk write of ${node}` : `${from} → ${to} ${type}`;
-    const name = `${position + 1}: ${title}`;
+    // The next message moves under the pointer, and a quick click is meant for it.
+    const itemButton = (text, verb) =>
+      actions.includes(`${verb}-${label}`) &&
+      stepButton(text, () => performOn(verb, item), { "aria-label": `${text} ${position + 1}: ${title}` });
     return h(
       "li",
       { "data-subject": label },
       h("div", {}, badge(node ? "finished" : "", position + 1), " ", h("strong", {}, title)),
-      actionButton("Deliver", `deliver-${label}`, `Deliver ${name}`),
-      actionButton("Drop", `drop-${label}`, `Drop ${name}`),
-      actionButton("Finish", `disk-${label}`, `Finish ${name}`),
+      itemButton("Deliver", "deliver"),
+      itemButton("Drop", "drop"),
+      itemButton("Finish", "disk"),
       h("code", {}, fields.join(" ")),
     );
   });
