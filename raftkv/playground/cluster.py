@@ -6,6 +6,7 @@ The main cluster's peer traffic passes through TCP relays (``relays.py``), so li
 import asyncio
 import os
 import shutil
+import signal
 import sys
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from pathlib import Path
@@ -14,6 +15,7 @@ from typing import Any, NamedTuple
 
 import aiohttp
 
+from raftkv.base.exit_codes import EXIT_UNUSABLE
 from raftkv.launcher import NodeProcess, kill_all
 from raftkv.playground.load import WriteLoadGenerator
 from raftkv.playground.relays import TcpRelay, install_relays
@@ -29,7 +31,6 @@ class PlaygroundError(Exception):
 
 
 class NodeResponse(NamedTuple):
-    # The HTTP status, or 0 if there was no response.
     status: int
     body: Any
 
@@ -62,6 +63,10 @@ class PlaygroundCluster:
         self._second_group: list[NodeProcess] = []
         self._relays: list[TcpRelay] = []
         self._paused_node_names: set[str] = set()
+
+    @property
+    def has_started(self) -> bool:
+        return bool(self._run_id)
 
     async def start(self, node_count: int, consensus: str = "raft", *options: str) -> str:
         """Replace the cluster with a new one, and return the name of its leader.
@@ -127,11 +132,12 @@ class PlaygroundCluster:
                 "name": name,
                 "url": node.url,
                 "killed": not node.alive,
+                "exit": _explain_exit(node),
                 "paused": name in self._paused_node_names,
             }
             | {fault: self._fault_marker_path(name, fault).exists() for fault in DISK_FAULTS}
             for name, node in self.nodes.items()
-            if self._run_id
+            if self.has_started
         ]
         cuts = [(relay.source.name, relay.target.name) for relay in self._relays if relay.is_blocked]
         return {
@@ -208,7 +214,10 @@ class PlaygroundCluster:
         return [name for name in self.nodes if name not in names]
 
     async def request(self, node: str | NodeProcess, method: str, path: str, **body: Any) -> NodeResponse:
-        """Send a request for ``/v1/{path}`` to a node. ``body`` is aiohttp's ``data`` or ``json``."""
+        """Send a request for ``/v1/{path}`` to a node. Raise ``PlaygroundError`` if there is no response.
+
+        ``body`` is aiohttp's ``data`` or ``json``.
+        """
         process = self.nodes[node] if isinstance(node, str) else node
         url = f"{process.url}/v1/{path}"
         try:
@@ -217,13 +226,20 @@ class PlaygroundCluster:
             ) as response:
                 return NodeResponse(response.status, await response.json(content_type=None))
         except aiohttp.ClientError, TimeoutError:
-            return NodeResponse(0, {"detail": "there was no response"})
+            raise PlaygroundError(self._explain_silence(process)) from None
+
+    def _explain_silence(self, node: NodeProcess) -> str:
+        if not node.alive:
+            return _explain_exit(node) or f"{node.name} was killed"
+        if node.name in self._paused_node_names:
+            return f"{node.name} is paused"
+        return f"{node.name} doesn't respond"
 
     async def request_or_raise(self, node: str, method: str, path: str, **body: Any) -> Any:
         """Send a request and return the response body. Raise ``PlaygroundError`` if it fails."""
         status, result = await self.request(node, method, path, **body)
         if status not in (200, 201):
-            raise PlaygroundError(f"{method} /v1/{path} failed on {node}: {result['detail']}")
+            raise PlaygroundError(f"a request to {node} failed: {result['detail']}")
         return result
 
     async def wait_for_leader(self, among: Sequence[str] = ()) -> str:
@@ -233,24 +249,40 @@ class PlaygroundCluster:
     async def _wait_for_leader_among(self, nodes: Sequence[NodeProcess]) -> str:
         async def find_agreed_leader() -> str | None:
             if dead_node := next((node for node in nodes if not node.alive), None):
-                raise PlaygroundError(
-                    f"{dead_node.name} isn't running. Its log ends: {dead_node.log_tail(1)}"
-                )
-            reported_leaders = {
-                (await self.request(node, "GET", "status")).body.get("leader") for node in nodes
-            }
-            leader, *other_leaders = reported_leaders
+                raise PlaygroundError(self._explain_silence(dead_node))
+            try:
+                responses = [await self.request(node, "GET", "status") for node in nodes]
+            except PlaygroundError:
+                # The node may be starting, or be resumed in time.
+                return None
+            leader, *other_leaders = {response.body.get("leader") for response in responses}
             return leader if not other_leaders and leader in [node.name for node in nodes] else None
 
-        return await poll_until(find_agreed_leader, "a leader")
+        names = ", ".join(node.name for node in nodes)
+        return await poll_until(find_agreed_leader, f"{names} didn't elect a leader among themselves")
 
 
-async def poll_until[T](check: Callable[[], Awaitable[T | None]], description: str) -> T:
-    """Poll ``check`` and return its first truthy result. Raise ``PlaygroundError`` after a minute."""
+def _explain_exit(node: NodeProcess) -> str | None:
+    """Return why the node has exited by itself, or None if it runs or was killed."""
+    if node.exit_status in (None, -signal.SIGKILL):
+        return None
+    last_line = node.log_tail(1)
+    if node.exit_status == EXIT_UNUSABLE and "space" in last_line:
+        return f"{node.name} couldn't start, because its disk was full"
+    if last_line.startswith("Error: "):
+        return f"{node.name} has exited: {last_line.removeprefix('Error: ')}"
+    return f"{node.name} has exited with status {node.exit_status}"
+
+
+async def poll_until[T](check: Callable[[], Awaitable[T | None]], failure: str) -> T:
+    """Poll ``check`` and return its first truthy result. After a minute, raise ``PlaygroundError``.
+
+    ``failure`` says what didn't happen.
+    """
     try:
         async with asyncio.timeout(_WAIT_TIMEOUT_S):
             while not (result := await check()):  # noqa: ASYNC110 - polls other processes
                 await asyncio.sleep(_POLL_INTERVAL_S)
             return result
     except TimeoutError:
-        raise PlaygroundError(f"waited {_WAIT_TIMEOUT_S:g} s for {description}") from None
+        raise PlaygroundError(f"{failure} within {_WAIT_TIMEOUT_S:g} s") from None

@@ -27,7 +27,7 @@ class WriteLoadGenerator:
         self._urls = urls
         self._key_numbers = count(1)
         self._task: asyncio.Task[None] | None = None
-        # The latest result of ``verify_writes``, as JSON for the web page.
+        # The latest result of ``verify_writes``, as JSON for the web page. ``is_good`` is None until it ends.
         self._last_verification: dict[str, Any] | None = None
 
     def get_status(self) -> dict[str, Any]:
@@ -83,6 +83,7 @@ class WriteLoadGenerator:
         acknowledged = self.keys_by_outcome["acknowledged"].copy()
         failed = self.keys_by_outcome["failed"].copy()
         unknown = self.keys_by_outcome["unknown"].copy()
+        self._last_verification = {"is_good": None, "text": "Reading the keys, which needs a quorum …"}
         passed = False
         if (stored := await self._fetch_stored_keys()) is None:
             text = "The keys can't be read without a quorum. Repair the cluster, and check again."

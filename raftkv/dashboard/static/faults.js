@@ -58,9 +58,19 @@ function toolbar(runCommand) {
     { class: "row toolbar" },
     button(is_running ? "Stop writing" : "Start writing", toggleLoad, { class: "main" }),
     repairButton(runCommand),
-    h("span", {}, "Click a node to kill, pause or isolate it."),
+    // A node can be started from the diagram or from the table, and a window may show only one of them.
+    describeExits()
+      ? h("strong", {}, describeExits())
+      : h("span", {}, "Click a node to kill, pause or isolate it."),
   );
 }
+
+/** Say why nodes have exited by themselves, or return "". */
+const describeExits = () =>
+  playground.nodes
+    .filter(({ exit }) => exit)
+    .map(({ exit, full }) => `${exit}. ${full ? "Turn off Full, and start" : "Start"} it again.`)
+    .join(" ");
 
 /** Show a node's faults in a dialog, which closes when one is chosen. */
 function offerFaults(name, runCommand) {
@@ -146,6 +156,7 @@ function faultsCard(runCommand, note) {
       cutButton("Cut both ways", true),
     ),
     mutedText(cutCount ? `Cut: ${formatCount(cutCount, "one-way link")}.` : "No link is cut."),
+    h("div", { role: "alert" }, describeExits() && notice("bad", describeExits())),
     note,
   );
 }
@@ -167,6 +178,9 @@ function loadCard(runCommand) {
     mutedText("Clients write new keys through all nodes in turn, including dead ones, and never retry."),
     row(button("Check for lost writes", () => runCommand("check"))),
     writeOutcomeTable(),
-    h("div", { role: "status" }, check && notice(check.is_good ? "good" : "bad", "Last check: ", check.text)),
+    h("div", { role: "status" }, check && checkNotice(check)),
   );
 }
+
+const checkNotice = ({ is_good, text }) =>
+  is_good === null ? notice("", text) : notice(is_good ? "good" : "bad", "Last check: ", text);

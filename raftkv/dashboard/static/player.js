@@ -7,23 +7,25 @@ import { button, field, h, pollWhileVisible, stepButton } from "./dom.js";
  *
  * `advance()` moves to the next step, `isFinished()` returns whether no steps remain, and `stepMs()` returns
  * a step's duration at normal speed. If `advance()` resolves to false, it has failed, and autoplay pauses.
+ * `isWaiting()` returns whether a step is in progress that these controls may not have begun.
  */
-export function playbackControls(signal, stepMs, advance, isFinished) {
+export function playbackControls(signal, stepMs, advance, isFinished, isWaiting = () => false) {
   let [isPlaying, isBusy, lastStepAt] = [false, false, Date.now()];
 
   function setPlaying(value) {
     [isPlaying, playButton.textContent] = [value, value ? "Pause" : "Play"];
   }
   async function step() {
-    if (isBusy || isFinished()) return;
+    if (isBusy || isWaiting() || isFinished()) return;
     [isBusy, nextButton.ariaDisabled] = [true, "true"];
     if ((await advance()) === false) setPlaying(false);
     [isBusy, lastStepAt] = [false, Date.now()];
   }
   function tick() {
     if (isPlaying && isFinished()) setPlaying(false);
+    if (isWaiting()) lastStepAt = Date.now();
     playButton.ariaDisabled = isFinished() ? "true" : null;
-    nextButton.ariaDisabled = isBusy ? "true" : playButton.ariaDisabled;
+    nextButton.ariaDisabled = isBusy || isWaiting() ? "true" : playButton.ariaDisabled;
     if (isPlaying && Date.now() - lastStepAt >= stepMs() / speed.value) step();
   }
   const nextButton = stepButton("Next", step, { class: "main" });

@@ -98,19 +98,31 @@ function copiesCard(key, signal) {
   );
 }
 
+function describePosition({ texts, steps, is_busy }) {
+  if (!texts.length) return is_busy && "Starting the nodes …";
+  const position = `Step ${texts.length} of ${steps}`;
+  if (texts.length === steps) return `${position}. The end.`;
+  return is_busy ? `${position}. Waiting for the nodes …` : position;
+}
+
 /** Build the current story's layout in `container`, and return a function that redraws it. */
 function mountStory(container, signal, runCommand) {
   const narration = h("div", { class: "story", "aria-live": "polite" });
   const writes = stack();
   const scene = columns();
   const previousSteps = stack();
-  const { title, steps, panels, key } = playground.story;
+  const { name, title, steps, panels, key } = playground.story;
   const controls = playbackControls(
     signal,
     () => STORY_DURATION_MS / steps,
     () => runCommand("next"),
     () => !playground.story || playground.story.texts.length === steps || Boolean(playground.story.failure),
+    () => playground.story?.is_busy,
   );
+  function restart() {
+    controls[0].focus();
+    return runCommand("story", { name });
+  }
   setChildren(
     container,
     stage(
@@ -135,14 +147,12 @@ function mountStory(container, signal, runCommand) {
   controls[0].focus();
   return () => {
     const { texts, failure } = playground.story;
-    const position = texts.length
-      ? `Step ${texts.length} of ${steps}${texts.length === steps ? ". The end." : ""}`
-      : "Starting the nodes …";
     patchChildren(
       narration,
-      mutedText(position),
-      h("p", {}, texts.at(-1)),
-      failure && notice("bad", failure),
+      mutedText(describePosition(playground.story)),
+      failure
+        ? notice("bad", h("p", {}, failure), button("Restart the story", restart, { class: "main" }))
+        : h("p", {}, texts.at(-1)),
     );
     patchChildren(writes, card("Writes", writeOutcomeTable()));
     const hashing = playground.scene?.hashing;
@@ -152,7 +162,7 @@ function mountStory(container, signal, runCommand) {
       hashing ? hashingCards(hashing) : (clientDiagram() ?? shardsCard() ?? clusterDiagram()),
       details.some(Boolean) && stack(details),
     );
-    const items = texts.slice(0, -1).map((text) => h("li", {}, text));
+    const items = (failure ? texts : texts.slice(0, -1)).map((text) => h("li", {}, text));
     patchChildren(previousSteps, items.length > 0 && card("So far", h("ol", {}, items)));
   };
 }

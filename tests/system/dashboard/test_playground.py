@@ -5,6 +5,7 @@ import subprocess
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
+from typing import Any
 
 import pytest
 from playwright.sync_api import Page, expect
@@ -142,6 +143,45 @@ def test_clicked_node_offers_faults_that_move_no_button_and_repair_gives_no_advi
         check_access()
 
 
+def read_state(page: Page, url: str) -> Any:
+    return page.request.get(url.replace("ui", "playground/state")).json()
+
+
+def test_check_without_a_quorum_drops_the_last_result_and_holds_up_no_control(page: Page) -> None:
+    with playground("--nodes=3") as url:
+        page.goto(url)
+        click(page, "Check for lost writes")
+        expect_text(page, "Last check: None of 0")
+        for name in ("n1", "n2", "n3"):
+            click(page, f"Pause {name}")
+        expect(page.get_by_role("button", name="Resume")).to_have_count(3)
+        click(page, "Check for lost writes")
+        expect_text(page, "Reading the keys")
+        assert "Last check" not in page.inner_text("body")
+        click(page, "Resume n1")
+        expect(page.get_by_label("Pause n1")).to_be_visible()
+        # Had Resume waited for the check, there would be a result.
+        assert read_state(page, url)["load"]["check"]["is_good"] is None
+        expect_text(page, "Last check: The keys can't be read without a quorum")
+
+
+def test_node_that_cannot_start_says_why(page: Page, url: str, check_access: Callable[[], None]) -> None:
+    page.goto(url)
+    expect_text(page, "Healthy.")
+    click(page, "Kill n1")
+    click(page, "Full disk of n1")
+    expect(page.get_by_label("Full disk of n1")).to_have_attribute("aria-pressed", "true")
+    assert read_state(page, url)["nodes"][0]["exit"] is None, "a killed node needs no explanation"
+    click(page, "Start n1")
+    reason = page.get_by_text("n1 couldn't start, because its disk was full")
+    expect(reason).to_have_text([re.compile("Turn off Full, and start it again.$")] * 2)
+    check_access()
+    click(page, "Full disk of n1")
+    click(page, "Start n1")
+    expect_text(page, "Healthy.")
+    expect(reason).to_have_count(0)
+
+
 @pytest.mark.parametrize("name", STORIES)
 def test_every_story_plays_to_completion_with_text_and_scene_in_view(
     page: Page, url: str, name: str, check_access: Callable[[], None]
@@ -206,6 +246,74 @@ def test_stale_read_story_shows_value_on_each_node(page: Page, url: str) -> None
         expect(copies).to_have_text(["10" if node == isolated else "12" for node in ("n1", "n2", "n3")])
         advance(page, 3, 4, 5)
         expect(copies).to_have_text(["12"] * 3)
+
+
+def click_in_playground_tab(page: Page, name: str) -> None:
+    click(page, "Playground")
+    with page.expect_response(lambda response: response.request.method == "POST"):
+        click(page, name)
+    click(page, "Stories")
+
+
+def test_step_that_waits_holds_up_neither_repair_nor_leaving(page: Page, url: str) -> None:
+    with open_story(page, url, "election"):
+        advance(page, 2, 3)
+        running = [node["name"] for node in read_state(page, url)["nodes"] if not node["killed"]]
+        click_in_playground_tab(page, f"Pause {running[0]}")
+        click(page, "Next")
+        expect_text(page, "Step 3 of 5. Waiting for the nodes")
+        click_in_playground_tab(page, "Repair everything")
+        expect_text(page, "Step 4 of")
+        for name in running:
+            click_in_playground_tab(page, f"Pause {name}")
+        click(page, "Next")
+        expect_text(page, "Step 4 of 5. Waiting for the nodes")
+    assert read_state(page, url)["story"] is None
+
+
+def test_disturbed_story_says_what_happened_and_restarts(page: Page, url: str) -> None:
+    page.set_viewport_size(LAPTOP_WINDOW)
+    with open_story(page, url, "stale_read"):
+        for control, cause in {
+            "Kill {}": "{} was killed",
+            "Repair everything": "{} is no longer isolated, so it could answer the read",
+        }.items():
+            isolated = re.search(r"isolate (n\d)", page.inner_text(".story"))[1]
+            advance(page, 2, 3)
+            click_in_playground_tab(page, control.format(isolated))
+            if control == "Repair everything":
+                expect(page.locator(".copies dd")).to_have_text(["12"] * 3)
+                expect_text(page, "Healthy.")
+            click(page, "Next")
+            expect_text(page, f"can't continue: {cause.format(isolated)}. Your faults or repairs")
+            expect_text_and_scene_in_view(page)
+            click(page, "Restart the story")
+            expect_text(page, "Step 1 of")
+        assert not read_state(page, url)["story"]["is_disturbed"]
+
+
+def test_next_and_repair_do_nothing_while_the_nodes_of_a_story_start(page: Page, url: str) -> None:
+    page.goto(f"{url}#stories")
+    # The page sends the commands, because only it is sure to be faster than the nodes.
+    repair_status = page.evaluate(
+        """async () => {
+          const post = (name, body = "{}") => fetch(`/playground/${name}`, { method: "POST", body });
+          const started = post("story", '{"name": "stale_read"}');
+          while ((await (await fetch("/playground/state")).json()).run);
+          const [, repair] = await Promise.all([post("next"), post("repair"), started]);
+          return repair.status;
+        }"""
+    )
+    state = read_state(page, url)
+    assert (repair_status, len(state["story"]["texts"]), "failure" in state["story"]) == (400, 1, False)
+
+    # A page that still shows the start doesn't ask for the step after the first.
+    starting = state | {"at": 1e12, "story": state["story"] | {"texts": [], "is_busy": True}}
+    page.route("**/playground/state", lambda route: route.fulfill(json=starting))
+    expect_text(page, "Starting the nodes")
+    expect(page.get_by_role("button", name="Next")).to_have_attribute("aria-disabled", "true")
+    page.unroute_all(behavior="wait")
+    assert page.request.post(url.replace("ui", "playground/reset"), data="{}").ok
 
 
 @pytest.fixture(scope="module")
