@@ -12,8 +12,19 @@ const clientId = crypto.randomUUID().replaceAll("-", "");
 const pending = new Set<number>(); // the unfinished writes, oldest first
 let lastSeq = 0;
 
+const UNIT_MS: Record<string, number> = { ms: 1, s: 1000, m: 60_000, h: 3_600_000, d: 86_400_000 };
+
+// Converts a duration such as "30s". An invalid one is 0, and the node refuses it.
+function toMs(duration: string | null): number {
+  const [, number = 0, unit = "s"] = duration?.match(/^(\d+(?:\.\d+)?)(ms|s|m|h|d)?$/) ?? [];
+  return Math.ceil(Number(number) * UNIT_MS[unit]);
+}
+
 export async function send(request: Request): Promise<Response> {
-  const { pathname, search } = new URL(request.url);
+  const { pathname, search, searchParams } = new URL(request.url);
+  const waitMs = toMs(searchParams.get("wait")) + toMs(searchParams.get("timeout"));
+  // After 5 minutes, the fetch of Node.js gives up, and a write is no longer safe to retry.
+  if (waitMs > 240_000) throw new RangeError("nothing was sent: wait for at most 4m, and then ask again");
   const { method, headers } = request;
   const body = request.body && (await request.arrayBuffer());
   const seq = method === "GET" || method === "HEAD" ? 0 : ++lastSeq;
@@ -23,16 +34,17 @@ export async function send(request: Request): Promise<Response> {
   }
   let cause: unknown;
   try {
-    for (const deadline = Date.now() + 30_000; Date.now() < deadline; ) {
+    for (let deadline = Infinity; Date.now() < deadline; ) {
       const node = nodes[current];
       try {
-        const signal = AbortSignal.timeout(10_000);
+        const signal = AbortSignal.timeout(waitMs + 10_000);
         const response = await fetch(node + pathname + search, { method, headers, body, signal });
         cause = await response.clone().text(); // the connection can break during the body, too
         if (![502, 503, 504].includes(response.status)) return response;
       } catch (error) {
         cause = error;
       }
+      deadline = Math.min(deadline, Date.now() + 30_000); // from the first failure
       await switchFrom(node);
     }
   } finally {
