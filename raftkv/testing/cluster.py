@@ -2,17 +2,20 @@
 
 import atexit
 import os
+import secrets
 import shutil
+import sys
 import tempfile
 import time
 from collections.abc import Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any, Self
 
 from raftkv.base.paths import expand_path
 from raftkv.client.async_client import AsyncClient
 from raftkv.client.sync.client import Client
+from raftkv.errors import NoSuchLease
 from raftkv.launcher import TEST_NODE_VARIABLE, NodeProcess, kill_all
 from raftkv.testing import isolation
 from raftkv.testing.watchdog import run_watchdog
@@ -53,7 +56,9 @@ class LocalCluster:
         )
         self.directory.mkdir(parents=True, exist_ok=True)
         self.nodes = NodeProcess.plan_cluster(self.directory, nodes, options=options)
+        self._scope_file = self.directory.absolute() / "idempotency-scope"
         for node in self.nodes:
+            node.program = (sys.executable, "-P", "-m", "raftkv.testing.node", str(self._scope_file))
             node._variables[TEST_NODE_VARIABLE] = "1"
         self._watchdog: ExitStack | None = None
         self._creator_pid = os.getpid()
@@ -144,15 +149,22 @@ class LocalCluster:
         return self.node(str(name))
 
     def clear(self) -> None:
-        """Delete all keys and revoke all leases, which also ends all locks, elections and registrations.
+        """Delete all keys, jobs and idempotency keys, and revoke all leases, which also ends all locks.
+
+        Revisions and history stay, and existing clients keep working.
 
         Raises:
             RaftkvError: The cluster is unavailable.
         """
         with self.client() as client:
             for lease in client.leases():
-                client.revoke(lease.lease)
+                with suppress(NoSuchLease):  # It has expired since.
+                    client.revoke(lease.lease)
             client.delete_prefix("", all_keys=True)
+        # See ``node.py``. A node may read the file at any time, so it is replaced atomically.
+        new_scope_file = self._scope_file.with_suffix(".new")
+        new_scope_file.write_text(secrets.token_hex(16))
+        new_scope_file.replace(self._scope_file)
 
     def logs(self) -> str:
         """Read the tail of each node's log.
@@ -173,6 +185,11 @@ class LocalCluster:
         # A forked child gets here if it exits inside the ``with`` block, while the nodes keep running.
         if self._is_temporary and os.getpid() == self._creator_pid:
             shutil.rmtree(self.directory, ignore_errors=True)
+
+    def _list_down_nodes(self) -> list[NodeProcess]:
+        """Return the nodes that are dead or paused, unless the cluster is stopped."""
+        is_started = self._watchdog is not None
+        return [node for node in self.nodes if is_started and (node._is_paused or not node.alive)]
 
     def _ensure_watchdog(self) -> None:
         if self._watchdog is None:
