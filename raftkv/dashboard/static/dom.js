@@ -118,7 +118,10 @@ export function ignoreDoubleClicks() {
       (event.detail > 1 ||
         (timeStamp - first.timeStamp < DOUBLE_CLICK_MS &&
           Math.hypot(x - first.x, y - first.y) <= DOUBLE_CLICK_PIXELS));
-    if (isSecond && !(control === first.control && control.matches("[data-steps]"))) {
+    if (
+      isSecond &&
+      !(control?.matches("[data-steps]") && control.textContent === first.control.textContent)
+    ) {
       event.preventDefault();
       event.stopPropagation();
     } else first = control && { control, timeStamp, x, y };

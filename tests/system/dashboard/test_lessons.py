@@ -295,3 +295,29 @@ def test_paragraph_is_not_shown_after_its_lesson_or_before_it(page: Page, url: s
 def test_invalid_url_gets_a_clear_error(page: Page, url: str, query: str, message: str) -> None:
     page.goto(f"{url}#lessons?{query}")
     expect(page.get_by_role("alert")).to_contain_text(message)
+
+
+def test_quick_second_drop_loses_the_message_that_moved_under_the_pointer(page: Page, url: str) -> None:
+    page.goto(f"{url}#lessons?algorithm=raft&nodes=3&actions=write-n1")
+    page.get_by_label("Drop 1: n1 → n2").click()
+    expect_step(page, 2)
+    page.get_by_label("Drop 1: n1 → n3").hover()
+    # The count makes these clicks quick ones, however busy the machine is.
+    page.mouse.down(click_count=2)
+    page.mouse.up(click_count=2)
+    expect_step(page, 3)
+    # Another kind of button isn't what the student meant.
+    page.get_by_label("Finish 1").hover()
+    page.mouse.down(click_count=3)
+    page.mouse.up(click_count=3)
+    click(page, "Kill n2")
+    expect(page).to_have_url(re.compile(r"drop-n1-n3-AppendEntries\.kill-n2$"))
+
+
+def test_drops_before_a_redraw_lose_the_messages_that_were_clicked(page: Page, url: str) -> None:
+    page.goto(f"{url}#lessons?algorithm=raft&nodes=3&actions=write-n1.write-n1.write-n1")
+    messages = page.locator(".pending li", has_text="n1 → n2")
+    expect(messages).to_have_count(3)
+    messages.get_by_text("Drop").evaluate_all("([first, second]) => (first.click(), second.click())")
+    expect_step(page, 5)
+    expect(messages).to_contain_text(["x=3"])
