@@ -87,6 +87,13 @@ class Progress:
         self.next_index = max(next_index, Index(self.match_index + 1))
         self.window.reset()
 
+    def restart_probing(self) -> None:
+        """Probe again, because messages may have been lost."""
+        # A probe keeps its place: ``match_index`` is 0 until the follower's first acknowledgement in this
+        # term, so going back to it would resend the whole log, or send a snapshot that isn't needed.
+        is_probing = self.mode is ReplicationMode.PROBE
+        self.enter_probe_mode(self.next_index if is_probing else Index(self.match_index + 1))
+
     def enter_snapshot_mode(self) -> None:
         self.mode = ReplicationMode.SNAPSHOT
         self.is_sending_snapshot = True

@@ -1,4 +1,4 @@
-"""Tests for what nodes report while a member receives a snapshot."""
+"""Tests for what nodes report while a member is catching up."""
 
 import asyncio
 import random
@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from tools.harness.cluster import HarnessNode, ProcessCluster, launch_cluster
+from tools.harness.relays import running_with_relays
 
 pytestmark = pytest.mark.slow
 
@@ -84,3 +85,42 @@ async def test_errors_name_catch_up(tmp_path: Path) -> None:
         for member in (other, behind):  # the second change waits for the first
             removal = await cluster.request("DELETE", leader, f"/v1/cluster/members/{member.name}?timeout=1s")
             assert cause in removal.body["detail"]
+
+
+async def write(cluster: ProcessCluster, leader: HarnessNode, count: int) -> None:
+    for number in range(count):
+        await cluster.put(leader, f"k{number}", "v")
+    await asyncio.sleep(1)
+
+
+async def expect_missing_entries(cluster: ProcessCluster, leader: HarnessNode, muted: HarnessNode) -> None:
+    await asyncio.sleep(15)
+    status = await cluster.require_status(muted)
+    missing_entries = status["catching_up"][muted.name]["missing_entries"]
+    commit_index = (await cluster.require_status(leader))["commit_index"]
+    # The entries of the last probe may have arrived, though the leader can't know.
+    assert missing_entries == pytest.approx(commit_index - status["last_index"], abs=3)
+    assert f"it lacks {missing_entries} entries" in status["warnings"][f"{muted.name}/catching_up"]
+
+
+async def test_muted_leader_lacks_only_the_entries_of_its_successor(tmp_path: Path) -> None:
+    async with running_with_relays(tmp_path) as (cluster, network):
+        muted = await cluster.leader()
+        await write(cluster, muted, 30)
+        network.mute(muted)
+        successor = await cluster.leader(cluster.others(muted))
+        await asyncio.sleep(15)
+        await write(cluster, successor, 10)
+        await expect_missing_entries(cluster, successor, muted)
+
+
+async def test_muted_follower_also_lacks_the_entries_from_before_an_election(tmp_path: Path) -> None:
+    async with running_with_relays(tmp_path) as (cluster, network):
+        leader = await cluster.leader()
+        successor, muted = cluster.others(leader)
+        await write(cluster, leader, 30)
+        network.mute(muted)
+        await asyncio.sleep(15)
+        await write(cluster, leader, 10)
+        await cluster.request("POST", leader, "/v1/cluster/leader", json={"id": successor.name})
+        await expect_missing_entries(cluster, successor, muted)

@@ -78,6 +78,18 @@ def test_new_leader_reports_no_member_that_is_up_to_date(cluster: ConsensusClust
     assert cluster.leaders == [N2]
 
 
+def test_new_leader_that_loses_a_silent_member_does_not_start_over(cluster: ConsensusCluster) -> None:
+    cluster.run(6_000)
+    cluster.propose(N1, b"old")
+    cluster.run(100)
+    cluster.node(N3).set_replication_paused(True)
+    cluster.transfer_leadership(N1, N2)
+    cluster.run(100)
+    cluster.snapshot(N2)
+    cluster.peer_lost(N2, N3)
+    assert cluster.node(N2).role.progress[N3].next_index == cluster.node(N3).log.last_index + 1
+
+
 def test_new_leader_does_not_rely_on_member_whose_log_is_unknown(cluster: ConsensusCluster) -> None:
     fall_behind(cluster, N3)
     cluster.transfer_leadership(N1, N2)
