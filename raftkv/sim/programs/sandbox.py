@@ -78,6 +78,7 @@ _TOOLING_PACKAGES = frozenset(
     {
         "importlib",
         "linecache",
+        "traceback",
         "zoneinfo",
         "logging",
         "coverage",
