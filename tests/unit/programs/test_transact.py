@@ -6,8 +6,9 @@ from random import Random
 
 import pytest
 
-from raftkv import AsyncClient, AsyncTransaction, Outcome, Put, RaftkvError
+from raftkv import AsyncClient, AsyncTransaction, DeleteRange, Increment, Outcome, Put, RaftkvError, Txn
 from raftkv.testing import Sim, simulate
+from tests.support.client import booking
 
 ACCOUNTS = ["accounts/a", "accounts/b", "accounts/c"]
 
@@ -61,5 +62,53 @@ def test_transactions_keep_the_total_and_apply_at_most_once() -> None:
             assert all(counts[number] in allowed[outcome] for number, outcome in enumerate(outcomes))
             # The checker would take the commits for writes out of nowhere.
             assert not sim.history
+
+    run()
+
+
+@pytest.mark.slow
+def test_booking_service_keeps_its_invariants() -> None:
+    @simulate(seeds=3, duration=8)
+    async def run(sim: Sim) -> None:
+        client = sim.client()
+        await client.put("{shop}/free", str(booking.CAPACITY))
+        answers: dict[str, bool] = {}
+        finished_users = set()
+
+        async def customer(client: AsyncClient, user: int) -> None:
+            service = booking.BookingService(client, "expiries", sim.rng)
+            await service.keep_booking(user, lambda: sim.now < 8 or not any(answers.values()), answers)
+            finished_users.add(user)
+
+        for number in range(2):
+            sim.process(f"customer {number}", customer, number)
+            sim.process(
+                f"worker {number}", lambda own: booking.BookingService(own, "expiries", sim.rng).work()
+            )
+
+        @sim.eventually
+        async def each_step_happened_once() -> None:
+            assert len(finished_users) == 2
+            assert await booking.is_drained(client)
+            await booking.check_each_step_happened_once(client, answers)
+
+    run()
+
+
+@pytest.mark.slow
+def test_history_omits_keys_that_are_written_with_a_job() -> None:
+    @simulate(seeds=1, duration=1)
+    async def run(sim: Sim) -> None:
+        client = sim.client()
+
+        async def order(transaction: AsyncTransaction) -> None:
+            transaction.put("transact", "")
+            transaction.enqueue("q", "")
+
+        await client.transact(order)
+        await client.queue("q").put("", writes=[Txn(then=(Increment("put"), DeleteRange("range/")))])
+        for key in ("transact", "put", "range/1", "tracked"):
+            await client.get(key)
+        assert [operation.action.key for operation in sim.history] == [b"tracked"]
 
     run()

@@ -136,6 +136,8 @@ async def put_jobs(request: Request) -> Response:
     added_flags: Sequence[bool | None]
     try:
         async with queue.plan_further_jobs(further_jobs, context) as further:
+            if further is not None:
+                request.record_command(further)
             if body.if_duplicate == "replace":
                 result = await queue.producer.replace(
                     jobs[0], attached_txn, max_added_bytes, context, further
@@ -290,6 +292,8 @@ async def acknowledge_job(request: Request) -> Response:
     count_outcome = queue.prepare_outcome_count(context)
     try:
         async with queue.plan_further_jobs(further_jobs, context) as further:
+            if further is not None:
+                request.record_command(further)
             write_result, take_result = await queue.acks.ack(
                 receipts, attached_txn, max_added_bytes, context, worker, further_jobs=further
             )

@@ -1,12 +1,15 @@
 """Tests for the ``further_jobs`` of the routes that add and acknowledge jobs."""
 
 from collections.abc import Callable
+from contextlib import closing
+from pathlib import Path
 from typing import Any
 
 import pytest
 
 from tests.support.api.node import RestNode
 from tests.support.api.queues import RestQueueClient
+from tests.support.virtual_time import MemoryLoop
 
 type Send = Callable[..., Any]
 
@@ -101,3 +104,12 @@ def test_duplicate_among_the_own_jobs_adds_no_further_job(node: RestNode, mail: 
     assert (curl.counts(), mail.counts()) == ({"waiting": 1}, {})
     same_job = [{"queue": "k", "id": "new", "value": ""}]
     assert curl.request_error_code("POST /jobs", id="new", value="", further_jobs=same_job) == "bad_request"
+
+
+def test_audit_log_names_the_further_queue(loop: MemoryLoop, tmp_path: Path) -> None:
+    with closing(RestNode(loop, audit_log=tmp_path / "audit.log")) as node:
+        RestQueueClient(node).request_ok(
+            "POST /jobs", value="", further_jobs=[{"queue": "mail", "value": ""}]
+        )
+        node.run(node._audit.close())
+    assert "queues/{mail}/jobs/" in (tmp_path / "audit.log").read_text()
