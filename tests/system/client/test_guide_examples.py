@@ -37,12 +37,17 @@ def test_clients_guide_examples_run_without_error(
 
 def run_examples(page: str, client: Client) -> None:
     for example in pages.find_code_blocks(pages.read_doc_page(page), "python"):
-        exec(example, {"client": client})
+        exec(example, {"client": client, "raftkv": raftkv})
+
+
+def test_transactions_guide_examples_run_without_error(raftkv_client: Client) -> None:
+    run_examples("docs/guide/transactions.md", raftkv_client)
+    assert [job.text for job in raftkv_client.queue("expiries").jobs()] == ["12a"]
 
 
 def test_queues_guide_examples_run_without_error(raftkv_client: Client) -> None:
     run_examples("docs/guide/queues.md", raftkv_client)
-    assert raftkv_client.get("sent").text == "1"
+    assert [raftkv_client.get(key).text for key in ("sent", "orders/17")] == ["1", "shipped"]
     assert [item.json() for item in raftkv_client.scan("status/")] == [{"file": "orders.csv"}]
 
 

@@ -58,6 +58,9 @@ def blocking(client: raftkv.Client, config: raftkv.Config, event: raftkv.Event, 
     assert_type(client.transact(lambda transaction: transaction.get("k")), raftkv.Item | None)
     assert_type(client.update("k", lambda item: item.text if item else ""), str)
     client.update("k", lambda item: 1)  # type: ignore[type-var]
+    assert_type(client.transact(lambda transaction: transaction.scan("k")), list[raftkv.Item])
+    client.update("k", lambda item: raftkv.UNCHANGED if item else "new")
+    assert_type(client.queue("q").get().json(list[Limits]), list[Limits])
     assert_type(client.queue("q").get(), raftkv.Job)
     assert_type(client.queue("q").get(wait=1), raftkv.Job | None)
 
