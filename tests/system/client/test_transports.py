@@ -72,12 +72,12 @@ async def test_missing_truncated_or_non_http_response_raises_no_response(
             await exchange(GET, url, DEADLINE_S)
 
 
-async def times_out(exchange: FetchFunction, url: str) -> bool:
+async def times_out(exchange: FetchFunction, url: str, reason: str = "no response in time") -> bool:
     """Let a request time out, and return whether it was sent. On a busy machine, it may not get that far."""
     with pytest.raises((NoResponse, RequestNotSent)) as caught:
         await exchange(GET, url, SHORT_S)
     was_sent = isinstance(caught.value, NoResponse)
-    assert ("no response in time" if was_sent else "no connection in time") in str(caught.value)
+    assert caught.match(reason if was_sent else "no connection in time")
     return was_sent
 
 
@@ -114,19 +114,30 @@ async def test_large_body_is_sent_completely(exchange: FetchFunction) -> None:
         assert (await exchange(Request("PUT", "/", body=body), url, DEADLINE_S))[2] == body
 
 
-async def test_endless_100_continue_responses_do_not_extend_timeout(exchange: FetchFunction) -> None:
+@pytest.mark.parametrize(
+    ("head", "piece", "reason"),
+    [
+        (CHUNKED, b"1\r\nx\r\n", "no response in time"),
+        # http.client also gives up after 100 of these.
+        (b"", b"HTTP/1.1 100 Continue\r\n\r\n", "no response in time|not HTTP"),
+    ],
+    ids=["chunks", "100 Continue"],
+)
+async def test_endless_response_does_not_extend_timeout(
+    exchange: FetchFunction, head: bytes, piece: bytes, reason: str
+) -> None:
     async def endless(_: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with closing(writer), suppress(OSError):
+            writer.write(head)
             while True:
-                writer.write(b"HTTP/1.1 100 Continue\r\n\r\n")
+                writer.write(piece)
                 await writer.drain()
-                # Several arrive within the timeout, but not the 100 after which http.client gives up.
-                await asyncio.sleep(SHORT_S / 3)
+                await asyncio.sleep(0)
         ended.set()
 
     ended = asyncio.Event()
     async with await asyncio.start_server(endless, "127.0.0.1", 0) as listening:
-        if await times_out(exchange, f"http://127.0.0.1:{listening.sockets[0].getsockname()[1]}"):
+        if await times_out(exchange, f"http://127.0.0.1:{listening.sockets[0].getsockname()[1]}", reason):
             await asyncio.wait_for(ended.wait(), DEADLINE_S)
 
 
