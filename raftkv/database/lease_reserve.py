@@ -12,7 +12,7 @@ from contextlib import contextmanager
 from raftkv.database.types import Quota
 from raftkv.errors import TooManyLeases
 from raftkv.state_machine.commands.commands import BatchCommand, RequestCommand
-from raftkv.state_machine.commands.feature_levels import KEY_TTL_LEVEL
+from raftkv.state_machine.commands.feature_levels import COUNTER_TTL_LEVEL, KEY_TTL_LEVEL
 from raftkv.state_machine.commands.operations import BoundedIncrement, Put, Touch, Txn
 from raftkv.state_machine.engine.machine import KvMachine
 from raftkv.state_machine.store.fair_share import NO_USER
@@ -41,7 +41,9 @@ class TtlLeaseLimiter:
                     return 1
                 return 0
             case BoundedIncrement() if command.ttl_ms:
-                return int(self._machine.store.get_row(command.key) is None)
+                row = self._machine.store.get_row(command.key)
+                gives_ttl_to_permanent_key = self._machine.feature_level >= COUNTER_TTL_LEVEL
+                return int(row is None or (gives_ttl_to_permanent_key and not unpack_lease_id(row)))
             case Touch() if command.ttl_ms:
                 row = self._machine.store.get_row(command.key)
                 return int(row is not None and not unpack_lease_id(row))

@@ -170,7 +170,7 @@ class NodeEnvironment(Protocol):
     def wall_clock(self) -> Callable[[], float] | None:
         """A function that returns the Unix time in seconds.
 
-        If None, changes get no timestamps, and the node has no archive.
+        If None, changes get no timestamps, no outage is counted, and the node has no archive.
         """
         ...
 
@@ -185,6 +185,10 @@ class NodeEnvironment(Protocol):
         Leases need the time of the call, so uvloop's ``loop.time()`` is unsuitable: it returns the time at
         which the loop iteration started.
         """
+        ...
+
+    def get_suspended_s(self) -> float:
+        """Return for how long the host has been suspended in total. ``clock`` stands still in that time."""
         ...
 
     def create_log_writer(

@@ -27,7 +27,7 @@ def obey_stale_timeout_now() -> Patch:
 
 
 def accept_proposals_during_transfer() -> Patch:
-    return edit(LogReplicator, "can_append", "leader.transfer is None", "True")
+    return edit(LogReplicator, "has_room", "leader.transfer is None", "True")
 
 
 def request_votes_before_persisting() -> Patch:

@@ -141,10 +141,28 @@ def serialize_operation_results(
 
     ``revision`` is the revision that all operations share, or None if each has its own, as in a batch.
     """
-    return [
+    responses = [
         _serialize_result(operation, result, get_expiry, revision)
         for operation, result in zip(operations, results, strict=True)
     ]
+    omit_restarted_ttls(responses)
+    return responses
+
+
+def omit_restarted_ttls(
+    responses: Sequence[OperationResponse], touched_keys: set[bytes] | None = None
+) -> None:
+    """Remove the expiry from the items that were read before a touch, because it is only known afterwards."""
+    touched_keys = set() if touched_keys is None else touched_keys
+    for response in reversed(responses):
+        if response.txn:
+            omit_restarted_ttls(response.txn.results or (), touched_keys)
+        elif response.touch and response.touch.item:
+            touched_keys.add(response.touch.item.key)
+        elif touched_keys and isinstance(found := response.get, GetOpResult | RangeOpResult):
+            for item in found.items if isinstance(found, RangeOpResult) else [found.item]:
+                if isinstance(item, KeyValueItem) and item.key in touched_keys:
+                    item.remaining_ms = item.ttl_ms = UNSET
 
 
 def _serialize_result(

@@ -24,7 +24,7 @@ from raftkv.cli.output import print_result
     "--ttl",
     callback=parse_duration_for_api,
     metavar="DURATION",
-    help="If this creates the key, delete it after this time: 500ms, 30s, 5m, 2h, 7d.",
+    help="If the key is new or permanent, delete it after this time: 500ms, 30s, 5m, 2h, 7d.",
 )
 @replicated_option
 @idempotency_key_option

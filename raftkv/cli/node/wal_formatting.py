@@ -143,7 +143,7 @@ def _iter_argument_phrases(command: Mapping[str, Any]) -> Iterator[str]:
         if name in command or f"{name}_base64" in command:
             key_text = escape_bytes(decode_bytes_field(command, name))
             yield f"to {key_text}" if name == "end" else key_text
-    if command["op"] in ("put", "put_keeping_ttl"):
+    if command["op"] in ("put", "put_keeping_ttl", "put_with_remaining_ttl"):
         value_size = len(decode_bytes_field(command, "value"))
         yield f"({value_size} B)"
     if condition := command.get("condition"):

@@ -200,7 +200,7 @@ class AsyncTransaction:
             by: The number to add, which may be negative.
             min: The lowest value that a decrease may result in.
             max: The highest value that an increase may result in.
-            ttl: If the increment creates the key, delete it after this time, in seconds.
+            ttl: If the key is new or permanent, delete it after this time, in seconds.
         """
         if not isinstance(by, int) or isinstance(by, bool):
             raise TypeError(f"by must be a whole number, got {by!r}")

@@ -644,6 +644,9 @@ class SimEnvironment:
         self.wall_clock = server.wall_clock if server.context.plan.archive_limits_bytes else None
         self.memory_bytes = server.context.plan.memory_bytes
 
+    def get_suspended_s(self) -> float:
+        return 0.0
+
     def create_log_writer(
         self, wal: Wal, on_failure: Callable[[BaseException], None], on_fsync: Callable[[float], None]
     ) -> SimLogWriter:

@@ -42,6 +42,7 @@ ROW_VISIT_COST = 1
 ROW_FETCH_COST = 2
 # Further cost per row deleted from a range. A leased row adds ``LEASE_GRANT_COST``: its lease may go too.
 ROW_DELETE_COST = 3
+MIN_RANGE_DELETE_COST = ROW_VISIT_COST + ROW_FETCH_COST + ROW_DELETE_COST
 # Writing one KiB of a value, which also passes through the network and the disk.
 WRITE_KIB_COST = 3
 _KIB = 1024
@@ -144,6 +145,11 @@ def postponement_threshold_steps(work_limit: int) -> int:
     return min(work_limit, SHORT_COMMAND_COST) // 4
 
 
+def expiry_budget_steps(work_limit: int) -> int:
+    """Return the cost at which a log entry stops removing expired leases, to leave room for its commands."""
+    return postponement_threshold_steps(work_limit) // 2
+
+
 def max_keys_per_lease(work_limit: int) -> int:
     """Return the maximum number of keys that can be attached to one lease.
 
@@ -155,7 +161,7 @@ def max_keys_per_lease(work_limit: int) -> int:
 
 def max_deletable_keys(work_limit: int, *, with_leases: bool = False) -> int:
     """Return how many keys under 1 KiB one range deletion can remove, rounded down to a multiple of 50."""
-    cost_per_key = ROW_VISIT_COST + ROW_FETCH_COST + ROW_DELETE_COST
+    cost_per_key = MIN_RANGE_DELETE_COST
     if with_leases:
         cost_per_key += LEASE_GRANT_COST
     max_keys = (work_limit - OPERATION_COST - RANGE_COST) // cost_per_key
@@ -181,10 +187,9 @@ def write_cost(value: bytes) -> int:
 
 def deletion_cost(rows: Mapping[bytes, bytes]) -> int:
     """Return the cost of deleting ``rows`` in a range deletion."""
-    cost_per_row = ROW_VISIT_COST + ROW_FETCH_COST + ROW_DELETE_COST
     key_read_cost = sum([len(key) // _KIB for key in rows])
     leased_row_count = sum(map(has_lease, rows.values()))
-    return cost_per_row * len(rows) + key_read_cost + LEASE_GRANT_COST * leased_row_count
+    return MIN_RANGE_DELETE_COST * len(rows) + key_read_cost + LEASE_GRANT_COST * leased_row_count
 
 
 def revocation_cost(keys: Collection[bytes]) -> int:

@@ -162,6 +162,16 @@ class PutKeepingTtl(Put, frozen=True, tag=35):
             raise ValueError("a put that keeps the key's TTL can't have a lease or TTL")
 
 
+class PutWithRemainingTtl(Put, frozen=True, tag=37):
+    """Set a key that ends after ``remaining_ms``, unless a touch restarts its full TTL."""
+
+    remaining_ms: int = 0
+
+    def __post_init__(self) -> None:
+        if self.lease or not 0 < self.remaining_ms <= self.ttl_ms:
+            raise ValueError("the remaining time must be a part of the key's own TTL")
+
+
 class Touch(CommandStruct, frozen=True, tag=36):
     """Restart a key's own TTL, and read the key. A key whose lease is overdue is missing.
 
@@ -260,8 +270,8 @@ class Increment(CommandStruct, frozen=True, tag=8):
 class BoundedIncrement(Increment, frozen=True, tag=30):
     """An increment with limits on the counter's value or lifetime.
 
-    It fails if a decrease would end below ``min``, or an increase above ``max``. If it creates the key,
-    ``ttl_ms`` gives that key an implicit lease.
+    It fails if a decrease would end below ``min``, or an increase above ``max``. ``ttl_ms`` gives the key an
+    implicit lease, unless it has a lease. Below ``COUNTER_TTL_LEVEL``, it only does so for a new key.
     """
 
     min: int | None = None
@@ -379,6 +389,7 @@ Operation = (
     | Increment
     | BoundedIncrement
     | PutKeepingTtl
+    | PutWithRemainingTtl
     | Touch
     | Claim
     | Txn

@@ -457,16 +457,22 @@ async def minority_serves_only_stale_reads(store: Store) -> None:
         assert await patient.get(key) == committed
 
 
-@guarantee("there is no leader for a while")
-async def lease_ttl_excludes_time_without_leader(store: Store) -> None:
-    outage_s = 1.5
+@guarantee("there is no leader for a while", "timely TTLs")
+async def only_key_ttls_count_time_without_leader(store: Store) -> None:
+    # The code's TTL, the 2 s that an outage may add, and the tolerance for the nodes' clocks.
+    outage_s = 5
     operator = store.rest(store.admin)
     async with store.shard_at_rest():
         started_s = time.monotonic()
         lease = await store.connect().grant(LONG_TTL_S, store.key())
+        for name, ttl_s in ("login", LONG_TTL_S), ("code", 1):
+            await operator.put(store.key(name), "v", ttl=f"{ttl_s}s")
         kill_all(store.owners)
         killed_s = time.monotonic()
         await until(lambda: time.monotonic() > killed_s + outage_s, "the outage is over")
         await store.heal()
+        assert await store.connect().get(store.key("code")) is None
+        login = await operator.request("GET", f"/v1/kv/{store.key('login')}", {"format": "json"})
+        assert outage_s - 3 < LONG_TTL_S - login["remaining_ms"] / 1000 <= time.monotonic() - started_s
         remaining_s = (await operator.request("GET", f"/v1/leases/{lease}"))["remaining_ms"] / 1000
         assert LONG_TTL_S - remaining_s <= time.monotonic() - started_s - outage_s

@@ -1,0 +1,242 @@
+"""Tests that a key's TTL runs during an outage, and that no wrong clock ends it early."""
+
+import asyncio
+import signal
+from collections.abc import Sequence
+from pathlib import Path
+
+import pytest
+
+from raftkv.server.os_environment import OsEnvironment
+from tests.support.cluster.clocks import set_clocks
+from tests.support.server.in_memory import FakeWalWriter
+from tools.harness.cluster import HarnessNode, ProcessCluster, launch_cluster
+
+pytestmark = pytest.mark.slow
+
+HOUR_S = 3_600
+YEAR_S = 365 * 24 * HOUR_S
+OUTAGE_S = 20
+# The margin of 2 s, and a little for elections.
+MAX_LATE_S = 2.5
+SETTLE_S = 3
+
+
+@pytest.fixture(autouse=True)
+async def clock_errors_s(monkeypatch: pytest.MonkeyPatch) -> dict[str, float]:
+    errors_s: dict[str, float] = {}
+    set_clocks(monkeypatch, errors_s)
+    return errors_s
+
+
+def now_s() -> float:
+    return asyncio.get_running_loop().time()
+
+
+async def put_keys(cluster: ProcessCluster, node: HarnessNode) -> float:
+    """Write a short-lived and a long-lived key, and return when the second one is due."""
+    await asyncio.sleep(SETTLE_S)
+    due_s = now_s() + HOUR_S
+    for key, ttl_s in ("long", HOUR_S), ("code", 5):
+        assert (await cluster.put(node, key, "secret", f"?ttl={ttl_s}s")).status in (200, 201)
+    return due_s
+
+
+async def measure_lateness_s(cluster: ProcessCluster, nodes: Sequence[HarnessNode], due_s: float) -> float:
+    reply = await cluster.get(await cluster.leader(nodes), "long", "?format=json")
+    assert reply.status == 200, "the key has ended early"
+    # Cluster time is rounded to milliseconds.
+    return round(now_s() + reply.body["remaining_ms"] / 1000 - due_s, 2)
+
+
+async def ask_for_code(cluster: ProcessCluster, nodes: Sequence[HarnessNode]) -> None:
+    """Check that the first requests of each kind, on each node, don't find the key."""
+
+    async def ask(node: HarnessNode, method: str, path: str, **options: object) -> None:
+        while (reply := await cluster.request(method, node, path, **options)).status >= 500:  # noqa: ASYNC110
+            await asyncio.sleep(0.01)
+        assert reply.status in (200, 404)
+        assert "secret" not in str(reply.body)
+
+    async with asyncio.TaskGroup() as group:
+        for node in nodes:
+            group.create_task(ask(node, "GET", "/v1/kv/code"))
+            group.create_task(ask(node, "GET", "/v1/kv/code?consistency=lease"))
+            group.create_task(ask(node, "POST", "/v1/txn", json={"then": [{"touch": {"key": "code"}}]}))
+
+
+async def kill_and_restart(
+    cluster: ProcessCluster, nodes: Sequence[HarnessNode], back: Sequence[HarnessNode] = ()
+) -> None:
+    for node in nodes:
+        node.kill()
+    await asyncio.sleep(OUTAGE_S)
+    for node in back or nodes:
+        node.start()
+    for node in back or nodes:
+        await cluster.until_serving(node)
+
+
+@pytest.mark.parametrize(
+    ("size", "consensus"), [(1, "raft"), (3, "raft"), (3, "paxos"), (3, "zab"), (5, "raft")]
+)
+async def test_key_ttl_counts_a_stop_of_all_nodes_but_a_lease_does_not(
+    tmp_path: Path, size: int, consensus: str
+) -> None:
+    async with launch_cluster(tmp_path, size, options=["--consensus", consensus]) as cluster:
+        leader = await cluster.leader()
+        due_s = await put_keys(cluster, leader)
+        lease = (await cluster.request("POST", leader, "/v1/leases", json={"ttl": "5s"})).body["lease"]
+        await kill_and_restart(cluster, cluster.nodes)
+        await ask_for_code(cluster, cluster.nodes)
+        assert 0 <= await measure_lateness_s(cluster, cluster.nodes, due_s) < MAX_LATE_S
+        assert (await cluster.request("POST", leader, f"/v1/leases/{lease}/keepalive")).status == 200
+
+
+@pytest.mark.parametrize("does_leader_survive", [False, True])
+async def test_key_ttl_counts_the_time_without_a_majority(tmp_path: Path, does_leader_survive: bool) -> None:
+    async with launch_cluster(tmp_path) as cluster:
+        leader = await cluster.leader()
+        due_s = await put_keys(cluster, leader)
+        await kill_and_restart(
+            cluster, cluster.others(leader if does_leader_survive else cluster.others(leader)[0])
+        )
+        await ask_for_code(cluster, cluster.nodes)
+        assert 0 <= await measure_lateness_s(cluster, cluster.nodes, due_s) < MAX_LATE_S
+
+
+@pytest.mark.parametrize("size", [1, 3])
+@pytest.mark.parametrize("does_leader_stop_first", [False, True])
+@pytest.mark.parametrize("does_leader_wake_first", [False, True])
+async def test_key_ttl_counts_a_freeze(
+    tmp_path: Path, size: int, does_leader_stop_first: bool, does_leader_wake_first: bool
+) -> None:
+    """Those that stop first will read outdated heartbeats and clock reports when they wake."""
+    async with launch_cluster(tmp_path, size, options=["--leader-lease", "250ms"]) as cluster:
+        leader = await cluster.leader()
+        due_s = await put_keys(cluster, leader)
+        groups = [leader], cluster.others(leader)
+
+        async def send(number: int, is_leader_first: bool, gap_s: float) -> None:
+            for group in groups if is_leader_first else reversed(groups):
+                for node in group:
+                    node.signal(number)
+                await asyncio.sleep(gap_s)
+
+        await send(signal.SIGSTOP, does_leader_stop_first, 0.27)
+        await asyncio.sleep(OUTAGE_S)
+        await asyncio.gather(
+            ask_for_code(cluster, cluster.nodes), send(signal.SIGCONT, does_leader_wake_first, 0.1)
+        )
+        # A report that is less than a second old passes for current.
+        assert 0 <= await measure_lateness_s(cluster, cluster.nodes, due_s) < MAX_LATE_S + 1
+
+
+@pytest.mark.parametrize("is_suspended", [False, True])
+async def test_key_ttl_counts_a_suspended_host_but_no_jump_of_the_clocks(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, clock_errors_s: dict[str, float], is_suspended: bool
+) -> None:
+    suspended_s = 0
+    monkeypatch.setattr(OsEnvironment, "get_suspended_s", lambda _: suspended_s)
+    async with launch_cluster(tmp_path) as cluster:
+        due_s = await put_keys(cluster, await cluster.leader())
+        # Either way, the event loop's clock notices nothing.
+        clock_errors_s |= {node.name: 600 for node in cluster.nodes}
+        if is_suspended:
+            suspended_s = 600
+            await ask_for_code(cluster, cluster.nodes)
+        await asyncio.sleep(SETTLE_S)
+        assert 0 <= await measure_lateness_s(cluster, cluster.nodes, due_s - suspended_s) < MAX_LATE_S
+        # Nor does a later outage count the jump.
+        await kill_and_restart(cluster, cluster.nodes)
+        assert 0 <= await measure_lateness_s(cluster, cluster.nodes, due_s - suspended_s) < 2 * MAX_LATE_S
+
+
+async def test_outage_is_counted_after_the_clocks_were_set_back(
+    tmp_path: Path, clock_errors_s: dict[str, float]
+) -> None:
+    async with launch_cluster(tmp_path) as cluster:
+        due_s = await put_keys(cluster, await cluster.leader())
+        clock_errors_s |= {node.name: -600 for node in cluster.nodes}
+        await asyncio.sleep(12)
+        await kill_and_restart(cluster, cluster.nodes)
+        assert 0 <= await measure_lateness_s(cluster, cluster.nodes, due_s) < MAX_LATE_S
+
+
+@pytest.mark.parametrize("error_s", [YEAR_S, -YEAR_S])
+@pytest.mark.parametrize("size", [3, 5])
+async def test_minority_of_wrong_clocks_ends_no_key_early(
+    tmp_path: Path, clock_errors_s: dict[str, float], error_s: float, size: int
+) -> None:
+    async with launch_cluster(tmp_path, size) as cluster:
+        leader = await cluster.leader()
+        due_s = await put_keys(cluster, leader)
+        nodes = [leader, *cluster.others(leader)]
+        clock_errors_s |= {node.name: error_s for node in nodes[: size // 2]}
+        await asyncio.sleep(12)
+        # Only the wrong clocks and one right one return, and then the others.
+        majority, rest = nodes[: size // 2 + 1], nodes[size // 2 + 1 :]
+        await kill_and_restart(cluster, nodes, majority)
+        assert await measure_lateness_s(cluster, majority, due_s) >= 0
+        await asyncio.sleep(12)
+        await kill_and_restart(cluster, majority, nodes)
+        assert await measure_lateness_s(cluster, nodes, due_s) >= 0
+        assert all(node.alive for node in rest)
+
+
+@pytest.mark.parametrize("hands_over", [False, True])
+async def test_outage_is_counted_if_the_leader_goes_during_its_hold(
+    tmp_path: Path, clock_errors_s: dict[str, float], hands_over: bool
+) -> None:
+    async with launch_cluster(tmp_path, 5) as cluster:
+        due_s = await put_keys(cluster, await cluster.leader())
+        # The first leader waits for a second, because the others' clocks differ from its own.
+        first, *others = cluster.nodes
+        clock_errors_s[first.name] = -YEAR_S
+        await kill_and_restart(cluster, cluster.nodes)
+        assert await cluster.leader() is first
+        await asyncio.sleep(0.3)
+        first.signal(signal.SIGTERM if hands_over else signal.SIGKILL)
+        await ask_for_code(cluster, others)
+        assert 0 <= await measure_lateness_s(cluster, others, due_s) < MAX_LATE_S
+
+
+async def test_key_that_is_written_during_a_stall_survives_the_next_outage(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Cluster time stands still while the disk stalls, so the offset from before the stall is too low."""
+    async with launch_cluster(tmp_path, 1) as cluster:
+        [node] = cluster.nodes
+        await asyncio.sleep(SETTLE_S)
+        finish_write = FakeWalWriter._complete_next_operation
+        stalled: list[FakeWalWriter] = []
+
+        def stall(writer: FakeWalWriter) -> None:
+            stalled.append(writer)
+
+        with monkeypatch.context() as patch:
+            patch.setattr(FakeWalWriter, "_complete_next_operation", stall)
+            await cluster.put(node, "first", "", "?timeout=15s")
+            due_s = now_s() + HOUR_S
+            put = asyncio.create_task(cluster.put(node, "long", "", f"?ttl={HOUR_S}s"))
+            await asyncio.sleep(0.01)
+            # Nothing that is appended after the put reaches the disk.
+            for writer in stalled.copy():
+                writer._loop.call_soon(finish_write, writer)
+            assert (await put).status in (200, 201)
+            node.kill()
+        await kill_and_restart(cluster, [node])
+        assert await measure_lateness_s(cluster, [node], due_s) >= 0
+
+
+async def test_idle_cluster_and_short_failover_append_nothing_for_ttls(tmp_path: Path) -> None:
+    async with launch_cluster(tmp_path) as cluster:
+        leader = await cluster.leader()
+        await asyncio.sleep(SETTLE_S)
+        index = (await cluster.require_status(leader))["commit_index"]
+        await asyncio.sleep(60)
+        leader.kill()
+        successor = await cluster.leader(cluster.others(leader))
+        await asyncio.sleep(SETTLE_S)
+        # The one new entry opens the term.
+        assert (await cluster.require_status(successor))["commit_index"] == index + 1
