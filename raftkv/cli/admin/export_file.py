@@ -10,13 +10,16 @@ from functools import partial
 from itertools import chain
 from typing import IO, Any, NamedTuple
 
+from raftkv.base.durations import to_seconds
 from raftkv.base.json_fields import load_json
 from raftkv.base.text import format_count, format_size
 from raftkv.base.timestamps import parse_date_and_time
 from raftkv.cli.output import CliError, escape_bytes
-from raftkv.protocol.limits import MAX_CONTENT_TYPE_CHARS
+from raftkv.protocol.limits import MAX_CONTENT_TYPE_CHARS, MIN_TTL_MS
 
-_EXPORT_FIELDS = frozenset({"key", "key_base64", "value", "value_base64", "content_type", "expires_at"})
+_EXPORT_FIELDS = frozenset(
+    {"key", "key_base64", "value", "value_base64", "content_type", "expires_at", "ttl"}
+)
 
 # Maximum number of keys to list in a warning or an error.
 _MAX_SHOWN_KEYS = 5
@@ -43,6 +46,8 @@ class ExportEntry(NamedTuple):
 
     # A Unix time, or None for a permanent key.
     expires_at_s: float | None = None
+    # What a touch restarts. Exports of 0.10.0 don't have it.
+    ttl_s: float | None = None
 
     def describe(self) -> str:
         return f"the key {_format_key(self.key)} in line {self.line}"
@@ -177,11 +182,20 @@ def _parse_raftkv_entry(fields: Any, line: int) -> ExportEntry:
     # Reject unknown fields, because the line may come from Consul or etcd, whose values are base64-encoded.
     if unknown := sorted(fields.keys() - _EXPORT_FIELDS):
         raise ValueError(
-            f"raftkv export writes no field {unknown[0]!r}. A line has key, value, and perhaps content_type "
-            "and expires_at. If the key or the value is in base64, name it key_base64 or value_base64"
+            f"raftkv export writes no field {unknown[0]!r}. A line has key, value, and perhaps content_type, "
+            "expires_at and ttl. If the key or the value is in base64, name it key_base64 or value_base64"
         )
     expires_at_s = _parse_expiry_time(fields) if "expires_at" in fields else None
-    return ExportEntry(key, value, line, fields.get("content_type"), expires_at_s=expires_at_s)
+    if "ttl" in fields and expires_at_s is None:
+        raise ValueError("ttl needs expires_at, the time at which the key ends unless it is touched")
+    ttl_s = _parse_ttl_s(fields["ttl"]) if "ttl" in fields else None
+    return ExportEntry(key, value, line, fields.get("content_type"), expires_at_s=expires_at_s, ttl_s=ttl_s)
+
+
+def _parse_ttl_s(duration: object) -> float:
+    if (ttl_s := to_seconds(duration)) < MIN_TTL_MS / 1000:
+        raise ValueError(f"ttl must be at least {MIN_TTL_MS}ms")
+    return ttl_s
 
 
 def _parse_expiry_time(fields: Any) -> float:

@@ -1,7 +1,9 @@
 """``raftkv import keys``: import a file written by ``raftkv export`` or ``consul kv export``."""
 
 import time
+from base64 import b64encode
 from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
 from typing import IO, Any, NamedTuple
 
 import click
@@ -12,9 +14,11 @@ from raftkv.cli.admin.export_file import ExportEntry, format_key_list, read_expo
 from raftkv.cli.options import pass_client
 from raftkv.cli.output import CliError, print_message, print_result, translate_client_errors
 from raftkv.cli.progress import show_progress_bar
+from raftkv.client.encoding import encode_duration, encode_value
 from raftkv.client.requests import encode_json
 from raftkv.errors import BadRequest, Outcome, TooLarge, Unauthenticated
 from raftkv.protocol.limits import MIN_TTL_MS
+from raftkv.state_machine.commands.feature_levels import REMAINING_TTL_LEVEL
 
 _MAX_BATCH_KEYS = 1_000
 _MAX_BATCH_BYTES = 512 << 10
@@ -26,6 +30,21 @@ _DRY_RUN_TIMEOUT_S = 5.0
 
 # Consul marks the keys of locks and of semaphores with these flags.
 _CONSUL_LOCK_FLAGS = (3304740253564472344, 16210313421097356768)
+
+
+@dataclass(frozen=True, slots=True)
+class _PutWithRemainingTtl(Put):
+    """A put of whose TTL only ``remaining_s`` is left."""
+
+    remaining_s: float = 0.0
+
+    def document(self) -> dict[str, Any]:
+        fields = super().document()["put"]
+        fields["remaining"] = encode_duration(self.remaining_s)
+        # Even a large value is sent in JSON, where the escapes of a text could exceed the size limit.
+        if fields.pop("value", None) is not None:
+            fields["value_base64"] = b64encode(encode_value(self.value)).decode()
+        return {"put": fields}
 
 
 class _Write(NamedTuple):
@@ -47,13 +66,19 @@ def import_keys(*, file: IO[bytes], dry_run: bool, if_absent: bool, client: Clie
     """
     entries = read_export(file)
     warnings = list(_iter_consul_flag_warnings(entries))
+    status: Mapping[str, Any] | None = None
     try:
-        _check_sizes(client, entries, timeout_s=_DRY_RUN_TIMEOUT_S if dry_run else None)
+        status = client.status(timeout=_DRY_RUN_TIMEOUT_S if dry_run else None) if entries else None
     except RaftkvError as error:
         # After other errors, the writes may work: for example, a proxy may block only the status.
         if not dry_run and isinstance(error, Unreachable | Unauthenticated):
             raise
         warnings.append(f"the sizes weren't checked against the node's limits: {error.detail}")
+    if status is not None:
+        _check_sizes(entries, status.get("limits"))
+        if status["level"] < REMAINING_TTL_LEVEL:
+            # Until all nodes are upgraded, the time that is left has to become the TTL.
+            entries = [entry._replace(ttl_s=None) for entry in entries]
     for warning in warnings:
         print_message(f"Warning: {warning}.", err=True)
     if dry_run:
@@ -84,12 +109,9 @@ def _iter_consul_flag_warnings(entries: Sequence[ExportEntry]) -> Iterator[str]:
         yield f"raftkv has no flags, so those of {format_key_list(flagged)} are dropped"
 
 
-def _check_sizes(client: Client, entries: Sequence[ExportEntry], timeout_s: float | None) -> None:
+def _check_sizes(entries: Sequence[ExportEntry], limits: Mapping[str, Any] | None) -> None:
     """Raise ``CliError`` if a key or value exceeds the limits that a node reports. 0.9.0 reports none."""
-    if not entries:
-        return
-    status: Mapping[str, Any] = client.status(timeout=timeout_s)
-    if (limits := status.get("limits")) is None:
+    if limits is None:
         return
     problems = [
         f"{subject}{entry.describe()} is {format_size_over_limit(len(data), limit)} ({option})"
@@ -162,9 +184,11 @@ def _write_or_bisect(
 
 def _write_one(client: Client, write: _Write, *, if_absent: bool) -> bool:
     """Apply a put, and return whether it wasn't skipped."""
-    # Don't use a batch, because JSON encoding could push a large value over the request size limit.
     entry, put = write
     try:
+        if isinstance(put, _PutWithRemainingTtl):
+            return client.commit(Txn(when=(absent(put.key),) if if_absent else (), then=(put,))).succeeded
+        # Don't use a batch, because JSON encoding could push a large value over the request size limit.
         client.put(put.key, put.value, content_type=put.content_type, ttl=put.ttl, if_absent=if_absent)
     except ConditionFailed:
         return False
@@ -186,7 +210,13 @@ def _to_put(entry: ExportEntry) -> Put | None:
     remaining_ms = round((entry.expires_at_s - time.time()) * 1000)
     if remaining_ms <= 0:
         return None
-    return Put(entry.key, entry.value, entry.content_type, ttl=max(remaining_ms, MIN_TTL_MS) / 1000)
+    remaining_s = max(remaining_ms, MIN_TTL_MS) / 1000
+    # More than the TTL can seem to be left if the clocks of the two computers differ.
+    if entry.ttl_s is None or remaining_s >= entry.ttl_s:
+        return Put(entry.key, entry.value, entry.content_type, ttl=entry.ttl_s or remaining_s)
+    return _PutWithRemainingTtl(
+        entry.key, entry.value, entry.content_type, ttl=entry.ttl_s, remaining_s=remaining_s
+    )
 
 
 def _to_operation(put: Put, *, if_absent: bool) -> Put | Txn:

@@ -50,9 +50,15 @@ def test_import_restores_the_remaining_time_and_skips_expired_keys(
     exported = shell.run("export --with-ttl")
     assert "Left out 1 key with a lease" in exported.stderr
     assert list(map(json.loads, exported.stdout.splitlines())) == [
-        {"key": "brief", "value": "1", "expires_at": "1970-01-01T00:00:10.000Z"},
+        {"key": "brief", "value": "1", "expires_at": "1970-01-01T00:00:10.000Z", "ttl": "10000ms"},
         {"key": "permanent", "value": "3"},
-        {"key": "{k}", "value": "4", "content_type": "a/b", "expires_at": "1970-01-01T00:01:00.000Z"},
+        {
+            "key": "{k}",
+            "value": "4",
+            "content_type": "a/b",
+            "expires_at": "1970-01-01T00:01:00.000Z",
+            "ttl": "60000ms",
+        },
     ]
     for key in ("brief", "granted", "permanent", "{k}"):
         client.delete(key)
@@ -70,6 +76,44 @@ def test_import_restores_the_remaining_time_and_skips_expired_keys(
     clock.now_s = 59.99
     shell.run("import keys -", exported.stdout.splitlines()[-1])
     assert client.get("{k}").remaining_s == 0.1
+
+
+@pytest.mark.parametrize("count", [1, 3])
+@pytest.mark.parametrize("option", ["", "--if-absent"])
+def test_imported_key_ends_on_time_and_a_touch_restarts_its_whole_ttl(
+    shell: CliShell, client: Client, clock: SimpleNamespace, count: int, option: str
+) -> None:
+    keys = [f"{{k}}{number}" for number in range(count)]
+    for key in keys:
+        client.put(key, "é\x01", ttl=90)
+    exported = shell.run("export --with-ttl").stdout
+    client.delete_prefix("{k}")
+    clock.now_s = 20
+    shell.run(f"import keys - {option}", exported)
+    for key in keys:
+        item = client.get(key)
+        assert (item.text, item.remaining_s, item.ttl_s) == ("é\x01", 70, 90)
+        assert client.touch(key).remaining_s == 90
+
+
+@pytest.mark.parametrize(("fields", "level"), [({}, 3), ({"ttl": "90s"}, 2)])
+def test_remaining_time_becomes_the_ttl_with_an_old_export_or_cluster(
+    shell: CliShell, client: Client, clock: SimpleNamespace, fields: dict[str, str], level: int
+) -> None:
+    for node in shell.store.nodes:
+        node.service.machine.feature_level = level
+    line = {"key": "k", "value": "", "expires_at": "1970-01-01T00:01:10Z", **fields}
+    shell.run("import keys -", json.dumps(line))
+    assert client.get("k").ttl_s == 70
+
+
+@pytest.mark.parametrize(
+    "fields",
+    [{"ttl": "90s"}, *({"ttl": ttl, "expires_at": "2999-01-01T00:00:00Z"} for ttl in ("soon", 0, None))],
+)
+def test_import_rejects_an_invalid_ttl(shell: CliShell, fields: dict[str, object]) -> None:
+    line = json.dumps({"key": "a", "value": "", **fields})
+    assert "nothing was imported: line 1" in shell.run("import keys -", line, code=1).stderr
 
 
 def test_export_keeps_keys_that_are_written_meanwhile(
