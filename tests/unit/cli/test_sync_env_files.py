@@ -35,7 +35,7 @@ VALUES = {
     "EMPTY": "",
     "ALSO_EMPTY": "",
     "COLOR": "#fff",
-    "URL": "postgres://${DB_HOST}/$HOME?a=b",
+    "URL": "postgres://db1.internal/$HOME?a=b",
     "PRICE": "5 € # each",
     "FOLDER": "C:\\new",
     "ESCAPED": "a\nb",
@@ -46,9 +46,7 @@ VALUES = {
 
 @pytest.mark.parametrize("newline", ["\n", "\r\n"])
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
-def test_names_stay_as_written_and_values_are_untyped_and_unexpanded(
-    tmp_path: Path, encoding: str, newline: str
-) -> None:
+def test_names_stay_as_written_and_values_are_untyped(tmp_path: Path, encoding: str, newline: str) -> None:
     (tmp_path / ".env").write_text(SAMPLE, encoding=encoding, newline=newline)
     assert read_sync_source(tmp_path / ".env") == {
         name.encode(): StoredSetting(value.encode()) for name, value in VALUES.items()
@@ -67,7 +65,28 @@ def test_format_is_chosen_by_file_name(tmp_path: Path, name: str, text: str) -> 
 @pytest.mark.parametrize(
     ("line", "reason"),
     [
-        ("B: hunter2", "line 4 isn't NAME=VALUE"),
+        ("B: hunter2", "line 4 isn't NAME=VALUE: it has a colon after the name. Write ="),
+        ("export B:hunter2", "it has a colon after the name"),
+        ("B:", "it has a colon after the name"),
+        ("https://hunter2", "line 4 has no ="),
+        ("B=${hunter2}", "line 4 has a ${NAME} that no earlier line defines"),
+        ('B="hunter2${C}"', "no earlier line defines"),
+        ("B=hunter2${B}", "no earlier line defines"),
+        ("B=hunter2${PATH}", "no earlier line defines"),
+        *(
+            (f"B=hunter2${{{inner}}}", "line 4 has a ${...} that can't be expanded")
+            for inner in ("", "A-x", "A:?x", "A:+x", "A:=x", "A:1", "#A", " A", "X:-${A}", "A-x:-y")
+        ),
+        (r"B=hunter2\${A}", "line 4 has a backslash before ${"),
+        (r'B="hunter2\${A}"', "line 4 has a backslash before ${"),
+        (r'B="hunter2\\\${A}"', "line 4 has a backslash before ${"),
+        ("B=hunter2$${A}", "line 4 has $${"),
+        ("B=$A/hunter2", "line 4 has $NAME with the name of an earlier line"),
+        ('B="${X:-$A}hunter2"', "line 4 has $NAME"),
+        *((f'B="hunter2\\{letter}"', "line 4 has a single backslash in double quotes") for letter in "abfv"),
+        (r'export B = "C:\new\hunter2"', "line 4 has a single backslash"),
+        (r'B="d:\Users\hunter2"', "line 4 has a single backslash"),
+        (r"B='\\hunter2\share'", "line 4 has two backslashes in single quotes"),
         ('B="hunter2', "line 4 isn't NAME=VALUE"),
         ('B="hunter2" more', "line 4 isn't NAME=VALUE"),
         ("=hunter2", "line 4 isn't NAME=VALUE"),
@@ -86,6 +105,39 @@ def test_bad_line_is_rejected_by_its_number_without_its_text(tmp_path: Path, lin
     message = raised.value.message.removeprefix(str(tmp_path))
     assert reason in message
     assert "hunter2" not in message
+
+
+@pytest.mark.parametrize(
+    ("written", "value"),
+    [
+        ("${A}/${A}", "one/one"),
+        ('"${A}\n${db.host}${.hidden}"', "one\ndbh"),
+        ("${A:-x} ${EMPTY:-y} ${PATH:-z:-/a b} ${UNSET:-}|${EMPTY}", "one y z:-/a b |"),
+        ("${TEMPLATE}", "${A} $A"),
+        (r'"C:\\bin\\${A}"', r"C:\bin\one"),
+        ("${A} # not ${UNSET} or $A", "one"),
+        (r'"${A}" # not \b or $A', "one"),
+        (r"'${A} $A $${A} \${A} ${#}'", r"${A} $A $${A} \${A} ${#}"),
+        ("$2b$12$Abc$$d$", "$2b$12$Abc$$d$"),
+        ("x$LATER}y${z#", "x$LATER}y${z#"),
+        (r"C:\bin\\a\$x", r"C:\bin\\a\$x"),
+        (r"'C:\bin\'s'", r"C:\bin's"),
+        (r'"\d+\$ \"a\"\tQ:\n"', '\\d+\\$ "a"\tQ:\n'),
+        ('it\'s "a\\b"', 'it\'s "a\\b"'),
+    ],
+)
+def test_references_are_expanded_and_other_text_stays(tmp_path: Path, written: str, value: str) -> None:
+    text = f"A=one\nEMPTY=\ndb.host=db\n.hidden=h\nTEMPLATE='${{A}} $A'\nLog:Level=x\nB={written}\nLATER=1\n"
+    (tmp_path / ".env").write_text(text, encoding="utf-8")
+    assert read_sync_source(tmp_path / ".env")[b"B"].value.decode() == value
+
+
+@pytest.mark.parametrize(("lines", "copies"), [(40, 2), (2, 100_000)])
+def test_size_limit_counts_expanded_text(tmp_path: Path, lines: int, copies: int) -> None:
+    text = "".join(f"A{n + 1}={f'${{A{n}}}' * copies}\n" for n in range(lines))
+    (tmp_path / ".env").write_text(f"A0=x\n{text}", encoding="utf-8")
+    with pytest.raises(CliError, match=r"more than 64\.0 MiB"):
+        read_sync_source(tmp_path / ".env")
 
 
 def test_file_in_legacy_code_page_is_rejected(tmp_path: Path) -> None:
