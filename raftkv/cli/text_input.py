@@ -2,7 +2,9 @@
 
 import json
 import sys
+import unicodedata
 from typing import IO
+lazy from tomllib import TOMLDecodeError
 
 import click
 
@@ -24,6 +26,18 @@ def read_text(file: IO[bytes], max_bytes: int | None = None) -> str:
         return data.decode(json.detect_encoding(data))
     except UnicodeDecodeError:
         raise click.UsageError(f"{_get_name(file)} isn't UTF-8 text. Save it as UTF-8") from None
+
+
+def explain_syntax_error(error: json.JSONDecodeError | TOMLDecodeError) -> str:
+    """Return a sentence to append to a parser's message, if the text at its position shows the cause."""
+    text = error.doc[error.pos : error.pos + 2]
+    if isinstance(error, json.JSONDecodeError) and text.startswith(("//", "/*", "#")):
+        return ". JSON has no comments: delete the one there"
+    # A space other than the ordinary one, an invisible character, or a typographic quote.
+    if not text[:1].isascii() and unicodedata.category(text[0]) in ("Zs", "Cf", "Pi", "Pf"):
+        character = f"{unicodedata.name(text[0]).lower()} (U+{ord(text[0]):04X})"
+        return f". It has a {character} there, perhaps from pasted text: delete it, or type an ordinary one"
+    return ""
 
 
 def _read_at_most(file: IO[bytes], max_bytes: int) -> bytes:

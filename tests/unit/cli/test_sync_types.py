@@ -171,6 +171,23 @@ def test_sync_over_existing_keys_preserves_values_and_types_or_is_rejected(
         (Annotated[list[str], BeforeValidator(lambda text: text.split())], "'1'", ["1"]),
         (Annotated[str, Field(validation_alias=AliasPath("a", "b", "c"))], "{b: {c: 1.10}}", "1.10"),
         (Any, "!literal edited", "edited"),
+        (list[str], "[3.9, 3.10, 4, a]", ["3.9", "3.10", "4", "a"]),
+        (list[str] | None, "[3.10]", ["3.10"]),
+        (list[str | int], "[3.10, 4]", ["3.10", 4]),
+        (list[str] | list[float], "[3.10]", [3.1]),
+        (list[float], "[0.50, 1.25]", [0.5, 1.25]),
+        (Any, "[3.10, {a: [1, 1e3]}]", [3.1, {"a": [1, 1000.0]}]),
+        (str, "[3.10]", "[3.10]"),
+        (list[Decimal], "[1.000000000000000001, 2]", [Decimal("1.000000000000000001"), Decimal(2)]),
+        (frozenset[str], "[3.10]", frozenset({"3.10"})),
+        (tuple[str, float], "[3.10, 3.10]", ("3.10", 3.1)),
+        (tuple[list[str], ...], "[[3.10], [3.20]]", (["3.10"], ["3.20"])),
+        (dict[str, list[str]], "{a: [3.10]}", {"a": ["3.10"]}),
+        (RootModel[list[str]], "[3.10]", RootModel[list[str]](["3.10"])),
+        (list[Remote], "[{hosts: [1.0], version: 1.20}]", [Remote(hosts=["1.0"], version="1.20")]),
+        (list[Remote], "[{hosts: [], Version: a}]", [Remote(hosts=[])]),
+        (list[Remote | Local], "[{path: 1.20}]", [Local("1.20")]),
+        (Annotated[list[str], BeforeValidator(lambda items: [repr(*items)])], "[3.10]", ["3.1"]),
     ],
 )
 def test_synced_value_is_converted_to_declared_field_type(kind: Any, written: str, expected: Any) -> None:
@@ -190,6 +207,43 @@ def test_unusual_number_and_time_literals_survive_sync_and_export(suffix: str, t
     keys = apply_sync(text, {}, suffix=suffix)
     assert load(model, keys).model_dump() == parsed
     assert apply_sync(export_yaml(keys), {}) == keys
+
+
+@pytest.mark.parametrize(
+    ("suffix", "text", "stored"),
+    [
+        ("yaml", "a: [3.10, {tag: 1.20}, é]", '[3.10,{"tag":1.20},"é"]'),
+        ("yaml", "a: [+1.50, .50, -.50, 1., 1e3, 1_000.10]", "[1.50,0.50,-0.50,1.0,1e3,1000.10]"),
+        ("toml", "a = [3.10, {tag = +1.20}, 1_0.50, 1E3]", '[3.10,{"tag":1.20},10.50,1E3]'),
+        ("json", '{"a": [3.10, [1.000000000000000001], null]}', "[3.10,[1.000000000000000001],null]"),
+    ],
+)
+def test_numbers_in_lists_keep_their_digits_through_sync_and_export(
+    suffix: str, text: str, stored: str
+) -> None:
+    keys = apply_sync(text, {}, suffix=suffix)
+    assert keys[b"c/a"].value.decode() == stored
+    assert apply_sync(export_yaml(keys), {}) == keys
+    assert "!literal" not in export_yaml(keys)
+
+
+@pytest.mark.parametrize(
+    ("suffix", "text", "reason"),
+    [
+        ("toml", "a = 1\nb =\xa02", r"line 2, column 4\)\. It has a no-break space \(U\+00A0\) there"),
+        ("toml", "\xa0a = 1", "no-break space"),
+        ("toml", "a = \u201cb\u201d", "left double quotation mark"),
+        ("json", '{"a":\u202f1}', "narrow no-break space"),
+        ("json", '{"a": 1, // why\n"b": 2}', r"line 1 column 10 .*JSON has no comments"),
+        ("json", '/* why */ {"a": 1}', "JSON has no comments"),
+        ("json", '{"a": 1}\n# why', "JSON has no comments"),
+        ("toml", 'a = "\xa0"\nb = é', r"column 5\)\. Nothing was changed"),
+        ("json", '{"a": "//", "b": ', r"\)\. Nothing was changed"),
+    ],
+)
+def test_syntax_error_names_its_cause_if_it_shows(suffix: str, text: str, reason: str) -> None:
+    with pytest.raises(CliError, match=reason):
+        apply_sync(text, {}, suffix=suffix)
 
 
 def test_octal_number_that_would_load_as_decimal_is_rejected() -> None:

@@ -19,7 +19,6 @@ from raftkv.base.setting_types import (
 from raftkv.base.text import is_utf8
 from raftkv.cli.data.sync_sources.limits import MAX_DEPTH, TOO_DEEP, SourceLimitError, Tally
 from raftkv.cli.data.sync_sources.names import is_hidden_name, to_dict_rejecting_duplicates
-from raftkv.client.encoding import encode_value
 
 _DECIMAL = re.compile(r"[-+]?[0-9]*\.?[0-9]+([eE][-+]?[0-9]+)?")
 # Digits in groups of three, as in 1_000_000 or 0.000_001, or a number with a base, such as 0xFFFF_0000.
@@ -43,7 +42,8 @@ class NumberLiteral:
 
     def __str__(self) -> str:
         """Return the text to store. Notations such as 0x1F and 1_000 are converted to plain decimal."""
-        return self.source_text if _DECIMAL.fullmatch(self.source_text) else str(self.value)
+        text = self.source_text.replace("_", "") if isinstance(self.value, float) else self.source_text
+        return text if _DECIMAL.fullmatch(text) else str(self.value)
 
     @property
     def is_ambiguous_octal(self) -> bool:
@@ -191,14 +191,12 @@ def _encode_setting(value: Any) -> StoredSetting:
         case bytes():
             return StoredSetting(value, BYTES_CONTENT_TYPE if is_utf8(value) else None)
         case str():
-            data = encode_value(value)
+            data = value.encode()
             is_ambiguous = parse_boolean(data) is not None or _parses_as_json_list_or_object(value)
             return StoredSetting(data, TEXT_CONTENT_TYPE if is_ambiguous else None)
-    json_value = _to_json_value(value)
-    if not isinstance(json_value, str | list | dict):
-        # ``encode_value`` serializes lists and dicts, but None, booleans and integers need converting first.
-        json_value = json.dumps(json_value)
-    return StoredSetting(encode_value(json_value), LITERAL_CONTENT_TYPE)
+        case date() | time():
+            return StoredSetting(value.isoformat().encode(), LITERAL_CONTENT_TYPE)
+    return StoredSetting(_to_json(value).encode(), LITERAL_CONTENT_TYPE)
 
 
 def _parses_as_json_list_or_object(text: str) -> bool:
@@ -207,19 +205,21 @@ def _parses_as_json_list_or_object(text: str) -> bool:
     return False
 
 
-def _to_json_value(value: Any) -> Any:
-    """Convert a parsed value to JSON-compatible types, or raise ``ValueError``."""
+def _to_json(value: Any) -> str:
+    """Return a parsed value as compact JSON, in which numbers keep their digits. Raises ``ValueError``."""
     match value:
         case dict():
-            return {name: _to_json_value(item) for name, item in _stringify_keys(value).items()}
+            fields = (f"{_to_json(name)}:{_to_json(item)}" for name, item in _stringify_keys(value).items())
+            return f"{{{','.join(fields)}}}"
         case list():
-            return [_to_json_value(item) for item in value]
+            return f"[{','.join(map(_to_json, value))}]"
         case date() | time():
-            return value.isoformat()
-        case NumberLiteral(value=number) if isinstance(number, int) or math.isfinite(number):
-            return number
-        case str():
-            return str(value)
-        case None | int():
-            return value
+            return _to_json(value.isoformat())
+        case NumberLiteral(value=int(number)):
+            return str(number)
+        case NumberLiteral(value=number) if math.isfinite(number):
+            # JSON has neither +1.5 nor .5.
+            return re.sub(r"^(-?)\.", r"\g<1>0.", str(value).removeprefix("+"))
+        case None | int() | str():
+            return json.dumps(value, ensure_ascii=False)
     raise ValueError(f"{value!s:.50} can't be stored as JSON: put it in quotes")

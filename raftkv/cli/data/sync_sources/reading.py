@@ -1,6 +1,7 @@
 """Reading a source of any kind, and reporting its errors."""
 
 import json
+import tomllib
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
@@ -22,6 +23,7 @@ from raftkv.cli.data.sync_sources.limits import (
 from raftkv.cli.data.sync_sources.names import to_dict_rejecting_duplicates
 from raftkv.cli.data.sync_sources.yaml_file import load_yaml
 from raftkv.cli.output import CliError
+from raftkv.cli.text_input import explain_syntax_error
 
 _LOADERS_BY_SUFFIX: dict[str, Callable[[str], Any]] = {
     ".yaml": load_yaml,
@@ -82,7 +84,10 @@ def _read_text(path: Path, max_bytes: int) -> str:
 
 
 def _parse_document(text: str, load: Callable[[str], Any]) -> Iterator[tuple[bytes, StoredSetting]]:
-    document = load(text)
+    try:
+        document = load(text)
+    except (json.JSONDecodeError, tomllib.TOMLDecodeError) as error:
+        raise ValueError(f"{error}{explain_syntax_error(error)}") from None
     check_limits(document)
     try:
         yield from flatten_settings(document)

@@ -1,9 +1,11 @@
 """Export of keys as a YAML source."""
 
+import json
 import re
 from collections.abc import Mapping
 from contextlib import suppress
 from datetime import date, datetime
+from functools import partial
 from io import StringIO
 from typing import Any
 
@@ -99,7 +101,9 @@ def _to_yaml_value(setting: StoredSetting) -> Any:
 
         # An explicit node preserves the spelling of a number or date. Infinity and NaN need YAML's spelling.
         tag = {int: "int", float: "float", date: "timestamp", datetime: "timestamp"}.get(type(value))
-        if tag and text not in ("inf", "-inf", "nan"):
+        if isinstance(value, list):
+            value = json.loads(text, parse_float=partial(ScalarNode, "tag:yaml.org,2002:float"))
+        elif tag and text not in ("inf", "-inf", "nan"):
             value = ScalarNode(f"tag:yaml.org,2002:{tag}", text)
         if _ORDINARY_LITERAL.fullmatch(text) or _survives_yaml_round_trip(value, setting):
             return value

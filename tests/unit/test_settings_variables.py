@@ -1,0 +1,118 @@
+"""Tests that a settings class gets the same values from a synced .env file as from the file itself."""
+
+from enum import Enum
+from pathlib import Path
+from typing import Any
+
+import pytest
+from pydantic import AliasChoices, BaseModel, Field
+from pydantic_settings import BaseSettings
+
+from raftkv import AsyncClient, Item
+from raftkv.cli.data.sync_sources.reading import read_sync_source
+from raftkv.settings import LiveSettings, RaftkvSettingsSource
+from tests.support.api.node import RestNode
+from tests.support.virtual_time import MemoryLoop
+
+
+class Level(Enum):
+    LOW = 1
+    HIGH = 2
+
+
+class Database(BaseModel):
+    host: str = Field("local", validation_alias=AliasChoices("host", "server"))
+    port: int = 0
+    pool_size: int = 1
+    options: dict[str, int] = {}
+
+
+class Settings(BaseSettings, env_prefix="SHOP_", env_nested_delimiter="__", extra="ignore"):
+    debug: bool = True
+    level: Level = Level.LOW
+    db: Database = Database()
+    db_name: str | None = "shop"
+    tags: list[str] = []
+    threads: int = Field(1, validation_alias="N_THREADS")
+
+
+def load(model: type[Settings], values: dict[str, str]) -> Settings:
+    keys = {f"c/{name}": Item(f"c/{name}", value.encode(), 1, 1, 1) for name, value in values.items()}
+    return model(**RaftkvSettingsSource(model, keys, "c/")())
+
+
+@pytest.mark.parametrize(
+    ("config", "text"),
+    [
+        ({}, 'SHOP_DEBUG=false shop_db__Port=5 SHOP_TAGS=["a"] N_THREADS=3 OTHER=1'),
+        ({}, 'SHOP_DB={"host":"a","port":1} SHOP_DB__PORT=2 SHOP_DB__OPTIONS__EU=3'),
+        ({}, "SHOP_N_THREADS=3 DB__PORT=1 SHOP_DEBUG=false"),
+        ({"extra": "allow"}, "SHOP_DEBUG=false SHOP_DB__SERVER=a"),
+        ({"extra": "forbid"}, "SHOP_DEBUG=false SHOP_DB__SERVER=a"),
+        ({"env_prefix": ""}, 'DB={"host":"a","port":1} DB__PORT=2 DEBUG=false'),
+        ({"env_nested_delimiter": None}, "SHOP_DEBUG=false SHOP_DB__PORT=2"),
+        ({"case_sensitive": True}, "SHOP_debug=false SHOP_DEBUG=true SHOP_db__options__EU=1"),
+        (
+            {"env_prefix": "", "env_nested_delimiter": "_", "env_nested_max_split": 1},
+            "DB_POOL_SIZE=2 DB_NAME=a",
+        ),
+        ({"env_ignore_empty": True}, "SHOP_DEBUG= SHOP_DB__PORT= SHOP_DB__HOST=a N_THREADS="),
+        ({"env_prefix": "", "env_ignore_empty": True}, "DEBUG= DB_NAME=a"),
+        ({"env_prefix": ""}, "DB_NAME="),
+        ({"env_parse_none_str": "none"}, "SHOP_DB_NAME=none"),
+        ({"env_prefix": "", "env_parse_none_str": "none"}, "DB_NAME=none"),
+        ({"env_parse_enums": True}, "SHOP_LEVEL=HIGH"),
+        ({"env_prefix_target": "all"}, "SHOP_N_THREADS=3 SHOP_DEBUG=false"),
+    ],
+)
+def test_synced_file_gives_the_values_of_the_file(tmp_path: Path, config: Any, text: str) -> None:
+    class Configured(Settings, **config):
+        pass
+
+    (file := tmp_path / ".env").write_text("\n".join(text.split()))
+    values = {name.decode(): setting.value.decode() for name, setting in read_sync_source(file).items()}
+    from_file = Configured(_env_file=file).model_dump()
+    assert load(Configured, values).model_dump() == from_file != Configured().model_dump()
+
+
+def test_plain_keys_work_beside_variables_which_win() -> None:
+    plain = {"debug": "true", "tags": '["a"]', "db/host": "plain", "db/port": "1"}
+    settings = load(Settings, plain | {"SHOP_DEBUG": "false", "SHOP_DB__SERVER": "variable"})
+    assert (settings.debug, settings.tags, settings.db.host, settings.db.port) == (
+        False,
+        ["a"],
+        "variable",
+        1,
+    )
+
+
+def test_variables_that_differ_only_in_case_are_refused() -> None:
+    with pytest.raises(ValueError, match="are the same setting"):
+        load(Settings, {"SHOP_DB__PORT": "1", "shop_db__port": "2"})
+
+
+def test_earlier_source_overrides_variable(monkeypatch: pytest.MonkeyPatch) -> None:
+    keys = {key: Item(key, b"1", 1, 1, 1) for key in ("c/SHOP_DB__HOST", "c/SHOP_DB__PORT")}
+
+    class Layered(Settings):
+        @classmethod
+        def settings_customise_sources(cls, settings_cls: Any, env_settings: Any, **_: Any) -> Any:
+            return env_settings, RaftkvSettingsSource(settings_cls, keys, "c/")
+
+    monkeypatch.setenv("SHOP_DB__SERVER", "environment")
+    assert Layered().db == Database(host="environment", port=1)
+
+
+@pytest.mark.parametrize(
+    ("name", "problem"), [("SHOP_DB__PORT", "db/port (int_parsing)"), ("SHOP_TAGS", '"tags"')]
+)
+async def test_live_settings_name_invalid_variable_without_its_value(
+    loop: MemoryLoop, caplog: pytest.LogCaptureFixture, name: str, problem: str
+) -> None:
+    async with RestNode(loop) as node, AsyncClient(node.url) as client:
+        await client.put("c/SHOP_DEBUG", "false")
+        async with LiveSettings(Settings, client, "c/") as settings:
+            await settings.view.wait_for((await client.put(f"c/{name}", "hunter2")).revision)
+            assert settings.current.debug is False
+    assert problem in caplog.text
+    assert "hunter2" not in caplog.text
