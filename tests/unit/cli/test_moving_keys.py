@@ -212,7 +212,10 @@ def test_consuls_folders_are_no_settings_unless_they_have_value(shell: CliShell)
     assert len(shell.run("export --prefix shop/").stdout.splitlines()) == 4
     with shell.client() as client:
         items = {item.key: item for item in client.scan("shop/")}
-        assert environment._keys_to_env_vars(items, "shop/") == {"DB_HOST": b"a", "EMPTY": b""}
+        assert environment._keys_to_env_vars(items, "shop/") == {
+            "DB_HOST": {"DB_HOST": b"a"},
+            "EMPTY": {"EMPTY": b"", "empty": b""},
+        }
         client.put("shop/db/", "data")
     assert "can't read the name db/" in shell.run("export --prefix shop/ --format yaml", code=1).stderr
 
