@@ -213,7 +213,7 @@ def _serialize_result(
 
 
 def add_keys_to_increment_error(error: RaftkvError, operation: AnyOperation) -> None:
-    """Append the key to an increment's error message, or the candidate keys if several are incremented.
+    """Add the key to an increment's error message, or the candidate keys if several are incremented.
 
     The state machine knows the exact key, but must not add it: the message is stored for idempotent retries
     and counts toward their storage limit, so it must be identical in all releases.
@@ -226,7 +226,8 @@ def add_keys_to_increment_error(error: RaftkvError, operation: AnyOperation) -> 
         quoted_keys = [repr(key.decode("utf-8", "backslashreplace")) for key in keys[:_MAX_KEYS_IN_ERROR]]
         ellipsis = ", ..." if len(keys) > _MAX_KEYS_IN_ERROR else ""
         label = "key" if len(keys) == 1 else "one of the keys"
-        error.detail += f" ({label} {', '.join(quoted_keys)}{ellipsis})"
+        problem, period, advice = error.detail.partition(". ")
+        error.detail = f"{problem} ({label} {', '.join(quoted_keys)}{ellipsis}){period}{advice}"
 
 
 def _iter_incremented_keys(operation: AnyOperation) -> Iterator[bytes]:

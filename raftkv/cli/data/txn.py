@@ -1,15 +1,17 @@
 """The ``txn`` and ``batch`` commands: run several operations in one request, given as REST API JSON."""
 
+import json
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from typing import Any, BinaryIO
 
 import click
 
-from raftkv import Client, ResultsNotKept
+from raftkv import BadRequest, Client, ResultsNotKept
 from raftkv.base.json_fields import RepeatedFieldError, reject_repeated_fields
 from raftkv.cli.options import idempotency_key_option, pass_write_client, replicated_option
 from raftkv.cli.output import CliError, ExitCode, escape_bytes, print_json, print_message
-from raftkv.cli.text_input import MAX_REQUEST_BYTES, read_text
+from raftkv.cli.text_input import MAX_REQUEST_BYTES, explain_syntax_error, read_text
 from raftkv.client.encoding import decode_bytes_field
 from raftkv.client.results import Result
 
@@ -135,5 +137,12 @@ def _submit_request_from_file(
         raise CliError(f"nothing was changed: {error}") from None
     try:
         return send_request(body, **options).document
+    except BadRequest as rejection:
+        with suppress(RecursionError):
+            try:
+                json.loads(body, parse_int=str)
+            except json.JSONDecodeError as error:
+                rejection.detail += explain_syntax_error(error)
+        raise
     except ResultsNotKept as error:
         return {**error.extra, "results": None, "detail": error.detail}

@@ -67,18 +67,38 @@ def test_batch_prints_each_result_and_exits_1_if_any_operation_fails(node: RestN
     operations = [{"put": {"key": "text", "value": "x"}}, {"increment": {"key": "text"}}]
     failed = run(node, "batch", "-", stdin=json.dumps({"ops": operations}))
     assert failed.exit_code == 1
-    assert "error: the stored value isn't an integer (key 'text')\n" in failed.stdout
+    assert "error: the stored value isn't an integer (key 'text'). An integer has" in failed.stdout
+
+
+ADVICE = (
+    ". An integer has no space or line break, such as echo adds: if the value has one, put it again without"
+)
+
+
+def test_counter_with_line_break_fails_with_likely_cause_but_not_its_value(node: RestNode) -> None:
+    run(node, "put", "stock", "-", stdin="4711\n")
+    for _ in ("first attempt", "retry, from the stored result"):
+        failed = run(node, "increment", "stock", "--idempotency-key", "once")
+        assert failed.stderr == f"Error: the stored value isn't an integer (key 'stock'){ADVICE}\n"
+    run(node, "put", "stock", "4711")
+    assert run(node, "increment", "stock").stdout == "4712\n"
+
+
+@pytest.mark.parametrize(("text", "is_comment"), [('{"then": [] // none\n}', True), ('{"//": []}', False)])
+def test_comment_in_file_is_named_as_the_cause(node: RestNode, text: str, is_comment: bool) -> None:
+    failed = run(node, "txn", "-", stdin=text)
+    assert (failed.exit_code, "JSON has no comments" in failed.stderr) == (2, is_comment)
 
 
 @pytest.mark.parametrize(
     ("keys", "says"),
     [
-        (["text", "text"], "the stored value isn't an integer (key 'text')"),
+        (["text", "text"], f"the stored value isn't an integer (key 'text'){ADVICE}"),
         (["large"], "the sum is beyond 64 bits (key 'large')"),
-        (["a", "text"], "the stored value isn't an integer (one of the keys 'a', 'text')"),
+        (["a", "text"], f"the stored value isn't an integer (one of the keys 'a', 'text'){ADVICE}"),
         (
             [*"abcde", "text"],
-            "the stored value isn't an integer (one of the keys 'a', 'b', 'c', 'd', 'e', ...)",
+            f"the stored value isn't an integer (one of the keys 'a', 'b', 'c', 'd', 'e', ...){ADVICE}",
         ),
     ],
 )

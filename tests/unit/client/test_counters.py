@@ -60,7 +60,9 @@ async def test_comparing_other_value_with_integer_fails_whole_transaction(
     guarded = client.txn().when(Value("stock") != 3).then(Put("a", "")).otherwise(Put("b", "")).txn
     with pytest.raises(NotANumber) as caught:
         await client.txn().then(Increment("sold"), guarded).commit()
-    assert caught.value.detail == "the value of 'stock' isn't an integer, but is compared with one"
+    assert caught.value.detail.startswith(
+        "the value of 'stock' isn't an integer, but is compared with one. An integer has no space"
+    )
     with pytest.raises(NotANumber):
         await client.txn().when(Value("stock") != 3).commit()
     assert [item.key async for item in client.scan(prefix="")] == ["stock"]
