@@ -12,7 +12,9 @@ from typing import Annotated, NamedTuple
 
 from msgspec import Meta, Struct, field
 
+from raftkv.archive import queries
 from raftkv.archive.archive import Archive
+from raftkv.archive.file import ArchiveFile
 from raftkv.archive.records import ChangeRecord, ChangesByKey, HistoricalRangePage, KeyGap
 from raftkv.base.text import format_duration
 from raftkv.base.timestamps import format_rfc3339
@@ -217,6 +219,27 @@ class HistoryReader:
         else:
             await self._fill_page_with_deletions(page, query, deadline, changed_only=changed_only)
         return page
+
+    async def find_revision_time_ms(self, start: bytes, end: bytes | None, revision: int) -> int | None:
+        """Return the wall-clock time at which ``revision`` was written, or None if this node can't tell.
+
+        In a sharded store, the range must be within one shard, which may have had it in another group.
+        """
+        archive = self._archive
+
+        def find(file: ArchiveFile) -> int | None:
+            is_kept = revision > file.state.current_span.after_revision
+            if is_kept and queries.is_time_lookup_exact(file, revision - 1):
+                return queries.find_time_of_next_change(file, revision - 1)
+            return None
+
+        if (shards := self._shard_locator.local_shard_state) is not None:
+            shard = _shard_of_range_or_zero(start, end)
+            arrived_at_revision = shards.local_shards[shard].previous_owner_last_revision
+            if not shards.served_shard_flags[shard] or revision <= arrived_at_revision:
+                return None
+        history_ms = await archive.reader.look_up(find)
+        return None if history_ms is None else archive.timeline.to_wall_ms(history_ms)
 
     def _cap_oldest_revision_in_error(
         self, error: RevisionCompacted, start: bytes, end: bytes | None
