@@ -5,6 +5,7 @@ A point in time is given as a date and time (``2026-12-27 09:00``, ``2026-12-27T
 """
 
 import re
+from contextlib import suppress
 from datetime import UTC, date, datetime, time, timedelta, tzinfo
 
 from raftkv.base.durations import DURATION_PATTERN, to_seconds
@@ -98,6 +99,19 @@ def parse_past_time(text: str) -> datetime:
             f"Give {first.astimezone().isoformat()} or {second.astimezone().isoformat()}"
         )
     return first
+
+
+def reject_time_without_colon(text: str) -> None:
+    """Raise ``ValueError`` for digits with a leading zero, which could be a time of day or a revision."""
+    if not re.fullmatch("0[0-9]{1,17}", text):
+        return
+    advice = "a colon, as in 09:20"
+    with suppress(ValueError):
+        time_of_day = _parse_time(text.zfill(4) if len(text) == len("020") else text)
+        advice = time_of_day.isoformat("seconds" if time_of_day.second else "minutes")
+    raise ValueError(
+        f"{text} could be a time or a revision: for a time, write {advice}, and for a revision, {int(text)}"
+    )
 
 
 def reject_future_time_of_day(text: str) -> None:

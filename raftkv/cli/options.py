@@ -12,9 +12,10 @@ import click
 from click.core import ParameterSource
 
 import raftkv
-from raftkv.base.timestamps import TIME_FORMATS_HELP, reject_future_time_of_day
+from raftkv.base.timestamps import TIME_FORMATS_HELP, reject_future_time_of_day, reject_time_without_colon
 from raftkv.cli.config_file import get_config_key
 from raftkv.cli.output import translate_client_errors
+from raftkv.cli.repeated_options import OverridableOption
 from raftkv.cli.units import parse_duration
 from raftkv.client import encoding
 from raftkv.client.encoding import decode_key, encode_point_in_time
@@ -202,7 +203,13 @@ def timeout_option[CommandT: Callable[..., Any]](
 ) -> Callable[[CommandT], CommandT]:
     """Return the ``--timeout`` option, which is passed to the command as ``timeout_s``."""
     return click.option(
-        "--timeout", "timeout_s", callback=_parse_timeout, default=default, metavar="DURATION", help=help_text
+        "--timeout",
+        "timeout_s",
+        cls=OverridableOption,
+        callback=_parse_timeout,
+        default=default,
+        metavar="DURATION",
+        help=help_text,
     )
 
 
@@ -230,6 +237,7 @@ def _parse_point_in_time(ctx: click.Context, parameter: click.Parameter, value: 
     if value is None:
         return None
     try:
+        reject_time_without_colon(value)
         reject_future_time_of_day(value)
         return encode_point_in_time(value)
     except ValueError as error:
@@ -252,6 +260,7 @@ limit_option = click.option("--limit", type=click.IntRange(min=1), metavar="N", 
 
 output_option = click.option(
     "--output",
+    cls=OverridableOption,
     type=click.Choice(["table", "json"]),
     default="table",
     help="Output format. A table becomes plain text when it is piped.",

@@ -20,9 +20,8 @@ _NO_VALUE = "\0"
 
 def prefix_option(help_text: str) -> Callable[[Any], Any]:
     """Return the ``--prefix`` option for a ``KeyPrefixCommand``."""
-    # The option collects all occurrences, so that a repetition can be rejected.
     return click.option(
-        "--prefix", "prefixes", cls=CommandLineOnlyOption, multiple=True, metavar="PREFIX", help=help_text
+        "--prefix", "prefix_option", cls=CommandLineOnlyOption, metavar="PREFIX", help=help_text
     )
 
 
@@ -48,7 +47,7 @@ class KeyPrefixCommand(click.Command):
         remaining_args = super().parse_args(ctx, self._insert_prefix_placeholders(args))
         takes_key = "key" in (param.name for param in self.params if isinstance(param, click.Argument))
         argument = ctx.params["key" if takes_key else "prefix"]
-        prefix = _resolve_prefix(ctx, ctx.params.pop("prefixes"), argument)
+        prefix = _resolve_prefix(ctx, ctx.params.pop("prefix_option"), argument)
         if not takes_key:
             ctx.params["prefix"] = prefix or argument or b""
         elif prefix is None and argument is None:
@@ -74,22 +73,18 @@ class KeyPrefixCommand(click.Command):
         return new_args
 
 
-def _resolve_prefix(ctx: click.Context, values: tuple[str, ...], argument: bytes | None) -> bytes | None:
+def _resolve_prefix(ctx: click.Context, value: str | None, argument: bytes | None) -> bytes | None:
     """Return the prefix that ``--prefix`` selects, or None without the option. Ambiguity is a usage error.
 
-    ``values`` has one item per occurrence of ``--prefix``, and ``argument`` is the positional argument.
+    ``value`` is that of ``--prefix``, and ``argument`` is the positional argument.
     """
-    if not values:
+    if value is None:
         return None
-    if len(values) > 1:
-        ctx.fail("Give --prefix only once.")
-    if values[0] == _NO_VALUE:
+    if value == _NO_VALUE:
         # An empty argument may come from an unset shell variable, so it must not select all keys.
         if not argument:
             ctx.fail("--prefix needs a value, as in --prefix config/.")
         return argument
     if argument is not None:
-        ctx.fail(
-            f"Got both --prefix {values[0]!r} and the argument {os.fsdecode(argument)!r}. Give only one."
-        )
-    return os.fsencode(values[0])
+        ctx.fail(f"Got both --prefix {value!r} and the argument {os.fsdecode(argument)!r}. Give only one.")
+    return os.fsencode(value)

@@ -8,7 +8,13 @@ import msgspec
 from msgspec import Meta, Struct
 
 from raftkv.base.base64url import decode_base64url, encode_base64url
-from raftkv.base.timestamps import PINNED_TIME_PREFIX, format_rfc3339, parse_age, parse_time_or_age
+from raftkv.base.timestamps import (
+    PINNED_TIME_PREFIX,
+    format_rfc3339,
+    parse_age,
+    parse_time_or_age,
+    reject_time_without_colon,
+)
 from raftkv.errors import BadRequest, RevisionCompacted
 from raftkv.state_machine.store.row import MAX_REVISION
 
@@ -58,6 +64,10 @@ class PointInTime(Struct, frozen=True, array_like=True):
     def parse(text: str) -> PointInTime:
         """Parse a point in time. The default time zone is UTC. Raises ``BadRequest``."""
         if _REVISION_RE.fullmatch(text):
+            try:
+                reject_time_without_colon(text)
+            except ValueError as error:
+                raise BadRequest(f"{error}. In the REST API, a time also needs its date") from None
             return PointInTime(revision=int(text))
         try:
             if text.startswith(PINNED_TIME_PREFIX):

@@ -65,6 +65,114 @@ def test_unclear_time_is_refused_everywhere(text: str) -> None:
 
 
 @pytest.mark.parametrize(
+    ("text", "advice"),
+    [
+        ("0920", "write 09:20, and for a revision, 920"),
+        ("092030", "write 09:20:30, and for a revision, 92030"),
+        ("09", "write 09:00, and for a revision, 9"),
+        ("015", "write 00:15, and for a revision, 15"),
+        ("0999", "write a colon, as in 09:20, and for a revision, 999"),
+    ],
+)
+def test_digits_with_leading_zero_are_neither_a_time_nor_a_revision(text: str, advice: str) -> None:
+    for name, *arguments in (
+        ("rollback", "a", "--to"),
+        ("rollback", "a", "--to", "1", "--unchanged-since"),
+        ("diff", "a", "--from"),
+        ("get", "a", "--at"),
+        ("watch", "a", "--from"),
+        ("export", "--at"),
+    ):
+        with pytest.raises(click.BadParameter, match=advice):
+            parse_params(name, *arguments, text)
+    with pytest.raises(BadRequest, match=advice):
+        PointInTime.parse(text)
+
+
+@pytest.mark.parametrize("text", ["0", "920", "1020", "05m"])
+def test_revision_or_age_is_not_taken_for_a_time_without_colon(text: str) -> None:
+    assert parse_params("rollback", "a", "--to", text)["to"] == text
+    assert PointInTime.parse(text).revision == (None if text == "05m" else int(text))
+
+
+@pytest.mark.parametrize(
+    ("line", "option"),
+    [
+        ("export: --prefix a/ --prefix=b/", "--prefix"),
+        ("delete: --prefix a/ --prefix b/", "--prefix"),
+        ("delete: a/ --prefix --prefix b/", "--prefix"),
+        ("put: k v --if-revision 1 --if-revision 2", "--if-revision"),
+        ("rollback: k --to 1 --to 2", "--to"),
+        ("get: k --endpoints 127.0.0.1:1 --endpoints 127.0.0.1:2", "--endpoints"),
+        ("queue clear: q --task a --task b", "--task"),
+        ("import etcd: 127.0.0.1:1 --follow --no-follow", "--follow or --no-follow"),
+        ("serve: --data-dir a --data-dir b", "--data-dir"),
+        ("serve: --restore-at 1h --restore-at 2h", "--restore-at"),
+    ],
+)
+def test_option_is_not_replaced_by_its_repetition(line: str, option: str) -> None:
+    name, _, arguments = line.partition(": ")
+    with pytest.raises(click.UsageError, match=f"Give {option} only once"):
+        parse_params(name, *arguments.split())
+
+
+@pytest.mark.parametrize(
+    ("line", "exit_code"),
+    [
+        ("--config a.toml --config b.toml completion zsh", 2),
+        ("--config a.toml completion zsh --config b.toml", 2),
+        ("--config a.toml completion zsh --config a.toml", 0),
+        ("completion zsh --config b.toml", 0),
+    ],
+)
+def test_config_file_on_command_line_is_not_replaced_by_another(
+    line: str, exit_code: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    for name in ("a.toml", "b.toml"):
+        Path(name).touch()
+    result = CliRunner().invoke(main, line.split(), env={"RAFTKV_CONFIG": "a.toml"})
+    assert (result.exit_code, "Give --config only once" in result.stderr) == (exit_code, bool(exit_code))
+
+
+@pytest.mark.parametrize(
+    ("name", "line", "parameter", "value"),
+    [
+        ("rollback", "k --to 1 --to=1 --yes --yes", "to", "1"),
+        ("get", "k --timeout 1s --timeout 2s", "timeout_s", 2),
+        ("get", "k --output json --output table", "output", "table"),
+        ("serve", "--max-watches 1 --max-watches 2", "max_watches", 2),
+        ("exec", "--prefix a --prefix b -- work", "prefixes", ("a", "b")),
+        ("lock", "--ttl 1s a -- work --ttl 2s --ttl 3s", "ttl_s", 1),
+        ("put", "k v --content-type --ttl --ttl 1s", "content_type", "--ttl"),
+    ],
+)
+def test_harmless_repetition_is_accepted(name: str, line: str, parameter: str, value: object) -> None:
+    assert parse_params(name, *line.split())[parameter] == value
+
+
+@pytest.mark.parametrize(
+    ("text", "reason"),
+    [
+        ("dry-run = true\ndry_run = false", "'dry-run' and 'dry_run' are the same option"),
+        ("[queue.put]\nidempotency_key = 'a'\nidempotency-key = 'b'", "are the same option"),
+        ("dry-run =\xa0true", "no-break space"),
+    ],
+)
+def test_unclear_config_file_is_refused_with_the_cause(tmp_path: Path, text: str, reason: str) -> None:
+    (file := tmp_path / "raftkv.toml").write_text(text, encoding="utf-8")
+    with pytest.raises(click.UsageError, match=reason):
+        parse_params("delete", "k", "--config", str(file))
+
+
+def test_config_table_overrides_other_spelling_at_top_level(tmp_path: Path) -> None:
+    (file := tmp_path / "raftkv.toml").write_text(
+        "dry-run = false\ndry_run = false\n[delete]\ndry_run = true"
+    )
+    assert parse_params("delete", "k", "--config", str(file))["dry_run"] is True
+
+
+@pytest.mark.parametrize(
     ("arguments", "text"),
     [
         (["txn", "-"], '{"if": [{"key": "a", "value": "1"}], "if": [], "then": []}'),
