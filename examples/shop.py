@@ -1,30 +1,99 @@
 """A shop whose only database is raftkv. Start it with: python shop.py"""
 
 import secrets
-from typing import TypedDict
+from dataclasses import asdict, dataclass, replace
+from uuid import uuid7
 
-from raftkv import Client, Increment, OutOfBounds, Put, Transaction, absent
+from raftkv import UNCHANGED, Client, Item, Job, OutOfBounds, Transaction, Unchanged
 
-# Keys that change together share a {hash tag}, so that the shop also works in a sharded store.
-STOCK, ORDERS = "{sales}/stock/", "{sales}/orders/"
+# In a sharded store, a transaction's keys share a {hash tag}, which is also its queue's name.
+STOCK, ORDERS, POINTS = "{sales}/stock/", "{sales}/orders/", "{sales}/points/"
 PRODUCTS, INDEX = "{catalog}/products/", "{catalog}/by-category/"
 
 
-def restock(client: Client, product_id: str, count: int) -> int:
-    return client.increment(STOCK + product_id, count).value
+@dataclass
+class Product:
+    id: str
+    category: str  # without a slash
+    cents: int
 
 
-def buy(client: Client, order_id: str, product_id: str, count: int) -> bool:
-    """Return False if too few are in stock. Repeating an order buys nothing more."""
-    if count < 1:
-        raise ValueError("buy at least one")
-    take = Increment(STOCK + product_id, -count, min=0)
-    record = Put(ORDERS + order_id, {"product": product_id, "count": count})
+def save_product(client: Client, product: Product) -> None:
+    def save(tx: Transaction) -> None:
+        if old := tx.get(PRODUCTS + product.id):
+            tx.delete(f"{INDEX}{old.json(Product).category}/{product.id}")
+        tx.put(PRODUCTS + product.id, (old.json() if old else {}) | asdict(product))
+        tx.put(f"{INDEX}{product.category}/{product.id}", product.id)
+
+    client.transact(save)
+
+
+def browse(client: Client, category: str) -> list[Product]:
+    keys = [PRODUCTS + entry.text for entry in client.scan(f"{INDEX}{category}/")]
+    return [item.json(Product) for item in client.get_many(keys).values()]
+
+
+def add_currency(client: Client) -> None:
+    for item in client.scan(PRODUCTS):
+        client.update(item.key, lambda now: {"currency": "EUR"} | now.json() if now else UNCHANGED)
+
+
+@dataclass
+class Order:
+    id: str  # uuid7().hex, which sorts by time
+    user: str
+    product: str
+    count: int
+    state: str = "held"
+
+    @property
+    def key(self) -> str:
+        return f"{ORDERS}{self.user}/{self.id}"
+
+
+def reserve(client: Client, order: Order, hold: str = "15m") -> bool:
+    if order.count < 1:
+        raise ValueError("reserve at least one")
+
+    def take(tx: Transaction) -> None:
+        if not tx.get(order.key):
+            tx.increment(STOCK + order.product, -order.count, min=0)
+            tx.put(order.key, order)
+            tx.enqueue("sales", order, delay=hold)
+
     try:
-        client.txn().when(absent(ORDERS + order_id)).then(take, record).commit()
+        client.transact(take)
     except OutOfBounds:
         return False
     return True
+
+
+def pay(client: Client, order: Order) -> bool:
+    def mark(item: Item | None) -> Order | Unchanged:
+        if item and item.json(Order).state != "released":
+            return replace(order, state="paid")
+        return UNCHANGED
+
+    return client.update(order.key, mark) is not UNCHANGED
+
+
+def settle(client: Client, job: Job) -> None:
+    order = job.json(Order)
+
+    def run(tx: Transaction) -> None:
+        if (item := tx.get(order.key)) and item.json(Order).state == "paid":
+            tx.increment(POINTS + order.user, order.count)
+        else:
+            tx.increment(STOCK + order.product, order.count)
+            tx.put(order.key, replace(order, state="released"))
+        tx.ack(job)
+
+    client.transact(run)
+
+
+def newest_orders(client: Client, user: str, last: Order | None = None, limit: int = 20) -> list[Order]:
+    items = client.scan(f"{ORDERS}{user}/", reverse=True, after=last.key if last else None, limit=limit)
+    return [item.json(Order) for item in items]
 
 
 def log_in(client: Client, user: str) -> str:
@@ -39,32 +108,12 @@ def current_user(client: Client, token: str) -> str | None:
     return login.text if login else None
 
 
-class Product(TypedDict):
-    id: str
-    category: str  # without a slash
-    cents: int
-
-
-def save_product(client: Client, product: Product) -> None:
-    def save(transaction: Transaction) -> None:
-        if old := transaction.get(PRODUCTS + product["id"]):
-            transaction.delete(f"{INDEX}{old.json()['category']}/{product['id']}")
-        transaction.put(PRODUCTS + product["id"], product)
-        transaction.put(f"{INDEX}{product['category']}/{product['id']}", product["id"])
-
-    client.transact(save)
-
-
-def browse(client: Client, category: str, after: str = "", limit: int = 20) -> list[Product]:
-    """Return a page of products. For the next page, pass the id of the last one as ``after``."""
-    prefix = f"{INDEX}{category}/"
-    entries = client.scan(prefix, after=prefix + after, limit=limit)
-    return [item.json() for item in client.get_many(PRODUCTS + entry.text for entry in entries).values()]
-
-
 if __name__ == "__main__":
     with Client() as client:
-        save_product(client, {"id": "kettle", "category": "kitchen", "cents": 2900})
-        restock(client, "kettle", 3)
+        save_product(client, Product("kettle", "kitchen", 2900))
         print(current_user(client, log_in(client, "anna")), "sees", browse(client, "kitchen"))
-        print("bought:", [buy(client, secrets.token_hex(8), "kettle", 2) for _ in range(2)])
+        client.increment(STOCK + "kettle", 3)
+        orders = [Order(uuid7().hex, "anna", "kettle", 2) for _ in range(2)]
+        print("reserved:", [reserve(client, order, hold="1s") for order in orders])
+        settle(client, client.queue("sales").get())
+        print("unpaid:", newest_orders(client, "anna")[0].state)

@@ -8,9 +8,11 @@ import threading
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from random import Random
 from types import SimpleNamespace
+from uuid import uuid7
 
 import pytest
 
@@ -25,22 +27,56 @@ PRODUCT_IDS = ["cup", "kettle", "pan"]
 CATEGORIES = ["garden", "kitchen", "sale"]
 
 
-def test_program_sells_only_what_is_in_stock(raftkv_client: Client, raftkv_endpoints: str) -> None:
+def test_program_reserves_only_what_is_in_stock(raftkv_client: Client, raftkv_endpoints: str) -> None:
     environment = {**os.environ, "RAFTKV_ENDPOINTS": raftkv_endpoints}
     output = subprocess.check_output([sys.executable, PROGRAM], env=environment, text=True)
     assert output.splitlines() == [
-        "anna sees [{'id': 'kettle', 'category': 'kitchen', 'cents': 2900}]",
-        "bought: [True, False]",
+        "anna sees [Product(id='kettle', category='kitchen', cents=2900)]",
+        "reserved: [True, False]",
+        "unpaid: released",
     ]
-    assert raftkv_client.get(shop.STOCK + "kettle").text == "1"
+    assert raftkv_client.get(shop.STOCK + "kettle").text == "3"
 
 
-def test_pages_list_each_product_of_a_category_once(raftkv_client: Client) -> None:
-    for product_id in "abcde":
-        shop.save_product(raftkv_client, {"id": product_id, "category": "sale", "cents": 1})
-    shop.save_product(raftkv_client, {"id": "b", "category": "sales", "cents": 1})
-    pages = [shop.browse(raftkv_client, "sale", after, limit=2) for after in ("", "c", "e")]
-    assert [[product["id"] for product in page] for page in pages] == [["a", "c"], ["d", "e"], []]
+def test_older_class_keeps_the_field_that_a_migration_added(raftkv_client: Client) -> None:
+    shop.save_product(raftkv_client, shop.Product("a", "sale", 1))
+    raftkv_client.put(shop.PRODUCTS + "b", {"id": "b", "category": "sale", "cents": 1, "currency": "CHF"})
+    shop.add_currency(raftkv_client)
+    moved = [shop.Product(product_id, "sales", 2) for product_id in "ab"]
+    for product in moved:
+        shop.save_product(raftkv_client, product)
+    assert [item.json()["currency"] for item in raftkv_client.scan(shop.PRODUCTS)] == ["EUR", "CHF"]
+    assert (shop.browse(raftkv_client, "sale"), shop.browse(raftkv_client, "sales")) == ([], moved)
+
+
+def test_pages_list_a_users_orders_newest_first(raftkv_client: Client) -> None:
+    raftkv_client.increment(shop.STOCK + "cup", 4)
+    first, other, second, third = orders = [
+        shop.Order(uuid7().hex, user, "cup", 1) for user in ("ann", "anna", "ann", "ann")
+    ]
+    assert all(shop.reserve(raftkv_client, order) for order in orders)
+    pages = [shop.newest_orders(raftkv_client, "ann", last, limit=2) for last in (None, second, first)]
+    assert pages == [[third, second], [first], []]
+    assert shop.newest_orders(raftkv_client, "anna") == [other]
+
+
+def test_job_rewards_a_paid_order_and_releases_an_unpaid_one(raftkv_client: Client) -> None:
+    raftkv_client.increment(shop.STOCK + "cup", 5)
+    paid, unpaid = shop.Order("1", "anna", "cup", 2), shop.Order("2", "anna", "cup", 3)
+    assert all(shop.reserve(raftkv_client, order, hold="1ms") for order in [paid, unpaid] * 2)
+    assert shop.pay(raftkv_client, paid)
+    queue = raftkv_client.queue("sales")
+    for _ in range(2):
+        shop.settle(raftkv_client, queue.get())
+    assert (shop.pay(raftkv_client, paid), shop.pay(raftkv_client, unpaid)) == (True, False)
+    counters = raftkv_client.get_many([shop.STOCK + "cup", shop.POINTS + "anna"])
+    assert [item.text for item in counters.values()] == ["3", "2"]
+    assert count_jobs(raftkv_client) == 0
+
+
+def count_jobs(client: Client) -> int:
+    stats = client.queue("sales").stats()
+    return stats.waiting + stats.delayed + stats.running + stats.dead
 
 
 def check_stock_and_index(client: Client, initial_stock: int) -> set[str]:
@@ -51,18 +87,19 @@ def check_stock_and_index(client: Client, initial_stock: int) -> set[str]:
         return {key.removeprefix(prefix): item for key, item in items.items() if key.startswith(prefix)}
 
     sold = Counter()
-    for order in under(shop.ORDERS).values():
-        sold[order.json()["product"]] += order.json()["count"]
+    orders = [item.json(shop.Order) for item in under(shop.ORDERS).values()]
+    for order in orders:
+        sold[order.product] += 0 if order.state == "released" else order.count
     stock = {product_id: int(item.text) for product_id, item in under(shop.STOCK).items()}
     assert stock == {product_id: initial_stock - sold[product_id] for product_id in PRODUCT_IDS}
     assert min(stock.values()) >= 0
     products = [item.json() for item in under(shop.PRODUCTS).values()]
     assert set(under(shop.INDEX)) == {f"{product['category']}/{product['id']}" for product in products}
-    return set(under(shop.ORDERS))
+    return {order.id for order in orders}
 
 
 @pytest.mark.deep
-def test_stock_and_index_stay_right_through_leader_kills(tmp_path: Path) -> None:
+def test_stock_points_and_index_stay_right_through_leader_kills(tmp_path: Path) -> None:
     initial_stock = 1_000_000
     answers: dict[str, bool] = {}
     stop = threading.Event()
@@ -72,12 +109,13 @@ def test_stock_and_index_stay_right_through_leader_kills(tmp_path: Path) -> None
         while not stop.is_set():
             product_id = rng.choice(PRODUCT_IDS)
             with suppress(RaftkvError):
-                shop.save_product(client, {"id": product_id, "category": rng.choice(CATEGORIES), "cents": 1})
-            # Two large orders of a product fit into the stock, and the others are refused.
-            order_id, count = f"{seed}-{len(answers)}", rng.choice([1, 2, 3, 400_000])
-            while order_id not in answers and not stop.is_set():
+                shop.save_product(client, shop.Product(product_id, rng.choice(CATEGORIES), 1))
+            order = shop.Order(uuid7().hex, "anna", product_id, rng.choice([1, 2, 3, initial_stock + 1]))
+            while order.id not in answers and not stop.is_set():
                 with suppress(RaftkvError):
-                    answers[order_id] = shop.buy(client, order_id, product_id, count)
+                    answers[order.id] = shop.reserve(client, order, hold="200ms")
+                    if rng.random() < 0.5:
+                        shop.pay(client, order)
 
     def wait_for_orders() -> None:
         goal = len(answers) + 40
@@ -92,8 +130,9 @@ def test_stock_and_index_stay_right_through_leader_kills(tmp_path: Path) -> None
     ):
         token = shop.log_in(client, "anna")
         for product_id in PRODUCT_IDS:
-            shop.restock(client, product_id, initial_stock)
+            client.increment(shop.STOCK + product_id, initial_stock)
         visitors = [pool.submit(visit, each, seed) for seed, each in enumerate([client, without_retries] * 2)]
+        worker = pool.submit(client.queue("sales", max_attempts=100).work, partial(shop.settle, client))
         try:
             for _ in range(3):
                 wait_for_orders()
@@ -103,10 +142,19 @@ def test_stock_and_index_stay_right_through_leader_kills(tmp_path: Path) -> None
                 check_stock_and_index(client, initial_stock)
                 leader.start()
                 cluster.wait_ready()
+            stop.set()
+            for visitor in visitors:
+                visitor.result()
+            block_until(lambda: count_jobs(client) == 0, "the jobs")
         finally:
             stop.set()
-        for visitor in visitors:
-            visitor.result()
+            client.stop()
+        worker.result()
+        counts = Counter()
+        for order in shop.newest_orders(client, "anna", limit=None):
+            counts[order.state] += order.count
+        assert counts.keys() == {"paid", "released"}
+        assert client.get(shop.POINTS + "anna").json(int) == counts["paid"]
         orders = check_stock_and_index(client, initial_stock)
         assert set(answers.values()) == {True, False}
         assert {order_id: order_id in orders for order_id in answers} == answers
