@@ -14,6 +14,7 @@ from contextlib import suppress
 from hashlib import sha256
 from pathlib import Path
 
+from raftkv.base.gc_threshold import increase_gc_threshold
 from raftkv.protocol.numbered_keys import parse_sequenced_key
 lazy from raftkv.api import ApiLimits
 lazy from raftkv.api.http.parameters import IDEMPOTENCY_KEY
@@ -35,6 +36,7 @@ def scope_idempotency_keys(scope_file: Path) -> None:
 
 
 if __name__ == "__main__":
+    increase_gc_threshold()  # for faster imports
     scope_file = Path(sys.argv.pop(1))
     # Without the server's packages, the CLI says how to install them.
     with suppress(ImportError):
