@@ -42,6 +42,7 @@ type Model = _Dataclass | _Struct | _PydanticModel
 _find_converted_key = re.compile(
     r':(?<=["\d.\-usl][\del]":)(?:(?<=\d":)|(?<="true":)|(?<="false":)|(?<="null":))'
 ).search
+_TEXT_TYPES = frozenset({str})
 _LOSSLESS_TYPES = frozenset({str, int, bool, type(None)})
 _SECRET_MASK = "*" * 10  # pydantic's default
 _JSON_OPTIONS: dict[str, Any] = {"ensure_ascii": False, "separators": (",", ":"), "allow_nan": False}
@@ -172,16 +173,16 @@ def _name_pydantic_key(key: object) -> str:
 
 
 def _find_losses(value: Any, name_key: Callable[[object], str]) -> Iterator[_Loss]:
-    parts: Any = ()
-    if isinstance(value, Mapping):
-        parts = value.items()
-        if not all(type(key) is str for key in value):
+    if isinstance(value, (dict, Mapping)):
+        names: Any = value
+        if not _TEXT_TYPES.issuperset(map(type, value)):
             names = list(map(name_key, value))
-            parts = zip(names, value.values(), strict=True)
             if len(set(names)) < len(names):
                 yield _describe_repeated_name(value, names)
-    elif isinstance(value, list | tuple | set | frozenset | deque):
-        parts = enumerate(value)
+        if not _LOSSLESS_TYPES.issuperset(map(type, value.values())):
+            yield from _find_losses_in_parts(zip(names, value.values(), strict=True), name_key)
+    elif isinstance(value, (list, tuple, set, frozenset, deque)):
+        yield from _find_losses_in_parts(enumerate(value), name_key)
     elif isinstance(value, float):
         if not isfinite(value):
             yield _Loss(
@@ -191,14 +192,13 @@ def _find_losses(value: Any, name_key: Callable[[object], str]) -> Iterator[_Los
     elif _is_pydantic(type(value)):
         yield from _find_pydantic_losses(value)
     elif is_model(value):
-        parts = _list_fields(value)
+        yield from _find_losses_in_parts(_list_fields(value), name_key)
     elif hasattr(value, "get_secret_value") and str(value) != value.get_secret_value():
         yield _Loss(
             "is a secret, of which only the mask would be left. To store it in plain text, use its "
             "get_secret_value(), in a field_serializer if it belongs to a pydantic model",
             lambda written: _SECRET_MASK in str(written) or str(value) in str(written),
         )
-    yield from _find_losses_in_parts(parts, name_key)
 
 
 def _find_losses_in_parts(parts: Any, name_key: Callable[[object], str]) -> Iterator[_Loss]:

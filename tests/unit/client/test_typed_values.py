@@ -17,7 +17,7 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 from pydantic import BaseModel, Field, RootModel, SecretBytes, SecretStr
 
-from raftkv import AsyncClient, Item, Put
+from raftkv import AsyncClient, AsyncTransaction, Item, Put
 from raftkv.client.encoding import encode_value
 from tests.support.api.node import RestNode
 from tests.support.virtual_time import MemoryLoop
@@ -84,14 +84,23 @@ async def test_each_write_takes_a_model(client: AsyncClient, kind: Any) -> None:
     await client.put("put", booking)
     await client.update("update", lambda _: booking)
     await client.txn().then(Put("txn", booking)).commit()
+
+    async def write(tx: AsyncTransaction) -> None:
+        tx.put("transact", booking)
+        tx.enqueue("enqueued", [booking])
+
+    await client.transact(write)
     expected = '{"seat":7,"at":"2030-01-02T12:00:00Z","price":"1.10","extra":"ä"}'
-    for key in ("put", "update", "txn"):
+    for key in ("put", "update", "txn", "transact"):
         item = await client.get(key)
         assert item is not None
         assert (item.text, item.content_type, item.json(kind)) == (expected, "application/json", booking)
     await client.queue("q").put(booking)
-    (job,) = [job async for job in client.queue("q").jobs()]
-    assert job.text == expected
+    job = await client.queue("q").get()
+    assert (job.text, job.json(kind)) == (expected, booking)
+    await job.ack()
+    async with await client.queue("enqueued").get() as job:
+        assert job.json(list[kind]) == [booking]
 
 
 @each_kind
