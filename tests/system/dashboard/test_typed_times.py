@@ -47,3 +47,5 @@ def test_rollback_reads_times_as_the_command_line_does(page: Page, tmp_path: Pat
             expect_text(page, f"'{text}' is not a point in time")
         preview(page, "9:20")
         expect_text(page, "9:20 is in the future")
+        preview(page, "0920")
+        expect_text(page, "for a time, write 09:20, and for a revision, 920")
