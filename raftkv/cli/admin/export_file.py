@@ -15,6 +15,7 @@ from raftkv.base.json_fields import load_json
 from raftkv.base.text import format_count, format_size
 from raftkv.base.timestamps import parse_date_and_time
 from raftkv.cli.output import CliError, escape_bytes
+from raftkv.cli.text_input import explain_syntax_error
 from raftkv.protocol.limits import MAX_CONTENT_TYPE_CHARS, MIN_TTL_MS
 
 _EXPORT_FIELDS = frozenset(
@@ -117,6 +118,7 @@ def _parse_entries(chunks: Iterator[str]) -> list[ExportEntry]:
         # In a line of JSON Lines, the parser's own line number is always 1.
         position = f"line {error.lineno}, " if error.lineno > 1 else ""
         message = f"{error_location} isn't JSON ({position}column {error.colno}: {error.msg})"
+        message += explain_syntax_error(error)
         if not entries:
             message += (
                 ". An export has one JSON object on each line, or is an array from Consul. For settings in "
@@ -170,6 +172,8 @@ def _parse_consul_entry(fields: Any, line: int) -> ExportEntry:
 
 def _decode_text_or_base64_field(fields: Any, name: str) -> bytes:
     if f"{name}_base64" in fields:
+        if name in fields:
+            raise ValueError(f"it has both {name} and {name}_base64: delete one")
         return b64decode(fields[f"{name}_base64"], validate=True)
     return _require_string_field(fields, name)
 
