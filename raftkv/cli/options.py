@@ -12,7 +12,7 @@ import click
 from click.core import ParameterSource
 
 import raftkv
-from raftkv.base.timestamps import TIME_FORMATS_HELP, reject_future_time_of_day, reject_time_without_colon
+from raftkv.base.timestamps import TIME_FORMATS_HELP, reject_future_time_of_day
 from raftkv.cli.config_file import get_config_key
 from raftkv.cli.output import translate_client_errors
 from raftkv.cli.repeated_options import OverridableOption
@@ -237,7 +237,6 @@ def _parse_point_in_time(ctx: click.Context, parameter: click.Parameter, value: 
     if value is None:
         return None
     try:
-        reject_time_without_colon(value)
         reject_future_time_of_day(value)
         return encode_point_in_time(value)
     except ValueError as error:

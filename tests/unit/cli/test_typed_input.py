@@ -85,6 +85,8 @@ def test_digits_with_leading_zero_are_neither_a_time_nor_a_revision(text: str, a
     ):
         with pytest.raises(click.BadParameter, match=advice):
             parse_params(name, *arguments, text)
+    with pytest.raises(ValueError, match=advice):
+        encode_point_in_time(text)
     with pytest.raises(BadRequest, match=advice):
         PointInTime.parse(text)
 
