@@ -90,12 +90,20 @@ async def test_large_values_can_be_overwritten_but_not_all_scanned(loop: MemoryL
         for key in sizes:
             transaction.put(key, "small")
 
+    async def read_both(transaction: AsyncTransaction) -> list[bytes]:
+        first = await transaction.get("r/1")
+        if first.value.startswith(b"v"):
+            for key in ("r/1", "r/4"):
+                await client.put(key, b"new" + bytes(sizes[key]), content_type="text/csv", keep_ttl=True)
+        return [first.value[:3], (await transaction.get("r/4")).value[:3]]
+
     async with RestNode(loop, limits) as node, AsyncClient(node.url, learn=False) as client:
         for key, size in sizes.items():
             await client.put(key, b"v" * size, content_type="text/csv", ttl=60)
         assert len(await client.transact(lambda transaction: transaction.scan("r/", limit=2))) == 2
         with pytest.raises(TooLarge, match="8 MiB"):
             await client.transact(lambda transaction: transaction.scan("r/", limit=3))
+        assert await client.transact(read_both) == 2 * [b"new"]
         await client.transact(overwrite)
         assert [(item.text, item.content_type, bool(item.lease)) async for item in client.scan()] == [
             ("small", "text/csv", True)
