@@ -31,7 +31,7 @@ _KEY_PATTERN = re.compile(rb"queues/\{\w+\}/(?P<kind>ids|dead)/.+")
 
 def simulate_reused_ids(seed: int) -> SimulationReport:
     """Run the simulation for one seed. With odd ones, a put moves no dead letter, like that of 0.9.0."""
-    with patch.object(node_producer, "try_rename_dead_letter", AsyncMock()) if seed % 2 else nullcontext():
+    with patch.object(node_producer, "try_rename_dead_letters", AsyncMock()) if seed % 2 else nullcontext():
         return run_and_report(_ReuseSimulation(seed))
 
 

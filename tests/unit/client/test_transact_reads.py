@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from raftkv import UNCHANGED, AsyncClient, AsyncTransaction, Increment, Put, Txn
+from raftkv import UNCHANGED, AsyncClient, AsyncTransaction, Increment, Item, Put, Txn
 from raftkv.errors import NotANumber, OutOfBounds, TooLarge
 from tests.support.api.node import RestNode
 from tests.support.client.node import REALISTIC_LIMITS
@@ -82,7 +82,9 @@ async def test_scan_is_never_cut_silently(client: AsyncClient) -> None:
 
 
 @pytest.mark.slow
-async def test_large_values_can_be_overwritten_but_not_all_scanned(loop: MemoryLoop) -> None:
+async def test_large_values_can_be_overwritten_but_not_all_scanned(
+    loop: MemoryLoop, monkeypatch: pytest.MonkeyPatch
+) -> None:
     limits = replace(REALISTIC_LIMITS, max_value_bytes=16 << 20, max_request_bytes=16 << 20)
     sizes = {"r/1": 3 << 20, "r/2": 3 << 20, "r/3": 3 << 20, "r/4": 9 << 20}
 
@@ -90,11 +92,16 @@ async def test_large_values_can_be_overwritten_but_not_all_scanned(loop: MemoryL
         for key in sizes:
             transaction.put(key, "small")
 
+    async def change_both_and_get(key: bytes, **options: Any) -> Item | None:
+        monkeypatch.delattr(client, "get")
+        for each in ("r/1", "r/4"):
+            await client.put(each, b"new" + bytes(sizes[each]), content_type="text/csv", keep_ttl=True)
+        return await client.get(key, **options)
+
     async def read_both(transaction: AsyncTransaction) -> list[bytes]:
         first = await transaction.get("r/1")
         if first.value.startswith(b"v"):
-            for key in ("r/1", "r/4"):
-                await client.put(key, b"new" + bytes(sizes[key]), content_type="text/csv", keep_ttl=True)
+            monkeypatch.setattr(client, "get", change_both_and_get)
         return [first.value[:3], (await transaction.get("r/4")).value[:3]]
 
     async with RestNode(loop, limits) as node, AsyncClient(node.url, learn=False) as client:

@@ -28,7 +28,7 @@ def reuse(request: pytest.FixtureRequest, queue: AsyncQueue, monkeypatch: pytest
         pass
 
     if request.param != "moved":
-        monkeypatch.setattr(producer, "try_rename_dead_letter", leave_in_place)
+        monkeypatch.setattr(producer, "try_rename_dead_letters", leave_in_place)
 
     async def reuse(job_id: str = ID) -> str:
         await queue.put("January", id=job_id, priority=3)
