@@ -11,11 +11,12 @@ from collections import Counter
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from datetime import datetime
-from typing import Any, Literal, NamedTuple
+from typing import Any, Literal, NamedTuple, TypeForm, overload
 
 from raftkv.base.durations import Duration
 from raftkv.client.encoding import build_path, decode_bytes_field, decode_key, encode_bytes_field, encode_key
 from raftkv.client.http.executor import RequestExecutor
+from raftkv.client.json_values import decode_json
 from raftkv.client.requests import BufferedResponse, Request, build_json_request, build_query
 from raftkv.errors import Outcome, RaftkvError
 
@@ -65,9 +66,20 @@ class _ValueDecodingMixin:
         """The value as UTF-8 text."""
         return self.value.decode()
 
-    def json(self) -> Any:
-        """Return the value, parsed as JSON."""
-        return json.loads(self.value)
+    @overload
+    def json(self, /) -> Any: ...
+    @overload
+    def json[T](self, kind: TypeForm[T], /) -> T: ...
+    def json(self, kind: Any = None, /) -> Any:
+        """Decode the value as JSON.
+
+        Args:
+            kind: The type to validate and return, as for an item's ``json``.
+
+        Returns:
+            A value of that type. Without one, the result of ``json.loads``.
+        """
+        return decode_json(self.value, kind)
 
 
 @dataclass(frozen=True, slots=True)

@@ -32,12 +32,31 @@ TYPE_ASSERTIONS = """
 import dataclasses
 from typing import TypedDict, assert_type
 
+import msgspec
+import pydantic
+
 import raftkv
 import raftkv.backup
 
 
 class Limits(TypedDict):
     workers: int
+
+
+@dataclasses.dataclass
+class Data: ...
+class Struct(msgspec.Struct): ...
+class Model(pydantic.BaseModel): ...
+
+
+def typed(client: raftkv.Client, tx: raftkv.Transaction, item: raftkv.Item, dead: raftkv.DeadLetter) -> None:
+    client.put("k", Data())
+    client.put("k", Data)  # type: ignore[arg-type]
+    tx.put("k", Struct())
+    tx.enqueue("q", Model())
+    assert_type(client.update("k", lambda item: Model()), Model)
+    assert_type(item.json(dict[str, Data]), dict[str, Data])
+    assert_type(dead.json(Struct), Struct)
 
 
 def blocking(client: raftkv.Client, config: raftkv.Config, event: raftkv.Event, limits: Limits) -> None:

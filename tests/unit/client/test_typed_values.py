@@ -96,6 +96,7 @@ async def test_each_write_takes_a_model(client: AsyncClient, kind: Any) -> None:
         assert item is not None
         assert (item.text, item.content_type, item.json(kind)) == (expected, "application/json", booking)
     await client.queue("q").put(booking)
+    assert [job.json(kind) async for job in client.queue("q").jobs()] == [booking]
     job = await client.queue("q").get()
     assert (job.text, job.json(kind)) == (expected, booking)
     await job.ack()
