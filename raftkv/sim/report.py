@@ -55,6 +55,11 @@ class SimulationReport:
     # The last lines of the trace, followed by the traceback if the run failed.
     trace: str = ""
 
+    @property
+    def fault_numbers(self) -> list[int]:
+        """The numbers that select ``faults``. Each group numbers its own, so one may select several."""
+        return sorted({fault.number for fault in self.faults})
+
 
 @contextmanager
 def gc_disabled() -> Iterator[None]:

@@ -26,9 +26,9 @@ def shrink_failing_run(
         if not fails_the_same_way or len(candidate.faults) >= len(best.faults):
             return None
         best = candidate
-        return [fault.number for fault in candidate.faults]
+        return candidate.fault_numbers
 
-    minimize_faults([fault.number for fault in report.faults], try_faults, max_runs)
+    minimize_faults(report.fault_numbers, try_faults, max_runs)
     return best
 
 

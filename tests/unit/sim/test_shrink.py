@@ -7,6 +7,7 @@ import pytest
 from click.testing import CliRunner
 
 from raftkv.cli import main
+from raftkv.cli.lab import simulate
 from raftkv.sim import SimulationReport, simulate_seed
 from raftkv.sim.shrink import shrink_failing_run
 from raftkv.sim.world.plan import ScheduledFault
@@ -39,6 +40,16 @@ def shrink_fake_run(
 def test_shrinking_keeps_only_faults_needed_for_failure() -> None:
     for needed in ((), (1,), (40,), (7, 8), (3, 21, 40)):
         assert numbers_in(shrink_fake_run(*needed)[0]) == needed
+
+
+def test_faults_that_share_their_number_across_groups_are_selected_and_listed_once() -> None:
+    def play_only(seed: int, only: frozenset[int]) -> SimulationReport:
+        return report(sorted(only) * 2, "Broken: a" if only >= {2, 5} else None)
+
+    shrunk = shrink_failing_run(play_only(0, frozenset(range(1, 9))), run_with_faults=play_only)
+    lines: list[str] = []
+    simulate._show_shrunk_failure(shrunk, 16, "", lines.append)
+    assert "--only '2,5'" in lines[-1]
 
 
 def test_shrinking_isolates_one_of_40_faults_within_25_runs() -> None:
