@@ -21,7 +21,7 @@ from raftkv.state_machine.store.row import FIRST_CLIENT_KEY
 from raftkv.state_machine.store.store import Store
 
 # Memory used by a pending change, excluding its key and value.
-_CHANGE_OVERHEAD_BYTES = 200
+CHANGE_OVERHEAD_BYTES = 200
 # Takes the place of a dropped change, so that the others keep their positions. The file skips internal keys.
 _DROPPED: Change = (0, b"", None, None)
 # Each dropped key needs a gap of its own, so only keys with at least this much to free are dropped.
@@ -42,7 +42,7 @@ class ChangeBuffer:
     @property
     def _store_memory_bytes(self) -> int:
         """The store's memory usage, with the same overhead per key as a buffered change has."""
-        return self._store.size_bytes + _CHANGE_OVERHEAD_BYTES * len(self._store)
+        return self._store.size_bytes + CHANGE_OVERHEAD_BYTES * len(self._store)
 
     def add_changes(self, changes: list[Change], history_ms: int, cluster_ms: int, user: str) -> None:
         size_bytes = _measure(changes)
@@ -93,7 +93,7 @@ class ChangeBuffer:
             if type(event) is ChangeEvent:
                 for change in event.changes:
                     if change is not _DROPPED:
-                        sizes[change[1]] += len(change[1]) + len(change[2] or b"") + _CHANGE_OVERHEAD_BYTES
+                        sizes[change[1]] += len(change[1]) + len(change[2] or b"") + CHANGE_OVERHEAD_BYTES
         keys = set()
         for key, size_bytes in sizes.most_common():
             if excess_bytes > 0 and size_bytes >= _MIN_DROPPED_KEY_BYTES:
@@ -132,4 +132,4 @@ class ChangeBuffer:
 
 
 def _measure(changes: Sequence[Change]) -> int:
-    return sum([len(key) + len(old or b"") + _CHANGE_OVERHEAD_BYTES for _revision, key, old, _new in changes])
+    return sum([len(key) + len(old or b"") + CHANGE_OVERHEAD_BYTES for _revision, key, old, _new in changes])

@@ -7,12 +7,7 @@ from typing import NamedTuple
 
 from raftkv.archive import filling
 from raftkv.archive.pruning import ArchivePruner
-from raftkv.archive.records import (
-    BackfillPage,
-    KeyGap,
-    PeerArchiveReport,
-    RevisionSpan,
-)
+from raftkv.archive.records import BackfillPage, KeyGap, PeerArchiveReport, RevisionSpan
 from raftkv.archive.writer import ArchiveWriter
 from raftkv.errors import TimedOut
 from raftkv.state_machine.store.row import MAX_REVISION

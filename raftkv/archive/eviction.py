@@ -6,17 +6,16 @@ These functions run in the archive thread, and each call does one step.
 # ruff: noqa: S608 - queries are put together from constants
 
 import math
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
+from functools import cache, partial
 from typing import Any, NamedTuple
 
 from raftkv.archive import steps
 from raftkv.archive.file import BEFORE_ALL_CHANGES, ArchiveFile
-from raftkv.archive.range_gaps import MAX_GAP_KEY_BYTES, gap_bounds_for_key
-from raftkv.archive.records import (
-    ChangeId,
-    RangeGap,
-)
+from raftkv.archive.range_gaps import CUT_SHORT_BOUNDS, MAX_GAP_KEY_BYTES, gap_bounds_for_key, prefix_range
+from raftkv.archive.records import ChangeId, RangeGap
 from raftkv.archive.schema import (
+    IN_RANGE_SQL,
     INFINITY,
     KEEP_LONGER_GAP_SQL,
     ROW_OVERHEAD_BYTES,
@@ -25,7 +24,21 @@ from raftkv.archive.schema import (
 
 # A key with more changes than this is "hot": its older changes are evicted ahead of ordinary ones.
 MIN_RETAINED_VERSIONS = 10
-_LARGE_VALUE_BYTES = 1 << 10
+# Hot keys are left alone while together they take at most this share of the file.
+_HARMLESS_HOT_SHARE = 0.1
+# A prefix is "small" below the first share of the file. Its changes are spared, up to the second in total.
+_SMALL_PREFIX_SHARE = 0.01
+_MAX_SPARED_SHARE = 0.1
+# Each transaction rewrites all range gaps, so nothing is spared while there are more.
+_MAX_RANGE_GAPS = 400
+_SAMPLE_ROWS = 1_000
+# A key up to its first "/" or ":", other than a leading one. Without any, the key as a gap records it.
+_FIND_SQL = f"ifnull(nullif(instr(substr(key, 2), x'%x'), 0), {INFINITY})"
+_PREFIX_SQL = (
+    f"substr(key, 1, 1 + min({_FIND_SQL % ord('/')}, {_FIND_SQL % ord(':')}, {MAX_GAP_KEY_BYTES - 1}))"
+)
+# Ends a query of prefixes and their sizes. Only this many can be large, so the others aren't measured.
+_TOP_PREFIXES_SQL = f"GROUP BY 1 ORDER BY 2 DESC LIMIT {round(1 / _SMALL_PREFIX_SHARE)}"
 # Limits the memory for one choice of hot keys. If there are more, they are chosen next.
 _MAX_HOT_KEYS = 100_000
 # A step that evicts only some keys' changes scans this many times ``STEP_ROWS``. Each step may rewrite a page
@@ -185,17 +198,102 @@ def _delete_low_priority_changes(
     file.state = file.state.with_added_range_gaps(gaps)
 
 
-def choose_hot_keys(file: ArchiveFile) -> bool:
-    """Choose the changes for ``evict_hot_key_changes``. Return False if no key is hot.
+def _takes_share(file: ArchiveFile, share: float, keys_sql: str, *values: bytes) -> bool:
+    """Return whether the changes of the keys that match ``keys_sql`` take ``share`` of the file.
 
-    Each key keeps half as many changes as the hottest key has, but at least ``MIN_RETAINED_VERSIONS``.
+    They are counted in the index, only as far as necessary. Their average size is that of a sample.
+    """
+    min_bytes = int(share * file.size_bytes)
+    entries = f"{file.load_index().select('change_id', keys_sql)} LIMIT {min_bytes // ROW_OVERHEAD_BYTES + 1}"
+    count = file.fetch_value(f"SELECT count(*) FROM ({entries})", *values)
+    # The modulus is a prime, so that a pattern in the order of the writes doesn't bias the sample.
+    sample = f"SELECT change_id FROM ({entries}) WHERE change_id % 1009 * {count} < 1009 * {_SAMPLE_ROWS}"
+    mean_bytes = file.fetch_value(
+        f"SELECT avg({ROW_SIZE_SQL}) FROM changes WHERE rowid IN ({sample})", *values
+    )
+    return bool(count * (mean_bytes or ROW_OVERHEAD_BYTES) > min_bytes)
+
+
+def _prefix_bounds(prefix: bytes) -> tuple[bytes, bytes]:
+    """Return the range of the keys for which ``_PREFIX_SQL`` yields ``prefix``."""
+    return prefix_range(prefix) if prefix[1:].endswith((b"/", b":")) else gap_bounds_for_key(prefix)
+
+
+def _is_large_prefix(file: ArchiveFile, prefix: bytes) -> bool:
+    return _takes_share(file, _SMALL_PREFIX_SHARE, IN_RANGE_SQL, *_prefix_bounds(prefix))
+
+
+def _has_prefix_sql(prefixes: Iterable[bytes]) -> str:
+    return f"{_PREFIX_SQL} IN ({', '.join(f"x'{prefix.hex()}'" for prefix in prefixes)})"
+
+
+class OldestChangesRound:
+    """One round of evicting the oldest changes, which passes over those of small prefixes."""
+
+    def __init__(self, file: ArchiveFile) -> None:
+        self._file = file
+        self._is_large = cache(partial(_is_large_prefix, file))
+        self._scanned_until = BEFORE_ALL_CHANGES
+        self._spared_bytes = 0
+        # Key gaps, too, stay until the start of the history passes them.
+        gap_bytes = ROW_OVERHEAD_BYTES * file.fetch_value("SELECT count(*) FROM gaps")
+        self._max_spared_bytes = _MAX_SPARED_SHARE * file.size_bytes - gap_bytes
+
+    def step(self, step_bytes: float) -> bool:
+        """Evict up to about ``step_bytes``. Return False if there were no changes."""
+        file, after = self._file, self._scanned_until
+        max_rows = steps.STEP_ROWS * (_SCAN_STEP_FACTOR if self._spared_bytes else 1)
+        if (
+            self._spared_bytes > self._max_spared_bytes
+            or len(file.state.range_gaps) > _MAX_RANGE_GAPS
+            or not (step := _plan_step(file, (after, _AFTER_ALL_CHANGES), ("1", ()), max_rows, step_bytes))
+        ):
+            return evict_oldest_changes(file, step_bytes)
+        bounds = (*after, *step.last_change)
+        totals = file.fetch_all(
+            f"SELECT {_PREFIX_SQL}, sum({ROW_SIZE_SQL}), max(revision), max(wall_ms), max(cluster_ms) "
+            f"{_IN_STEP_SQL} {_TOP_PREFIXES_SQL}",
+            *bounds,
+        )
+        large = [row for row in totals if self._is_large(row[0])]
+        spared_bytes = self._spared_bytes + step.size_bytes - sum(row[1] for row in large)
+        if not spared_bytes:
+            return evict_oldest_changes(file, step.size_bytes)
+        if large and spared_bytes <= self._max_spared_bytes:
+            prefixes, _, revisions, wall_times_ms, cluster_times_ms = zip(*large, strict=True)
+            gaps = [RangeGap(*_prefix_bounds(row[0]), row[2], row[3], is_leased_only=False) for row in large]
+            gaps.append(RangeGap(*CUT_SHORT_BOUNDS, max(revisions), max(wall_times_ms), is_leased_only=False))
+            with file.transaction():
+                file.delete_changes(f"{_IN_STEP_SQL} AND {_has_prefix_sql(prefixes)}", *bounds)
+                file.state = file.state.with_added_range_gaps(gaps)
+                file.record_out_of_space_loss(max(wall_times_ms), max(cluster_times_ms))
+        self._scanned_until, self._spared_bytes = step.last_change, spared_bytes
+        return True
+
+
+def choose_hot_keys(file: ArchiveFile) -> bool:
+    """Choose the changes for ``evict_hot_key_changes``. Return False if the hot keys take little space.
+
+    Each key keeps half as many changes as the hottest key has, but at least ``MIN_RETAINED_VERSIONS``. Those
+    of small prefixes keep all, if the others take much space by themselves.
     """
     index = file.load_index()
-    _clear_hot_keys(file)
+    if not file.fetch_value("SELECT 1 FROM pragma_database_list WHERE name = 'eviction'"):
+        file.fetch_all(_HOT_KEYS_SCHEMA)
+    file.hot_keys_evicted_until = None
+    file.fetch_all("DELETE FROM hot_keys")
     index.count_by_key("hot_keys (key, count)", MIN_RETAINED_VERSIONS, _MAX_HOT_KEYS)
-    if (max_count := file.fetch_value("SELECT max(count) FROM hot_keys")) is None:
+    totals = file.fetch_all(f"SELECT {_PREFIX_SQL}, sum(count) FROM hot_keys {_TOP_PREFIXES_SQL}")
+    for chosen_sql in (
+        _has_prefix_sql(prefix for prefix, _ in totals if _is_large_prefix(file, prefix)),
+        "1",
+    ):
+        if _takes_share(file, _HARMLESS_HOT_SHARE, f"k.key IN (SELECT key FROM hot_keys WHERE {chosen_sql})"):
+            file.fetch_all(f"DELETE FROM hot_keys WHERE NOT {chosen_sql}")
+            break
+    else:
         return False
-    retained_count = max(MIN_RETAINED_VERSIONS, max_count // 2)
+    retained_count = max(MIN_RETAINED_VERSIONS, file.fetch_value("SELECT max(count) FROM hot_keys") // 2)
     file.fetch_all("DELETE FROM hot_keys WHERE count <= ?", retained_count)
     revisions = index.select("revision", "k.key = hot_keys.key")
     file.fetch_all(
@@ -203,43 +301,6 @@ def choose_hot_keys(file: ArchiveFile) -> bool:
     )
     file.hot_keys_evicted_until = BEFORE_ALL_CHANGES
     return True
-
-
-def choose_oldest_large_values(file: ArchiveFile, max_spared_bytes: float) -> bool:
-    """Choose the oldest changes with large values for ``evict_hot_key_changes``. Return False if none are.
-
-    Evicting the small changes between them would free next to nothing, and cost quiet keys their history.
-    Those that are spared, and the gaps, may take ``max_spared_bytes``.
-    """
-    _clear_hot_keys(file)
-    max_spared_bytes -= ROW_OVERHEAD_BYTES * file.fetch_value("SELECT count(*) FROM gaps")
-    is_large_sql = f"ifnull(length(old), 0) > {_LARGE_VALUE_BYTES}"
-    oldest_query = (
-        f"SELECT revision, sum(iif({is_large_sql}, 0, {ROW_SIZE_SQL})) "
-        "OVER (ORDER BY revision, position ROWS UNBOUNDED PRECEDING) AS spared_bytes FROM changes"
-    )
-    end_query = f"SELECT revision FROM ({oldest_query}) WHERE spared_bytes > ? LIMIT 1"
-    large_query = (
-        f"SELECT key, revision FROM changes INDEXED BY by_revision WHERE revision < ? AND {is_large_sql} "
-        "ORDER BY revision LIMIT ?"
-    )
-    if max_spared_bytes > 0:
-        file.fetch_all(
-            f"INSERT INTO hot_keys SELECT key, count(*), max(revision) FROM ({large_query}) GROUP BY key",
-            file.fetch_value(end_query, max_spared_bytes) or INFINITY,
-            _MAX_HOT_KEYS,
-        )
-    if not file.fetch_value("SELECT 1 FROM hot_keys LIMIT 1"):
-        return False
-    file.hot_keys_evicted_until = BEFORE_ALL_CHANGES
-    return True
-
-
-def _clear_hot_keys(file: ArchiveFile) -> None:
-    if not file.fetch_value("SELECT 1 FROM pragma_database_list WHERE name = 'eviction'"):
-        file.fetch_all(_HOT_KEYS_SCHEMA)
-    file.hot_keys_evicted_until = None
-    file.fetch_all("DELETE FROM hot_keys")
 
 
 def evict_hot_key_changes(file: ArchiveFile, step_bytes: float) -> bool:

@@ -5,7 +5,7 @@ These functions run in the archive thread. ``backfill.py`` exchanges the pages w
 
 # ruff: noqa: S608 - queries are put together from constants
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 
 from raftkv.archive import range_gaps, steps
 from raftkv.archive.file import ArchiveFile
@@ -20,11 +20,7 @@ from raftkv.archive.records import (
     RangeGap,
     RevisionSpan,
 )
-from raftkv.archive.schema import (
-    COLUMNS,
-    INFINITY,
-    ROW_OVERHEAD_BYTES,
-)
+from raftkv.archive.schema import COLUMNS, INFINITY, ROW_OVERHEAD_BYTES
 
 # Loss causes for which the node doesn't know the age of the missing changes.
 _UNKNOWN_AGE_LOSS_CAUSES = (LossCause.NEVER_RECEIVED, LossCause.CORRUPTION)
@@ -125,7 +121,7 @@ def apply_backfill_page(file: ArchiveFile, page: BackfillPage, requested_span: R
         )
         if earlier_spans and earlier_spans[-1].until_revision >= span.after_revision:
             # The span has reached the previous one, so merge them.
-            span = earlier_spans.pop().with_until_revision(span.until_revision)
+            span = earlier_spans.pop()._replace(until_revision=span.until_revision)
         file.state = file.state._replace(spans=(*earlier_spans, span))
     file.backfill_count += 1
     if local_gaps or page.key_gaps or file.state.range_gaps:
@@ -180,8 +176,8 @@ def fill_gaps(file: ArchiveFile, page: BackfillPage, until: int, available_bytes
     """Fill the gaps that end within ``page``, another member's page of whole revisions up to ``until``.
 
     Gaps are filled from newest to oldest. For example, a page of revisions 51 to 80 shortens a gap that
-    ends at 80 to end at 50. If the other member has its own gap up to 60 for any of the same keys, the
-    local gap ends at 60 instead.
+    ends at 80 to end at 50. Keys for which the other member has its own gap up to 60 keep a gap up
+    to 60.
 
     Returns False without changing anything if the changes need more than ``available_bytes``.
     """
@@ -189,8 +185,18 @@ def fill_gaps(file: ArchiveFile, page: BackfillPage, until: int, available_bytes
     local_gaps = {gap.key: gap for gap in file.query_key_gaps("revision > ?", span.after_revision)}
     after_revision = max(page.after_revision, file.state.current_span.after_revision)
     shortened_gaps = _shorten_key_gaps(local_gaps, page, after_revision, until)
-    new_range_gaps = [_shorten_range_gap(gap, page, after_revision, until) for gap in file.state.range_gaps]
-    if not shortened_gaps and tuple(new_range_gaps) == file.state.range_gaps:
+    remaining_gaps: list[RangeGap] = []
+    for gap in file.state.range_gaps:
+        if not after_revision < gap.until_revision <= until:
+            remaining_gaps.append(gap)
+            continue
+        remaining_gaps += _shorten_range_gap(gap, page, after_revision)
+        for key, peer_end, is_purged in () if gap.is_leased_only else page.key_gaps:
+            adopted = KeyGap(key, min(peer_end, gap.until_revision), is_purged)
+            if gap.contains_key(key) and adopted > shortened_gaps.get(key, local_gaps.get(key, ())):
+                shortened_gaps[key] = adopted
+    new_range_gaps = range_gaps.merge_gaps((), remaining_gaps)
+    if not shortened_gaps and new_range_gaps == file.state.range_gaps:
         return True
     new_key_gaps = local_gaps | shortened_gaps
 
@@ -204,7 +210,7 @@ def fill_gaps(file: ArchiveFile, page: BackfillPage, until: int, available_bytes
     if steps.total_size_bytes(records) + ROW_OVERHEAD_BYTES * len(records) > available_bytes:
         return False
     with file.transaction():
-        for key in shortened_gaps:
+        for key in sorted(shortened_gaps.keys() & local_gaps.keys()):
             file.db.execute("DELETE FROM gaps WHERE key = ?", (key,))
             # If the key was ever purged, the gap's last change may still exist without its old value.
             file.delete_changes(
@@ -215,7 +221,7 @@ def fill_gaps(file: ArchiveFile, page: BackfillPage, until: int, available_bytes
         affected_keys = {*shortened_gaps, *(record.key for record in records)}
         for key in sorted(new_key_gaps.keys() & affected_keys):
             file.add_gap_and_delete_changes(new_key_gaps[key])
-        file.state = file.state._replace(range_gaps=tuple(new_range_gaps))
+        file.state = file.state._replace(range_gaps=new_range_gaps)
         file.restart_eviction()
         if file.state.current_span.is_backfill_finished:
             file.prune_gaps(file.state.current_span.after_revision)
@@ -281,11 +287,12 @@ def update_loss_status(
     if are_changes_missing:
         cause = LossCause.NO_SPACE if file.loss is None else file.loss.cause
         # Changes of unknown age may simply have expired. The members' reports reveal their age, and so
-        # does the gap of an evicted hot key.
+        # does a gap from an eviction.
         is_age_known = (
             cause not in _UNKNOWN_AGE_LOSS_CAUSES
             or has_all_reports
             or file.find_last_hot_key_gap_end(start_revision) > 0
+            or file.state.complete_span != file.state.current_span
         )
         if not is_age_known or not has_queried_all:
             return
@@ -300,8 +307,8 @@ def _find_last_missing_change_time(file: ArchiveFile, start_revision: int) -> in
 
     Changes that were purged, or removed by ``evict_low_priority_changes``, don't count.
     """
-    span = file.state.current_span
-    if evicted_revision := file.find_last_hot_key_gap_end(start_revision):
+    span = file.state.complete_span
+    if (evicted_revision := file.find_last_hot_key_gap_end(start_revision)) > span.after_revision:
         query = "SELECT wall_ms FROM changes WHERE revision >= ? ORDER BY revision LIMIT 1"
         next_change_ms: int | None = file.fetch_value(query, evicted_revision)
         if next_change_ms:
@@ -330,14 +337,15 @@ def _shorten_key_gaps(
     return shortened_gaps
 
 
-def _shorten_range_gap(gap: RangeGap, page: BackfillPage, after: int, until: int) -> RangeGap:
-    """Return the part of ``gap`` that remains once ``page`` fills in ``after < revision <= until``."""
-    if gap.until_revision > until:
-        return gap
-    peer_gap_ends = [peer_gap.until_revision for peer_gap in page.key_gaps if gap.contains_key(peer_gap.key)]
-    peer_gap_ends += [
-        peer_gap.until_revision
-        for peer_gap in page.range_gaps
-        if peer_gap.start < gap.end and gap.start < peer_gap.end
-    ]
-    return gap._replace(until_revision=min(gap.until_revision, max([after, *peer_gap_ends])))
+def _shorten_range_gap(gap: RangeGap, page: BackfillPage, after: int) -> Iterator[RangeGap]:
+    """Yield the parts of ``gap`` that ``page`` can't fill: up to ``after``, and where it has range gaps."""
+    if gap.is_leased_only:
+        # A key gap can't take its place, because that would hide the key's changes without a lease, too.
+        after = max([after, *(peer.until_revision for peer in page.key_gaps if gap.contains_key(peer.key))])
+    yield gap._replace(until_revision=min(gap.until_revision, after))
+    for peer in page.range_gaps:
+        if (start := max(gap.start, peer.start)) < (end := min(gap.end, peer.end)):
+            revision = min(gap.until_revision, peer.until_revision)
+            yield RangeGap(
+                start, end, revision, gap.until_history_ms, gap.is_leased_only or peer.is_leased_only
+            )

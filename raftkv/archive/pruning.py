@@ -48,8 +48,11 @@ class ArchivePruner:
                 ):
                     pass
                 evictor, limit_bytes = self._writer.evictor, self._writer.size_limit_bytes
-                if file.size_bytes > limit_bytes or evictor.is_evicting:
-                    while await self._writer.run_in_thread(partial(evictor.step, limit_bytes)):
+                step = partial(self._writer.run_in_thread, partial(evictor.step, limit_bytes))
+                # An interrupted eviction may have nothing left to do, if the disk has space again. That is no
+                # shortage: recording one would prevent the backfill for good.
+                if (file.size_bytes > limit_bytes or evictor.is_evicting) and await step():
+                    while await step():
                         pass
                     self.record_space_shortage(limit_bytes)
             except TimedOut:

@@ -12,13 +12,7 @@ from raftkv.archive import key_index, steps
 from raftkv.archive.file import ArchiveFile
 from raftkv.archive.key_index import IndexEntry, KeyIndex
 from raftkv.archive.range_gaps import LAST_KEY
-from raftkv.archive.records import (
-    ChangeId,
-    ChangeRecord,
-    ChangesByKey,
-    HistoricalRangePage,
-    KeyGap,
-)
+from raftkv.archive.records import ChangeId, ChangeRecord, ChangesByKey, HistoricalRangePage, KeyGap
 from raftkv.archive.schema import (
     ANY_KEY_SQL,
     COLUMNS,

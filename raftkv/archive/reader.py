@@ -8,12 +8,7 @@ from functools import partial
 from raftkv.archive import queries
 from raftkv.archive.coverage import BackfillTracker
 from raftkv.archive.file import ArchiveFile
-from raftkv.archive.records import (
-    ChangeRecord,
-    ChangesByKey,
-    HistoricalRangePage,
-    KeyGap,
-)
+from raftkv.archive.records import ChangeRecord, ChangesByKey, HistoricalRangePage, KeyGap
 from raftkv.archive.writer import ArchiveWriter
 from raftkv.base.text import format_duration, format_size
 from raftkv.base.timestamps import format_rfc3339

@@ -103,15 +103,6 @@ class RevisionSpan(NamedTuple):
     # have yet to be fetched.
     resume_position: int = NO_PARTIAL_REVISION
 
-    def with_until_revision(self, revision: int) -> RevisionSpan:
-        return RevisionSpan(
-            self.after_revision,
-            self.start_history_ms,
-            revision,
-            self.is_backfill_finished,
-            self.resume_position,
-        )
-
 
 class HistoricalRangePage(NamedTuple):
     """One page of a key range's state at a past revision.

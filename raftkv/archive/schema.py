@@ -29,11 +29,7 @@ import msgspec
 
 from raftkv.archive import key_index, range_gaps, sqlite
 from raftkv.archive.range_gaps import LAST_KEY
-from raftkv.archive.records import (
-    ChangeRecord,
-    RangeGap,
-    RevisionSpan,
-)
+from raftkv.archive.records import ChangeRecord, RangeGap, RevisionSpan
 from raftkv.archive.sqlite import CorruptArchiveError
 from raftkv.base.logs import get_logger
 
@@ -108,6 +104,14 @@ class ArchiveFileMetadata(NamedTuple):
     def current_span(self) -> RevisionSpan:
         """The newest span, which is the only one that serves reads."""
         return self.spans[-1]
+
+    @property
+    def complete_span(self) -> RevisionSpan:
+        """The current span, without the part in which only the changes of small prefixes remain."""
+        span = self.current_span
+        for gap in self.find_overlapping_gaps(*range_gaps.CUT_SHORT_BOUNDS, span.after_revision):
+            span = span._replace(after_revision=gap.until_revision, start_history_ms=gap.until_history_ms)
+        return span
 
     def with_current_span(self, span: RevisionSpan) -> ArchiveFileMetadata:
         """Return a copy in which ``span`` replaces the newest span."""

@@ -14,16 +14,14 @@ from raftkv.archive.records import ArchiveEvent, ChangeEvent, ChangeId, DroppedC
 
 # Eviction shrinks the archive to this fraction of its size limit.
 EVICTION_TARGET_RATIO = 0.9
-# Small changes are kept in this fraction of the limit, although later ones with large values are evicted.
-_SPARED_SHARE = 0.01
 
 
 class Evictor:
     """Evicts changes in steps.
 
     It first removes the changes of low-priority keys (see ``range_gaps.py``) and of oversized deletions, then
-    the older changes of the most frequently changed ("hot") keys, then the oldest large values, and only then
-    the oldest changes of all keys.
+    the older changes of the most frequently changed ("hot") keys, and then the oldest changes, except for
+    those of small prefixes.
     """
 
     def __init__(self, file: ArchiveFile, low_priority_prefixes: Sequence[bytes]) -> None:
@@ -35,7 +33,8 @@ class Evictor:
         # What hot keys, and then all keys, have yet to give up. Flushes don't raise the amount: if a new
         # flood did, it would cost other keys their history before it was found to be hot.
         self._due_bytes: float | None = None
-        self._has_hot_keys = True
+        # None while hot keys are evicted.
+        self._oldest: eviction.OldestChangesRound | None = None
 
     def set_oversized_deletions(self, deletions: Sequence[LowPriorityRange]) -> None:
         """Set the deletions whose changes are low-priority (``large_deletions.py``)."""
@@ -85,19 +84,19 @@ class Evictor:
             if self._due_bytes is not None and file.merge_index(force=True):
                 return True
             self._due_bytes = excess_bytes
-            self._has_hot_keys = self._choose_keys(limit_bytes)
+            self._choose_keys()
         live_bytes = file.live_bytes
-        if not self._has_hot_keys:
-            if not eviction.evict_oldest_changes(file, self._due_bytes):
+        if self._oldest is not None:
+            if not self._oldest.step(self._due_bytes):
                 return file.merge_index(force=True)
         elif not eviction.evict_hot_key_changes(file, self._due_bytes):
-            self._has_hot_keys = self._choose_keys(limit_bytes)
+            self._choose_keys()
         self._due_bytes -= live_bytes - file.live_bytes
         return True
 
-    def _choose_keys(self, limit_bytes: float) -> bool:
-        return eviction.choose_hot_keys(self._file) or eviction.choose_oldest_large_values(
-            self._file, _SPARED_SHARE * limit_bytes
+    def _choose_keys(self) -> None:
+        self._oldest = (
+            None if eviction.choose_hot_keys(self._file) else eviction.OldestChangesRound(self._file)
         )
 
 

@@ -3,10 +3,7 @@
 from typing import TypedDict
 
 from raftkv.archive.archive import Archive
-from raftkv.archive.records import (
-    HistoryLoss,
-    LossCause,
-)
+from raftkv.archive.records import HistoryLoss, LossCause
 from raftkv.base.timestamps import format_rfc3339
 
 
@@ -38,11 +35,22 @@ class ArchiveStatus(TypedDict):
     lost: str | None
 
 
+def _history_start_ms(archive: Archive) -> int:
+    """The same as ``ArchiveReader.history_start_ms``, but changes that were merely spared don't count."""
+    span = archive.state.complete_span
+    is_cut_short = span != archive.state.current_span
+    return (
+        archive.timeline.to_wall_ms(span.start_history_ms)
+        if is_cut_short
+        else archive.reader.history_start_ms
+    )
+
+
 def _retained_duration_ms(archive: Archive) -> int:
     """How far back the archive reaches, ignoring gaps, or 0 before the first change."""
     first_change_ms = archive.state.first_change_ms
     group_removed_at_ms = archive.get_group_removed_at_ms()
-    start_ms = archive.reader.history_start_ms
+    start_ms = _history_start_ms(archive)
     if not start_ms and first_change_ms:
         start_ms = archive.timeline.to_wall_ms(first_change_ms)
     since_ms = max(group_removed_at_ms, start_ms)
@@ -77,8 +85,8 @@ def build_status(archive: Archive) -> ArchiveStatus:
         local_loss_cause = loss.cause.value
     return {
         "bytes": archive.file.size_bytes,
-        "after_revision": span.after_revision,
-        "since": format_rfc3339(since_ms) if (since_ms := archive.reader.history_start_ms) else None,
+        "after_revision": archive.state.complete_span.after_revision,
+        "since": format_rfc3339(since_ms) if (since_ms := _history_start_ms(archive)) else None,
         "reach_ms": _retained_duration_ms(archive),
         "cut_short_ms": _newest_evicted_change_age_ms(archive),
         "fetching": not span.is_backfill_finished or archive.has_unflushed_skip(span),

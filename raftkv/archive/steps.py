@@ -2,9 +2,7 @@
 
 from collections.abc import Iterable, Iterator
 
-from raftkv.archive.records import (
-    ChangeRecord,
-)
+from raftkv.archive.records import ChangeRecord
 
 # Maximum number of rows that one step scans or deletes.
 STEP_ROWS = 5_000

@@ -18,6 +18,7 @@ from raftkv.archive.buffer import ChangeBuffer
 from raftkv.archive.file import ArchiveFile
 from raftkv.archive.guard import FILE_ERRORS, ArchiveErrorGuard, FlushBatch, make_blocked_error
 from raftkv.archive.large_deletions import KeyRange, LargeDeletionTracker
+from raftkv.archive.purges import RecentPurges
 from raftkv.archive.records import (
     ChangeEvent,
     HistoryResetEvent,
@@ -110,9 +111,9 @@ class ArchiveWriter:
 
         # -- inputs that other components update --
         self._free_disk_bytes = self._size_at_disk_report_bytes = float("inf")
-        # Bytes of keys and values that this node's clients have sent since the last flush. ``NodeDatabase``
-        # adds to it.
-        self.local_write_bytes = 0
+        # Bytes of keys and values that this node's clients have sent since the last flush, and the size of
+        # the small writes that were spared the backpressure. ``WriteAdmission`` adds to both.
+        self.local_write_bytes = self.undelayed_write_bytes = 0
         # Returns the wall time at which a Raft group last left this sharded deployment, taking its part of
         # the history with it, or 0. Set by ``HistoryReader``.
         self.get_group_removed_at_ms: Callable[[], int] = lambda: 0
@@ -123,6 +124,7 @@ class ArchiveWriter:
         # Changes up to this revision may have been skipped, for example by installing a snapshot. The file
         # may not have recorded that yet.
         self.last_skipped_revision = 0
+        self.purges = RecentPurges(machine)
 
         # -- scheduling of file operations --
         # The event loop time at which the last flush started, and the store's revision at that time.
@@ -228,6 +230,7 @@ class ArchiveWriter:
         return min(_STALL_TIMEOUT_S + _COMMIT_FSYNCS * self._get_log_fsync_s(), _MAX_FLUSH_WAIT_S)
 
     def on_snapshot_installed(self) -> None:
+        self.purges.reset()
         self._record_skipped_revisions(LossCause.NEVER_RECEIVED)
 
     def _record_skipped_revisions(self, cause: LossCause) -> None:
@@ -250,7 +253,8 @@ class ArchiveWriter:
         return RevisionSkipEvent(revision, history_ms, timeline.purged_revision, cause)
 
     def on_purge(self, key: bytes, prefix: bytes) -> None:
-        self._buffer.events.append(PurgeEvent(key, self.store.revision, prefix))
+        self._buffer.events.append(event := PurgeEvent(key, self.store.revision, prefix))
+        self.purges.add(event)
         self._flush_requested.set()
 
     # -- flushing, scrubbing and pruning ---------------------------------------------------------------------
@@ -261,13 +265,14 @@ class ArchiveWriter:
         File errors aren't raised. On return, each change is on disk, or was lost with an erased file, or
         remains buffered because the archive is blocked.
         """
+        await self.purges.insert_missed(self.file, lambda: self._buffer)
         revision = self.store.revision
         self._flush_started_at_s = asyncio.get_running_loop().time()
         buffer, self._buffer = self._buffer, ChangeBuffer(self.store)
         batch = FlushBatch(
             buffer.events, revision, buffer.size_bytes, buffer.memory_growth_bytes, self._flush_started_at_s
         )
-        self.local_write_bytes = 0
+        self.local_write_bytes = self.undelayed_write_bytes = 0
         guard = self.error_guard
         if (start_revision := self.timeline.start_after_revision) > self.state.start_revision:
             # The history was reset, for example by a restore, and the file doesn't know yet.

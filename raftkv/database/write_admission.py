@@ -12,6 +12,7 @@ from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 
 from raftkv.archive.archive import Archive
+from raftkv.archive.buffer import CHANGE_OVERHEAD_BYTES
 from raftkv.base.text import format_size
 from raftkv.database.auth.permissions import KeyRangeSet
 from raftkv.database.executor import CommandExecutor
@@ -34,6 +35,11 @@ _WRITE_TIME_FRACTION = 0.25
 
 # The maximum size of the keys and values with which a client of etcd's API is assumed to ask for a lock.
 _MAX_ETCD_LOCK_BYTES = 4 << 10
+
+# While a flood waits for the archive, other writes may use this reserve until the next flush. Each may take
+# only a fraction of what is left, at first 4 KiB. So a flood of small writes leaves room for smaller ones.
+_ARCHIVE_RESERVE_BYTES = 2 << 20
+_ARCHIVE_RESERVE_FRACTION = 1 / 512
 
 # Shard moves may fill only this fraction of the quota. Above it, the alert for a full store fires.
 _MOVE_QUOTA_FRACTION = 0.9
@@ -98,11 +104,8 @@ class WriteAdmission:
             )
         # ``ensure_capacity`` is inlined here, to save a coroutine per write.
         if adds_bytes and not exempt_write and not self._try_admit_bytes(adds_bytes):
-            waits_for_archive = not _may_be_lock_request(command, adds_bytes)
-            if waits_for_archive or not self._try_admit_bytes(adds_bytes, waits_for_archive=False):
-                await self._wait_for_capacity(
-                    adds_bytes, deadline, idempotency_key, user, waits_for_archive=waits_for_archive
-                )
+            is_lock = _may_be_lock_request(command, adds_bytes)
+            await self._wait_for_capacity(adds_bytes, deadline, idempotency_key, user, is_lock=is_lock)
 
         if lease_bytes and not exempt_write and not self._fits_with_leases(adds_bytes, new_lease_count):
             await self._recheck_quota_for_leases(adds_bytes, new_lease_count, deadline, idempotency_key, user)
@@ -160,6 +163,16 @@ class WriteAdmission:
             self._archive.local_write_bytes += adds_bytes
         return is_admitted
 
+    def _try_use_archive_reserve(self, adds_bytes: int) -> bool:
+        """Return whether a write is small enough to pass those that wait for the archive, and charge it."""
+        archive, size_bytes = self._archive, adds_bytes + CHANGE_OVERHEAD_BYTES
+        if archive is None:
+            return False
+        if size_bytes > _ARCHIVE_RESERVE_FRACTION * (_ARCHIVE_RESERVE_BYTES - archive.undelayed_write_bytes):
+            return False
+        archive.undelayed_write_bytes += size_bytes
+        return True
+
     async def _wait_for_capacity(
         self,
         adds_bytes: int,
@@ -167,7 +180,7 @@ class WriteAdmission:
         idempotency_key: str | None,
         user: str,
         *,
-        waits_for_archive: bool = True,
+        is_lock: bool = False,
     ) -> None:
         """Wait until a write that ``_try_admit_bytes`` denied can proceed.
 
@@ -177,6 +190,9 @@ class WriteAdmission:
         Raises ``DiskFull``, ``Overloaded``, ``QuotaExceeded``, and the errors of
         ``UnprivilegedNode.read_barrier``.
         """
+        waits_for_archive = not (is_lock or self._try_use_archive_reserve(adds_bytes))
+        if not waits_for_archive and self._try_admit_bytes(adds_bytes, waits_for_archive=False):
+            return
         loop = asyncio.get_running_loop()
         wait_deadline = deadline - (deadline - loop.time()) * _WRITE_TIME_FRACTION
         await self._executor.node_interface.read_barrier(deadline)

@@ -12,8 +12,8 @@ from raftkv.archive.coverage import BackfillTracker
 from raftkv.archive.file import ArchiveFile
 from raftkv.archive.guard import ArchiveErrorGuard, FlushBatch
 from raftkv.archive.large_deletions import LargeDeletionTracker
+from raftkv.archive.purges import RecentPurges
 from raftkv.archive.reader import ArchiveReader
-from raftkv.archive.size_limit import Evictor
 from raftkv.archive.writer import ArchiveWriter
 from raftkv.database.history import merging, reading
 from raftkv.database.history.merging import attach_history_positions
@@ -118,6 +118,11 @@ ALL = (
         scenario=scenarios.purge_while_member_is_down,
     ),
     Mutant(
+        "member lists only some of the missed purges",
+        (edit(RecentPurges, "find", "self._complete_after_revision <= after and ", ""),),
+        scenario=scenarios.purge_while_member_is_down,
+    ),
+    Mutant(
         "purge leaves the log and the snapshots",
         ((PurgeEraser, "check", _noop),),
         scenario=scenarios.purge_in_a_quiet_store,
@@ -144,8 +149,13 @@ ALL = (
     ),
     Mutant(
         "hot keys not evicted first",
-        ((Evictor, "_choose_keys", lambda *_: False),),
+        ((eviction, "choose_hot_keys", lambda *_: False),),
         scenario=scenarios.floods,
+    ),
+    Mutant(
+        "small prefixes not spared",
+        ((eviction, "_is_large_prefix", lambda *_: True),),
+        scenario=scenarios.migration,
     ),
     Mutant(
         "full archive buffer drops all changes",

@@ -1,7 +1,7 @@
 """Withdraws the in-memory log from before a purge: first from clients, and later from the other members.
 
 Clients lose access even if no snapshot can be written. Members keep it for longer, because one that skips a
-purge by installing a snapshot must erase its whole archive. ``erasure.py`` removes the files.
+purge by installing a snapshot may have to erase its whole archive. ``erasure.py`` removes the files.
 """
 
 import asyncio

@@ -28,7 +28,7 @@ class ArchiveContentsSummary(NamedTuple):
     after_revision: int
     # The (revision, key) of every change that isn't in a gap (a part of the history that was removed).
     changes: set[tuple[int, bytes]]
-    # The highest revision up to which a single key's history is missing because it was evicted, or 0.
+    # The highest revision up to which the history of a hot key or a large prefix was evicted, or 0.
     last_trimmed_revision: int
     size_bytes: int
 
@@ -128,6 +128,8 @@ class SimArchiveStorage:
         last_trimmed_revision = max(
             (revision for _, revision, is_purged in key_gaps if not is_purged), default=0
         )
+        if state.complete_span != state.current_span:
+            last_trimmed_revision = max(last_trimmed_revision, state.complete_span.after_revision)
         return ArchiveContentsSummary(after_revision, changes, last_trimmed_revision, self._file.size_bytes)
 
     def write_corrupted_data(self, data: bytes) -> None:

@@ -50,10 +50,17 @@ def evict_prefix(file: ArchiveFile, prefix: bytes, step_bytes: float = NEVER) ->
     )
 
 
+def choose_hot_keys(file: ArchiveFile, retained_count: int) -> bool:
+    """Choose the keys with more than ``retained_count`` changes, however little space they take."""
+    with mock.patch.multiple(
+        eviction, MIN_RETAINED_VERSIONS=retained_count, _HARMLESS_HOT_SHARE=0, _SMALL_PREFIX_SHARE=0
+    ):
+        return eviction.choose_hot_keys(file)
+
+
 def evict_hot_keys(file: ArchiveFile, retained_count: int, step_bytes: float = NEVER) -> bool:
     """Do one step of eviction in which keys with more than ``retained_count`` changes are hot."""
-    with mock.patch.object(eviction, "MIN_RETAINED_VERSIONS", retained_count):
-        return eviction.choose_hot_keys(file) and eviction.evict_hot_key_changes(file, step_bytes)
+    return choose_hot_keys(file, retained_count) and eviction.evict_hot_key_changes(file, step_bytes)
 
 
 class ArchivedMachine(StateMachineHarness):

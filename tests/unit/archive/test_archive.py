@@ -335,9 +335,9 @@ async def test_backpressure_delays_puts_until_archive_catches_up_or_stalls(
         await database.execute(Put(b"k", b"v"), deadline=deadline_after(1000))
     await database.execute(Put(b"k", bytes(1000)), deadline=deadline_after(1000))
     with pytest.raises(Overloaded, match="history"):
-        await database.execute(Put(b"k", b"v"), deadline=deadline_after(1000))
+        await database.execute(Put(b"k", bytes(4000)), deadline=deadline_after(1000))
     await database.execute(Delete(b"k"), deadline=deadline_after(1000))
-    waiting = asyncio.ensure_future(database.execute(Put(b"k", b"v"), deadline=deadline_after(60_000)))
+    waiting = asyncio.ensure_future(database.execute(Put(b"k", bytes(4000)), deadline=deadline_after(60_000)))
     await advance(5_000)
     assert not waiting.done()
     await (advance(5_000) if is_stalled else node.archive.flush())

@@ -27,6 +27,7 @@ from tests.support.archive.archived_machine import (
     DAY_MS,
     NEVER,
     ArchivedMachine,
+    choose_hot_keys,
     evict_hot_keys,
     evict_prefix,
     merge_whole_index,
@@ -75,7 +76,7 @@ def read_everything(archive: ArchiveFile) -> list[Any]:
         queries.read_deletions(archive, b"a", None, 4),
         queries.read_latest_changes(archive, b"b", b"c", span.after_revision, end, limit=99),
         queries.read_changes(archive, b"b", b"c", middle, with_previous=True),
-        eviction.choose_hot_keys(archive) and archive.fetch_all("SELECT * FROM hot_keys"),
+        choose_hot_keys(archive, 10) and archive.fetch_all("SELECT * FROM hot_keys"),
     ]
 
 

@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -148,7 +149,7 @@ async def test_locks_and_lease_renewals_do_not_wait_for_the_archive(make_node: N
     node = make_node()
     await node.archive.flush()
     node.run(*[Put(b"k", bytes(MIB))] * 10)
-    node.archive.local_write_bytes = 10 * MIB
+    node.archive.local_write_bytes = node.archive.undelayed_write_bytes = 10 * MIB
     admission = FakeService().database.admission
     admission._archive = node.archive
 
@@ -168,6 +169,34 @@ async def test_locks_and_lease_renewals_do_not_wait_for_the_archive(make_node: N
     ):
         with pytest.raises(Overloaded, match="history"):
             await admit(command)
+
+
+@pytest.mark.parametrize("is_batch", [False, True])
+async def test_flood_waits_for_the_archive_but_smaller_writes_pass_it(
+    make_node: NodeFactory, is_batch: bool
+) -> None:
+    node = make_node()
+    admission = FakeService().database.admission
+    admission._archive = node.archive
+
+    async def count_admitted(size_bytes: int, attempts: int) -> int:
+        count = 0
+        with suppress(Overloaded):
+            while count < attempts:
+                if is_batch:
+                    await admission.ensure_capacity(size_bytes, deadline_after(500), None)
+                else:
+                    await admission.admit(Put(b"k", bytes(size_bytes)), 0, deadline_after(500), None, "")
+                count += 1
+        return count
+
+    for _ in range(2):  # each flush renews the reserve
+        await node.archive.flush()
+        assert await count_admitted(MIB, 10) == 10
+        node.run(*[Put(b"k", bytes(MIB))] * 10)
+        assert await count_admitted(10_000, 1) == 0
+        assert 0 < await count_admitted(1000, 10_000) < 2000
+        assert 100 < await count_admitted(10, 10_000) < 3000
 
 
 # -- the size limit -----------------------------------------------------------------------------------------
@@ -236,6 +265,30 @@ async def test_flood_of_large_values_spares_small_changes_although_no_key_is_hot
     assert node.file.size_bytes <= 2 * MIB
     assert await has_quiet_history(node)
     assert len(await node.values(before - 50, b"documents/", b"documents0")) == 50, "the newest changes stay"
+
+
+@pytest.mark.parametrize("has_space_again", [False, True])
+async def test_interrupted_eviction_prevents_the_backfill_only_while_space_is_short(
+    make_node: NodeFactory, monkeypatch: pytest.MonkeyPatch, has_space_again: bool
+) -> None:
+    monkeypatch.setattr("raftkv.archive.steps.STEP_BYTES", 50_000)
+    node, peer = make_node(), make_node()
+    for member in (node, peer):
+        flood(member, 20, key_count=1)
+        await member.archive.flush()
+    node.archive.max_bytes = MIB
+    while node.file.loss is None:
+        assert node.archive.evictor.step(MIB)
+    if has_space_again:
+        node.archive.max_bytes = 4 * MIB
+    await node.archive.pruner.prune()
+    assert node.file.loss is not None
+
+    task = start_backfill(node, peer)
+    await advance(1000)
+    task.cancel()
+    assert (node.file.loss is None) == has_space_again
+    assert (node.file.backfill_count > 0) == has_space_again
 
 
 # -- large deletions ----------------------------------------------------------------------------------------
