@@ -215,6 +215,11 @@ class HistoryCheckingClient:
             return [selector.key_or_prefix]
         return [key for key in self._model.versions_by_key if selector.covers(key)]
 
+    def _expand_evicted_prefixes(self, keys: list[bytes]) -> list[bytes]:
+        """Add the keys that an entry such as ``app/`` stands for, if that prefix's history was evicted."""
+        prefixes = tuple(key for key in keys if key.endswith(b"/"))
+        return keys + [key for key in self._model.versions_by_key if key.startswith(prefixes)]
+
     # -- reads -----------------------------------------------------------------------------------------------
 
     async def check_read_at(
@@ -285,7 +290,9 @@ class HistoryCheckingClient:
         member = server.name
         until = model.make_point_during_request(pages[0]["to_moment"], requested_at_ms, self._world.now_ms)
         changes = {change["key"].encode(): change for page in pages for change in page["changes"]}
-        keys_without_history = [key for key, change in changes.items() if change["change"] == "unknown"]
+        keys_without_history = self._expand_evicted_prefixes(
+            [key for key, change in changes.items() if change["change"] == "unknown"]
+        )
         first_key_without_history = min(keys_without_history, default=None)
         unique_keys = dict.fromkeys((*self._list_keys_to_check(selector), *changes))
         for key in unique_keys:
@@ -434,7 +441,7 @@ class HistoryCheckingClient:
             server, "POST /v1/rollback", {**selector.query_params, "to": target.text, **preview_params}
         )
         skipped = {item["key"].encode(): item["reason"] for page in pages for item in page["skipped"]}
-        model.finish_and_check_rollback(server.name, rollback, skipped)
+        model.finish_and_check_rollback(server.name, rollback, self._expand_evicted_prefixes(list(skipped)))
         if any(page["restored"] or page["deleted"] for page in pages):
             self._world.probes["rollback wrote keys"] += 1
         self._world.probes.update(f"rollback skipped a key: {reason}" for reason in skipped.values())

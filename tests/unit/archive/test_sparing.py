@@ -56,7 +56,7 @@ async def settle(node: ArchivedMachine) -> None:
 
 
 async def migrate(
-    node: ArchivedMachine, rounds: int, name: Callable[[int], bytes] = lambda number: b"docs/%d" % number
+    node: ArchivedMachine, rounds: int, name: Callable[[int], bytes] = lambda number: b"files/%d" % number
 ) -> int:
     """Create documents and rewrite each once. A round takes about 13 % of the limit.
 
@@ -77,10 +77,10 @@ async def read(node: ArchivedMachine, key: bytes, revision: int) -> bytes | None
 @pytest.mark.parametrize(
     ("key", "name"),
     [
-        (b"config/db", lambda number: b"docs/%d" % number),
-        (b"config:db", lambda number: b"docs:%d/body" % number),
-        (b"/config/db", lambda number: b"/docs/%d" % number),
-        (b"docs", lambda number: b"docs/%d" % number),
+        (b"config/db", lambda number: b"files/%d" % number),
+        (b"config:db", lambda number: b"files:%d/body" % number),
+        (b"/config/db", lambda number: b"/files/%d" % number),
+        (b"files", lambda number: b"files/%d" % number),
         (b"config/db", lambda number: b"tenant%d/%d" % (number % 40, number)),
         (b"config/db", lambda number: b"x" * 150 + b"/%d" % number),
     ],
@@ -106,7 +106,7 @@ async def test_small_prefix_keeps_its_history_while_large_ones_lose_their_oldest
 async def test_reported_reach_does_not_count_what_was_spared(make_node: NodeFactory) -> None:
     sparing, plain = make_node(), make_node()
     overwrite(sparing)
-    overwrite(plain, b"docs/db")
+    overwrite(plain, b"files/db")
     for node in (sparing, plain):
         await migrate(node, 16)
         task = start_backfill(node)
@@ -187,15 +187,15 @@ async def test_hot_key_loses_versions_before_older_changes_only_if_it_takes_much
     make_node: NodeFactory, is_flood: bool
 ) -> None:
     node = make_node()
-    oldest = overwrite(node, b"docs/oldest", times=1)
+    oldest = overwrite(node, b"files/oldest", times=1)
     await migrate(node, 5)
-    good = overwrite(node, b"docs/index")
+    good = overwrite(node, b"files/index")
     if is_flood:
-        node.run(*[Put(b"docs/index", bytes(5000))] * 120)
+        node.run(*[Put(b"files/index", bytes(5000))] * 120)
         await settle(node)
     else:
         await migrate(node, 4)
-    kept, evicted = (b"docs/oldest", oldest), (b"docs/index", good)
+    kept, evicted = (b"files/oldest", oldest), (b"files/index", good)
     if not is_flood:
         kept, evicted = evicted, kept
     assert await read(node, *kept) == b"good"
@@ -209,7 +209,7 @@ async def test_hot_key_of_a_small_prefix_is_spared_while_other_hot_keys_fill_the
     node = make_node()
     good = overwrite(node, times=30)
     for _ in range(30):
-        node.run(BatchCommand([Put(b"docs/%d" % number, bytes(900)) for number in range(60)]))
+        node.run(BatchCommand([Put(b"files/%d" % number, bytes(900)) for number in range(60)]))
         await settle(node)
     assert node.file.loss is not None
     assert await read(node, b"config/db", good) == b"good"
@@ -221,31 +221,31 @@ async def test_busy_range_does_not_cost_the_prefix_around_it_its_recent_history(
     node = make_node()
     overwrite(node)
     await migrate(node, 10)
-    good = overwrite(node, b"docs/index", times=1)
-    overwrite(node, b"docs/busy/1")
+    good = overwrite(node, b"files/index", times=1)
+    overwrite(node, b"files/busy/1")
     await settle(node)
     node.file.restart_eviction()
-    while evict_prefix(node.file, b"docs/busy/"):
+    while evict_prefix(node.file, b"files/busy/"):
         pass
-    assert await read(node, b"docs/index", good) == b"good"
+    assert await read(node, b"files/index", good) == b"good"
     with pytest.raises(RevisionCompacted):
-        await read(node, b"docs/busy/1", good + 2)
+        await read(node, b"files/busy/1", good + 2)
 
 
 async def test_evicted_prefix_is_fetched_again_except_for_what_the_peer_lacks(make_node: NodeFactory) -> None:
     node, peer = make_node(), make_node(1 << 30)
     for member in (node, peer):
         overwrite(member)
-        good = overwrite(member, b"docs/index", times=1)
-        member.run(Put(b"docs/secret", b"hunter2"), Put(b"docs/secret", b"new"))
-        member.run(Put(b"docs/session", b"1", ttl_ms=DAY_MS), Delete(b"docs/session"))
-        overwrite(member, b"docs/busy/1", times=1)
+        good = overwrite(member, b"files/index", times=1)
+        member.run(Put(b"files/secret", b"hunter2"), Put(b"files/secret", b"new"))
+        member.run(Put(b"files/session", b"1", ttl_ms=DAY_MS), Delete(b"files/session"))
+        overwrite(member, b"files/busy/1", times=1)
         await migrate(member, 10)
-        member.run(PurgeKeyHistory(b"docs/secret"))
+        member.run(PurgeKeyHistory(b"files/secret"))
         await settle(member)
-    evict_prefix(peer.file, b"docs/busy/")
+    evict_prefix(peer.file, b"files/busy/")
     with pytest.raises(RevisionCompacted):
-        await read(node, b"docs/index", good)
+        await read(node, b"files/index", good)
 
     node.archive.max_bytes = 1 << 30
     tasks = [start_backfill(node, peer), start_backfill(peer, node)]
@@ -257,11 +257,11 @@ async def test_evicted_prefix_is_fetched_again_except_for_what_the_peer_lacks(ma
     assert (node.file.backfill_count, peer.file.backfill_count) == counts, "the backfill has ended"
     query = "SELECT revision, position, key, old FROM changes ORDER BY 1, 2"
     assert node.file.fetch_all(query) == peer.file.fetch_all(query)
-    assert await read(node, b"docs/index", good) == b"good"
+    assert await read(node, b"files/index", good) == b"good"
     for key, revision in (
-        (b"docs/secret", good + 2),
-        (b"docs/session", good + 4),
-        (b"docs/busy/1", good + 6),
+        (b"files/secret", good + 2),
+        (b"files/session", good + 4),
+        (b"files/busy/1", good + 6),
     ):
         with pytest.raises(RevisionCompacted):
             await read(node, key, revision)
