@@ -106,6 +106,8 @@ class SimServer:
 
         # The server's wall clock is ahead by this much.
         self.clock_skew_ms = 0.0
+        # The total time for which the server was suspended, which its event loops don't count.
+        self.suspended_ms = 0.0
 
         # The number of processes started so far, which identifies the current process.
         self.process_number = 0
@@ -645,7 +647,7 @@ class SimEnvironment:
         self.memory_bytes = server.context.plan.memory_bytes
 
     def get_suspended_s(self) -> float:
-        return 0.0
+        return self._server.suspended_ms / 1000
 
     def create_log_writer(
         self, wal: Wal, on_failure: Callable[[BaseException], None], on_fsync: Callable[[float], None]

@@ -1,0 +1,270 @@
+"""The faults of a TTL simulation, each with the lateness that the guarantees excuse for it.
+
+They come one after the other, because little is guaranteed while they overlap. None excuses an early end.
+"""
+
+import asyncio
+from collections.abc import Sequence
+from random import Random
+
+from raftkv.database.sharding.shard_admin import HOME_GROUP_NAME
+from raftkv.errors import RaftkvError
+from raftkv.sim.node.server import SimServer
+from raftkv.sim.sharding.group_clusters import SimGroup, SimGroupRegistry
+from raftkv.sim.ttls.clients import SHARD, TtlClients
+from raftkv.sim.world.files import TornWriteMode
+from raftkv.sim.world.plan import ScheduledFault
+from raftkv.sim.world.world import NO_PARTICULAR_NODE
+from raftkv.state_machine.engine.sharding.state import ShardStage
+
+# Each has a method ``_inject_<kind>``.
+TTL_FAULTS = (
+    "stop_all",
+    "lose_majority",
+    "failover",
+    "freeze_all",
+    "suspend_hosts",
+    "stall_disks",
+    "jump_all_clocks",
+    "wrong_clocks",
+    "restore",
+    "move_shard",
+)
+
+# The guarantee's "about 2 s" for an outage. A failover that is too short to be counted takes no longer.
+_OUTAGE_EXCUSE_MS = 2_500
+
+_OUTAGE_RANGE_S = (1.0, 12.0)
+# The mover gives up on a copy if the source is silent for longer.
+_MAX_OUTAGE_DURING_COPY_S = 4.8
+_CLOCK_ERRORS_MS = (5_000, 60_000, 365 * 86_400_000)
+# A leader learns of a jump from the status reports. An outage before that can't be told from the jump.
+_JUMP_DETECTION_S = 1.0
+# Long enough for a power cut right after a response to lose the next entries.
+_SLOW_FSYNC_MS = 50.0
+_POLL_INTERVAL_S = 0.005
+_RETRY_DELAY_S = 0.3
+
+
+class TtlFaults:
+    """Injects faults into the group that serves the clients' keys."""
+
+    def __init__(self, registry: SimGroupRegistry, clients: TtlClients) -> None:
+        self._registry = registry
+        self._clients = clients
+        self._clock = clients.clock
+        self._world = registry.world
+        self._live_groups = registry.live_groups
+        self._random = Random(0)
+        # Once a clock was wrong or was set back, an outage may not be counted at all.
+        self._have_clocks_disagreed = False
+
+    async def inject(self, fault: ScheduledFault) -> None:
+        """Inject ``fault``, heal it, and wait until the store takes writes again."""
+        self._random = Random(fault.seed)
+        self._world.record_timeline_event(NO_PARTICULAR_NODE, f"fault {fault.number} {fault.kind}")
+        self._world.probes[f"fault {fault.kind}"] += 1
+        await getattr(self, f"_inject_{fault.kind}")()
+        await self.wait_until_writable()
+        self._clock.set_paused("clocks", False)
+        self._clock.excused_by_past_faults_ms = self._clock.excused_ms
+
+    async def wait_until_writable(self) -> None:
+        while True:
+            try:
+                return await self._clients.put_keys()
+            except RaftkvError:
+                await asyncio.sleep(_RETRY_DELAY_S)
+
+    def excuse_shard_freeze(self) -> None:
+        """Excuse the time for which a move has frozen the keys. Call this whenever a group changes."""
+        stages = [
+            shards.local_shards[SHARD].stage
+            for group in self._registry.running_groups
+            if (shards := group.reference_machine.shards) is not None and shards.is_member
+        ]
+        is_frozen = ShardStage.FROZEN in stages and ShardStage.SERVING not in stages
+        self._clock.set_paused("freeze", is_frozen)
+
+    @property
+    def _group(self) -> SimGroup:
+        groups = self._live_groups
+        return next(
+            (each for each in groups.values() if each.served_shard_flags[SHARD]), groups[HOME_GROUP_NAME]
+        )
+
+    def _shuffle_servers(self) -> list[SimServer]:
+        servers = list(self._group.servers.values())
+        return self._random.sample(servers, len(servers))
+
+    def _excuse_outage(self) -> None:
+        self._clock.excuse(_OUTAGE_EXCUSE_MS)
+        self._clock.set_paused("clocks", self._have_clocks_disagreed)
+
+    async def _sleep_for_outage(self) -> None:
+        await asyncio.sleep(self._random.uniform(*_OUTAGE_RANGE_S))
+
+    async def _stagger(self) -> None:
+        await asyncio.sleep(self._random.choice((0.0, 0.0, 0.3)) * self._random.random())
+
+    async def _take_down(self, servers: Sequence[SimServer]) -> None:
+        self._excuse_outage()
+        for server in servers:
+            self._random.choice((SimServer.kill, SimServer.stop, _cut_power))(server)
+        await self._sleep_for_outage()
+
+    async def _heal(self, servers: Sequence[SimServer]) -> None:
+        group = self._group
+        for server in servers:
+            group.heal_servers([server])
+            await self._stagger()
+
+    # -- outages ---------------------------------------------------------------------------------------------
+
+    async def _inject_stop_all(self) -> None:
+        servers = self._shuffle_servers()
+        await self._take_down(servers)
+        await self._heal(servers)
+
+    async def _inject_lose_majority(self) -> None:
+        servers = self._shuffle_servers()
+        majority = servers[: len(servers) // 2 + 1]
+        await self._take_down(majority)
+        await self._heal(majority)
+
+    async def _inject_failover(self) -> None:
+        leaders = [server for server in self._shuffle_servers() if server.is_leader]
+        await self._take_down(leaders)
+        await self._heal(leaders)
+
+    async def _inject_freeze_all(self) -> None:
+        """Those that freeze first wake to outdated heartbeats. The leader may not wake at all."""
+        servers = self._shuffle_servers()
+        self._excuse_outage()
+        for server in sorted(servers, key=lambda server: server.is_leader):
+            server.pause()
+            await self._stagger()
+        await self._sleep_for_outage()
+        if len(servers) > 1 and self._random.random() < 0.5:
+            for leader in [server for server in servers if server.is_leader]:
+                leader.kill()
+            await self._heal([server for server in servers if server.is_up])
+            await self.wait_until_writable()
+        await self._heal(servers)
+
+    async def _inject_suspend_hosts(self) -> None:
+        """Let time pass that no event loop notices."""
+        self._excuse_outage()
+        duration_ms = self._random.uniform(*_OUTAGE_RANGE_S) * 1000
+        self._clock.suspended_ms += duration_ms
+        for group in self._live_groups.values():
+            for server in group.servers.values():
+                server.suspended_ms += duration_ms
+                server.clock_skew_ms += duration_ms
+
+    async def _inject_stall_disks(self) -> None:
+        """Cluster time stands still. The next outage must not take the stall from the keys written in it."""
+        servers = self._shuffle_servers()
+        self._clock.set_paused("stall", True)
+        for server in servers:
+            server.fsync_gate.hang()
+        await self._sleep_for_outage()
+        write = self._registry.start_client_task(self.wait_until_writable())
+        await asyncio.sleep(_RETRY_DELAY_S)
+        for server in servers:
+            server.extra_fsync_delay_ms = _SLOW_FSYNC_MS
+            server.fsync_gate.resume()
+        await write
+        for server in servers:
+            _cut_power(server)
+            server.extra_fsync_delay_ms = 0.0
+        self._clock.set_paused("stall", False)
+        self._excuse_outage()
+        await self._sleep_for_outage()
+        await self._heal(servers)
+
+    # -- clocks ----------------------------------------------------------------------------------------------
+
+    def _jump_clocks(self, servers: Sequence[SimServer]) -> int:
+        jump_ms = self._random.choice(_CLOCK_ERRORS_MS) * self._random.choice((1, 1, -1))
+        for server in servers:
+            self._world.record_timeline_event(server.name, f"has its clock set by {jump_ms:+} ms")
+            server.clock_skew_ms += jump_ms
+        return jump_ms
+
+    async def _inject_jump_all_clocks(self) -> None:
+        self._have_clocks_disagreed |= self._jump_clocks(self._shuffle_servers()) < 0
+        await asyncio.sleep(_JUMP_DETECTION_S)
+
+    async def _inject_wrong_clocks(self) -> None:
+        """A minority's clocks jump in an outage. At first, they return with only as many others as needed."""
+        servers = list(self._group.servers.values())
+        minority_size = len(servers) // 2
+        self._have_clocks_disagreed |= minority_size > 0
+        await self._take_down(servers)
+        self._jump_clocks(servers[:minority_size])
+        await self._heal(servers[: minority_size + 1])
+        await self.wait_until_writable()
+        await self._heal(servers)
+
+    # -- restores and moves ----------------------------------------------------------------------------------
+
+    async def _inject_restore(self) -> None:
+        await self._restore([self._group], backup_age_s=self._random.uniform(0, 2))
+
+    async def _restore(self, groups: Sequence[SimGroup], backup_age_s: float) -> None:
+        registry = self._registry
+        self._excuse_outage()
+        backups = [group.take_backup() for group in groups]
+        backup_at_ms = self._clock.now_ms
+        await asyncio.sleep(backup_age_s)
+        for group in groups:
+            registry.destroy_group(group)
+        self.excuse_shard_freeze()
+        self._clients.forget_writes_since(backup_at_ms)
+        await self._sleep_for_outage()
+        for old_group, backup in zip(groups, backups, strict=True):
+            new_group = self._live_groups[old_group.name] = registry.add_group(old_group.name, backup)
+            for old, new in zip(old_group.servers.values(), new_group.servers.values(), strict=True):
+                new.clock_skew_ms = old.clock_skew_ms
+            new_group.start()
+        urls = {name: group.urls for name, group in self._live_groups.items() if name != HOME_GROUP_NAME}
+        while urls and not all(group.is_in_sharded_store for group in self._live_groups.values()):
+            self._live_groups[HOME_GROUP_NAME].send_admin_request(
+                "confirm",
+                lambda admin, deadline: admin.confirm_restore(deadline, replace=True, addresses=urls),
+            )
+            await asyncio.sleep(_RETRY_DELAY_S)
+
+    async def move_shard(self, target: SimGroup) -> None:
+        while not target.served_shard_flags[SHARD]:
+            self._live_groups[HOME_GROUP_NAME].send_admin_request(
+                f"move {SHARD} to {target.name}",
+                lambda admin, deadline: admin.move_shard(SHARD, target.name, deadline),
+            )
+            await asyncio.sleep(_RETRY_DELAY_S)
+
+    async def _inject_move_shard(self) -> None:
+        """Move the keys to the other group. During the copy, freeze a group, or back up and lose both."""
+        source = self._group
+        [target] = (group for group in self._live_groups.values() if group is not source)
+        move = self._registry.start_client_task(self.move_shard(target))
+        while not move.done() and not len(target.reference_machine.leases):  # noqa: ASYNC110
+            await asyncio.sleep(_POLL_INTERVAL_S)
+        await asyncio.sleep(self._random.choice((0.0, 0.1)) * self._random.random())
+        if self._random.random() < 0.25:
+            move.cancel()
+            await self._restore([source, target], backup_age_s=0.0)
+            return
+        self._excuse_outage()
+        servers = self._random.choice((source, source, target)).servers.values()
+        for server in servers:
+            server.pause()
+        await asyncio.sleep(_MAX_OUTAGE_DURING_COPY_S)
+        for server in servers:
+            server.resume()
+        await move
+
+
+def _cut_power(server: SimServer) -> None:
+    server.cut_power(TornWriteMode.LOST)

@@ -1,0 +1,24 @@
+"""Tests of the simulation in which keys with TTLs live through outages, restores and wrong clocks."""
+
+import pytest
+
+from raftkv.sim.report import run_and_report
+from raftkv.sim.ttls.run import TtlSimulation
+from tests.support.scale import scaled
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.mark.parametrize(("seed", "consensus"), [(8, "raft"), (9, "paxos"), (12, "zab")])
+def test_keys_end_on_time(seed: int, consensus: str) -> None:
+    for each in range(seed, seed + scaled(1)):
+        report = run_and_report(TtlSimulation(each, consensus=consensus))
+        assert report.failure is None, f"seed {each}: {report.failure}\n{report.trace}"
+        assert report.outcomes["ok"]
+        assert report.outcomes["key_not_found"]
+
+
+def test_run_with_selected_faults_is_reproducible() -> None:
+    first, second = (run_and_report(TtlSimulation(8, frozenset({1, 3}))) for _ in range(2))
+    assert [fault.number for fault in first.faults] == [1, 3]
+    assert (first.failure, first.digest) == (None, second.digest)
