@@ -5,6 +5,7 @@ import { displayBytes, getBytesField } from "./bytes.js";
 import {
   button,
   card,
+  checkbox,
   confirmDialog,
   field,
   form,
@@ -22,6 +23,7 @@ import {
 import { keepDraft } from "./drafts.js";
 import { reloadFailure } from "./live.js";
 import { cluster } from "./model.js";
+import { formatTime } from "./times.js";
 
 // Maximum number of rows per table.
 const MAX_ROWS = 200;
@@ -36,18 +38,10 @@ const SCOPES = {
 };
 
 const input = (label, name, attributes) => field(label, h("input", { name, ...attributes }));
-const checkbox = (label, name, isChecked, value) =>
-  h(
-    "label",
-    { class: "check", "data-subject": value },
-    h("input", { type: "checkbox", name, value, checked: isChecked && "" }),
-    label,
-  );
 const fieldset = (legend, ...content) => h("fieldset", { class: "wide" }, h("legend", {}, legend), content);
 const actionButton = (text, subject, onclick) =>
   button(text, onclick, { "aria-label": `${text} ${subject}`, "data-subject": subject });
 const resourcePath = (kind, name) => `/v1/${kind}/${encodeURIComponent(name)}`;
-const formatTime = (seconds) => new Date(seconds * 1000).toLocaleString();
 const lockoutWarning = (affectsCurrentUser) => affectsCurrentUser && " This may revoke your own access.";
 
 /** Fetch a user or role, or null if it is missing. Never read stale data, because updates build on it. */
@@ -78,7 +72,7 @@ function makeView() {
   let hasLoaded = false;
 
   function draw() {
-    for (const panel of panels) panel.draw((name) => name.includes(filter.value));
+    for (const panel of panels) panel.draw((name) => name.includes(filter.value.trim()));
   }
 
   async function refresh() {
@@ -371,8 +365,8 @@ function tokensPanel(accounts, sendChange) {
       (token) => [
         token.id,
         token.description,
-        formatTime(token.created_s),
-        token.expires_s ? formatTime(token.expires_s) : "never",
+        formatTime(token.created_s * 1000),
+        token.expires_s ? formatTime(token.expires_s * 1000) : "never",
         actionButton("Delete", `token ${token.id}`, () => remove(token)),
       ],
     );

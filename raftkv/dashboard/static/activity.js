@@ -16,6 +16,7 @@ import {
 } from "./dom.js";
 import { reloadFailure } from "./live.js";
 import { cluster } from "./model.js";
+import { formatTime } from "./times.js";
 
 const REFRESH_MS = 2000;
 const MAX_SLOW_REQUESTS = 20;
@@ -77,7 +78,7 @@ function renderActivity({ nodes, users, clients, prefixes, slow, warnings: allWa
 function slowRequestTable(slow) {
   const headings = ["Time", "Node", "User", "Client", "Request", "Key", "Status", "Duration", "Spent on"];
   const rows = slow.slice(-MAX_SLOW_REQUESTS).map((entry) => [
-    new Date(entry.time).toLocaleString(),
+    formatTime(entry.time),
     entry.node,
     entry.user,
     entry.client,

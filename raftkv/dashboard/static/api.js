@@ -5,7 +5,7 @@ import { formatNumber, notice, sleep } from "./dom.js";
 import { RequestError, parseJson, readJson, send } from "./http.js";
 import { cluster, nodeUrls } from "./model.js";
 
-// How long to retry a read while no node responds.
+// How long to retry a read while no node responds, or the user is over their request limit.
 const READ_RETRY_WINDOW_MS = 10_000;
 
 /**
@@ -54,7 +54,7 @@ export async function read(path, query = {}) {
     try {
       return await readOnce(path, query);
     } catch (error) {
-      if (error.status !== 0 || Date.now() > deadline) throw error;
+      if ((error.status !== 0 && error.code !== "user_limit") || Date.now() > deadline) throw error;
     }
   }
 }

@@ -11,21 +11,23 @@ import {
   prefixEnd,
 } from "./bytes.js";
 import { badge, card, field, form, formatNumber, h, mutedText, noWrap, setChildren } from "./dom.js";
-import { liveCard, resultTable } from "./live.js";
+import { liveCard, pageLinks, resultTable } from "./live.js";
 import { hasPermission } from "./model.js";
+import { formatDuration, formatExpiry } from "./times.js";
 
 // Number of services whose instances are listed inline. The other services get a link.
 const MAX_SERVICES = 5;
 // Kept small, because each rate limiter shown needs a separate request.
 const MAX_LIMITERS = 5;
 const MAX_LIMITER_KEYS = 500;
+const LEASES_PER_PAGE = 100;
 
 const displayField = (fields, name) => displayBytes(getBytesField(fields, name));
 const link = (label, query) => h("a", { href: `#coordination?${buildQuery(query)}` }, label);
 const leaseLink = (lease) => noWrap(link(lease, { lease }));
 const keysLink = (label, query) => h("a", { href: `#keys?${buildQuery(query)}` }, label);
 
-export function coordinationView(container, signal, { name, lease }) {
+export function coordinationView(container, signal, { name, lease, after }) {
   const guardedCard = (title, isPermitted, load) =>
     isPermitted
       ? liveCard(title, signal, load)
@@ -41,14 +43,15 @@ export function coordinationView(container, signal, { name, lease }) {
     form(
       "Show",
       input,
-      ({ only }) => void (location.hash = `coordination?${buildQuery({ name: encodeUtf8(only) || null })}`),
+      ({ only }) =>
+        void (location.hash = `coordination?${buildQuery({ name: encodeUtf8(only.trim()) || null })}`),
     ),
     lease && guardedCard(`Lease ${lease}`, true, () => leaseDetails(lease)),
     guardedCard("Locks and semaphores", mayList, () => lockTable(name)),
     guardedCard("Elections", mayList, () => electionTable(name)),
     guardedCard("Rate limiters", mayRead("rate-limiters"), () => rateLimiterTable(name)),
     guardedCard("Services", mayList, () => serviceTable(name)),
-    guardedCard("Leases", true, leaseTable),
+    guardedCard("Leases", true, () => leaseTable(name, after)),
   );
 }
 
@@ -144,14 +147,17 @@ async function serviceTable(nameFilter) {
   );
 }
 
-async function leaseTable() {
-  const response = await read("/v1/leases", { limit: 100 });
+async function leaseTable(name, after) {
+  const response = await read("/v1/leases", { limit: LEASES_PER_PAGE, after });
   const rows = response.leases.map(({ lease, ttl_ms, remaining_ms }) => [
     leaseLink(lease),
     `${formatNumber(ttl_ms / 1000, 1)} s`,
-    `${formatNumber(remaining_ms / 1000)} s`,
+    formatDuration(remaining_ms / 1000),
   ]);
-  return resultTable(response, "Leases", ["Lease", "TTL", "Expires in"], rows, response.after);
+  return [
+    resultTable(response, "Leases", ["Lease", "TTL", "Expires in"], rows),
+    pageLinks(after, response.after, (after) => `#coordination?${buildQuery({ name, after })}`),
+  ];
 }
 
 async function leaseDetails(lease) {
@@ -160,7 +166,7 @@ async function leaseDetails(lease) {
     keysLink(displayField(entry, "key"), { key: getBytesField(entry, "key") }),
   ]);
   return [
-    mutedText(`It expires in ${formatNumber(response.remaining_ms / 1000)} s. Its keys:`),
+    mutedText(`It expires ${formatExpiry(Date.now() + response.remaining_ms)}. Its keys:`),
     resultTable(response, "Attached keys", ["Key"], rows),
   ];
 }

@@ -75,6 +75,13 @@ export const badge = (tone, text) => h("span", { class: `badge ${tone}` }, text)
 export const noWrap = (...content) => h("span", { class: "whole" }, content);
 export const notice = (tone, ...content) => h("div", { class: `notice ${tone}` }, content);
 export const field = (text, control, attributes) => h("label", attributes, h("span", {}, text), control);
+export const checkbox = (label, name, isChecked, value) =>
+  h(
+    "label",
+    { class: "check", "data-subject": value },
+    h("input", { type: "checkbox", name, value, checked: isChecked && "" }),
+    label,
+  );
 export const selectOptions = (values) => values.map((value) => h("option", { value }, value));
 export const scrollArea = (label, ...content) =>
   h("div", { class: "scroll", tabindex: 0, role: "group", "aria-label": label }, content);
@@ -159,13 +166,27 @@ export function table(label, headings, rows) {
   );
 }
 
+/** Return the notice for a failed action. See `reviseQuorumErrors`. */
+export function errorNotice(error, preface = "") {
+  const element = notice("bad", preface + error.message);
+  if (error.laterMessage)
+    Object.assign(element.dataset, { failedAt: Date.now(), later: preface + error.laterMessage });
+  return element;
+}
+
+/** Put the errors that say "no quorum" into the past, given that there was a quorum at the time `quorumAt`. */
+export function reviseQuorumErrors(quorumAt) {
+  for (const element of document.querySelectorAll("[data-later]"))
+    if (element.dataset.failedAt < quorumAt) element.replaceWith(notice("warn", element.dataset.later));
+}
+
 /** Run `action`, and show its returned message or its error in `container`. */
 export async function runAndReport(container, action) {
   try {
     const text = await action();
     setChildren(container, text && notice("good", text));
   } catch (error) {
-    setChildren(container, notice("bad", error.message));
+    setChildren(container, errorNotice(error));
   }
 }
 
@@ -201,6 +222,25 @@ export async function confirmDialog(question, consequences, tone = "") {
     ),
   );
   return (await showDialog(dialog)) === "yes";
+}
+
+/** Show a modal form until `submit` succeeds. Resolve to its message, or to "" if the user goes back. */
+export function formDialog(title, content, label, fields, submit) {
+  const dialog = h(
+    "dialog",
+    { "aria-labelledby": "question" },
+    h("h2", { id: "question" }, title),
+    content,
+    form(
+      label,
+      fields,
+      async (values) => dialog.close(await submit(values)),
+      button("Go back", () => dialog.close()),
+    ),
+  );
+  const closed = showDialog(dialog);
+  dialog.querySelector("input").focus();
+  return closed;
 }
 
 /** Show `dialog` as a modal, and remove it when it closes. Resolve to its return value. */

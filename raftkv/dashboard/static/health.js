@@ -5,7 +5,7 @@
 import { formatCount, h, notice } from "./dom.js";
 import { cluster } from "./model.js";
 import { findPeersRejectingData } from "./rejections.js";
-import { formatMilliseconds } from "./times.js";
+import { formatMilliseconds, formatTime } from "./times.js";
 
 // How long the banner mentions a failover.
 const RECENT_FAILOVER_MS = 60_000;
@@ -104,8 +104,24 @@ function assessConnection() {
       "Another cluster has this address now.",
       "Reload the page to see it.",
     );
+  const staleText = `Everything here is stale: it is from ${formatTime(lastResponseAt)}.`;
+  if (failure?.code === "user_limit")
+    return assessment(
+      "no_response",
+      "warn",
+      "You are over your request limit.",
+      `${failure.message} Your other pages and programs count, too. The page keeps trying.`,
+      lastResponseAt > 0 && staleText,
+    );
+  if (failure?.code && lastResponseAt)
+    return assessment(
+      "no_response",
+      "bad",
+      "The nodes refuse this page's requests.",
+      failure.message,
+      staleText,
+    );
   if (failure && lastResponseAt) {
-    const staleText = `Everything here is stale: it is from ${new Date(lastResponseAt).toLocaleTimeString()}.`;
     return assessment(
       "no_response",
       "bad",

@@ -3,6 +3,7 @@
 import { requestJson } from "./api.js";
 import { getBytesField } from "./bytes.js";
 import { button, card, h, mutedText, row, runAndReport, setChildren, table } from "./dom.js";
+import { formatTime } from "./times.js";
 import { diffBlock, formatValue, valueBlock } from "./values.js";
 
 const VERSIONS_PER_PAGE = 5;
@@ -12,7 +13,7 @@ const REMOVAL_MESSAGES = {
   thinned: "Earlier versions were removed to save space.",
 };
 
-const timestamp = (time) => h("time", { datetime: time, title: time }, new Date(time).toLocaleString());
+const timestamp = (time) => h("time", { datetime: time, title: time }, formatTime(time));
 
 /**
  * Create a "load more" button that calls `load`, one call at a time, and hides once that resolves to false.

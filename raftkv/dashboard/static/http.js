@@ -14,6 +14,8 @@ export class RequestError extends Error {
       `${detail.replace(/^[a-z]+\b/, (word) => word[0].toUpperCase() + word.slice(1))}.${outcomeWarning}`,
     );
     Object.assign(this, { status, code, outcome });
+    if (code === "no_quorum")
+      this.laterMessage = `This failed during an outage, which is over.${outcomeWarning || " Try again."}`;
   }
 }
 

@@ -31,7 +31,7 @@ import { hasPermission } from "./model.js";
 import { Queue, groupTitle } from "./queue.js";
 import { schedulePage, schedulesCard } from "./schedules.js";
 import { resultBadge, storySections } from "./job_stories.js";
-import { formatDuration, relativeTime } from "./times.js";
+import { formatDuration, formatTime, relativeTime } from "./times.js";
 import { formatValue, valueBlock } from "./values.js";
 
 const QUEUES_PER_PAGE = 50;
@@ -238,7 +238,7 @@ async function finishedJobList(queue, cursor) {
     truncate(story.attempts.findLast((attempt) => attempt.error)?.error ?? ""),
   ]);
   const headings = ["Job", "Arguments", "Outcome", "Enqueued", "Ended", "Attempts", "Last error"];
-  const reach = page.since ? new Date(page.since).toLocaleString() : "the cluster's start";
+  const reach = page.since ? formatTime(page.since) : "the cluster's start";
   return [
     tabs,
     !rows.length && page.cursor

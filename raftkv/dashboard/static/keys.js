@@ -5,10 +5,12 @@ import { buildQuery, displayBytes, encodeUtf8, getBytesField, prefixEnd } from "
 import {
   button,
   card,
+  checkbox,
   columns,
   field,
   form,
   formatCount,
+  formatNumber,
   h,
   hasSelection,
   mutedText,
@@ -26,6 +28,7 @@ import { followChanges, reloadFailure } from "./live.js";
 import { cluster, hasPermission, permittedRanges } from "./model.js";
 import { newKeyPanel } from "./new_key.js";
 import { rollbackPanel } from "./rollback.js";
+import { formatTime } from "./times.js";
 import { valuePreview } from "./values.js";
 
 // Keys added per click on "More". Also the maximum number of live changes shown.
@@ -38,6 +41,8 @@ const MAX_PREVIEW_BYTES_PER_CLICK = 1 << 20;
 const link = (text, query, attributes) => h("a", { href: `#keys?${buildQuery(query)}`, ...attributes }, text);
 
 const navigate = (query) => void (location.hash = `keys?${buildQuery(query)}`);
+const describeMatches = (rows, searched) =>
+  `${formatNumber(rows.length)} of ${formatCount(searched, "key")} match.`;
 const mayCreate = () => permittedRanges("write").length > 0;
 const mayRollBack = (prefix) =>
   ["read", "write"].every((action) => hasPermission(action, prefix, prefixEnd(prefix)));
@@ -46,12 +51,13 @@ const mayRollBack = (prefix) =>
 // loaded rows, the scroll positions and the watch.
 let shownFolder = null;
 
-export function keysView(container, signal, { prefix = "", key, search = "", rollback }) {
-  const id = JSON.stringify([cluster.user, prefix, search]);
-  if (shownFolder?.id !== id) shownFolder = { id, scrollPositions: [], ...folderColumn(prefix, search) };
+export function keysView(container, signal, { prefix = "", key, search, values, rollback }) {
+  const query = { prefix, search: search || null, values: (search && values) || null };
+  const id = JSON.stringify([cluster.user, query]);
+  if (shownFolder?.id !== id) shownFolder = { id, scrollPositions: [], ...folderColumn(query) };
   const [folder, panel] = [shownFolder, h("div", { class: "stack" })];
-  folder.select(key, rollback);
   setChildren(container, columns(folder.element, panel));
+  folder.select(key, rollback, key ? keyPanel(panel, signal, key, folder) : null);
   for (const [area, top] of folder.scrollPositions) area.scrollTop = top;
   signal.addEventListener("abort", () => {
     folder.scrollPositions = [...folder.element.querySelectorAll(".scroll")].map((area) => [
@@ -65,7 +71,7 @@ export function keysView(container, signal, { prefix = "", key, search = "", rol
       if (shownFolder === folder) shownFolder = null;
     });
   });
-  if (key) return keyPanel(panel, signal, key, folder.refresh);
+  if (key) return;
   if (rollback && mayRollBack(prefix)) return setChildren(panel, rollbackPanel(prefix, folder.refresh));
   setChildren(panel, mayCreate() && newKeyPanel(prefix, (key) => navigate({ prefix, key })));
 }
@@ -76,13 +82,15 @@ function breadcrumbs(path) {
   return names.map((name, index) => link(displayBytes(name), { prefix: names.slice(0, index + 1).join("") }));
 }
 
-/** Return a folder's keys, live changes and deleted keys, as {element, select, refresh, close}. */
-function folderColumn(prefix, search) {
+/** Return a folder's keys, live changes and deleted keys, as {element, select, refresh, showValue, close}. */
+function folderColumn(query) {
+  const { prefix, search, values } = query;
   const controller = new AbortController();
-  const [list, links, deleted] = [keyList(prefix, search, controller.signal), row(), h("div")];
+  const [list, links, deleted] = [keyList(query, controller.signal), row(), h("div")];
   const mayReadAll = hasPermission("read", prefix, prefixEnd(prefix));
+  let refreshOpenKey;
   function resetDeletedKeys() {
-    const keyLink = (key) => link(displayBytes(key), { prefix, search: search || null, key });
+    const keyLink = (key) => link(displayBytes(key), { ...query, key });
     const folderLinks = (key) => breadcrumbs(key.slice(0, key.lastIndexOf("/") + 1));
     setChildren(deleted, deletedKeysPanel(prefix, keyLink, folderLinks));
   }
@@ -90,7 +98,8 @@ function folderColumn(prefix, search) {
     resetDeletedKeys();
     return list.refresh();
   }
-  function select(key, rollback) {
+  function select(key, rollback, refreshKey) {
+    refreshOpenKey = refreshKey;
     list.select(key);
     setChildren(
       links,
@@ -100,9 +109,12 @@ function folderColumn(prefix, search) {
   }
   const searchForm = form(
     "Search",
-    field("Search keys", h("input", { name: "text", type: "search", value: displayBytes(search) })),
-    ({ text }) => navigate({ prefix, search: encodeUtf8(text) }),
-    button("Refresh", refresh),
+    [
+      field("Search keys", h("input", { name: "text", type: "search", value: displayBytes(search ?? "") })),
+      checkbox("Also in text values", "values", Boolean(values)),
+    ],
+    ({ text, values }) => navigate({ prefix, search: encodeUtf8(text.trim()), values }),
+    button("Refresh", () => void (refresh(), refreshOpenKey?.())),
   );
   const element = stack(
     card("Keys", row(link("All keys", {}), breadcrumbs(prefix)), searchForm, list.element, links),
@@ -110,7 +122,7 @@ function folderColumn(prefix, search) {
     mayReadAll && deleted,
   );
   resetDeletedKeys();
-  return { element, select, refresh, close: () => controller.abort() };
+  return { element, select, refresh, showValue: list.showValue, close: () => controller.abort() };
 }
 
 /**
@@ -149,22 +161,30 @@ async function* fetchKeyPages(prefix, isFlat, wantsValues) {
   }
 }
 
-/** Return a function that lists more keys with each call. It resolves to {rows, notes, hasMore, revision, stale}. */
-function makeKeyLister(prefix, search) {
+/**
+ * Return a function that lists more keys with each call. It resolves to {rows, notes, hasMore, revision, stale}.
+ *
+ * A search in values calls `goesOn(rows, searchedCount)` before each request.
+ */
+function makeKeyLister(query, goesOn) {
+  const { prefix, search, values } = query;
+  const startedAt = Date.now();
   let previewBytes = 0;
   let isPreviewMissing = false;
   let searched = 0;
   let revision, stale;
   const rows = [];
-  const pages = fetchKeyPages(prefix, Boolean(search), () => previewBytes < MAX_PREVIEW_BYTES_PER_CLICK);
+  const wantsValues = () => values || previewBytes < MAX_PREVIEW_BYTES_PER_CLICK;
+  const pages = fetchKeyPages(prefix, Boolean(search), wantsValues);
   const relativeName = (key) => displayBytes(key.slice(prefix.length) || key);
-  const searchText = displayBytes(search).toLowerCase();
+  const searchText = displayBytes(search ?? "").toLowerCase();
+  const matches = (text) => text?.toLowerCase().includes(searchText);
 
   return async () => {
     const [maxShown, maxSearched] = [rows.length + PAGE_SIZE, searched + MAX_SCANNED_PER_CLICK];
     let hasMore = true;
     previewBytes = 0;
-    while (rows.length < maxShown && searched < maxSearched) {
+    while (rows.length < maxShown && (values ? goesOn(rows, searched) : searched < maxSearched)) {
       const { value: page, done } = await pages.next();
       hasMore = !done;
       if (done) break;
@@ -174,9 +194,9 @@ function makeKeyLister(prefix, search) {
         const key = getBytesField(item, "key");
         const value = item.value ?? item.value_base64;
         previewBytes += key.length + (value?.length ?? 0);
-        if (!displayBytes(key).toLowerCase().includes(searchText)) continue;
+        if (!matches(displayBytes(key)) && !(values && matches(item.value))) continue;
         isPreviewMissing ||= value === undefined;
-        const keyLink = link(relativeName(key), { prefix, search: search || null, key });
+        const keyLink = link(relativeName(key), { ...query, key });
         rows.push([key, keyLink, value !== undefined && valuePreview(item)]);
       }
       searched += page.items.length;
@@ -184,18 +204,19 @@ function makeKeyLister(prefix, search) {
       stale ||= page.stale;
     }
     const summary = search
-      ? `${rows.length} of ${formatCount(searched, "key")} match.`
+      ? describeMatches(rows, searched)
       : !rows.length && "There are no keys here that you may read.";
     const notes = [
-      summary && mutedText(summary),
+      summary && mutedText(summary, search && hasMore && " More searches the rest."),
+      values && mutedText(`The values are from ${formatTime(startedAt)}. Refresh searches them again.`),
       isPreviewMissing && mutedText("There is too much data to preview every value. Open a key to see it."),
     ];
     return { rows, notes, hasMore, revision, stale };
   };
 }
 
-/** Return a list of keys that follows changes until `signal` aborts, as {element, select, refresh}. */
-function keyList(prefix, search, signal) {
+/** Return a list of keys that follows changes until `signal` aborts, as {element, select, refresh, showValue}. */
+function keyList(query, signal) {
   const [items, markBox, notesBox] = [
     h("ul", { class: "list" }),
     h("div", { role: "status" }),
@@ -205,6 +226,8 @@ function keyList(prefix, search, signal) {
   let listMore = null;
   let pageCount = 1;
   let shownRevision, selectedKey;
+  let shownRows = [];
+  let isStopped = false;
   let loading = Promise.resolve();
 
   function select(key) {
@@ -213,8 +236,8 @@ function keyList(prefix, search, signal) {
       item.firstChild.ariaCurrent = item.dataset.subject === key ? "true" : null;
   }
 
-  function draw({ rows, notes, hasMore, revision }) {
-    shownRevision = revision;
+  function drawRows(rows) {
+    shownRows = rows;
     const focusedLink = items.contains(document.activeElement) && document.activeElement.href;
     patchChildren(
       items,
@@ -229,8 +252,22 @@ function keyList(prefix, search, signal) {
     select(selectedKey);
     // A new key shifts the rows after it.
     [...items.querySelectorAll("a")].find(({ href }) => href === focusedLink)?.focus({ preventScroll: true });
-    patchChildren(notesBox, notes);
-    moreButton.hidden = !hasMore;
+  }
+
+  /** Show a value that the user has just saved, without repeating a long search. */
+  function showValue(key, item) {
+    const row = shownRows.find(([name, cell]) => name === key && !cell.querySelector("strong"));
+    if (!row || !item.mod_revision) return;
+    row[2] = valuePreview(item);
+    drawRows(shownRows);
+  }
+
+  /** Show the progress of a search in values, and return whether it should go on. */
+  function showProgress(rows, searched) {
+    drawRows(rows);
+    patchChildren(notesBox, mutedText(`Searching … So far, ${describeMatches(rows, searched)}`));
+    [moreButton.hidden, stopButton.hidden] = [true, false];
+    return !isStopped && !signal.aborted;
   }
 
   /** Once earlier loads are done, add a page to the list, or reload as many pages as it has. */
@@ -238,32 +275,49 @@ function keyList(prefix, search, signal) {
     return (loading = loading.then(async () => {
       const count = addsPage ? pageCount + 1 : pageCount;
       const [lister, loadedCount] =
-        addsPage && listMore ? [listMore, pageCount] : [makeKeyLister(prefix, search), 0];
+        addsPage && listMore ? [listMore, pageCount] : [makeKeyLister(query, showProgress), 0];
+      isStopped = false;
       try {
         let listing;
         for (let page = loadedCount; page < count; page++) listing = await lister();
         [listMore, pageCount] = [lister, count];
-        draw(listing);
+        shownRevision = listing.revision;
+        drawRows(listing.rows);
+        patchChildren(notesBox, listing.notes);
+        moreButton.hidden = !listing.hasMore;
         patchChildren(markBox, staleNotice(listing));
       } catch (error) {
         listMore = null;
         patchChildren(markBox, reloadFailure(error, items.hasChildNodes()));
+        if (query.values) patchChildren(notesBox);
       }
+      stopButton.hidden = true;
     }));
   }
 
   async function follow(revision) {
     await loading;
+    // Reading all values again is too costly to do unasked.
+    if (query.values && (!markBox.hasChildNodes() || cluster.spareVoters < 0)) return;
     if (revision <= shownRevision) return;
     if (hasSelection(items) && cluster.spareVoters >= 0 && !markBox.hasChildNodes()) return false;
     await load();
   }
 
   const moreButton = button("More", () => load({ addsPage: true }), { hidden: "" });
+  const stopButton = button("Stop", () => (isStopped = true), { hidden: "" });
   load();
   followChanges(signal, follow, () => markBox.hasChildNodes());
-  const element = h("div", {}, markBox, notesBox, scrollArea("Keys and folders", items), row(moreButton));
-  return { element, select, refresh: load };
+  const element = h(
+    "div",
+    {},
+    markBox,
+    notesBox,
+    stopButton,
+    scrollArea("Keys and folders", items),
+    row(moreButton),
+  );
+  return { element, select, refresh: load, showValue };
 }
 
 function watchPanel(prefix, signal) {

@@ -23,6 +23,8 @@ const MAX_SAMPLE_INTERVAL_MS = 5000;
 
 const changes = new EventTarget();
 const isLoopback = (url) => /^(localhost|127\.|\[::1\])/.test(new URL(url).hostname);
+// A node that enforces the user's limit is working, so its last report stands.
+const isFailing = ({ failure }) => failure && failure.code !== "user_limit";
 let sources, reports, previousCounters, redrawTimer;
 
 /**
@@ -191,10 +193,12 @@ function updateClusterState() {
     (a, b) => b.commit_index - a.commit_index || b.knows_members - a.knows_members,
   );
   const liveReports = allReports.filter(
-    (report) => !report.source.failure && cluster.lastResponseAt - report.at < 2 * SILENCE_TIMEOUT_MS,
+    (report) => !isFailing(report.source) && cluster.lastResponseAt - report.at < 2 * SILENCE_TIMEOUT_MS,
   );
   const failures = [...sources.values()].map((source) => source.failure).filter(Boolean);
-  cluster.failure = liveReports.length ? null : (failures.find((failure) => failure.status) ?? failures[0]);
+  cluster.failure = liveReports.some((report) => !report.source.failure)
+    ? null
+    : (failures.find((failure) => failure.status) ?? failures[0]);
   cluster.denied = [401, 403].includes(cluster.failure?.status) ? cluster.failure : null;
   if (!allReports.length) return;
 
@@ -241,7 +245,7 @@ function updateClusterState() {
     .sort((a, b) => rank(a) - rank(b));
   const servingSource = sources.get(servingNodeUrl);
   const failover =
-    servingSource?.failure && liveReports.length
+    servingSource && isFailing(servingSource) && liveReports.length
       ? { from: servingSource.node, to: rankedSources[0].node }
       : null;
   Object.assign(cluster, {

@@ -26,8 +26,10 @@ function makeFields() {
       field("Content type (optional)", h("input", { name: "type", placeholder: "text/plain", size: 16 })),
     ),
   ];
-  return { keyInput, fields };
+  return { keyInput, fileInput, editor: valueField.querySelector("textarea"), fields };
 }
+
+const isUnsaved = ({ editor, fileInput }) => Boolean(editor.value || fileInput.value);
 
 async function readFile(file) {
   try {
@@ -40,8 +42,8 @@ async function readFile(file) {
 }
 
 export function newKeyPanel(prefix, onCreated) {
-  const draft = keepDraft("new key", makeFields);
-  const { keyInput, fields } = draft;
+  const draft = keepDraft("new key", makeFields, isUnsaved);
+  const { keyInput, editor, fields } = draft;
   // This has no effect on a name that the user has typed.
   keyInput.defaultValue = decodeText(prefix) ?? "";
 
@@ -60,6 +62,8 @@ export function newKeyPanel(prefix, onCreated) {
         `Not created: ${key} already exists. Choose another name, or open that key and edit it.`,
       );
     }
+    if (keyInput.value !== key || editor.value !== value)
+      return `Created ${key}. What you have typed since isn't saved.`;
     Object.assign(draft, makeFields());
     onCreated(encodeUtf8(key));
   }

@@ -34,15 +34,18 @@ export function operationsView(container, signal, { hasFixedMembers }) {
       ),
     );
 
-  function memberSelect(label) {
-    const select = keepDraft(label, () => h("select", { name: "id" }));
+  /** Until the user chooses a member, the first one that `isSuitable` is selected, or else a follower. */
+  function memberSelect(label, isSuitable) {
+    const draft = keepDraft(label, () => ({ chosen: null }));
+    const select = h("select", { name: "id", onchange: () => (draft.chosen = select.value) });
     subscribe(signal, () => {
       const names = cluster.nodes.map((node) => node.name);
-      if (String(names) !== String([...select.options].map((option) => option.value))) {
-        const selected = names.find((name) => name === select.value);
+      if (String(names) !== String([...select.options].map((option) => option.value)))
         setChildren(select, selectOptions(names));
-        select.value = selected ?? names.find((name) => name !== cluster.leader?.name) ?? names[0];
-      }
+      const followers = cluster.nodes.filter((node) => node !== cluster.leader);
+      const suggested = (followers.find(isSuitable) ?? followers[0])?.name ?? names[0];
+      const selected = names.includes(draft.chosen) ? draft.chosen : suggested;
+      if (select.value !== selected) select.value = selected;
     });
     return field(label, select);
   }
@@ -57,7 +60,11 @@ export function operationsView(container, signal, { hasFixedMembers }) {
       card(
         "Transfer leadership",
         mutedText("For example before you restart the leader's machine."),
-        form("Transfer", memberSelect("New leader"), transferLeadership),
+        form(
+          "Transfer",
+          memberSelect("New leader", (node) => node.isUp && node.votes),
+          transferLeadership,
+        ),
       ),
       card(
         "Back up",
@@ -75,7 +82,11 @@ export function operationsView(container, signal, { hasFixedMembers }) {
         card(
           "Remove a member",
           mutedText("For a machine that won't come back."),
-          form("Remove", memberSelect("Member"), removeMember),
+          form(
+            "Remove",
+            memberSelect("Member", (node) => !node.isUp),
+            removeMember,
+          ),
         ),
       ),
   );

@@ -14,6 +14,7 @@ import {
   notice,
   patchChildren,
   pollWhileVisible,
+  reviseQuorumErrors,
   setChildren,
 } from "./dom.js";
 import { dropAllDrafts, dropOwnDrafts } from "./drafts.js";
@@ -24,6 +25,8 @@ import { loadSession, session, signOut, storeCredentials } from "./session.js";
 const $ = (selector) => document.querySelector(selector);
 const root = document.documentElement;
 const BADGE_REFRESH_MS = 5000;
+// How long the nodes' reports may still show a quorum that is lost.
+const QUORUM_DOUBT_MS = 3000;
 
 // The fragment for which the current view was shown, and the one with which that view has replaced it.
 let fragments = { shown: "", replacement: null };
@@ -93,6 +96,8 @@ export function startApp(views) {
         "A member has an address that is new to this page. Reload it, so that it can fail over to that member.",
       );
     patchChildren($("#health"), !denied && !view.isSimulated && [healthBanner(), reloadNotice]);
+    if (cluster.spareVoters >= 0 && !cluster.silentGroups.length)
+      reviseQuorumErrors(cluster.lastResponseAt - QUORUM_DOUBT_MS);
 
     const viewKey = denied ? "sign in" : JSON.stringify([name, query, view.isIndependent || user]);
     if (viewKey === currentViewKey) return;

@@ -1,19 +1,43 @@
-// Formatting of durations and relative times.
+// Formats durations and times, and reads the times that users type.
 
-import { formatNumber, h } from "./dom.js";
+import { formatCount, formatNumber, h } from "./dom.js";
 
 const UNITS = [
-  ["days", 86_400],
+  ["day", 86_400],
   ["h", 3600],
   ["min", 60],
+  ["s", 1],
 ];
 
 export const formatMilliseconds = (ms) => (ms < 1000 ? `${ms} ms` : `${formatNumber(ms / 1000, 1)} s`);
 
+/** Format a duration with its two largest units, like "2 days 23 h". */
 export function formatDuration(seconds) {
-  const [unit, size] = UNITS.find(([, size]) => seconds >= 2 * size) ?? ["s", 1];
-  return `${formatNumber(Math.floor(seconds / size))} ${unit}`;
+  const first = UNITS.findIndex(([, size]) => seconds >= size);
+  if (first < 0) return "0 s";
+  const parts = UNITS.slice(first, first + 2).map(([unit, size]) => {
+    const count = Math.floor(seconds / size);
+    seconds %= size;
+    return count && (unit === "day" ? formatCount(count, unit) : `${count} ${unit}`);
+  });
+  return parts.filter(Boolean).join(" ");
 }
+
+/** Format a TTL as one would type it, like "36h". */
+export function formatTtl(ms) {
+  const units = { d: 86_400_000, h: 3_600_000, m: 60_000, s: 1000, ms: 1 };
+  const [unit, size] = Object.entries(units).find(([, size]) => ms % size === 0);
+  return `${ms / size}${unit}`;
+}
+
+/** Format a time in the browser's zone, like "2027-01-05 16:30:20". `parsePointInTime` accepts this form. */
+export function formatTime(time) {
+  const date = new Date(time);
+  return new Date(date - date.getTimezoneOffset() * 60_000).toISOString().slice(0, 19).replace("T", " ");
+}
+
+export const formatExpiry = (expiresAt) =>
+  `in ${formatDuration((expiresAt - Date.now()) / 1000)}, at ${formatTime(expiresAt)}`;
 
 /** Render an optional ISO timestamp like "5 min ago", with the local time as a tooltip. */
 export function relativeTime(isoTime) {
@@ -21,7 +45,7 @@ export function relativeTime(isoTime) {
   const time = new Date(isoTime);
   const seconds = (time - Date.now()) / 1000;
   const label = seconds > 0 ? `in ${formatDuration(seconds)}` : `${formatDuration(Math.abs(seconds))} ago`;
-  return h("span", { class: "whole", title: time.toLocaleString() }, label);
+  return h("span", { class: "whole", title: formatTime(time) }, label);
 }
 
 // The same patterns as in base/timestamps.py, so that the page reads a text as the command line does.

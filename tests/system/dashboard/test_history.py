@@ -1,5 +1,6 @@
 """Tests for the dashboard's key history, revert and prefix rollback."""
 
+import time
 from collections.abc import Callable, Iterator
 from datetime import UTC, datetime
 from pathlib import Path
@@ -11,7 +12,7 @@ from raftkv import Client
 from raftkv.testing import LocalCluster
 from tests.support.etcd.servers import GatewayClient
 from tools.harness.browser import click, expect_text
-from tools.harness.waiting import DEADLINE_S
+from tools.harness.waiting import DEADLINE_S, block_until
 
 pytestmark = pytest.mark.deep
 
@@ -125,10 +126,11 @@ def test_prefix_rollback_skips_conflicts_and_leased_keys_and_can_be_undone(
     click(page, "Undo changes …")
     preview(page, good)
     expect_text(page, "3 keys to restore, 25 to delete, 1 to skip")
+    expect_text(page, f"The point in time: revision {good}, 20")
     expect_text(page, "And 8 more keys")
     expect(page.get_by_role("article").first).to_contain_text("Restore app/changed- bad+ good")
     skipped = page.get_by_role("group", name="Skipped keys").locator("tbody tr")
-    expect(skipped).to_contain_text(["app/leasedIt belongs to a lease"])
+    expect(skipped).to_contain_text(["app/leasedIt has or had a TTL"])
     check_access()
     assert read_app_values(ada) == bad
 
@@ -143,6 +145,59 @@ def test_prefix_rollback_skips_conflicts_and_leased_keys_and_can_be_undone(
     roll_back(page)
     expect_text(page, "Restored 27 keys, deleted 1, skipped 0.")
     assert read_app_values(ada) == bad
+
+
+def test_rollback_offers_the_old_value_of_a_key_with_a_ttl_but_not_of_a_leased_one(
+    page: Page, ada: Client, check_access: Callable[[], None]
+) -> None:
+    live, ended = ada.grant(3600), ada.grant(3600)
+    for name, lease in (("live", live), ("ended1", ended), ("ended2", ended)):
+        ada.put(f"app/held/{name}", "held", lease=lease.lease)
+    ada.put("app/cart", b"a\r\n\xff", ttl=3600, content_type="text/x")
+    ada.put("app/login", "good", ttl=3600)
+    good = ada.put("app/held/plain", "good").revision
+    ada.revoke(ended.lease)
+    ada.delete_prefix("app/")
+    ada.put("app/login", "bad", ttl=3600)
+    page.evaluate("location.hash = 'keys?prefix=app/held/&rollback=true'")
+    preview(page, good)
+    roll_back(page)
+    expect(page.locator("#view .notice.good")).to_contain_text("Restored 1 key, deleted 0, skipped 3.")
+    ada.delete("app/held/plain")
+    click(page, "app/")
+    click(page, "Undo changes …")
+    preview(page, good)
+    roll_back(page)
+    expect(page.locator("#view .notice.warn")).to_contain_text("Some keys were not rolled back.")
+    skipped = page.get_by_role("group", name="Skipped keys")
+    expect(skipped.locator("tbody tr")).to_contain_text(["TTL"] * 2 + ["belongs to a lease"] * 3)
+    expect(skipped.get_by_role("button")).to_have_count(2)
+    for offer, action in (("New key app/cart", "Create"), ("Replace app/login", "Replace")):
+        click(page, offer)
+        expect(page.get_by_label("TTL", exact=True)).to_have_value("")
+        check_access()
+        page.get_by_label("TTL", exact=True).fill("2h")
+        click(page, action)
+        expect_text(page, f"{offer.split()[-1]} has its old value")
+    cart, login = ada.get("app/cart"), ada.get("app/login")
+    assert (cart.value, cart.content_type, cart.ttl_s) == (b"a\r\n\xff", "text/x", 7200)
+    assert (login.text, login.ttl_s) == ("good", 7200)
+
+
+def test_rollback_accepts_the_time_of_a_deleted_key_and_has_its_button_on_top(
+    page: Page, ada: Client
+) -> None:
+    page.context.new_cdp_session(page).send("Emulation.setTimezoneOverride", {"timezoneId": "Asia/Tokyo"})
+    ada.put("app/k", "good")
+    written_s = time.time()
+    block_until(lambda: time.time() > written_s + 2, "the shown second begins after the write")
+    ada.delete("app/k")
+    for name in ("Show deleted keys", "Undo changes …"):
+        click(page, name)
+    preview(page, page.get_by_role("group", name="Deleted keys").locator("time").inner_text())
+    expect(page.locator("button:text-is('Roll back'), .change h3")).to_have_text(
+        ["Roll back", "Restore app/k"]
+    )
 
 
 def test_continue_button_completes_interrupted_rollback(page: Page, ada: Client) -> None:

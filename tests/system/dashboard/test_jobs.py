@@ -106,7 +106,7 @@ def test_queue_page_lists_jobs_by_state_and_supports_cancel_and_pause(page: Page
     visit(page, client)
     expect(rows(page, "Queues")).to_contain_text("bücher/neu 1 being retried1210")
     click(page, "bücher/neu")
-    expect(rows(page, "Running jobs")).to_have_text(re.compile(rf"hangs.*:{os.getpid()}\d+ \w+ ago"))
+    expect(rows(page, "Running jobs")).to_have_text(re.compile(rf"hangs.*:{os.getpid()}\d+ .+ ago"))
     click(page, "Retrying")
     expect(rows(page, "Retrying jobs")).to_have_text(re.compile("againnullno scanner.*in 2 h"))
     click(page, "Delayed 2")
@@ -358,7 +358,7 @@ def test_schedule_list_shows_failed_and_late_runs_and_links_to_task(
 
     visit(page, client)
     expected = (
-        "django.nightly no scheduler0 3.*enqueued shop.send.*days ago late",
+        "django.nightly no scheduler0 3.*enqueued shop.send.*days.* ago late",
         f"report.*failed.*{MARKUP}",
     )
     expect(rows(page, "Schedules")).to_have_text(list(map(re.compile, expected)))
@@ -373,7 +373,7 @@ def test_schedule_list_shows_failed_and_late_runs_and_links_to_task(
     result = {"task": "shop.send", "args": [], "kwargs": {}, "status": "SUCCESSFUL", "finished_at": due}
     client.put(key, result | {"worker_ids": ["host:2"]})
     client.queue("django.default").cancel(TASK_ID)
-    expect(rows(page, "Job")).to_have_text(re.compile("Succeeded.*days agohost:2"))
+    expect(rows(page, "Job")).to_have_text(re.compile("Succeeded.*days.* agohost:2"))
     client.delete(key)
     expect_text(page, "No result is stored")
 

@@ -32,6 +32,30 @@ def test_edit_keeps_the_ttl_and_the_content_type(page: Page, visited: Client) ->
     assert visited.touch("session")  # The TTL is still the key's own.
 
 
+def test_edit_changes_gives_and_removes_a_ttl_but_leaves_a_lease_alone(
+    page: Page, visited: Client, check_access: Callable[[], None]
+) -> None:
+    visited.put("session", "old", ttl=72 * HOUR_S)
+    for shown, typed, ttl_s in (("3d", "2h", 2 * HOUR_S), ("2h", "", None), ("", "90m", 5400)):
+        edit(page, "session", "old")
+        expect(page.get_by_label("TTL")).to_have_value(shown)
+        page.get_by_label("TTL").fill(typed)
+        click(page, "Save")
+        expect_text(page, "Saved as revision")
+        assert visited.get("session").ttl_s == ttl_s
+    click(page, "Edit")
+    check_access()
+    lease = visited.grant(HOUR_S)
+    visited.put("held", "old", lease=lease.lease)
+    page.evaluate("location.hash = 'keys?key=held'")
+    expect_text(page, "unless its lease is renewed")
+    edit(page, "held", "new")
+    expect(page.get_by_label("TTL")).to_be_hidden()
+    click(page, "Save")
+    expect_text(page, "Saved as revision")
+    assert visited.get("held").lease == lease.lease
+
+
 def test_key_that_expires_during_an_edit_is_only_created_again_on_purpose(
     page: Page, visited: Client, check_access: Callable[[], None]
 ) -> None:
@@ -47,7 +71,7 @@ def test_key_that_expires_during_an_edit_is_only_created_again_on_purpose(
         expect_text(page, "Not saved: this key has expired.")
     check_access()
     assert visited.get("session") is None
-    expect(page.get_by_label("TTL")).to_have_value("3600s")
+    expect(page.get_by_label("TTL")).to_have_value("1h")
     click(page, "Create it again")
     expect_text(page, "Saved as revision")
     item = visited.get("session")

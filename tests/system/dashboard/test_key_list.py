@@ -1,6 +1,9 @@
 """Browser tests for the Keys tab: previews, following changes, expiry and line endings."""
 
+import re
+import time
 from collections.abc import Callable
+from datetime import datetime
 
 import pytest
 from playwright.sync_api import Page, expect
@@ -129,10 +132,12 @@ def test_following_costs_nothing_on_an_idle_store_and_little_on_a_busy_one(
 
 
 def test_key_with_ttl_shows_when_it_expires_only_if_its_lease_is_readable(page: Page, client: Client) -> None:
-    client.put("session", "ada", ttl=3 * 3600 - 60)
+    client.put("session", "ada", ttl=72 * 3600 - 60)
     click(page, "Keys")
     click(page, "session")
-    expect_text(page, "Expires in 2 h")
+    expiry = page.get_by_text(re.compile("Expires in 2 days 23 h, at .*, unless its TTL is renewed"))
+    shown_time = datetime.fromisoformat(expiry.inner_text().split(", ")[1].removeprefix("at "))
+    assert round((shown_time.timestamp() - time.time()) / 3600) == 72
     page.route("**/v1/leases/*", lambda route: route.fulfill(status=403, json={"detail": "no permission"}))
     expect(page.locator("main")).not_to_contain_text("Expires")
     expect(page.locator("main .notice.bad")).to_have_count(0)

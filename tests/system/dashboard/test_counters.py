@@ -1,0 +1,88 @@
+"""Browser tests for keys that hold an integer, which a client may change faster than a user can."""
+
+from collections.abc import Callable
+
+import pytest
+from playwright.sync_api import Page, Route, expect
+
+from raftkv import Client
+from tools.harness.browser import click, expect_text
+
+pytestmark = pytest.mark.deep
+
+
+def open_key(page: Page, key: str) -> None:
+    page.evaluate("(key) => (location.hash = `keys?key=${key}`)", key)
+    expect(page.get_by_role("heading", name=key, exact=True)).to_be_visible()
+
+
+def save(page: Page, text: str) -> None:
+    click(page, "Edit")
+    page.get_by_role("textbox", name="Value").fill(text)
+    click(page, "Save")
+
+
+def before_each_write(page: Page, interfere: Callable[[], object]) -> None:
+    def forward(route: Route) -> None:
+        if route.request.method != "GET":
+            interfere()
+        route.continue_()
+
+    page.route(lambda url: "/v1/kv/" in url or "/v1/txn" in url, forward)
+
+
+def test_line_break_is_dropped_only_between_integers(page: Page, visited: Client) -> None:
+    cases = [("7", "50\n", "50"), ("7", "5\n0\n", "5\n0\n"), ("7\n", "50\n", "50\n"), ("a", "50\n", "50\n")]
+    for number, (stored, typed, saved) in enumerate(cases):
+        visited.put(f"key{number}", stored)
+        open_key(page, f"key{number}")
+        save(page, typed)
+        expect_text(page, "Saved as revision")
+        assert visited.get(f"key{number}").text == saved
+
+
+def test_busy_counter_is_set_added_to_and_deleted_after_one_confirmation(
+    page: Page, visited: Client, check_access: Callable[[], None]
+) -> None:
+    lease = visited.put("stock", "7", ttl=3600, content_type="text/x").lease
+    before_each_write(page, lambda: visited.increment("stock"))
+    open_key(page, "stock")
+    save(page, "50\n")
+    expect_text(page, "your integer is set even if theirs has changed again")
+    assert visited.get("stock").text == "8"
+    check_access()
+    click(page, "Replace their change")
+    expect_text(page, "Saved as revision")
+    item = visited.get("stock")
+    assert (item.text, item.lease, item.content_type) == ("50", lease, "text/x")
+
+    click(page, "Add …")
+    for amount, text in (("1.5", "enter an integer"), (str(2**60 + 1), "Added")):
+        check_access()
+        page.get_by_label("Amount").fill(amount)
+        click(page, "Confirm")
+        expect_text(page, text)
+    item = visited.get("stock")
+    assert (int(item.text), item.lease) == (51 + 2**60 + 1, lease)
+
+    for name in ("Delete", "Confirm"):
+        click(page, name)
+    expect_text(page, "Deleted.")
+    assert visited.get("stock") is None
+
+
+def test_key_that_is_no_integer_any_more_is_left_alone(page: Page, visited: Client) -> None:
+    for key in ("text", "gone"):
+        visited.put(key, "7")
+    open_key(page, "text")
+    click(page, "Delete")
+    visited.put("text", "sold out")
+    click(page, "Confirm")
+    expect_text(page, "Not changed: meanwhile")
+    open_key(page, "gone")
+    click(page, "Add …")
+    page.get_by_label("Amount").fill("1")
+    visited.delete("gone")
+    click(page, "Confirm")
+    expect(page.get_by_role("dialog")).to_contain_text("Not changed: meanwhile")
+    assert {item.key: item.text for item in visited.scan("")} == {"text": "sold out"}
