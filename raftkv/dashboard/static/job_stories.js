@@ -1,7 +1,7 @@
 // The stories of jobs: their attempts and outcomes, which the nodes derive from the key history.
 
 import { badge, formatNumber, h, mutedText, noWrap, table } from "./dom.js";
-import { formatDuration } from "./times.js";
+import { formatDuration, formatTime } from "./times.js";
 
 // The tones of a job's outcomes, and of its attempts' results.
 const TONES = {
@@ -16,7 +16,7 @@ const TONES = {
 export const resultBadge = (result) => badge(TONES[result] ?? "", result.replace("_", " "));
 
 // A day later, relative times would all read the same.
-const localTime = (isoTime) => isoTime && noWrap(new Date(isoTime).toLocaleString());
+const localTime = (isoTime) => isoTime && noWrap(formatTime(isoTime));
 
 function interval(start, end) {
   if (!start || !end) return null;
