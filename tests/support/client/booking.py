@@ -1,6 +1,5 @@
 """A booking service that uses every call of ``transact``, and its invariants."""
 
-import asyncio
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -8,6 +7,7 @@ from random import Random
 
 from raftkv import AsyncClient, AsyncJob, AsyncTransaction, Outcome, RaftkvError, exists
 from raftkv.errors import OutOfBounds
+from tests.support.virtual_time import advance
 
 SEATS = 30
 CAPACITY = 8
@@ -52,13 +52,13 @@ class BookingService:
                 if error.outcome is Outcome.NOT_APPLIED:
                     return False
             except RaftkvError:
-                await asyncio.sleep(0.1)
+                await advance(100)
 
     async def keep_booking(self, user: int, is_open: Callable[[], bool], answers: dict[str, bool]) -> None:
         while is_open():
             request = f"{self.rng.getrandbits(64):x}"
             answers[request] = await self.book(request, user, self.rng.randrange(SEATS))
-            await asyncio.sleep(self.rng.random())
+            await advance(self.rng.random() * 1000)
 
     async def work(self) -> None:
         names = sorted({"shop", self.expiry_queue})
@@ -79,7 +79,7 @@ class BookingService:
                 tx.delete(f"{{shop}}/bookings/{task.user}/{task.seat}")
                 tx.increment("{shop}/free")
 
-        await asyncio.sleep(self.rng.random() / 10)
+        await advance(self.rng.random() * 100)
         await self.client.transact(run)
         if self.rng.random() < 0.1:
             raise RuntimeError("a failure after the commit")
