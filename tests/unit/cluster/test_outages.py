@@ -184,6 +184,24 @@ async def test_minority_of_wrong_clocks_ends_no_key_early(
         assert all(node.alive for node in rest)
 
 
+async def test_old_report_of_a_dead_node_makes_no_majority_with_a_wrong_clock(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, clock_errors_s: dict[str, float]
+) -> None:
+    """All hosts are suspended. One clock misses that time, and so does a dead node's last report."""
+    suspended_s = 0
+    monkeypatch.setattr(OsEnvironment, "get_suspended_s", lambda _: suspended_s)
+    async with launch_cluster(tmp_path) as cluster:
+        leader = await cluster.leader()
+        slow, dead = cluster.others(leader)
+        await asyncio.sleep(SETTLE_S)
+        dead.kill()
+        suspended_s = 600
+        clock_errors_s |= {leader.name: suspended_s, dead.name: suspended_s}
+        due_s = await put_keys(cluster, leader)
+        await kill_and_restart(cluster, [leader, slow], cluster.nodes)
+        assert await measure_lateness_s(cluster, cluster.nodes, due_s) >= 0
+
+
 @pytest.mark.parametrize("hands_over", [False, True])
 async def test_outage_is_counted_if_the_leader_goes_during_its_hold(
     tmp_path: Path, clock_errors_s: dict[str, float], hands_over: bool
