@@ -149,12 +149,12 @@ async def test_job_is_not_done_if_its_ack_exceeds_bound(client: AsyncClient) -> 
     assert await client.get("stock") is None
 
 
-async def test_ttl_applies_only_if_increment_creates_key(client: AsyncClient) -> None:
-    await client.put("permanent", "1")
-    await client.increment("permanent", ttl="1m")
-    await client.increment("window", ttl="1m")
-    assert not (await client.get("permanent")).lease
-    assert (await client.get("window")).lease
+@pytest.mark.parametrize(("level", "gets_ttl"), [(2, False), (3, True)])
+def test_permanent_counter_gets_the_ttl_once_all_members_are_upgraded(level: int, gets_ttl: bool) -> None:
+    harness = StateMachineHarness(level)
+    harness.execute(encode_put(b"n", b"1"))
+    harness.execute(encode_bounded_increment(b"n", 1, ttl_ms=1000))
+    assert bool(harness.machine.store.get(b"n").lease) == gets_ttl
 
 
 def test_later_increments_do_not_extend_ttl() -> None:
