@@ -21,12 +21,14 @@ from raftkv.state_machine.engine.sharding.state import ShardStage
 TTL_FAULTS = (
     "stop_all",
     "lose_majority",
+    "partition_all",
     "failover",
     "freeze_all",
     "suspend_hosts",
     "stall_disks",
     "jump_all_clocks",
     "wrong_clocks",
+    "paused_clocks",
     "restore",
     "move_shard",
 )
@@ -132,6 +134,13 @@ class TtlFaults:
         await self._take_down(majority)
         await self._heal(majority)
 
+    async def _inject_partition_all(self) -> None:
+        network = self._group.network
+        self._excuse_outage()
+        network.cut_links(list(network.links))
+        await self._sleep_for_outage()
+        network.heal_all()
+
     async def _inject_failover(self) -> None:
         leaders = [server for server in self._shuffle_servers() if server.is_leader]
         await self._take_down(leaders)
@@ -153,6 +162,9 @@ class TtlFaults:
         await self._heal(servers)
 
     async def _inject_suspend_hosts(self) -> None:
+        self._suspend_hosts(paused_clocks=())
+
+    def _suspend_hosts(self, paused_clocks: Sequence[SimServer]) -> None:
         """Let time pass that no event loop notices."""
         self._excuse_outage()
         duration_ms = self._random.uniform(*_OUTAGE_RANGE_S) * 1000
@@ -160,7 +172,8 @@ class TtlFaults:
         for group in self._live_groups.values():
             for server in group.servers.values():
                 server.suspended_ms += duration_ms
-                server.clock_skew_ms += duration_ms
+                if server not in paused_clocks:
+                    server.clock_skew_ms += duration_ms
 
     async def _inject_stall_disks(self) -> None:
         """Cluster time stands still. The next outage must not take the stall from the keys written in it."""
@@ -206,6 +219,17 @@ class TtlFaults:
         await self._heal(servers[: minority_size + 1])
         await self.wait_until_writable()
         await self._heal(servers)
+
+    async def _inject_paused_clocks(self) -> None:
+        """A minority's clocks miss a suspension, and so does the last report of a node that is down."""
+        servers = list(self._group.servers.values())
+        minority = servers[: len(servers) // 2]
+        if minority:
+            self._have_clocks_disagreed = True
+            servers[-1].kill()
+        self._suspend_hosts(paused_clocks=minority)
+        await self._sleep_for_outage()
+        await self._inject_stop_all()
 
     # -- restores and moves ----------------------------------------------------------------------------------
 
