@@ -1,5 +1,6 @@
 """Tests that reads find no overdue key while the sweep is behind, and what reads say about a key's TTL."""
 
+import asyncio
 from base64 import b64encode
 from collections.abc import AsyncIterator
 from typing import Any
@@ -165,3 +166,26 @@ async def test_remaining_must_be_a_part_of_the_ttl(node: RestNode, fields: dict[
         node, "POST", "/v1/txn", {"then": [{"put": {"key": "k", "value": "", **fields}}]}
     )
     assert (status, "remaining" in text, node.store.get(b"k")) == (BadRequest.status, True, None)
+
+
+async def test_long_poll_never_reports_an_overdue_key_as_unchanged(behind: RestNode) -> None:
+    path = f"/v1/kv/{LAST_KEY}?since={behind.store.revision}&wait=0s"
+    assert (await call(behind, "GET", f"{path}&consistency=stale"))[0] == 304
+    assert (await call(behind, "GET", path))[0] == 404
+
+
+async def test_long_poll_for_the_end_of_a_ttl_does_not_wait_for_the_sweep(behind: RestNode) -> None:
+    """This is how a rate limiter waits for its next window."""
+    service = behind.service
+    await service.propose(encode(operations.Put(b"window", b"", ttl_ms=500)))
+    service.commands.clear()
+    path = f"/v1/kv/window?since={behind.store.revision}&wait=60s"
+    poll = asyncio.create_task(call(behind, "GET", path))
+    # Cluster time stands still, so the key outlasts the node's first checks.
+    await asyncio.sleep(2)
+    assert not poll.done()
+    assert not service.commands
+    service.time_ms += 500
+    await service.propose(encode(Tick()))
+    assert (await asyncio.wait_for(poll, 5))[0] == 404
+    assert service.machine.may_have_overdue_keys
