@@ -65,10 +65,20 @@ class TestDegraded:
         raftkv_cluster.node("n3").kill()
         yield raftkv_cluster
         raftkv_cluster.node("n3").start()
+        raftkv_cluster.wait_ready()
 
-    @pytest.mark.parametrize("turn", [1, 2])
+    @pytest.mark.parametrize("turn", [1, pytest.param(2, marks=pytest.mark.skip), 3])
     def test_node_that_a_fixture_has_killed_stays_dead(self, degraded, turn):
         assert list_healthy(degraded) == ["n1", "n2"]
+
+@pytest.fixture
+def paused(raftkv_cluster):
+    raftkv_cluster.node("n3").pause()
+
+def test_fixture_does_not_clean_up(paused): ...
+
+def test_nodes_are_back_once_the_fixture_has_ended(raftkv_cluster):
+    assert list_healthy(raftkv_cluster) == ["n1", "n2", "n3"]
 """
 
 ASYNC_TESTS = """
@@ -115,7 +125,7 @@ def test_unused(raftkv_async_client): ...
     ("tests", "settings", "summary"),
     [
         (LEFTOVER_TESTS, "raftkv_nodes = 1\nraftkv_isolation = session", "2 passed"),
-        (NODE_TESTS, "", "1 failed, 4 passed, 1 error"),
+        (NODE_TESTS, "", "1 failed, 6 passed, 1 skipped, 1 error"),
         (ASYNC_TESTS, "raftkv_nodes = 1\nfilterwarnings = error", "6 passed"),
     ],
     ids=["data", "nodes", "asyncio"],
