@@ -179,6 +179,8 @@ def _find_losses(value: Any, name_key: Callable[[object], str]) -> Iterator[_Los
             names = list(map(name_key, value))
             if len(set(names)) < len(names):
                 yield _describe_repeated_name(value, names)
+            for key in filter(_is_masked, value):
+                yield _describe_secret(key, "has a key that is")
         if not _LOSSLESS_TYPES.issuperset(map(type, value.values())):
             yield from _find_losses_in_parts(zip(names, value.values(), strict=True), name_key)
     elif isinstance(value, (list, tuple, set, frozenset, deque)):
@@ -193,12 +195,12 @@ def _find_losses(value: Any, name_key: Callable[[object], str]) -> Iterator[_Los
         yield from _find_pydantic_losses(value)
     elif is_model(value):
         yield from _find_losses_in_parts(_list_fields(value), name_key)
-    elif hasattr(value, "get_secret_value") and str(value) != value.get_secret_value():
-        yield _Loss(
-            "is a secret, of which only the mask would be left. To store it in plain text, use its "
-            "get_secret_value(), in a field_serializer if it belongs to a pydantic model",
-            lambda written: _SECRET_MASK in str(written) or str(value) in str(written),
-        )
+    elif _is_masked(value):
+        yield _describe_secret(value, "is")
+
+
+def _is_masked(value: Any) -> bool:
+    return hasattr(value, "get_secret_value") and str(value) != value.get_secret_value()
 
 
 def _find_losses_in_parts(parts: Any, name_key: Callable[[object], str]) -> Iterator[_Loss]:
@@ -232,6 +234,14 @@ def _list_fields(model: Any) -> list[tuple[str, Any]]:
     else:
         names = model.__struct_fields__
     return [(name, getattr(model, name, None)) for name in names]
+
+
+def _describe_secret(secret: object, verb: str) -> _Loss:
+    return _Loss(
+        f"{verb} a secret, of which only the mask would be left. To store it in plain text, use its "
+        "get_secret_value(), in a field_serializer if it belongs to a pydantic model",
+        lambda written: _SECRET_MASK in str(written) or str(secret) in str(written),
+    )
 
 
 def _describe_repeated_name(mapping: Mapping[Any, Any], names: list[str]) -> _Loss:

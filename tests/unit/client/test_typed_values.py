@@ -213,6 +213,14 @@ def test_loss_is_found_in_typed_aliased_extra_and_root_fields() -> None:
             encode_value(value)
 
 
+def test_secret_is_refused_as_a_key() -> None:
+    class Logins(BaseModel):
+        users: dict[SecretStr, str]
+
+    with pytest.raises(ValueError, match="its field 'users' has a key that is a secret"):
+        encode_value(Logins(users={SecretStr("hunter2"): "anna"}))
+
+
 def test_pydantic_model_may_prevent_the_loss_itself() -> None:
     class Account(BaseModel):
         password: SecretStr
