@@ -1,8 +1,10 @@
 """A shop whose only database is raftkv. Start it with: python shop.py"""
 
 import secrets
-from dataclasses import asdict, dataclass, replace
+from dataclasses import dataclass
 from uuid import uuid7
+
+import msgspec
 
 from raftkv import UNCHANGED, Client, Item, Job, OutOfBounds, Transaction, Unchanged
 
@@ -22,7 +24,7 @@ def save_product(client: Client, product: Product) -> None:
     def save(tx: Transaction) -> None:
         if old := tx.get(PRODUCTS + product.id):
             tx.delete(f"{INDEX}{old.json(Product).category}/{product.id}")
-        tx.put(PRODUCTS + product.id, (old.json() if old else {}) | asdict(product))
+        tx.put(PRODUCTS + product.id, (old.json() if old else {}) | msgspec.to_builtins(product))
         tx.put(f"{INDEX}{product.category}/{product.id}", product.id)
 
     client.transact(save)
@@ -69,9 +71,9 @@ def reserve(client: Client, order: Order, hold: str = "15m") -> bool:
 
 
 def pay(client: Client, order: Order) -> bool:
-    def mark(item: Item | None) -> Order | Unchanged:
+    def mark(item: Item | None) -> dict[str, object] | Unchanged:
         if item and item.json(Order).state != "released":
-            return replace(order, state="paid")
+            return {**item.json(), "state": "paid"}
         return UNCHANGED
 
     return client.update(order.key, mark) is not UNCHANGED
@@ -85,7 +87,7 @@ def settle(client: Client, job: Job) -> None:
             tx.increment(POINTS + order.user, order.count)
         else:
             tx.increment(STOCK + order.product, order.count)
-            tx.put(order.key, replace(order, state="released"))
+            tx.put(order.key, {**(item or job).json(), "state": "released"})
         tx.ack(job)
 
     client.transact(run)

@@ -8,6 +8,8 @@ import threading
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from dataclasses import dataclass
+from datetime import date
 from functools import partial
 from pathlib import Path
 from random import Random
@@ -47,6 +49,28 @@ def test_older_class_keeps_the_field_that_a_migration_added(raftkv_client: Clien
         shop.save_product(raftkv_client, product)
     assert [item.json()["currency"] for item in raftkv_client.scan(shop.PRODUCTS)] == ["EUR", "CHF"]
     assert (shop.browse(raftkv_client, "sale"), shop.browse(raftkv_client, "sales")) == ([], moved)
+
+
+def test_newer_class_may_have_a_field_that_json_lacks(raftkv_client: Client) -> None:
+    @dataclass
+    class Product(shop.Product):
+        added: date
+
+    product = Product("a", "sale", 1, date(2030, 1, 2))
+    shop.save_product(raftkv_client, product)
+    assert raftkv_client.get(shop.PRODUCTS + "a").json(Product) == product
+
+
+def test_order_keeps_the_field_that_a_newer_release_added(raftkv_client: Client) -> None:
+    raftkv_client.increment(shop.STOCK + "cup", 2)
+    paid, unpaid = shop.Order("1", "anna", "cup", 1), shop.Order("2", "anna", "cup", 1)
+    for order, hold in ((paid, "1h"), (unpaid, "1ms")):
+        assert shop.reserve(raftkv_client, order, hold)
+        raftkv_client.update(order.key, lambda item: item.json() | {"gift": True})
+    assert shop.pay(raftkv_client, paid)
+    shop.settle(raftkv_client, raftkv_client.queue("sales").get())
+    stored = [item.json() for item in raftkv_client.scan(shop.ORDERS)]
+    assert [(order["state"], order.get("gift")) for order in stored] == [("paid", True), ("released", True)]
 
 
 def test_pages_list_a_users_orders_newest_first(raftkv_client: Client) -> None:
