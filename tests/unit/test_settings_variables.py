@@ -56,6 +56,8 @@ def load(model: type[Settings], values: dict[str, str]) -> Settings:
             {"env_prefix": "", "env_nested_delimiter": "_", "env_nested_max_split": 1},
             "DB_POOL_SIZE=2 DB_NAME=a",
         ),
+        ({"env_prefix": "", "env_nested_delimiter": "_"}, 'TAGS=["a"] TAGS_URL=b'),
+        ({"populate_by_name": True}, "N_THREADS=3 SHOP_THREADS=4"),
         ({"env_ignore_empty": True}, "SHOP_DEBUG= SHOP_DB__PORT= SHOP_DB__HOST=a N_THREADS="),
         ({"env_prefix": "", "env_ignore_empty": True}, "DEBUG= DB_NAME=a"),
         ({"env_prefix": ""}, "DB_NAME="),
@@ -84,6 +86,14 @@ def test_plain_keys_work_beside_variables_which_win() -> None:
         "variable",
         1,
     )
+
+
+def test_key_of_another_field_is_no_entry_of_a_list() -> None:
+    class Underscored(Settings, env_prefix="", env_nested_delimiter="_"):
+        tags_url: str = ""
+
+    settings = load(Underscored, {"tags_url": "a"})
+    assert (settings.tags, settings.model_dump()["tags_url"]) == ([], "a")
 
 
 def test_variables_that_differ_only_in_case_are_refused() -> None:
