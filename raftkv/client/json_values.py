@@ -12,7 +12,6 @@ import json
 import re
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import suppress
 from dataclasses import dataclass, fields, is_dataclass
 from functools import lru_cache
 from math import isfinite
@@ -45,6 +44,7 @@ _find_converted_key = re.compile(
 _TEXT_TYPES = frozenset({str})
 _LOSSLESS_TYPES = frozenset({str, int, bool, type(None)})
 _SECRET_MASK = "*" * 10  # pydantic's default
+_NOT_FINITE = "which is not JSON compliant. Use None or text instead"
 _JSON_OPTIONS: dict[str, Any] = {"ensure_ascii": False, "separators": (",", ":"), "allow_nan": False}
 _encode_plain = json.JSONEncoder(**_JSON_OPTIONS).encode
 
@@ -188,7 +188,7 @@ def _find_losses(value: Any, name_key: Callable[[object], str]) -> Iterator[_Los
     elif isinstance(value, float):
         if not isfinite(value):
             yield _Loss(
-                f"is {value}, which is not JSON compliant. Use None or text instead",
+                f"is {value}, {_NOT_FINITE}",
                 lambda written: written is None or (isinstance(written, float) and not isfinite(written)),
             )
     elif _is_pydantic(type(value)):
@@ -219,11 +219,21 @@ def _find_pydantic_losses(model: Any) -> Iterator[_Loss]:
     for loss in losses:
         written = _dump_pydantic(model, by_alias=False)
         # If the model excludes or renames the field, this stops at the object that would contain it.
-        with suppress(LookupError, TypeError):
+        try:
             for step in loss.path:
                 written = written[step]
+        except LookupError, TypeError:
+            if loss.problem.endswith(_NOT_FINITE) and _has_moved_number(model):
+                yield loss
         if loss.shows_in(written):
             yield loss
+
+
+def _has_moved_number(model: Any) -> bool:
+    """Return whether NaN or infinity is anywhere in the model's output. Its JSON would only show null."""
+    kind: Any = type(model)
+    losses = _find_losses(_get_adapter(kind).dump_python(model), _name_pydantic_key)
+    return any(loss.problem.endswith(_NOT_FINITE) for loss in losses)
 
 
 def _list_fields(model: Any) -> list[tuple[str, Any]]:

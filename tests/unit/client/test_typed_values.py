@@ -213,6 +213,19 @@ def test_loss_is_found_in_typed_aliased_extra_and_root_fields() -> None:
             encode_value(value)
 
 
+def test_nan_is_refused_in_a_field_that_the_model_moves() -> None:
+    class Reading(BaseModel):
+        level: float
+
+        @pydantic.model_serializer(mode="wrap")
+        def wrap(self, handler: Any) -> dict[str, Any]:
+            return {"data": handler(self)}
+
+    assert store(Reading(level=1)).json() == {"data": {"level": 1}}
+    with pytest.raises(ValueError, match="its field 'level' is nan"):
+        encode_value(Reading(level=nan))
+
+
 def test_secret_is_refused_as_a_key() -> None:
     class Logins(BaseModel):
         users: dict[SecretStr, str]
