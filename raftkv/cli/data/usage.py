@@ -1,10 +1,13 @@
 """``raftkv du``: show key counts and data size by prefix."""
 
 from collections import Counter
+from collections.abc import Mapping
+from contextlib import suppress
+from typing import Any
 
 import click
 
-from raftkv import Client
+from raftkv import Client, RaftkvError
 from raftkv.cli.options import parse_raw_bytes, pass_read_client, point_in_time_option
 from raftkv.cli.output import escape_bytes, print_json_or_table
 from raftkv.cli.prefixes import KeyPrefixCommand, prefix_option
@@ -90,7 +93,10 @@ def _count_overhead_bytes(
     client: Client, key_counts: Counter[bytes], ttl_counts: Counter[bytes], lease_counts: Counter[bytes]
 ) -> Counter[bytes]:
     """Return what the cluster's kind of quota counts for each prefix, in addition to its keys and rows."""
-    status = client.status()
+    status: Mapping[str, Any] = {}
+    # A proxy may block only the status. Then assume the default kind.
+    with suppress(RaftkvError):
+        status = client.status()
     if "quota_bytes" in status and status.get("quota_member") is None:
         # ``--quota-bytes`` only counts the TTLs beyond the free ones. Each prefix gets its share of those.
         ttl_count = ttl_counts.total()
