@@ -5,18 +5,33 @@ listing rely on. So it has the key deleted through the log. No clock is read: a 
 time of the last applied entry.
 """
 
+import asyncio
 from collections.abc import Iterable
 from itertools import islice
 
 from raftkv.database.large_requests import yield_to_event_loop
 from raftkv.database.node_interface import NodeInterface
-from raftkv.errors import Outcome, RaftkvError
+from raftkv.errors import Outcome, RaftkvError, TimedOut
 from raftkv.state_machine.commands.base import KeySpan
-from raftkv.state_machine.commands.commands import MAX_EXPIRED_KEYS, ExpireKeys, encode
+from raftkv.state_machine.commands.commands import MAX_EXPIRED_KEYS, Command, ExpireKeys, encode
+from raftkv.state_machine.engine.machine import KvMachine
+from raftkv.state_machine.engine.overdue import OverdueKeySearch
 from raftkv.state_machine.engine.state import MachineState
 from raftkv.state_machine.store.row import unpack_lease_id
+from raftkv.state_machine.store.slices import run_to_completion
 
 _ROWS_PER_STEP = 2_000
+_FAILURE_DETAIL = "the read failed, because keys whose TTL has ended are still being deleted. Try again"
+
+
+def meets_overdue_key(machine: KvMachine, read: Command) -> bool:
+    """Return whether a bounded read may find an overdue key now. This searches only as far as it reads."""
+    if not machine.may_have_overdue_keys:
+        return False
+    lease_ids, is_complete = run_to_completion(
+        OverdueKeySearch(machine, machine.work_limit).find_leases(read)
+    )
+    return bool(lease_ids) or not is_complete
 
 
 async def expire_overdue_keys(
@@ -42,6 +57,8 @@ async def expire_overdue_keys(
             elif step_row_count >= _ROWS_PER_STEP:
                 step_row_count = 0
                 await yield_to_event_loop()
+                if asyncio.get_running_loop().time() >= deadline:
+                    raise TimedOut(_FAILURE_DETAIL, retry_after_ms=250)
     if lease_ids:
         await _expire(node, list(lease_ids), deadline)
 
@@ -51,5 +68,4 @@ async def _expire(node: NodeInterface, lease_ids: list[int], deadline: float) ->
         await node.propose(encode(ExpireKeys(lease_ids)), deadline)
     except RaftkvError as error:
         # The client has only asked for a read, so the errors of a write would mislead it.
-        detail = "the read failed, because keys whose TTL has ended are still being deleted. Try again"
-        raise type(error)(detail, outcome=Outcome.NOT_APPLIED, retry_after_ms=250) from error
+        raise type(error)(_FAILURE_DETAIL, outcome=Outcome.NOT_APPLIED, retry_after_ms=250) from error

@@ -3,14 +3,16 @@
 import asyncio
 from base64 import b64encode
 from collections.abc import AsyncIterator
+from math import inf
 from typing import Any
 
 import aiohttp
 import pytest
 
 from raftkv import AsyncClient, BadRequest, Delete, Get, NoQuorum, OutOfBounds, Put, Touch, Txn
-from raftkv.errors import Outcome
+from raftkv.errors import Outcome, TimedOut
 from raftkv.state_machine.commands import operations
+from raftkv.state_machine.commands.base import KeySpan
 from raftkv.state_machine.commands.commands import BatchCommand, Tick, encode
 from tests.support.api.node import RestNode
 from tests.support.server.in_memory import nodes_in_memory  # noqa: F401
@@ -85,6 +87,22 @@ async def test_no_page_of_a_listing_has_an_overdue_key(behind: RestNode, client:
 async def test_read_only_request_finds_no_overdue_key(behind: RestNode, path: str, body: Any) -> None:
     status, text = await call(behind, "POST", path, body)
     assert (status, "secret" in text) == (200, False)
+
+
+async def test_read_in_a_batch_does_not_wait_for_overdue_keys_beyond_its_limit(behind: RestNode) -> None:
+    await behind.service.propose(encode(operations.Put(b"k/more", b"")))
+    behind.service.commands.clear()
+    read = {"get": {"prefix": "k/", "reverse": True, "limit": 1}}
+    status, text = await call(behind, "POST", "/v1/batch", {"ops": [read]})
+    assert (status, "k/more" in text, behind.service.commands) == (200, True, [])
+
+
+async def test_search_of_a_large_range_ends_at_the_deadline(behind: RestNode) -> None:
+    behind.store.apply_writes([(b"docs/%d" % number, b"", None) for number in range(5_000)])
+    database, spans = behind.service.database, [KeySpan(b"docs/", b"docs0")]
+    await database.expire_overdue_keys(spans, deadline=inf)
+    with pytest.raises(TimedOut):
+        await database.expire_overdue_keys(spans, deadline=0)
 
 
 @pytest.mark.parametrize("is_serializable", [False, True])
