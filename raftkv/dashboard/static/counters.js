@@ -6,7 +6,7 @@ import { encodeUtf8, toUint8Array } from "./bytes.js";
 
 const MIN_INTEGER = "-9223372036854775807";
 
-export const isInteger = (text) => /^-?\d{1,19}$/.test(text);
+export const isInteger = (text) => /^-?\d{1,19}$/.test(text) && BigInt(text) >= BigInt(MIN_INTEGER);
 
 /** Apply an operation of a transaction to `key` if it still holds an integer, and resolve to the revision. */
 export async function changeCounter(key, operation, fields = {}) {

@@ -239,7 +239,7 @@ export function formDialog(title, content, label, fields, submit) {
     ),
   );
   const closed = showDialog(dialog);
-  dialog.querySelector("input").focus();
+  dialog.querySelector("input")?.focus();
   return closed;
 }
 

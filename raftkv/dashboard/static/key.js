@@ -294,7 +294,7 @@ export function keyPanel(container, signal, key, folder) {
         return setChildren(result, notice("good", message));
       }
       // The edit goes on from the version that was saved.
-      baseItem = { ...item, ...latestItem, bytes, mod_revision: revision };
+      baseItem = { ...(latestItem?.mod_revision ? latestItem : item), bytes, mod_revision: revision };
       stored = sent;
       if (editor.isConnected) updateDraft();
       setChildren(conflict);

@@ -75,13 +75,15 @@ export async function offerOldValue(key, plan, fetchDiffPage) {
       if (error.code !== "condition_failed") throw error;
       throw new Error("Not saved: this key has changed since the preview. Preview the rollback again.");
     }
-    return `${displayBytes(key)} has its old value, with a TTL of ${ttl}.`;
+    return `${displayBytes(key)} has its old value, ${ttl ? `with a TTL of ${ttl}` : "without a TTL"}.`;
   }
+  const expiry = before.lease ? "The history doesn't have its TTL." : "It had no TTL, and won't expire.";
   return formDialog(
     `${after ? "Replace" : "New key"} ${displayBytes(key)}`,
-    [mutedText("It gets this old value. The history doesn't have its TTL."), valueBlock(formatValue(bytes))],
+    [mutedText(`It gets this old value. ${expiry}`), valueBlock(formatValue(bytes))],
     after ? "Replace" : "Create",
-    field("TTL", h("input", { name: "ttl", required: "", pattern: ".*\\S.*", placeholder: "24h" })),
+    Boolean(before.lease) &&
+      field("TTL", h("input", { name: "ttl", required: "", pattern: ".*\\S.*", placeholder: "24h" })),
     save,
   );
 }

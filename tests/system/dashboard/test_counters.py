@@ -71,6 +71,15 @@ def test_busy_counter_is_set_added_to_and_deleted_after_one_confirmation(
     assert visited.get("stock") is None
 
 
+def test_number_below_a_counters_range_can_be_deleted(page: Page, visited: Client) -> None:
+    visited.put("lowest", str(-(2**63)))
+    open_key(page, "lowest")
+    for name in ("Delete", "Confirm"):
+        click(page, name)
+    expect_text(page, "Deleted.")
+    assert visited.get("lowest") is None
+
+
 def test_key_that_is_no_integer_any_more_is_left_alone(page: Page, visited: Client) -> None:
     for key in ("text", "gone"):
         visited.put(key, "7")

@@ -184,6 +184,19 @@ def test_rollback_offers_the_old_value_of_a_key_with_a_ttl_but_not_of_a_leased_o
     assert (login.text, login.ttl_s) == ("good", 7200)
 
 
+def test_old_value_that_had_no_ttl_comes_back_without_one(page: Page, ada: Client) -> None:
+    good = ada.put("app/mode", "good").revision
+    ada.put("app/mode", "bad", ttl=3600)
+    page.evaluate("location.hash = 'keys?prefix=app/&rollback=true'")
+    preview(page, good)
+    click(page, "Replace app/mode")
+    expect(page.get_by_role("dialog")).to_contain_text("had no TTL")
+    click(page, "Replace")
+    expect_text(page, "app/mode has its old value, without a TTL.")
+    item = ada.get("app/mode")
+    assert (item.text, item.ttl_s) == ("good", None)
+
+
 def test_rollback_accepts_the_time_of_a_deleted_key_and_has_its_button_on_top(
     page: Page, ada: Client
 ) -> None:

@@ -61,6 +61,20 @@ def test_text_typed_during_a_slow_write_stays(page: Page, visited: Client) -> No
     expect(page.get_by_role("textbox", name="Value")).to_have_value("large")
 
 
+def test_edit_goes_on_without_the_ttl_that_a_slow_write_removed(page: Page, visited: Client) -> None:
+    visited.put("color", "red", ttl=3600)
+    page.evaluate("location.hash = 'keys?key=color'")
+    click(page, "Edit")
+    page.get_by_label("TTL").fill("")
+    type_during_next_write(page, "blue")
+    click(page, "Save")
+    expect_text(page, "What you have typed since isn't saved yet.")
+    click(page, "Save")
+    expect_text(page, "version 3")
+    item = visited.get("color")
+    assert (item.text, item.ttl_s) == ("blue", None)
+
+
 def test_reload_asks_only_about_unsaved_text(page: Page, visited: Client) -> None:
     def stay(dialog: Dialog) -> None:
         questions.append(dialog.type)
