@@ -31,6 +31,7 @@ from raftkv.sim.faults.swarm import (
     THROTTLE_UPLINK,
 )
 from raftkv.sim.history.plan import HISTORY_FAULTS, TRANSIENT_FAULTS
+from raftkv.sim.ttls.faults import TTL_FAULTS
 from raftkv.sim.world.internals import get_running_loop_or_none
 from raftkv.sim.world.loop import VirtualLoop
 from raftkv.sim.world.plan import FAULTS
@@ -98,6 +99,7 @@ _FAULT_KINDS = (
     CORRUPT_SNAPSHOT_FAULT,
     MINORITY_READS_FAULT,
     THROTTLE_UPLINK,
+    *TTL_FAULTS,
 )
 _OPERATOR_REQUESTS = ("membership change", "compaction", "snapshot", "transfer")
 _COMMAND_REJECTIONS = (

@@ -14,10 +14,12 @@ from raftkv.sim.probes import redirect_logs_to_trace
 from raftkv.sim.run import Simulation, summarize_groups
 from raftkv.sim.sharding.first_sharding import InitialShardingSimulation
 from raftkv.sim.sharding.groups import ShardedSimulation
+from raftkv.sim.ttls.run import TtlSimulation
 from raftkv.sim.world.plan import ScheduledFault
 from raftkv.sim.world.story import RecordedTrace
 
-# If ``test_history`` is None, one in this many single-group seeds runs a ``HistorySimulation``.
+# If ``test_history`` is None, one in this many single-group seeds runs a ``HistorySimulation``, and the
+# seed before it a ``TtlSimulation``.
 HISTORY_SEED_INTERVAL = 8
 
 # One in this many two-group seeds runs an ``InitialShardingSimulation``, which lists keys on lagging nodes
@@ -28,7 +30,7 @@ INITIAL_SHARDING_SEED_INTERVAL = 4
 _MAX_CHUNK_SEEDS = 16
 _CHUNKS_PER_PROCESS = 8
 
-AnySimulation = Simulation | ShardedSimulation | HistorySimulation
+AnySimulation = Simulation | ShardedSimulation | HistorySimulation | TtlSimulation
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,7 +89,7 @@ def simulate_seed(
         consensus: The election algorithms; see ``parse_algorithms``.
         group_count: The number of Raft groups. With more than one, the store is sharded.
         test_history: Whether to test the on-disk history of keys, in a ``HistorySimulation``, which chooses
-            its own number of groups. None lets the seed decide.
+            its own number of groups. None lets the seed decide, which may also choose a ``TtlSimulation``.
     """
     return run_and_report(_create_simulation(seed, fault_numbers, consensus, group_count, test_history))
 
@@ -99,8 +101,10 @@ def _create_simulation(
     group_count: int,
     test_history: bool | None,
 ) -> AnySimulation:
-    if test_history is None:
-        test_history = group_count == 1 and (seed + 1) % HISTORY_SEED_INTERVAL == 0
+    if test_history is None and group_count == 1:
+        if (seed + 2) % HISTORY_SEED_INTERVAL == 0:
+            return TtlSimulation(seed, fault_numbers, consensus)
+        test_history = (seed + 1) % HISTORY_SEED_INTERVAL == 0
     if test_history:
         return HistorySimulation(seed, fault_numbers, consensus)
     if group_count == 1:

@@ -2,7 +2,8 @@
 
 import pytest
 
-from raftkv.sim.report import run_and_report
+from raftkv.sim.report import run_and_report, simulate_seed
+from raftkv.sim.ttls.faults import TTL_FAULTS
 from raftkv.sim.ttls.run import TtlSimulation
 from tests.support.scale import scaled
 
@@ -18,7 +19,8 @@ def test_keys_end_on_time(seed: int, consensus: str) -> None:
         assert report.outcomes["key_not_found"]
 
 
-def test_run_with_selected_faults_is_reproducible() -> None:
-    first, second = (run_and_report(TtlSimulation(8, frozenset({1, 3}))) for _ in range(2))
+def test_ordinary_seed_runs_it_reproducibly_with_selected_faults() -> None:
+    first, second = (simulate_seed(6, frozenset({1, 3}), test_history=None) for _ in range(2))
+    assert {fault.kind for fault in first.faults} <= set(TTL_FAULTS)
     assert [fault.number for fault in first.faults] == [1, 3]
     assert (first.failure, first.digest) == (None, second.digest)
