@@ -201,17 +201,15 @@ def _delete_low_priority_changes(
 def _takes_share(file: ArchiveFile, share: float, keys_sql: str, *values: bytes) -> bool:
     """Return whether the changes of the keys that match ``keys_sql`` take ``share`` of the file.
 
-    They are counted in the index, only as far as necessary. Their average size is that of a sample.
+    They are counted in the index, which must be loaded, only as far as necessary. A sample gives their size.
     """
     min_bytes = int(share * file.size_bytes)
-    entries = f"{file.load_index().select('change_id', keys_sql)} LIMIT {min_bytes // ROW_OVERHEAD_BYTES + 1}"
-    count = file.fetch_value(f"SELECT count(*) FROM ({entries})", *values)
+    entries = f"{file.index.select('change_id', keys_sql)} LIMIT {min_bytes // ROW_OVERHEAD_BYTES + 1}"
     # The modulus is a prime, so that a pattern in the order of the writes doesn't bias the sample.
-    sample = f"SELECT change_id FROM ({entries}) WHERE change_id % 1009 * {count} < 1009 * {_SAMPLE_ROWS}"
-    mean_bytes = file.fetch_value(
-        f"SELECT avg({ROW_SIZE_SQL}) FROM changes WHERE rowid IN ({sample})", *values
-    )
-    return bool(count * (mean_bytes or ROW_OVERHEAD_BYTES) > min_bytes)
+    sample = f"SELECT change_id FROM ({entries}) WHERE change_id % 1009 * n < 1009 * {_SAMPLE_ROWS}"
+    mean = f"SELECT ifnull(avg({ROW_SIZE_SQL}), {ROW_OVERHEAD_BYTES}) FROM changes WHERE rowid IN ({sample})"
+    query = f"SELECT n * ({mean}) FROM (SELECT count(*) AS n FROM ({entries}))"
+    return bool(file.fetch_value(query, *values) > min_bytes)
 
 
 def _prefix_bounds(prefix: bytes) -> tuple[bytes, bytes]:
@@ -255,6 +253,7 @@ class OldestChangesRound:
             f"{_IN_STEP_SQL} {_TOP_PREFIXES_SQL}",
             *bounds,
         )
+        file.load_index()
         large = [row for row in totals if self._is_large(row[0])]
         spared_bytes = self._spared_bytes + step.size_bytes - sum(row[1] for row in large)
         if not spared_bytes:

@@ -77,7 +77,7 @@ def test_expiry_and_eviction_do_not_fetch_each_deleted_row(archive: ArchiveFile)
     assert archive.state.current_span.after_revision == 100
     assert evict_hot_keys(archive, 100)
     assert archive.state.evicted_cluster_ms == 200
-    assert len(returned) < 30
+    assert len(returned) < 20
 
 
 @pytest.mark.parametrize(("limit", "value"), [("STEP_ROWS", 4), ("STEP_BYTES", 500)])
