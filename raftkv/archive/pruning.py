@@ -24,8 +24,9 @@ class ArchivePruner:
         self._writer = writer
         self._is_log_waiting_for_space = is_log_waiting_for_space
         self._prune_lock = asyncio.Lock()
-        # The value of ``backfill_capacity_bytes`` the last time that changes didn't fit.
-        self._capacity_at_shortage_bytes = 0.0
+        # The value of ``backfill_capacity_bytes`` the last time that changes didn't fit, by the file's
+        # ``missing_changes_version`` then. Changes that go missing later may fit, if they are smaller.
+        self._capacity_at_shortage_bytes: dict[int, float] = {}
 
     async def run_prune_loop(self) -> None:
         while True:
@@ -50,7 +51,7 @@ class ArchivePruner:
                 evictor, limit_bytes = self._writer.evictor, self._writer.size_limit_bytes
                 step = partial(self._writer.run_in_thread, partial(evictor.step, limit_bytes))
                 # An interrupted eviction may have nothing left to do, if the disk has space again. That is no
-                # shortage: recording one would prevent the backfill for good.
+                # shortage: recording one would prevent the backfill.
                 if (file.size_bytes > limit_bytes or evictor.is_evicting) and await step():
                     while await step():
                         pass
@@ -78,10 +79,8 @@ class ArchivePruner:
     def has_space_to_refetch(self) -> bool:
         """Whether significantly more space is available than at the last ``record_space_shortage``."""
         margin_bytes = self._writer.size_limit_bytes * (EVICTION_TARGET_RATIO - _REFETCH_RATIO)
-        return (
-            self._writer.free_disk_bytes > 0
-            and self.backfill_capacity_bytes > self._capacity_at_shortage_bytes + margin_bytes
-        )
+        short_bytes = self._capacity_at_shortage_bytes.get(self._writer.file.missing_changes_version, 0)
+        return self._writer.free_disk_bytes > 0 and self.backfill_capacity_bytes > short_bytes + margin_bytes
 
     def record_space_shortage(self, limit_bytes: float) -> None:
         """Record that some changes didn't fit, so that they aren't refetched until more space is available.
@@ -89,6 +88,5 @@ class ArchivePruner:
         ``limit_bytes`` is the size limit at the time of the failed attempt, so that any space that has been
         freed since then counts as new capacity.
         """
-        self._capacity_at_shortage_bytes = self._compute_backfill_capacity(
-            min(limit_bytes, self._writer.size_limit_bytes)
-        )
+        capacity_bytes = self._compute_backfill_capacity(min(limit_bytes, self._writer.size_limit_bytes))
+        self._capacity_at_shortage_bytes = {self._writer.file.missing_changes_version: capacity_bytes}

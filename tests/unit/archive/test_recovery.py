@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import apsw
 import msgspec
@@ -22,7 +23,13 @@ from raftkv.errors import RevisionCompacted, TimedOut
 from raftkv.state_machine.commands.commands import PurgeKeyHistory
 from raftkv.state_machine.commands.operations import Delete, Put, Txn
 from tests.support.api.statuses import warnings_with
-from tests.support.archive.archived_machine import DAY_MS, NEVER, ArchivedMachine, start_backfill
+from tests.support.archive.archived_machine import (
+    DAY_MS,
+    NEVER,
+    ArchivedMachine,
+    evict_prefix,
+    start_backfill,
+)
 from tests.support.logs import capture_logs
 from tests.support.scale import sample_cases
 from tests.support.server.in_memory import FakeIoThread
@@ -746,3 +753,34 @@ async def test_file_of_later_release_is_left_untouched_unless_the_log_needs_its_
     assert node.file.path.exists() != is_log_waiting
     assert is_log_waiting or node.file.path.read_bytes() == content
     assert downgraded.archive.corruption_count == 0
+
+
+async def test_revision_that_is_too_large_to_refetch_does_not_block_the_refetch_of_later_gaps(
+    node: ArchivedMachine, member: MemberFactory, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(steps, "PAGE_BYTES", 50_000)
+    keys = [b"busy/%d" % number for number in range(100)]
+    node.run(*[Txn([], [Put(key, bytes(3000)) for key in keys], [])] * 2)
+    small = member(max_bytes=200_000)
+    await small.archive.flush()
+    while evict_prefix(small.file, b"busy/"):
+        pass
+    read_page = mock.Mock(wraps=filling.read_backfill_page)
+    monkeypatch.setattr(filling, "read_backfill_page", read_page)
+    task = start_backfill(small, node)
+    await advance(10_000)
+    assert small.archive.state.range_gaps
+    assert not small.archive.pruner.has_space_to_refetch
+
+    for each in (node, small):
+        revision = each.run(Put(b"k", b"good"))
+        each.run(Put(b"k", b"bad"))
+    await small.archive.flush()
+    assert evict_prefix(small.file, b"k")
+    await advance(10_000)
+    small.trim()
+    assert await small.values(revision, b"k") == {b"k": b"good"}
+    request_count = read_page.call_count
+    await advance(10_000)
+    task.cancel()
+    assert read_page.call_count == request_count
