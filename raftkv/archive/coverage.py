@@ -30,6 +30,7 @@ class BackfillTracker:
 
     def __init__(self, writer: ArchiveWriter, pruner: ArchivePruner) -> None:
         self._writer = writer
+        self._file = writer.file
         self._pruner = pruner
         # Whether the last backfill attempt failed: some members lack the changes, and the rest are silent.
         self._is_backfill_failing = False
@@ -46,7 +47,7 @@ class BackfillTracker:
         is reported, because the file may contain it.
         """
         span = self._writer.state.current_span
-        if self._writer.is_blocked and not self._writer.file.is_state_loaded:
+        if self._writer.is_blocked and not self._file.is_state_loaded:
             return ArchiveCoverage(self._writer.timeline.start_after_revision, is_fetching=True)
         if self._writer.error_guard.is_file_erased or self._writer.has_unflushed_skip(span):
             return ArchiveCoverage(self._writer.store.revision, is_fetching=True)
@@ -55,7 +56,7 @@ class BackfillTracker:
     async def read_backfill_page(self, after: int, until: int, resume_position: int) -> BackfillPage | None:
         """Return a page of changes for another member. See ``filling.read_backfill_page``."""
         return await self._writer.flush_and_read(
-            partial(filling.read_backfill_page, self._writer.file, after, until, resume_position)
+            partial(filling.read_backfill_page, self._file, after, until, resume_position)
         )
 
     async def apply_backfill_page(self, page: BackfillPage | None, requested_span: RevisionSpan) -> None:
@@ -66,68 +67,54 @@ class BackfillTracker:
         purged values.
         """
         purged_revision = self._writer.timeline.purged_revision
-        if page is not None and self._writer.file.size_bytes > self._writer.size_limit_bytes:
+        if page is not None and self._file.size_bytes > self._writer.size_limit_bytes:
             await self._pruner.prune()
         if self._writer.timeline.purged_revision != purged_revision:
             return
-        limit_bytes = self._writer.size_limit_bytes
+        limit_bytes, until = self._writer.size_limit_bytes, requested_span.after_revision
         if page is None:
-            await self._writer.run_in_thread(
-                partial(filling.end_backfill, self._writer.file, requested_span.after_revision)
-            )
-        elif self._writer.file.size_bytes > limit_bytes:
+            await self._writer.run_in_thread(filling.end_backfill, self._file, until)
+        elif self._file.size_bytes > limit_bytes:
             # The page doesn't fit, so the file records its changes as lost for lack of space.
-            await self._writer.run_in_thread(
-                partial(filling.end_backfill, self._writer.file, requested_span.after_revision, page.records)
-            )
+            await self._writer.run_in_thread(filling.end_backfill, self._file, until, page.records)
             self._pruner.record_space_shortage(limit_bytes)
             if self._pruner.has_space_to_refetch:
                 # Space was freed in the meantime, so the backfill can continue after all.
                 await self.resume_backfill()
         else:
-            await self._writer.run_in_thread(
-                partial(filling.apply_backfill_page, self._writer.file, page, requested_span)
-            )
+            await self._writer.run_in_thread(filling.apply_backfill_page, self._file, page, requested_span)
 
     @property
     def missing_changes_version(self) -> int | None:
         """A counter that increases when the set of missing changes may have changed; None if it is empty."""
         state = self._writer.state
-        is_complete = (
-            self._writer.file.loss is None and state.evicted_cluster_ms is None and not state.range_gaps
-        )
-        return None if is_complete else self._writer.file.missing_changes_version
+        is_complete = self._file.loss is None and state.evicted_cluster_ms is None and not state.range_gaps
+        return None if is_complete else self._file.missing_changes_version
 
     def build_peer_report(self) -> PeerArchiveReport:
         """Build the summary of this archive that is sent to the other members."""
         span = self._writer.state.current_span
-        return PeerArchiveReport(self._writer.file.backfill_count, span.after_revision, span.start_history_ms)
+        return PeerArchiveReport(self._file.backfill_count, span.after_revision, span.start_history_ms)
 
     async def resume_backfill(self) -> None:
         """Restart the backfill of the changes before the span, unless they would have expired by now."""
         span = self._writer.state.current_span
         has_earlier_changes = span.after_revision > self._writer.timeline.start_after_revision
         if has_earlier_changes and span.start_history_ms > self._writer.expiry_cutoff_history_ms:
-            await self._writer.run_in_thread(partial(filling.resume_backfill, self._writer.file))
+            await self._writer.run_in_thread(filling.resume_backfill, self._file)
 
     async def find_last_gap_revision(
         self, until_revision: int = MAX_REVISION, ignored_gaps: Sequence[KeyGap] = ()
     ) -> int:
         """Return where the last gap ends, or 0. See ``filling.find_last_gap_revision``."""
         return await self._writer.run_in_thread(
-            partial(filling.find_last_gap_revision, self._writer.file, until_revision, ignored_gaps)
+            filling.find_last_gap_revision, self._file, until_revision, ignored_gaps
         )
 
     async def fill_gaps(self, page: BackfillPage, until_revision: int) -> bool:
         """Fill gaps from ``page``, or return False for lack of space. See ``filling.fill_gaps``."""
         return await self._writer.run_in_thread(
-            partial(
-                filling.fill_gaps,
-                self._writer.file,
-                page,
-                until_revision,
-                self._pruner.backfill_capacity_bytes,
-            )
+            filling.fill_gaps, self._file, page, until_revision, self._pruner.backfill_capacity_bytes
         )
 
     async def update_loss_status(
@@ -146,17 +133,15 @@ class BackfillTracker:
             has_queried_all: Whether every member was asked for the changes.
             has_all_reports: Whether ``reports`` covers every other member.
         """
-        await self._writer.run_in_thread(partial(filling.update_span_start_time, self._writer.file, reports))
+        await self._writer.run_in_thread(filling.update_span_start_time, self._file, reports)
         await self._writer.run_in_thread(
-            partial(
-                filling.update_loss_status,
-                self._writer.file,
-                missing_changes_version,
-                self._writer.timeline.start_after_revision,
-                self._writer.expiry_cutoff_history_ms,
-                has_queried_all=has_queried_all,
-                has_all_reports=has_all_reports,
-            )
+            filling.update_loss_status,
+            self._file,
+            missing_changes_version,
+            self._writer.timeline.start_after_revision,
+            self._writer.expiry_cutoff_history_ms,
+            has_queried_all=has_queried_all,
+            has_all_reports=has_all_reports,
         )
 
     def record_backfill_attempt(self, *, has_failed: bool) -> None:
@@ -197,13 +182,9 @@ class BackfillTracker:
     async def wait_for_backfill(self, condition: Callable[[], bool], deadline: float) -> bool:
         """Wait until ``condition`` holds. Return False if the backfill ends or fails first.
 
-        Raises ``TimedOut`` like ``_retry_read_during_backfill``.
+        Raises ``TimedOut`` like ``retry_read_during_backfill``.
         """
-
-        def true_or_retry() -> bool | None:
-            return True if condition() else None
-
-        return await self.retry_read_during_backfill(true_or_retry, deadline) is not None
+        return bool(await self.retry_read_during_backfill(lambda: condition() or None, deadline))
 
     def is_backfilling_changes_after(self, revision: int) -> bool:
         """Return whether changes after ``revision`` are missing, but the backfill may still fetch them."""

@@ -7,7 +7,7 @@ These functions run in the archive thread. ``backfill.py`` exchanges the pages w
 
 from collections.abc import Iterable, Iterator, Sequence
 
-from raftkv.archive import range_gaps, steps
+from raftkv.archive import queries, range_gaps, steps
 from raftkv.archive.file import ArchiveFile
 from raftkv.archive.records import (
     NO_PARTIAL_REVISION,
@@ -49,9 +49,8 @@ def read_backfill_page(
     next_resume_position = NO_PARTIAL_REVISION
     if after > span.after_revision:
         # Use the time of the next change, because the last change up to ``after`` may have been removed.
-        next_time_query = "SELECT wall_ms FROM changes WHERE revision > ? ORDER BY revision LIMIT 1"
         page_after_revision = after
-        start_history_ms = file.fetch_value(next_time_query, after) or INFINITY
+        start_history_ms = queries.find_time_of_next_change(file, after) or INFINITY
     query = (
         f"SELECT {COLUMNS} FROM changes WHERE revision > ? AND (revision, position) < (?, ?) "
         "ORDER BY revision DESC, position DESC"
@@ -66,7 +65,7 @@ def read_backfill_page(
             start_history_ms = record.wall_ms
             break
         records.append(record)
-        size_bytes += len(record.key) + len(record.old or b"")
+        size_bytes += steps.total_size_bytes([record])
     has_partial_revision = next_resume_position != NO_PARTIAL_REVISION
     gaps_after_revision = page_after_revision - 1 if has_partial_revision else page_after_revision
     key_gaps, page_range_gaps = _read_gaps_for_backfill(file, gaps_after_revision, until)
@@ -111,12 +110,9 @@ def apply_backfill_page(file: ArchiveFile, page: BackfillPage, requested_span: R
         local_gaps = file.query_key_gaps("revision >= ?", page.after_revision)
         for gap in (*page.key_gaps, *local_gaps):
             file.add_gap_and_delete_changes(gap)
-        start_history_ms = min(span.start_history_ms, page.start_history_ms)
-        span = RevisionSpan(
-            page.after_revision,
-            start_history_ms,
-            span.until_revision,
-            is_backfill_finished=False,
+        span = span._replace(
+            after_revision=page.after_revision,
+            start_history_ms=min(span.start_history_ms, page.start_history_ms),
             resume_position=page.resume_position,
         )
         if earlier_spans and earlier_spans[-1].until_revision >= span.after_revision:
@@ -136,23 +132,19 @@ def end_backfill(
     If they don't fit, ``dropped_changes`` contains the newest of them. Earlier spans are unreadable
     without those changes, so they are deleted. Does nothing if the current span's start has moved.
     """
-    if file.state.current_span.after_revision == until_revision:
+    if (span := file.state.current_span).after_revision == until_revision:
         with file.transaction():
             if dropped_changes:
                 file.record_out_of_space_loss(dropped_changes[-1].wall_ms, dropped_changes[-1].cluster_ms)
             file.delete_oldest_changes(until_revision)
-            file.state = file.state._replace(
-                spans=(file.state.current_span._replace(is_backfill_finished=True),)
-            )
+            file.state = file.state._replace(spans=(span._replace(is_backfill_finished=True),))
 
 
 def resume_backfill(file: ArchiveFile) -> None:
     """Clear ``is_backfill_finished``, so that the backfill requests the earlier changes again."""
-    if file.state.current_span.is_backfill_finished:
+    if (span := file.state.current_span).is_backfill_finished:
         with file.transaction():
-            resumed_span = file.state.current_span._replace(
-                is_backfill_finished=False, resume_position=NO_PARTIAL_REVISION
-            )
+            resumed_span = span._replace(is_backfill_finished=False, resume_position=NO_PARTIAL_REVISION)
             file.state = file.state.with_current_span(resumed_span)
 
 
@@ -244,9 +236,7 @@ def update_span_start_time(file: ArchiveFile, reports: Iterable[PeerArchiveRepor
     ]
     if start_times_ms and min(start_times_ms) < span.start_history_ms:
         with file.transaction():
-            file.state = file.state.with_current_span(
-                file.state.current_span._replace(start_history_ms=min(start_times_ms))
-            )
+            file.state = file.state.with_current_span(span._replace(start_history_ms=min(start_times_ms)))
 
 
 def update_loss_status(
@@ -309,9 +299,7 @@ def _find_last_missing_change_time(file: ArchiveFile, start_revision: int) -> in
     """
     span = file.state.complete_span
     if (evicted_revision := file.find_last_hot_key_gap_end(start_revision)) > span.after_revision:
-        query = "SELECT wall_ms FROM changes WHERE revision >= ? ORDER BY revision LIMIT 1"
-        next_change_ms: int | None = file.fetch_value(query, evicted_revision)
-        if next_change_ms:
+        if next_change_ms := queries.find_time_of_next_change(file, evicted_revision - 1):
             return next_change_ms
         return file.loss.until_history_ms if file.loss else 0
     return span.start_history_ms if span.after_revision > start_revision else 0

@@ -3,7 +3,6 @@
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress
-from functools import partial
 
 from raftkv.archive import eviction, sqlite
 from raftkv.archive.guard import FILE_ERRORS
@@ -36,24 +35,20 @@ class ArchivePruner:
 
     async def prune(self) -> None:
         """Remove expired changes, and evict further changes if the archive exceeds its size limit."""
-        file = self._writer.file
+        writer, file, evictor = self._writer, self._writer.file, self._writer.evictor
         async with self._prune_lock:
             try:
                 # Each call deletes one batch, and returns False once no expired changes remain.
-                while await self._writer.run_in_thread(
-                    partial(
-                        eviction.delete_expired_changes,
-                        file,
-                        self._writer.get_cluster_ms() - self._writer.max_age_ms,
-                    )
+                while await writer.run_in_thread(
+                    eviction.delete_expired_changes, file, writer.get_cluster_ms() - writer.max_age_ms
                 ):
                     pass
-                evictor, limit_bytes = self._writer.evictor, self._writer.size_limit_bytes
-                step = partial(self._writer.run_in_thread, partial(evictor.step, limit_bytes))
+                limit_bytes = writer.size_limit_bytes
+                is_due = file.size_bytes > limit_bytes or evictor.is_evicting
                 # An interrupted eviction may have nothing left to do, if the disk has space again. That is no
                 # shortage: recording one would prevent the backfill.
-                if (file.size_bytes > limit_bytes or evictor.is_evicting) and await step():
-                    while await step():
+                if is_due and await writer.run_in_thread(evictor.step, limit_bytes):
+                    while await writer.run_in_thread(evictor.step, limit_bytes):
                         pass
                     self.record_space_shortage(limit_bytes)
             except TimedOut:

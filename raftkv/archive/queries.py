@@ -278,9 +278,7 @@ def _find_latest_gap(file: ArchiveFile, start: bytes, end: bytes, after_revision
         KeyGap(max(start, gap.start), gap.until_revision, is_purged=False)
         for gap in file.state.find_overlapping_gaps(start, end, after_revision)
     ]
-    if not gaps:
-        return None
-    return max(gaps, key=lambda gap: gap.until_revision)
+    return max(gaps, key=lambda gap: gap.until_revision, default=None)
 
 
 def read_changes(

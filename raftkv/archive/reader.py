@@ -33,6 +33,7 @@ class ArchiveReader:
 
     def __init__(self, writer: ArchiveWriter, backfill: BackfillTracker) -> None:
         self._writer = writer
+        self._file = writer.file
         self._backfill = backfill
 
     @property
@@ -96,7 +97,7 @@ class ArchiveReader:
         revision = None
         if self._writer.timeline.covers_time(history_ms):
             revision = await self._backfill.retry_read_during_backfill(
-                partial(queries.revision_at, self._writer.file, history_ms), deadline
+                partial(queries.revision_at, self._file, history_ms), deadline
             )
         if revision is None:
             start_time = format_rfc3339(self.history_start_ms)
@@ -107,9 +108,7 @@ class ArchiveReader:
 
     async def is_time_lookup_exact(self, revision: int) -> bool:
         """Return whether a result of ``revision_at`` is certain to match that of a complete archive."""
-        return await self._writer.flush_and_read(
-            partial(queries.is_time_lookup_exact, self._writer.file, revision)
-        )
+        return await self._writer.flush_and_read(partial(queries.is_time_lookup_exact, self._file, revision))
 
     async def wait_until_backfilled_to(self, revision: int, deadline: float) -> None:
         """Wait briefly, at most until ``deadline``, for the archive to have the changes after ``revision``.
@@ -142,11 +141,9 @@ class ArchiveReader:
 
         Raises ``TimedOut`` unless the backfill ends or fails soon, and before ``deadline``.
         """
-        await self._backfill.wait_for_backfill(
-            lambda: self._writer.state.current_span.is_backfill_finished, deadline
-        )
+        await self.prepare_lookups(deadline)
         return await self._writer.flush_and_read(
-            partial(queries.read_deletions, self._writer.file, start, end, limit)
+            partial(queries.read_deletions, self._file, start, end, limit)
         )
 
     async def prepare_lookups(self, deadline: float) -> None:
@@ -160,7 +157,7 @@ class ArchiveReader:
 
         It doesn't flush, so that a series of small reads commits only once, in ``prepare_lookups``.
         """
-        return await self._writer.flush_and_read(partial(read, self._writer.file), skip_flush=True)
+        return await self._writer.flush_and_read(partial(read, self._file), skip_flush=True)
 
     async def _read_after[T](self, revision: int, read: Callable[[], T]) -> T:
         """Flush, and run ``read`` if the span reaches back to ``revision``.
@@ -185,7 +182,7 @@ class ArchiveReader:
         """
         return await self._read_after(
             revision,
-            partial(queries.read_range_at, self._writer.file, start, end, revision, limit, reverse=reverse),
+            partial(queries.read_range_at, self._file, start, end, revision, limit, reverse=reverse),
         )
 
     async def read_changes_by_key(
@@ -193,7 +190,7 @@ class ArchiveReader:
     ) -> tuple[ChangesByKey, bytes | None]:
         """Continue ``read_range_at`` with the keys' later changes. See ``queries.read_changes_by_key``."""
         return await self._read_after(
-            after, partial(queries.read_changes_by_key, self._writer.file, first_changes, after, until, limit)
+            after, partial(queries.read_changes_by_key, self._file, first_changes, after, until, limit)
         )
 
     async def read_key_history(
@@ -207,14 +204,14 @@ class ArchiveReader:
 
         def read() -> list[ChangeRecord] | None:
             after_revision = self._writer.state.current_span.after_revision
-            history = queries.read_key_history(self._writer.file, key, before, limit)
+            history = queries.read_key_history(self._file, key, before, limit)
             within_span = [record for record in history if record.revision > after_revision]
             # None makes the caller retry, because the backfill may still fetch earlier changes.
             return within_span or None
 
         records = await self._backfill.retry_read_during_backfill(read, deadline)
         return records or [], await self._writer.flush_and_read(
-            partial(queries.find_key_gap, self._writer.file, key)
+            partial(queries.find_key_gap, self._file, key)
         )
 
     async def read_changes(
@@ -225,14 +222,10 @@ class ArchiveReader:
         The result always consists of whole revisions. If ``with_previous`` is false, the old rows are
         omitted.
         """
+        read = partial(queries.read_changes, self._file, start, end, after, with_previous=with_previous)
         # Retry, because a key may change between the file read and the store lookup.
         for _ in range(_MAX_READ_ATTEMPTS):
-            result = await self._read_after(
-                after,
-                partial(
-                    queries.read_changes, self._writer.file, start, end, after, with_previous=with_previous
-                ),
-            )
+            result = await self._read_after(after, read)
             if isinstance(result, KeyGap):
                 raise make_versions_removed_error(result.key, result.until_revision)
             records, last_read_revision = result
@@ -258,19 +251,11 @@ class ArchiveReader:
             if not record.is_deletion:
                 new_row = archived_row or self._writer.store.get_row(record.key)
                 if new_row is None or unpack_mod_revision(new_row) != revision:
-                    return _select_changes_before(revision, changes), revision - 1
+                    return [change for change in changes if change[0] < revision], revision - 1
             changes.append((revision, record.key, record.old, new_row))
             if len(changes) % _YIELD_AFTER_CHANGES == 0:
                 await asyncio.sleep(0)
         return changes, until
-
-
-def _select_changes_before(end_revision: int, changes: list[Change]) -> list[Change]:
-    return [
-        (revision, key, old_row, new_row)
-        for revision, key, old_row, new_row in changes
-        if revision < end_revision
-    ]
 
 
 def make_versions_removed_error(key: bytes, revision: int | None = None) -> RevisionCompacted:

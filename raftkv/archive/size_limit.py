@@ -95,9 +95,8 @@ class Evictor:
         return True
 
     def _choose_keys(self) -> None:
-        self._oldest = (
-            None if eviction.choose_hot_keys(self._file) else eviction.OldestChangesRound(self._file)
-        )
+        has_hot_keys = eviction.choose_hot_keys(self._file)
+        self._oldest = None if has_hot_keys else eviction.OldestChangesRound(self._file)
 
 
 def _split_events(

@@ -38,12 +38,9 @@ class ArchiveStatus(TypedDict):
 def _history_start_ms(archive: Archive) -> int:
     """The same as ``ArchiveReader.history_start_ms``, but changes that were merely spared don't count."""
     span = archive.state.complete_span
-    is_cut_short = span != archive.state.current_span
-    return (
-        archive.timeline.to_wall_ms(span.start_history_ms)
-        if is_cut_short
-        else archive.reader.history_start_ms
-    )
+    if span == archive.state.current_span:
+        return archive.reader.history_start_ms
+    return archive.timeline.to_wall_ms(span.start_history_ms)
 
 
 def _retained_duration_ms(archive: Archive) -> int:
@@ -54,9 +51,7 @@ def _retained_duration_ms(archive: Archive) -> int:
     if not start_ms and first_change_ms:
         start_ms = archive.timeline.to_wall_ms(first_change_ms)
     since_ms = max(group_removed_at_ms, start_ms)
-    if not since_ms:
-        return 0
-    return max(0, archive.machine.wall_clock() - since_ms)
+    return max(0, archive.machine.wall_clock() - since_ms) if since_ms else 0
 
 
 def _newest_evicted_change_age_ms(archive: Archive) -> int | None:

@@ -65,10 +65,6 @@ class ArchiveThreadWatchdog:
             self._record_progress_and_schedule_check()
         return await self._thread.run(run_and_count)
 
-    def submit_unmonitored(self, call: Callable[[], object]) -> None:
-        """Run ``call`` in the thread, without awaiting or monitoring it. ``call`` must not raise."""
-        self._thread.submit(call)
-
     def is_stalled_for(self, duration_s: float) -> bool:
         return self._stall_duration_s >= duration_s and self._progress_count == self._last_progress_count
 

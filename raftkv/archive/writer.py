@@ -9,9 +9,9 @@ blocks the archive until a write succeeds. ``records.py`` defines the terms *spa
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
-from functools import partial
+from dataclasses import KW_ONLY, dataclass
 
 from raftkv.archive import scrub
 from raftkv.archive.buffer import ChangeBuffer
@@ -19,6 +19,7 @@ from raftkv.archive.file import ArchiveFile
 from raftkv.archive.guard import FILE_ERRORS, ArchiveErrorGuard, FlushBatch, make_blocked_error
 from raftkv.archive.large_deletions import KeyRange, LargeDeletionTracker
 from raftkv.archive.purges import RecentPurges
+from raftkv.archive.range_gaps import CLIENT_BOOKKEEPING_PREFIXES
 from raftkv.archive.records import (
     ChangeEvent,
     HistoryResetEvent,
@@ -79,34 +80,32 @@ _SCRUB_DELAY_S = 0.25
 _ERROR_SCRUB_INTERVAL_S = 60.0
 
 
+@dataclass(eq=False, repr=False)
 class ArchiveWriter:
-    """Buffers and flushes changes, and gives the archive's other parts access to the file."""
+    """Buffers and flushes the changes of ``machine``, and gives the other parts access to the file."""
 
-    def __init__(
-        self,
-        machine: KvMachine,
-        file: ArchiveFile,
-        thread: ArchiveThreadExecutor,
-        *,
-        max_bytes: int,
-        max_age_ms: float,
-        get_cluster_ms: Callable[[], int],
-        low_priority_prefixes: tuple[bytes, ...],
-        min_bytes: int,
-        get_log_fsync_s: Callable[[], float],
-    ) -> None:
-        """Subscribe to the changes of ``machine``. See ``Archive`` for the arguments."""
-        self.machine = machine
+    machine: KvMachine
+    file: ArchiveFile
+    thread: ArchiveThreadExecutor
+    _: KW_ONLY
+    max_bytes: int
+    max_age_ms: float
+    # Returns the current cluster time, which determines when changes expire.
+    get_cluster_ms: Callable[[], int]
+    # The history of stored keys under these prefixes is evicted first. Leased keys are always low-priority,
+    # as are the client library's bookkeeping keys, such as those of job queues.
+    low_priority_prefixes: Sequence[bytes] = ()
+    # The size below which a full disk doesn't shrink the archive.
+    min_bytes: int = 0
+    # Returns the duration of the Raft log's last fsync.
+    get_log_fsync_s: Callable[[], float] = lambda: 0.0
+
+    def __post_init__(self) -> None:
+        machine, file = self.machine, self.file
         self.store = machine.store
-        self.file = file
-        self.watchdog = ArchiveThreadWatchdog(file, thread)
-        self.max_bytes = max_bytes
-        self.max_age_ms = max_age_ms
-        self.get_cluster_ms = get_cluster_ms
-        self._low_priority_prefixes = low_priority_prefixes
-        self.evictor = Evictor(file, low_priority_prefixes)
-        self._min_bytes = min_bytes
-        self._get_log_fsync_s = get_log_fsync_s
+        self.watchdog = ArchiveThreadWatchdog(file, self.thread)
+        self._all_low_priority_prefixes = (*CLIENT_BOOKKEEPING_PREFIXES, *self.low_priority_prefixes)
+        self.evictor = Evictor(file, self._all_low_priority_prefixes)
         self.error_guard = ArchiveErrorGuard(file)
 
         # -- inputs that other components update --
@@ -147,10 +146,6 @@ class ArchiveWriter:
         return self.file.state
 
     @property
-    def size_bytes(self) -> int:
-        return self.file.size_bytes
-
-    @property
     def timeline(self) -> Timeline:
         """The replicated history metadata: its clock, its start, and the last compaction and purge."""
         return self.machine.timeline
@@ -185,7 +180,7 @@ class ArchiveWriter:
     def _shrink_buffer(self) -> None:
         """Drop pending changes to halve the buffer, preferably only those of low-priority or busy keys."""
         buffer = self._buffer
-        buffer.drop_low_priority_changes(self._low_priority_prefixes)
+        buffer.drop_low_priority_changes(self._all_low_priority_prefixes)
         excess_bytes = buffer.memory_growth_bytes - self.file.max_pending_bytes / 2
         if excess_bytes <= 0:
             logger.info("The archive is behind: dropping the pending history of low-priority keys")
@@ -227,7 +222,7 @@ class ArchiveWriter:
 
     @property
     def _stall_timeout_s(self) -> float:
-        return min(_STALL_TIMEOUT_S + _COMMIT_FSYNCS * self._get_log_fsync_s(), _MAX_FLUSH_WAIT_S)
+        return min(_STALL_TIMEOUT_S + _COMMIT_FSYNCS * self.get_log_fsync_s(), _MAX_FLUSH_WAIT_S)
 
     def on_snapshot_installed(self) -> None:
         self.purges.reset()
@@ -316,7 +311,7 @@ class ArchiveWriter:
     async def open(self) -> None:
         """Find out which changes the file has, unless that stalls. Call this before replaying the log."""
         with suppress(*FILE_ERRORS):
-            await self._run_unless_stalled(partial(self.run_in_thread, self.file.ensure_open))
+            await self._run_unless_stalled(lambda: self.run_in_thread(self.file.ensure_open))
 
     async def flush_unless_stalled(self) -> None:
         """Flush, but wait only for a limited time. A write that has started continues in the background."""
@@ -340,11 +335,10 @@ class ArchiveWriter:
             return False
         return True
 
-    async def run_in_thread[T](self, call: Callable[[], T]) -> T:
+    async def run_in_thread[T, **P](self, call: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
         """Run a file operation in the archive thread, under the error guard. Raises ``FILE_ERRORS``."""
-        return await self.watchdog.run(
-            partial(self.error_guard.run_guarded, call, self._make_skip_event(self._flushed_revision))
-        )
+        guard, skip_event = self.error_guard, self._make_skip_event(self._flushed_revision)
+        return await self.watchdog.run(lambda: guard.run_guarded(lambda: call(*args, **kwargs), skip_event))
 
     @property
     def corruption_count(self) -> int:
@@ -396,9 +390,9 @@ class ArchiveWriter:
             except FILE_ERRORS:
                 await asyncio.sleep(_MERGE_BACKOFF_S)
 
-    async def merge_index(self, *, force: bool = False) -> None:
+    async def merge_index(self) -> None:
         """See ``ArchiveFile.merge_index``. Raises ``FILE_ERRORS``."""
-        while await self.run_in_thread(partial(self.file.merge_index, force=force)):
+        while await self.run_in_thread(self.file.merge_index):
             pass
 
     async def run_scrub_loop(self, interval_s: float) -> None:
@@ -420,7 +414,7 @@ class ArchiveWriter:
         """Check the whole file for corruption, in rate-limited steps."""
         cursor = None
         with suppress(*FILE_ERRORS):
-            while cursor := await self.run_in_thread(partial(scrub.scrub, self.file, cursor)):  # noqa: ASYNC110 - throttling
+            while cursor := await self.run_in_thread(scrub.scrub, self.file, cursor):  # noqa: ASYNC110 - throttling
                 await asyncio.sleep(_SCRUB_DELAY_S)
 
     @property
@@ -445,7 +439,7 @@ class ArchiveWriter:
 
         The result is clamped between ``min_bytes`` and ``max_bytes``.
         """
-        return min(self.max_bytes, max(self._min_bytes, self._usable_disk_bytes / 2))
+        return min(self.max_bytes, max(self.min_bytes, self._usable_disk_bytes / 2))
 
     async def close(self) -> None:
         """Flush and close the file, unless the thread is stalled or takes too long."""
@@ -456,7 +450,7 @@ class ArchiveWriter:
                 file=str(self.file.path),
             )
             # Close in the background, or the file would stay locked for the next node in this process.
-            self.watchdog.submit_unmonitored(self.file.close)
+            self.thread.submit(self.file.close)
         self.watchdog.stop()
 
     async def _flush_and_close(self) -> None:

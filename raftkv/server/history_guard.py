@@ -161,7 +161,7 @@ class HistoryGuard:
             return MemberArchiveCoverage()
         after_revision, is_fetching = archive.backfill.coverage
         has_changes = after_revision < self._context.machine.store.revision
-        size_bytes = archive.size_bytes if has_changes else 0
+        size_bytes = archive.file.size_bytes if has_changes else 0
         return MemberArchiveCoverage(after_revision, is_fetching, size_bytes, int(archive.size_limit_bytes))
 
     def _is_peer_caught_up(self, peer: PeerView) -> bool:

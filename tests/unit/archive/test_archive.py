@@ -205,9 +205,9 @@ async def test_hot_key_that_changes_during_eviction_does_not_cost_quiet_keys_the
     run_in_thread = node.archive.run_in_thread
     has_flushed = False
 
-    async def flush_after_first_count(work: Any) -> Any:
+    async def flush_after_first_count(*work: Any) -> Any:
         nonlocal has_flushed
-        result = await run_in_thread(work)
+        result = await run_in_thread(*work)
         if node.file.hot_keys_evicted_until is not None and not has_flushed:
             has_flushed = True
             node.run(*[Put(b"busy", bytes(5000))] * 100)

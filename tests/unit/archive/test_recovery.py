@@ -305,7 +305,7 @@ async def test_repeated_pruning_failure_is_logged_once_although_flushes_succeed_
 
 
 async def test_history_below_minimum_size_is_kept_on_full_disk(node: ArchivedMachine) -> None:
-    node.archive._min_bytes = 100_000
+    node.archive.min_bytes = 100_000
     node.run(Put(b"k", b"1"), Put(b"k", b"2"))
     node.trim()
     await simulate_disk_shortage(node, 0)
