@@ -5,6 +5,7 @@ They come one after the other, because little is guaranteed while they overlap. 
 
 import asyncio
 from collections.abc import Sequence
+from math import inf
 from random import Random
 
 from raftkv.database.sharding.shard_admin import HOME_GROUP_NAME
@@ -60,6 +61,8 @@ class TtlFaults:
         self._random = Random(0)
         # Once a clock was wrong or was set back, an outage may not be counted at all.
         self._have_clocks_disagreed = False
+        # The cluster time at which the source of the current move was paused, before it had frozen the shard.
+        self._source_paused_at_ms = -inf
 
     async def inject(self, fault: ScheduledFault) -> None:
         """Inject ``fault``, heal it, and wait until the store takes writes again."""
@@ -80,13 +83,17 @@ class TtlFaults:
 
     def excuse_shard_freeze(self) -> None:
         """Excuse the time for which a move has frozen the keys. Call this whenever a group changes."""
-        stages = [
-            shards.local_shards[SHARD].stage
+        shard_by_stage = {
+            shards.local_shards[SHARD].stage: shards.local_shards[SHARD]
             for group in self._registry.running_groups
             if (shards := group.reference_machine.shards) is not None and shards.is_member
-        ]
-        is_frozen = ShardStage.FROZEN in stages and ShardStage.SERVING not in stages
-        self._clock.set_paused("freeze", is_frozen)
+        }
+        frozen = None if ShardStage.SERVING in shard_by_stage else shard_by_stage.get(ShardStage.FROZEN)
+        self._clock.set_paused("freeze", frozen is not None)
+        # A freeze begins when its entry is appended, even if that commits only after an outage.
+        if frozen is not None and frozen.frozen_at_ms <= self._source_paused_at_ms:
+            self._source_paused_at_ms = -inf
+            self._clock.excuse(_MAX_OUTAGE_DURING_COPY_S * 1000)
 
     @property
     def _group(self) -> SimGroup:
@@ -281,13 +288,17 @@ class TtlFaults:
             await self._restore([source, target], backup_age_s=0.0)
             return
         self._excuse_outage()
-        servers = self._random.choice((source, source, target)).servers.values()
+        group = self._random.choice((source, source, target))
+        servers = group.servers.values()
         for server in servers:
             server.pause()
+            if group is source and source.served_shard_flags[SHARD] and server.consensus and server.is_leader:
+                self._source_paused_at_ms = server.consensus.cluster_time_ms or 0
         await asyncio.sleep(_MAX_OUTAGE_DURING_COPY_S)
         for server in servers:
             server.resume()
         await move
+        self._source_paused_at_ms = -inf
 
 
 def _cut_power(server: SimServer) -> None:
