@@ -8,14 +8,16 @@ from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path
 from typing import cast
+from unittest.mock import patch
 
 from raftkv.config import Address, Config, Consensus
-from raftkv.consensus.types import Entry, HardState, Index, NodeId, Term
+from raftkv.consensus.types import NO_SNAPSHOT, Entry, HardState, Index, NodeId, Term
 from raftkv.server.bootstrap.rules import InitialMemberMessage, build_initial_cluster_state
 from raftkv.sim.world.durable import ExpectedDiskState
 from raftkv.sim.world.files import SimFileSystem
 from raftkv.sim.world.plan import SimulationPlan
 from raftkv.state_machine.commands.feature_levels import FEATURE_LEVEL, OLDEST_LEVEL
+from raftkv.storage import bootstrap as storage_bootstrap
 from raftkv.storage.bootstrap import initialize_log, load_or_create_identity
 
 DATA_DIRECTORY = Path("/data")
@@ -102,13 +104,16 @@ def bootstrap_cluster(
         for name in voters
     ]
     new_cluster = build_initial_cluster_state(initial_members, plan.cluster_id, plan.former_cluster_ids)
+    time_ms = plan.initial_cluster_time_ms
     for name, (files, expected_disk) in disks.items():
         initial_state = new_cluster if name in voters else replace(new_cluster, entries=())
-        initialize_log(files, DATA_DIRECTORY, identities[name], initial_state)
+        # A real restore takes this time from a snapshot file, which simulated ones don't write.
+        with patch.object(storage_bootstrap, "NO_SNAPSHOT", replace(NO_SNAPSHOT, time_ms=time_ms)):
+            initialize_log(files, DATA_DIRECTORY, identities[name], initial_state)
         expected_disk.cluster_id = plan.cluster_id
         if initial_state.entries:
             expected_disk.hard_state = HardState(Term(1), None)
             entries = enumerate(initial_state.entries, start=1)
             expected_disk.entries = [
-                Entry(Index(index), Term(1), kind, time_ms=0, data=data) for index, (kind, data) in entries
+                Entry(Index(index), Term(1), kind, time_ms, data) for index, (kind, data) in entries
             ]

@@ -12,6 +12,7 @@ from raftkv.sim.ttls.clients import TtlClients
 from raftkv.sim.ttls.faults import TTL_FAULTS, TtlFaults
 from raftkv.sim.world.plan import FeaturesPlan, ScheduledFault, SnapshotPlan
 from raftkv.state_machine.commands.cost import DEFAULT_WORK_LIMIT
+from raftkv.state_machine.engine.snapshot import decode_state_header
 
 # Outages take seconds, so the nodes do less per second than usual.
 _TIMING = RaftTiming(
@@ -56,6 +57,7 @@ class _TtlGroupRegistry(SimGroupRegistry):
             # The nodes have wall clocks, but no archives.
             archive_limits_bytes=(0,) * self.node_count,
             former_cluster_ids=() if backup is None else backup.cluster_ids,
+            initial_cluster_time_ms=0 if backup is None else decode_state_header(backup.chunks[0]).time_ms,
             cluster_number=number,
         )
 

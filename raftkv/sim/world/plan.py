@@ -205,6 +205,9 @@ class SimulationPlan:
     # The clusters that this cluster was restored from.
     former_cluster_ids: tuple[str, ...] = ()
 
+    # The cluster time of the first entries. A restored cluster continues from that of its backup.
+    initial_cluster_time_ms: int = 0
+
     # Whether nodes repair corruption at startup.
     repairs_corruption: bool = False
 
