@@ -8,49 +8,38 @@ from tools.harness.cluster import HarnessNode, NodeResponse
 
 _COUNTER = "level/counter"
 _SECRET = "level/secret"
-
-# (method, path, arguments) of requests that need the new level. Each would change ``_COUNTER`` or its TTL.
-_NEW_REQUESTS: list[tuple[str, str, dict[str, Any]]] = [
-    ("PUT", f"/v1/kv/{_COUNTER}?keep_ttl=true", {"data": b"7"}),
-    *(
-        ("POST", "/v1/txn", {"json": body})
-        for body in (
-            {"then": [{"put": {"key": _COUNTER, "value": "7", "keep_ttl": True}}]},
-            {"then": [{"touch": {"key": _COUNTER, "ttl": "2h"}}]},
-            {"then": [{"increment": {"key": _COUNTER, "by": -1, "min": 0}}]},
-            {"then": [{"increment": {"key": _COUNTER, "ttl": "1h"}}]},
-            {"if": [{"key": _COUNTER, "op": ">", "value": 1}], "then": [{"increment": {"key": _COUNTER}}]},
-            {"if": [{"key": _COUNTER, "op": ">=", "value": "1"}], "then": [{"increment": {"key": _COUNTER}}]},
-        )
-    ),
-    ("POST", "/v1/batch", {"json": {"ops": [{"increment": {"key": _COUNTER, "max": 100}}]}}),
-]
+_IMPORTED = "level/imported"
+_NEW_REQUEST = {"then": [{"put": {"key": _IMPORTED, "value": "7", "ttl": "2h", "remaining": "1h"}}]}
 
 
 async def check_new_operations_rejected(
     group: Cluster, *, new_node: HarnessNode, old_node: HarnessNode
 ) -> None:
-    """Check that the nodes of a mixed cluster reject each new operation, instead of applying a part of it."""
-    await group.put(new_node, _COUNTER, "5", "?ttl=1h")
-    for method, path, arguments in _NEW_REQUESTS:
-        for node, expected in ((new_node, "upgrade_unfinished"), (old_node, "bad_request")):
-            reply = await group.request(method, node, path, **arguments)
-            assert (reply.body.get("code"), reply.body.get("outcome")) == (expected, "not_applied"), (
-                f"{node.title} should reject {path} {arguments} with {expected}: {reply.body}"
-            )
-    item = (await group.items(new_node, _COUNTER))[_COUNTER]
-    assert (item["value"], item["version"]) == ("5", 1), f"a rejected request has changed {item}"
+    """Check that the nodes of a mixed cluster reject the new operation, and all apply the old rules."""
+    for node, expected in ((new_node, "upgrade_unfinished"), (old_node, "bad_request")):
+        reply = await group.request("POST", node, "/v1/txn", json=_NEW_REQUEST)
+        assert (reply.body.get("code"), reply.body.get("outcome")) == (expected, "not_applied"), (
+            f"{node.title} should reject {_NEW_REQUEST} with {expected}: {reply.body}"
+        )
+    assert not await group.items(new_node, _IMPORTED), "a rejected request was applied"
+    await group.put(new_node, _COUNTER, "5")
+    assert not any(await _increment_with_ttl(group, new_node)), "a permanent counter has got a TTL"
 
 
 async def check_new_operations_work(group: Cluster, node: HarnessNode) -> None:
-    """Send the same requests, on a key whose TTL dates from before the upgrade."""
-    for method, path, arguments in _NEW_REQUESTS:
-        reply = await group.request(method, node, path, **arguments)
-        assert reply.status == 200, f"{path} {arguments} has failed: {reply.body}"
-    item = (await group.items(node, _COUNTER))[_COUNTER]
-    assert item["value"] == "10", f"unexpected: {item}"
-    lease = (await group.request("GET", node, f"/v1/leases/{item['lease']}")).body
-    assert lease["ttl_ms"] == 2 * 3_600_000, f"the TTL wasn't changed or kept: {lease}"
+    """Send the same requests, on a counter from before the upgrade."""
+    reply = await group.request("POST", node, "/v1/txn", json=_NEW_REQUEST)
+    assert reply.status == 200, f"{_NEW_REQUEST} has failed: {reply.body}"
+    item = (await group.items(node, _IMPORTED))[_IMPORTED]
+    assert item["remaining_ms"] <= item["ttl_ms"] / 2 == 3_600_000, f"unexpected: {item}"
+    assert all(await _increment_with_ttl(group, node)), "the counter is still permanent"
+
+
+async def _increment_with_ttl(group: Cluster, node: HarnessNode) -> list[int | None]:
+    """Return the counter's lease on each node afterwards."""
+    body = {"then": [{"increment": {"key": _COUNTER, "ttl": "1h"}}]}
+    assert (await group.request("POST", node, "/v1/txn", json=body)).status == 200
+    return [(await group.items(each, _COUNTER))[_COUNTER]["lease"] for each in group.nodes]
 
 
 @dataclass
