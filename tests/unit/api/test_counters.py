@@ -70,7 +70,7 @@ def test_errors_and_results_reach_client_from_another_group(loop: MemoryLoop) ->
     assert results[1]["error"]["code"] == "out_of_bounds"
     assert results[2]["txn"]["succeeded"]
     assert results[4]["error"] == {"code": "not_a_number", "detail": failed["detail"]}
-    assert failed["detail"].endswith("is compared with one")
+    assert failed["detail"].count("is compared with one. An integer has no space") == 1
 
 
 @pytest.mark.parametrize(
