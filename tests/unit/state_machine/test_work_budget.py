@@ -240,8 +240,10 @@ def test_lease_keys_are_deleted_in_single_revision_even_over_work_budget(time_ms
 
 
 @pytest.mark.slow
-def test_mass_lease_expiry_is_spread_over_entries_within_work_budget() -> None:
+@pytest.mark.parametrize(("level", "is_renewable"), [(2, True), (3, False)])
+def test_mass_lease_expiry_is_spread_over_entries_within_work_budget(level: int, is_renewable: bool) -> None:
     harness = MeteredMachine()
+    harness.machine.feature_level = level
     leases = 10_000
     for start in range(0, leases, 200):
         puts = [encode_put(b"%d" % number, b"", ttl_ms=1_000) for number in range(start, start + 200)]
@@ -254,14 +256,14 @@ def test_mass_lease_expiry_is_spread_over_entries_within_work_budget() -> None:
         assert harness.work <= SHORT_COMMAND_COST
         left.append(len(harness.machine.leases))
         assert left[-1] == len(harness.machine.store) < left[-2]
-        if len(left) == 2:  # a lease that hasn't been removed yet can be renewed
-            assert isinstance(harness.execute(encode_keep_alive(leases)), LeaseResult)
+        if len(left) == 2:  # only at the old level can an overdue key still be renewed
+            assert isinstance(harness.execute(encode_keep_alive(leases)), LeaseResult) == is_renewable
             harness.machine = copy_via_snapshot(harness.machine)
             harness.time_ms += 999
         if left[-1] == 1:
             break
     assert len(left) > 5
-    assert harness.machine.leases.get(leases) is not None
+    assert (harness.machine.leases.get(leases) is not None) == is_renewable
 
 
 def apply_all(machine: KvMachine, commands: list[bytes], seq: int) -> list[object]:
