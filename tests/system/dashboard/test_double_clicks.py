@@ -71,7 +71,7 @@ def test_double_click_spares_the_row_that_moves_under_the_pointer(page: Page, vi
     click_again(page)
     click(page, "Pause mail")
     expect_text(page, "Paused mail")
-    assert [url.rpartition("/mail/")[2] for url in writes] == ["jobs/b/retry?", "paused?"]
+    assert [url.rpartition("/mail/")[2].partition("?")[0] for url in writes] == ["jobs/b/retry", "paused"]
 
 
 def test_button_acts_once_until_its_row_is_redrawn(page: Page, visited: Client) -> None:

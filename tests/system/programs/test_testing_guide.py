@@ -2,10 +2,10 @@
 
 import os
 import re
-import runpy
 import shlex
 import subprocess
 import sys
+from importlib.util import module_from_spec, spec_from_file_location
 from pathlib import Path
 
 import pytest
@@ -23,9 +23,12 @@ WITH_CONDITION = CODE.replace("+ 1))", "+ 1), if_revision=item.mod_revision)")
 FIRST_EXAMPLE = "test_reports_are_written_in_order"
 
 
-def simulate_example(directory: Path, code: str, name: str, seeds: int) -> None:
+def simulate_example(directory: Path, code: str, name: str, seeds: int, **options: str) -> None:
+    # Python warns about a traceback through code that isn't a real module.
     (directory / "page.py").write_text(code)
-    simulate(seeds=seeds)(runpy.run_path(str(directory / "page.py"))[name].__wrapped__)()
+    spec = spec_from_file_location("page", directory / "page.py")
+    spec.loader.exec_module(page := module_from_spec(spec))
+    simulate(seeds=seeds, **options)(getattr(page, name).__wrapped__)()
 
 
 @pytest.mark.deep
@@ -67,9 +70,7 @@ def test_simulation_finds_no_bug_in_corrected_examples(tmp_path: Path, name: str
 
 @pytest.mark.deep
 def test_standby_takes_over_in_documented_simulation_example(tmp_path: Path) -> None:
-    (tmp_path / "page.py").write_text(CODE)
-    test = runpy.run_path(str(tmp_path / "page.py"))["test_the_standby_takes_over"].__wrapped__
-    simulate(seeds=1, duration="1h")(test)()
+    simulate_example(tmp_path, CODE, "test_the_standby_takes_over", 1, duration="1h")
 
 
 def run_pytest(directory: Path, *arguments: str, hash_seed: str = "0") -> str:
