@@ -7,7 +7,7 @@ imagePullSecrets: []
 # The number of members: an odd number, at least 3. With 0, a cluster keeps its number, and a new one has 3.
 members: 0
 
-# The store may use about a quarter of the memory: see docs/operations/cluster.md.
+# The store may use about a quarter of the memory: see docs/operations/cluster.md#how-much-data-fits.
 resources:
   requests: {cpu: "1", memory: 2Gi}
   limits: {memory: 2Gi}

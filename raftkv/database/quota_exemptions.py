@@ -2,7 +2,7 @@
 
 Freeing space can itself require writes. For example, workers need leases to drain a queue. Such writes may
 therefore exceed the quota by a few percent. ``QuotaExemptionKind`` lists them. See
-docs/operations/cluster.md.
+docs/reference/limits.md#storage-quota.
 """
 
 from collections.abc import Collection, Iterator

@@ -1,7 +1,7 @@
-"""Run the steps of docs/operations/security.md on three containers with a real systemd.
+"""Follow the manual's steps for three hosts on containers with a real systemd: install, restore, add a token.
 
-The test kills the leader before the page's restore, checks every node's data after it, and then restores
-again. It only replaces the page's addresses, and runs the first step, the installation, once for the image.
+The test kills the leader before the restore, checks every node's data after it, and then restores again. It
+only replaces the manual's addresses, and runs the installation's first step once, for the image.
 
 It needs Docker 20.10 or newer. The containers aren't privileged, but systemd needs CAP_SYS_ADMIN for its
 mounts, so they are no security boundary.
@@ -24,20 +24,20 @@ from pathlib import Path
 
 from tools.bench.common.harness import echo, report_verdict, run_main
 from tools.e2e.compose import docker, wait_until
-from tools.harness.pages import ROOT, find_code_blocks, read_doc_page
+from tools.harness.pages import ROOT, extract_section, find_code_blocks, read_doc_page
 
-PAGE = "docs/operations/security.md"
+INSTALLATION = ("docs/operations/cluster.md", "Install with systemd")
+REHEARSAL = ("docs/operations/backups.md", "Rehearse a restore")
+APPLICATION = ("docs/operations/security.md", "Give an application a token for one prefix")
 PROJECT = f"raftkv-systemd-{os.getpid()}"
 NODES = ("n1", "n2", "n3")
 CHECKOUT_FILES = ("pyproject.toml", "README.md", "LICENSE")
 
-# The base image's Python is removed, so that the page must install Debian's. The masked units would change
-# the kernel or the devices, which the containers share with this machine.
+# The masked units would change the kernel or the devices, which the containers share with this machine.
 DOCKERFILE = r"""
 FROM python:3.15-slim
 ENV container=docker
-RUN rm -f /usr/local/bin/python* /usr/local/bin/pip* \
- && apt-get update && apt-get install -y --no-install-recommends systemd dbus openssh-server \
+RUN apt-get update && apt-get install -y --no-install-recommends systemd dbus openssh-server \
  && systemctl mask systemd-sysctl systemd-binfmt systemd-modules-load systemd-timesyncd systemd-random-seed \
     systemd-pstore systemd-remount-fs modprobe@.service getty.target console-getty timers.target \
     systemd-journald-audit.socket proc-sys-fs-binfmt_misc.automount dev-hugepages.mount \
@@ -70,22 +70,22 @@ CONTAINER_OPTIONS = (
 
 @dataclass(frozen=True)
 class Step:
-    """A numbered step of the page."""
+    """A numbered step of the manual."""
 
     number: int
     nodes: tuple[str, ...]
     commands: str
 
 
-def read_steps() -> dict[int, Step]:
-    """Return the page's steps by number. Each must name its hosts, and have one block of commands."""
-    page, _ = read_doc_page(PAGE).split("\n## Clients\n")  # The rest of the page has no steps.
+def read_steps(page: str, heading: str) -> dict[int, Step]:
+    """Return a section's steps by number. Each must name its hosts, and have one block of commands."""
+    section = extract_section(read_doc_page(page), heading)
     steps = {}
-    for number, hosts, text in re.findall(r"(?ms)^### (\d+)\. On (all hosts|n1):(.*?)(?=^##|\Z)", page):
+    for number, hosts, text in re.findall(r"(?ms)^### (\d+)\. On (all hosts|n1):(.*?)(?=^##|\Z)", section):
         (block,) = find_code_blocks(text, "sh")
         nodes = NODES if hosts == "all hosts" else (hosts,)
         steps[int(number)] = Step(int(number), nodes, block)
-    assert list(steps) == list(range(1, len(find_code_blocks(page, "sh")) + 1)), "a block is in no step"
+    assert list(steps) == list(range(1, len(find_code_blocks(section, "sh")) + 1)), "a block is in no step"
     return steps
 
 
@@ -213,42 +213,44 @@ def check_journal(hosts: Hosts) -> None:
 
 def restore(hosts: Hosts, steps: dict[int, Step], expected: dict[str, str]) -> None:
     """Follow the steps of a real restore, after which the store must have the ``expected`` keys."""
-    hosts.follow(steps[8])
+    hosts.follow(steps[2])
     # The trial's own nodes must not pick up the config file that the page has put in the environment.
     hosts.run("n1", "raftkv snapshot verify --restore restore.snap")
     hosts.run("n1", "raftkv put unsaved lost")
-    hosts.follow(steps[9])
-    outputs = hosts.follow(steps[10])
+    hosts.follow(steps[3])
+    outputs = hosts.follow(steps[4])
     hosts.expect_keys(expected)
     checksums = re.findall(r"checksum (\w+)", "".join(outputs))
     assert (len(checksums), len(set(checksums))) == (len(NODES), 1), outputs
-    (output,) = hosts.follow(steps[11])
+    (output,) = hosts.follow(steps[5])
     assert "rehearsal/before" in output, output
-    hosts.follow(steps[12])
+    hosts.follow(steps[6])
     hosts.wait_for_leader()
 
 
-def follow_page(hosts: Hosts, steps: dict[int, Step]) -> None:
-    for number in range(2, 7):
-        hosts.follow(steps[number])
+def follow_manual(hosts: Hosts, installation: Sequence[Step]) -> None:
+    for step in installation:
+        hosts.follow(step)
     for node in NODES:
         readable = hosts.run(node, "find /etc/raftkv -type f -perm /go=r -not -name '*.crt'")
         assert not readable, f"others can read these secrets on {node}:\n{readable}"
     check_journal(hosts)
     kill_leader(hosts)
 
-    hosts.follow(steps[7])
+    rehearsal = read_steps(*REHEARSAL)
+    hosts.follow(rehearsal[1])
     expected = {"failover": "survived", "rehearsal/before": "kept"}
     hosts.expect_keys(expected | {"rehearsal/after": "lost"})
-    restore(hosts, steps, expected)
+    restore(hosts, rehearsal, expected)
     echo("All nodes have the writes before the backup, and none after it")
 
     hosts.run("n1", "raftkv put real data")
-    restore(hosts, steps, expected | {"real": "data"})
+    restore(hosts, rehearsal, expected | {"real": "data"})
     echo("The restored cluster's backup works, too")
 
-    hosts.follow(steps[13])
-    assert hosts.follow(steps[14]) == ["hello\n"]
+    application = read_steps(*APPLICATION)
+    hosts.follow(application[1])
+    assert hosts.follow(application[2]) == ["hello\n"]
     hosts.expect_keys(expected | {"real": "data", "shop/greeting": "hello"})
     echo("An application has connected with its own token")
 
@@ -257,11 +259,11 @@ def main(arguments: Sequence[str] | None) -> int:
     parser = argparse.ArgumentParser("e2e systemd", description=__doc__)
     parser.add_argument("--ipv6", action="store_true", help="give the hosts IPv6 addresses")
     options = parser.parse_args(arguments)
-    steps = read_steps()
-    build_image(steps[1])
+    first, *others = read_steps(*INSTALLATION).values()
+    build_image(first)
     try:
         with running_hosts(ipv6=options.ipv6) as hosts:
-            follow_page(hosts, steps)
+            follow_manual(hosts, others)
     finally:
         docker("rmi", "--no-prune", PROJECT)
     return report_verdict("systemd", [], [])

@@ -1,4 +1,4 @@
-"""Tests for the shell logic of docs/operations/security.md. ``scripts/e2e systemd`` runs all of it."""
+"""Tests for the shell logic of the manual's steps for three hosts. ``scripts/e2e systemd`` runs them all."""
 
 import os
 import shlex
@@ -12,9 +12,13 @@ import pytest
 from raftkv import Client, PermissionDenied
 from raftkv.launcher import NodeProcess, kill_all
 from tests.support.api.accounts import ROOT_TOKEN
-from tools.e2e.systemd import read_steps
+from tools.e2e.systemd import APPLICATION, INSTALLATION, REHEARSAL, read_steps
 from tools.harness.certificates import node_files
 from tools.harness.waiting import DEADLINE_S, block_until
+
+
+def test_the_steps_have_the_numbers_that_the_test_with_systemd_expects() -> None:
+    assert [len(read_steps(*section)) for section in (INSTALLATION, REHEARSAL, APPLICATION)] == [6, 6, 2]
 
 
 def test_restore_step_can_be_repeated_after_it_has_failed(tmp_path: Path) -> None:
@@ -23,7 +27,9 @@ def test_restore_step_can_be_repeated_after_it_has_failed(tmp_path: Path) -> Non
 
     def run_step(restore: str, *, time_s: int) -> str:
         stand_ins = f'raftkv() {{ {restore}; }}; systemctl() {{ echo "$1"; }}; date() {{ echo {time_s}; }}\n'
-        script = stand_ins + read_steps()[10].commands.replace("/var/lib", shlex.quote(str(tmp_path)))
+        script = stand_ins + read_steps(*REHEARSAL)[4].commands.replace(
+            "/var/lib", shlex.quote(str(tmp_path))
+        )
         command = ["bash", "-c", script]
         return subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False).stdout
 
@@ -66,8 +72,8 @@ def test_application_connects_over_tls_with_its_own_token(
         )
 
     block_until(lambda: run("raftkv put ready yes").returncode == 0)
-    for number in (13, 14):
-        result = run(read_steps()[number].commands)
+    for step in read_steps(*APPLICATION).values():
+        result = run(step.commands)
         assert result.returncode == 0, result.stderr
     assert result.stdout == "hello\n"
     token = tmp_path / "shop.token"
