@@ -1,9 +1,7 @@
-# All checks are in .ci/full, so that they also run on any other machine.
+# All checks are in .ci/full, so that they also run on any other machine. They run on request, and for a release.
 name: Full run
 
 on:
-  schedule:
-    - cron: "17 2 * * *"
   workflow_dispatch:
   workflow_call:
 

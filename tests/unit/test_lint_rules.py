@@ -200,6 +200,7 @@ RULES: list[tuple[Rule, tuple[str, ...]]] = [
             "CHANGELOG.md",
             "CONTRIBUTING.md",
             "SECURITY.md",
+            "tests/README.md",
             "tests/unit/golden/README.md",
         ),
     ),
