@@ -150,13 +150,14 @@ function usersPanel(accounts, sendChange) {
   }
   const selectedRoles = () => [...roles.querySelectorAll(":checked")].map(({ value }) => value);
 
-  async function save({ name = editedUser.name, password, removes, ...values }) {
+  async function save({ name = editedUser.name, password, removes, ...values }, hasTypedMore) {
+    const [baseUser, savedForm, chosenRoles] = [editedUser, editor.lastChild, selectedRoles()];
     const latest = await fetchLatest("users", name);
-    if (latest && !editedUser) throw new Error(`Not saved: the user ${name} already exists.`);
-    if (JSON.stringify(latest) !== JSON.stringify(editedUser))
+    if (latest && !baseUser) throw new Error(`Not saved: the user ${name} already exists.`);
+    if (JSON.stringify(latest) !== JSON.stringify(baseUser))
       throw new Error(`Not saved: someone else has changed ${name} meanwhile. Refresh, and edit it again.`);
     const limits = Object.fromEntries(Object.keys(LIMITS).map((limit) => [limit, Number(values[limit])]));
-    const json = { roles: selectedRoles(), password: removes ? null : password || undefined, limits };
+    const json = { roles: chosenRoles, password: removes ? null : password || undefined, limits };
     if (name === cluster.user.name && !(await confirmDialog(`Change ${name}?`, lockoutWarning(true)))) return;
     const message = await sendChange(
       "PUT",
@@ -164,7 +165,15 @@ function usersPanel(accounts, sendChange) {
       json,
       () => `Saved the user ${name}.`,
     );
-    edit(null);
+    const savedUser = baseUser && hasTypedMore() && (await fetchLatest("users", name));
+    // The user may have opened another form meanwhile.
+    if (editor.contains(savedForm)) {
+      if (hasTypedMore()) {
+        editedUser = savedUser || baseUser;
+        return [message, " What you have typed since isn't saved yet."];
+      }
+      edit(null);
+    }
     runAndReport(editor.querySelector("[role=status]"), () => message);
   }
 
@@ -340,14 +349,14 @@ function tokensPanel(accounts, sendChange) {
   const editor = form("Create token", fields, create);
   const { card, renderTable, confirmAndRun } = editableListCard("Tokens", [h("h3", {}, "New token"), editor]);
 
-  async function create({ user, description, ttl }) {
+  async function create({ user, description, ttl }, hasTypedMore) {
     const json = { user, description, ttl: ttl || undefined };
     const message = await sendChange("POST", "/v1/tokens", json, ({ token }) => [
       "Copy the token now. It won't be shown again: ",
       h("code", {}, token),
     ]);
     // Otherwise a second Enter would create another token, and hide this one.
-    editor.reset();
+    if (!hasTypedMore()) editor.reset();
     return message;
   }
   const remove = ({ id, user }) =>

@@ -193,19 +193,24 @@ export async function runAndReport(container, action) {
 /**
  * Return a form that passes its values, keyed by field name, to `submit` and shows the result.
  *
- * Further submissions are ignored while one is in progress.
+ * Further submissions are ignored while one is in progress. `submit` also gets a function that tells whether
+ * the user has changed a field since, in which case it must not clear the form.
  */
 export function form(label, fields, submit, ...extraButtons) {
   const result = h("div", { role: "status" });
   const submitButton = h("button", { class: "main" }, label);
+  let hasTypedMore = false;
+  const oninput = () => (hasTypedMore = true);
   async function onsubmit(event) {
     event.preventDefault();
     if (submitButton.ariaDisabled) return;
     submitButton.ariaDisabled = "true";
-    await runAndReport(result, () => submit(Object.fromEntries(new FormData(event.target))));
+    hasTypedMore = false;
+    const values = Object.fromEntries(new FormData(event.target));
+    await runAndReport(result, () => submit(values, () => hasTypedMore));
     submitButton.ariaDisabled = null;
   }
-  return h("form", { onsubmit }, row(fields, submitButton, extraButtons), result);
+  return h("form", { onsubmit, oninput }, row(fields, submitButton, extraButtons), result);
 }
 
 /** Show a modal confirmation dialog. Resolve to true if the user confirms. */

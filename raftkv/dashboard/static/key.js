@@ -181,6 +181,9 @@ export function keyPanel(container, signal, key, folder) {
     if (item.mod_revision) content.focus();
   }
 
+  /** Show the result of a write, but keep what the user has typed while it was in progress. */
+  const renderUnlessEdited = (item) => (drafts.has(key) ? renderHistory : renderItem)(item);
+
   function renderHistory(item) {
     historyItem = item;
     setChildren(
@@ -345,12 +348,13 @@ export function keyPanel(container, signal, key, folder) {
         drafts.has(key) && h("strong", {}, " Your unsaved edit is discarded."),
       ];
       if (!(await confirmDialog(question, consequences))) return;
+      const discardedDraft = drafts.get(key);
       await runAndReport(result, async () => {
         try {
           const item = { mod_revision: baseItem.mod_revision, content_type: oldItem.content_type };
           const { revision } = await saveKey(key, item, toUint8Array(getBytesField(oldItem, "value")));
-          drafts.delete(key);
-          renderItem(await loadKey(key));
+          if (drafts.get(key) === discardedDraft) drafts.delete(key);
+          renderUnlessEdited(await loadKey(key));
           folder.refresh();
           return `Reverted, as revision ${revision}.`;
         } catch (error) {
@@ -386,7 +390,7 @@ export function keyPanel(container, signal, key, folder) {
       return;
     if (isInteger(bytes)) await changeCounter(key, "delete");
     else await write("DELETE", keyPath(key), { if_revision: mod_revision });
-    renderItem({ mod_revision: 0 });
+    renderUnlessEdited({ mod_revision: 0 });
     folder.refresh();
     return DELETED;
   }

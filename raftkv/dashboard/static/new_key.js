@@ -47,7 +47,7 @@ export function newKeyPanel(prefix, onCreated) {
   // This has no effect on a name that the user has typed.
   keyInput.defaultValue = decodeText(prefix) ?? "";
 
-  async function create({ key, value, file, ttl, type }) {
+  async function create({ key, value, file, ttl, type }, hasTypedMore) {
     const item = { mod_revision: 0, content_type: type.trim(), ttl };
     if (!file.name && !(await confirmIfInvalidJson(key, item, encodeUtf8(value)))) return;
     try {
@@ -62,7 +62,8 @@ export function newKeyPanel(prefix, onCreated) {
         `Not created: ${key} already exists. Choose another name, or open that key and edit it.`,
       );
     }
-    if (keyInput.value !== key || editor.value !== value)
+    // The fields may have moved to another form, if the user has left and come back.
+    if (hasTypedMore() || keyInput.value !== key || editor.value !== value)
       return `Created ${key}. What you have typed since isn't saved.`;
     Object.assign(draft, makeFields());
     onCreated(encodeUtf8(key));

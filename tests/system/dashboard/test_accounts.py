@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
-from playwright.sync_api import Page, expect
+from playwright.sync_api import Page, Route, expect
 
 from raftkv.testing import LocalCluster
 from tests.support.etcd.servers import GatewayClient
@@ -218,6 +218,34 @@ def test_edit_of_a_user_goes_on_after_another_tab_but_a_new_token_is_gone(
     expect_text(page, "Saved the user ada.")
     user = json.loads(root.send("/v1/users/ada", method="GET")[1])
     assert (user["roles"], user["limits"]["watches"]) == ([], 7)
+
+
+def test_text_typed_during_a_slow_save_stays(page: Page, root: GatewayClient) -> None:
+    def type_during_next_write(path: str, label: str, text: str) -> None:
+        def forward(route: Route) -> None:
+            if route.request.method != "GET":
+                page.get_by_label(label).fill(text)
+            route.continue_()
+
+        page.unroute_all()
+        page.route(f"**{path}*", forward)
+
+    root.send("/v1/users/ada", {"roles": []}, "PUT")
+    page.goto(f"{root.url}/ui#access")
+    sign_in(page, TOKEN)
+    click(page, "Edit user ada")
+    type_during_next_write("/v1/users/ada", "Watches", "7")
+    click(page, "Save user")
+    expect_text(page, "What you have typed since isn't saved yet.")
+    type_during_next_write("/v1/tokens", "For user", "bob")
+    click(page, "Save user")
+    expect_text(page, "New user")
+    assert json.loads(root.send("/v1/users/ada", method="GET")[1])["limits"]["watches"] == 7
+
+    page.get_by_label("For user").fill("ada")
+    click(page, "Create token")
+    expect_text(page, "Copy the token now")
+    expect(page.get_by_label("For user")).to_have_value("bob")
 
 
 def test_second_enter_creates_no_second_token(page: Page, root: GatewayClient) -> None:

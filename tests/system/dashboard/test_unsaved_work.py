@@ -61,6 +61,25 @@ def test_text_typed_during_a_slow_write_stays(page: Page, visited: Client) -> No
     expect(page.get_by_role("textbox", name="Value")).to_have_value("large")
 
 
+@pytest.mark.parametrize(
+    ("action", "message"), [("Revert to revision 1", "Reverted"), ("Delete", "Deleted.")]
+)
+def test_edit_begun_during_a_slow_revert_or_deletion_stays(
+    page: Page, visited: Client, action: str, message: str
+) -> None:
+    def forward(route: Route) -> None:
+        click(page, "Edit")
+        page.get_by_role("textbox", name="Value").fill("grey")
+        route.continue_()
+
+    start_edit(page, visited)
+    page.route("**/v1/kv/*if_revision=*", forward, times=1)
+    for name in ("Cancel", action, "Confirm"):
+        click(page, name)
+    expect_text(page, message)
+    expect(page.get_by_role("textbox", name="Value")).to_have_value("grey")
+
+
 def test_edit_goes_on_without_the_ttl_that_a_slow_write_removed(page: Page, visited: Client) -> None:
     visited.put("color", "red", ttl=3600)
     page.evaluate("location.hash = 'keys?key=color'")
