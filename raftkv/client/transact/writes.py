@@ -54,6 +54,11 @@ class KeyWrites(NamedTuple):
         return KeyWrites(self.key, (*self.writes[:-1], merged))
 
     @property
+    def size_bytes(self) -> int:
+        values = (write.put.value for write in self.writes if isinstance(write, BufferedPut))
+        return sum(len(encode_value(value)) for value in values)
+
+    @property
     def ends_with_delete(self) -> bool:
         return isinstance(self.writes[-1], Delete)
 

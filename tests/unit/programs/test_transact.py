@@ -2,6 +2,8 @@
 
 import asyncio
 from collections import Counter
+from contextlib import suppress
+from functools import partial
 from random import Random
 
 import pytest
@@ -110,5 +112,35 @@ def test_history_omits_keys_that_are_written_with_a_job() -> None:
         for key in ("transact", "put", "range/1", "tracked"):
             await client.get(key)
         assert [operation.action.key for operation in sim.history] == [b"tracked"]
+
+    run()
+
+
+@pytest.mark.slow
+def test_puts_without_reads_apply_once_and_keep_the_content_type() -> None:
+    @simulate(seeds=3, duration=6)
+    async def run(sim: Sim) -> None:
+        client = sim.client()
+        await client.put("old", "", content_type="text/csv")
+
+        async def put(key: str, name: str, call_id: float, transaction: AsyncTransaction) -> None:
+            transaction.increment(f"commits/{call_id}")
+            transaction.put(key, name)
+
+        async def write(client: AsyncClient, name: str) -> None:
+            for number in range(15):
+                key = "old" if number % 5 == 4 else f"new/{number}"
+                with suppress(RaftkvError):
+                    await client.transact(partial(put, key, name, sim.rng.random()), timeout=2)
+                await asyncio.sleep(0.3)
+
+        for name in "ab":
+            sim.process(name, write, name)
+
+        @sim.eventually
+        async def nothing_is_repeated() -> None:
+            assert {item.text async for item in client.scan("commits/")} == {"1"}
+            item = await client.get("old")
+            assert (item.text in {"a", "b"}, item.content_type) == (True, "text/csv")
 
     run()
