@@ -1,6 +1,6 @@
 """JSON encoding of etcd's messages, compatible with the JSON gateway of etcd 3.5.
 
-Bytes are base64, 64-bit integers are strings, zero values are omitted, and error messages imitate Go's.
+Bytes are base64, 64-bit integers are strings, and zero values are omitted.
 
 The decoder also accepts the notations that etcd 3.6 added: integers written as ``1.0`` or ``1e2``, and
 URL-safe or unpadded base64.
@@ -9,7 +9,6 @@ URL-safe or unpadded base64.
 import binascii
 import json
 import re
-import string
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from decimal import Decimal, InvalidOperation
@@ -35,26 +34,14 @@ Converter = Callable[[Any], Any]
 
 # Parsing more JSON values than this would delay other clients.
 _MAX_VALUES_PER_REQUEST = 50_000
-# Maximum length of the client's input that an error message repeats.
-_MAX_QUOTED_CHARS = 100
-_GO_INT_RANGES = {
-    "int64": range(-(1 << 63), 1 << 63),
-    "uint64": range(1 << 64),
-    "protoreflect.EnumNumber": range(-(1 << 31), 1 << 31),
-    "uint32": range(1 << 32),
-    "uint8": range(256),
+_INTEGER_RANGES = {
+    Field.TYPE_INT64: range(-(1 << 63), 1 << 63),
+    Field.TYPE_UINT64: range(1 << 64),
+    Field.TYPE_UINT32: range(1 << 32),
+    Field.TYPE_ENUM: range(-(1 << 31), 1 << 31),
 }
-_GO_INT_TYPES = {Field.TYPE_INT64: "int64", Field.TYPE_UINT64: "uint64", Field.TYPE_UINT32: "uint32"}
-_JSON_TYPE_NAMES = {str: "string", bool: "bool", list: "array", dict: "object"}
-_BASE64_ALPHABET = string.ascii_letters + string.digits + "+/"
-
-# Go's wording of each syntax error, keyed by the prefix of Python's message.
-_GO_SYNTAX_ERRORS = {
-    "Expecting value": "looking for beginning of value",
-    "Expecting property": "looking for beginning of object key string",
-    "Expecting ':'": "after object key",
-    "Expecting ','": "after object key:value pair",
-}
+_JSON_TYPE_NAMES = {str: "a string", bool: "true or false", list: "an array", dict: "an object"}
+_JSON_NUMBER_RE = re.compile(r"-?(0|[1-9][0-9]*)(\.[0-9]+)?([eE][-+]?[0-9]+)?")
 
 
 class _FloatLiteralText(str):
@@ -78,17 +65,15 @@ class JsonCodec:
             try:
                 document = msgspec.json.decode(data)
                 reject_repeated_fields(data)
-                return self.decode_parsed_json(descriptor, document)
+                return _json_to_message(descriptor, document)
             except ValueError:
                 # Fall back to the slower parser, which allows trailing text and preserves float literals.
                 text = data.decode("utf-8", "replace").strip() or "{}"
-                return self.decode_parsed_json(descriptor, _parse_first_json_value(text))
+                return _json_to_message(descriptor, _raw_decode(text)[0])
+        except json.JSONDecodeError as error:
+            raise ValueError(f"the request isn't valid JSON: {error}") from None
         except RecursionError:
-            raise ValueError("exceeded max depth") from None
-
-    def decode_parsed_json(self, descriptor: Descriptor, document: Any) -> Message:
-        """Convert already parsed JSON to a message."""
-        return get_message_class(descriptor)(**_json_to_fields(descriptor, document))
+            raise ValueError("the request is nested too deeply") from None
 
     def encode(self, descriptor: Descriptor, fields: Fields) -> bytes:
         return msgspec.json.encode(_fields_to_json(descriptor, fields))
@@ -210,7 +195,7 @@ def _make_field_encoder(field: Descriptor) -> Converter:
 def _wrap_converter_if_repeated(field: Descriptor, convert: Converter) -> Converter:
     if not field.is_repeated:
         return convert
-    return lambda values: [convert(value) for value in _expect_type(list, "[]json.RawMessage", values)]
+    return lambda values: [convert(value) for value in _expect_type(list, values)]
 
 
 # -- decoding ----------------------------------------------------------------------------------------------
@@ -221,34 +206,8 @@ def _estimate_value_count(data: bytes) -> int:
     return len(data) - len(data.translate(None, b",[{"))
 
 
-def _parse_first_json_value(text: str) -> Any:
-    """Parse the first JSON value in ``text``. A syntax error raises ValueError with Go's message."""
-    try:
-        return _raw_decode(text)[0]
-    except json.JSONDecodeError as error:
-        raise ValueError(_translate_syntax_error(text, error)) from None
-
-
-def _translate_syntax_error(text: str, error: json.JSONDecodeError) -> str:
-    """Return Go's message for the same syntax error. It is exact only for common errors."""
-    position, explanation = _locate_syntax_error(text, error)
-    if position >= len(text) or error.msg.startswith("Unterminated"):
-        return "unexpected EOF"
-    return f"invalid character {text[position]!r} {explanation}"
-
-
-def _locate_syntax_error(text: str, error: json.JSONDecodeError) -> tuple[int, str]:
-    """Return the position of the character that Go rejects, and Go's description of its context."""
-    if error.msg == "Expecting value":
-        # For a misspelled literal such as "trux", Python points at the "t", but Go at the "x".
-        for word in ("null", "true", "false"):
-            matched_length = max(size for size in range(len(word)) if text.startswith(word[:size], error.pos))
-            if matched_length:
-                return error.pos + matched_length, f"in literal {word} (expecting {word[matched_length]!r})"
-    for python_prefix, go_wording in _GO_SYNTAX_ERRORS.items():
-        if error.msg.startswith(python_prefix):
-            return error.pos, go_wording
-    return error.pos, "in string literal"
+def _json_to_message(descriptor: Descriptor, document: Any) -> Message:
+    return get_message_class(descriptor)(**_json_to_fields(descriptor, document))
 
 
 def _json_to_fields(descriptor: Descriptor, document: Any) -> Fields:
@@ -256,10 +215,13 @@ def _json_to_fields(descriptor: Descriptor, document: Any) -> Fields:
         return {}
     decoders = _get_field_decoders(descriptor)
     fields = {}
-    for name, value in _expect_type(dict, "map[string]json.RawMessage", document).items():
+    for name, value in _expect_type(dict, document).items():
         if value is not None and (decoder := decoders.get(name)):
             field_name, convert = decoder
-            fields[field_name] = convert(value)
+            try:
+                fields[field_name] = convert(value)
+            except ValueError as error:
+                raise ValueError(f"{name}: {error}") from None
     return fields
 
 
@@ -282,46 +244,30 @@ def _make_field_decoder(field: Descriptor) -> Converter:
         case Field.TYPE_ENUM:
             return partial(_decode_enum, field.enum_type)
         case Field.TYPE_BOOL:
-            return partial(_expect_type, bool, "bool")
+            return partial(_expect_type, bool)
         case Field.TYPE_STRING:
-            return partial(_expect_type, str, "string")
+            return partial(_expect_type, str)
         case _:
-            return partial(_decode_integer, _GO_INT_TYPES[field.type])
+            return partial(_decode_integer, _INTEGER_RANGES[field.type])
 
 
-def _expect_type(expected_type: type, go_type: str, value: Any) -> Any:
-    """Return ``value`` if it has ``expected_type``. ``go_type`` names that type in the error message."""
+def _expect_type(expected_type: type, value: Any) -> Any:
     if type(value) is not expected_type:
-        raise _type_mismatch_error(_JSON_TYPE_NAMES.get(type(value), "number"), go_type)
+        raise ValueError(f"expected {_JSON_TYPE_NAMES[expected_type]}")
     return value
 
 
-def _type_mismatch_error(json_type: str, go_type: str) -> ValueError:
-    return ValueError(
-        f"json: cannot unmarshal {json_type[:_MAX_QUOTED_CHARS]} into Go value of type {go_type}"
-    )
-
-
-def _decode_integer(go_type: str, value: Any) -> int:
-    """Decode an integer, given as a JSON number or as a string. It must be in the range of ``go_type``."""
-    if type(value) is str:
-        if not (text := value.strip()):
-            raise ValueError("unexpected end of JSON input")
-        value = _parse_first_json_value(text)
-        # Reject any text after the number.
-        if type(value) is int and text != str(value) and text != "-0":
-            raise ValueError(f"invalid character {text[len(str(value))]!r} after top-level value")
-        if type(value) is _FloatLiteralText and text != value:
-            raise ValueError(f"invalid character {text[len(value)]!r} after top-level value")
-    if type(value) is _FloatLiteralText:
-        value = _to_int_if_exact(value)
-    if type(value) is not int or value not in _GO_INT_RANGES[go_type]:
-        raise _type_mismatch_error(_JSON_TYPE_NAMES.get(type(value), f"number {value}"), go_type)
+def _decode_integer(allowed: range, value: Any) -> int:
+    """Decode an integer, given as a JSON number or as a string."""
+    if isinstance(value, str) and _JSON_NUMBER_RE.fullmatch(literal := value.strip()):
+        value = _to_int_if_exact(literal)
+    if type(value) is not int or value not in allowed:
+        raise ValueError(f"expected an integer from {allowed[0]} to {allowed[-1]}")
     return value
 
 
-def _to_int_if_exact(literal: _FloatLiteralText) -> int | _FloatLiteralText:
-    """Return ``literal`` as an int if it is a whole number of at most 20 digits, otherwise unchanged."""
+def _to_int_if_exact(literal: str) -> int | None:
+    """Return ``literal`` as an int if it is a whole number of at most 20 digits, otherwise None."""
     with suppress(InvalidOperation):
         number = Decimal(literal)
         if number.is_zero():
@@ -329,36 +275,31 @@ def _to_int_if_exact(literal: _FloatLiteralText) -> int | _FloatLiteralText:
         # ``adjusted`` is the exponent of the leading digit. No 64-bit integer has more than 20 digits.
         if 0 <= number.adjusted() < 20 and number == int(number):
             return int(number)
-    return literal
+    return None
 
 
 def _decode_enum(descriptor: Descriptor, value: Any) -> int:
     if type(value) is not str:
-        return _decode_integer("protoreflect.EnumNumber", value)
+        return _decode_integer(_INTEGER_RANGES[Field.TYPE_ENUM], value)
     # Search a list of the names, because protobuf's own lookup ignores anything after a NUL.
-    if not value.isascii() or value not in list(descriptor.values_by_name):
-        # Quoted twice, because Go quotes the raw JSON text, which has its own quotes.
-        quoted = json.dumps(json.dumps(value[:_MAX_QUOTED_CHARS]))
-        raise ValueError(f"unknown value {quoted} for enum {descriptor.full_name}")
+    if value not in (names := list(descriptor.values_by_name)):
+        raise ValueError(f"expected one of {', '.join(names)}")
     return int(descriptor.values_by_name[value].number)
 
 
 def _decode_bytes(value: Any) -> bytes:
     """Decode a bytes field, given as base64 or as a list of byte values."""
     if type(value) is list:
-        return bytes(_decode_integer("uint8", byte) for byte in value)
-    try:
-        return binascii.a2b_base64(_expect_type(str, "[]uint8", value), strict_mode=True)
-    except ValueError:
-        if type(value) is not str:
-            raise
-    # The string isn't strict base64. Like Go, ignore line breaks.
-    if "\n" in value or "\r" in value:
-        return _decode_bytes(value.replace("\n", "").replace("\r", ""))
+        return bytes(_decode_integer(range(256), byte) for byte in value)
+    text = _expect_type(str, value)
     with suppress(ValueError):
-        return binascii.a2b_base64(_to_standard_base64(value), strict_mode=True)
-    position = _find_base64_error_position(value)
-    raise ValueError(f"illegal base64 data at input byte {position}")
+        return binascii.a2b_base64(text, strict_mode=True)
+    # The string isn't strict base64. Like Go, ignore line breaks.
+    text = text.replace("\n", "").replace("\r", "")
+    try:
+        return binascii.a2b_base64(_to_standard_base64(text), strict_mode=True)
+    except ValueError as error:
+        raise ValueError(f"expected base64 ({error})") from None
 
 
 def _to_standard_base64(text: str) -> str:
@@ -368,18 +309,3 @@ def _to_standard_base64(text: str) -> str:
     if "=" not in text:
         text += "=" * (-len(text) % 4)
     return text
-
-
-def _find_base64_error_position(text: str) -> int:
-    """Return the position that Go reports: normally, that of the first character outside the alphabet."""
-    position = len(text) - len(text.lstrip(_BASE64_ALPHABET))
-    # Base64 consists of groups of four characters.
-    index_in_group = position % 4
-    group_start = position - index_in_group
-    if position == len(text):
-        # The last group is incomplete.
-        return group_start
-    if text[position] == "=" and index_in_group >= 2:
-        # Padding is allowed at this position, so report the end of its group.
-        return min(len(text), group_start + 4)
-    return position

@@ -34,7 +34,7 @@ def test_json_integers_in_decimal_or_exponent_form_are_parsed_exactly() -> None:
     + [("key", text) for text in ('"+_8="', '"Yg="', '"Y"')],
 )
 def test_invalid_json_integers_and_base64_are_rejected(name: str, written: str) -> None:
-    with pytest.raises(ValueError, match=r"unmarshal|invalid character|illegal base64"):
+    with pytest.raises(ValueError, match=f"^{name}: expected (an integer|base64)"):
         read(name, written)
 
 
