@@ -36,7 +36,6 @@ class CommandExecutor(Protocol):
         - ``ShardMoved`` or ``CrossShard`` unless the whole command targets one shard of this group;
         - ``WorkBudgetExceeded`` if it deletes too many keys for one request;
         - ``QuotaExceeded``, ``DiskFull`` or ``Overloaded`` if there is no capacity for its data;
-        - ``TooManyLeases`` if its keys with a TTL would use reserved leases during an upgrade;
         - ``IdempotencyKeyReused`` if ``idempotency_key`` belongs to another request;
         - the errors of ``NodeInterface.propose``, including state machine rejections (``rejections.py``).
         """

@@ -1,7 +1,7 @@
 """Admission control for writes: the limits that a node checks before it proposes a command.
 
-A write must fit the work budget, the lease limit (``lease_reserve.py``), the quota (unless it is exempt; see
-``quota_exemptions.py``) and the free disk space.
+A write must fit the work budget, the quota (unless it is exempt; see ``quota_exemptions.py``) and the free
+disk space.
 
 Because the local state may be stale, each check catches up with the log before it rejects a command. A retry
 that is recorded as applied passes all checks.
@@ -16,8 +16,8 @@ from raftkv.archive.buffer import CHANGE_OVERHEAD_BYTES
 from raftkv.base.text import format_size
 from raftkv.database.auth.permissions import KeyRangeSet
 from raftkv.database.executor import CommandExecutor
-from raftkv.database.lease_reserve import TtlLeaseLimiter
 from raftkv.database.quota_exemptions import QuotaExemptionPolicy, QuotaExemptWrite
+from raftkv.database.ttl_leases import TtlLeaseLimiter
 from raftkv.database.types import LEASE_OVERHEAD_BYTES, Quota
 from raftkv.errors import DiskFull, Overloaded, QuotaExceeded, WorkBudgetExceeded
 from raftkv.state_machine.commands import cost
@@ -80,7 +80,7 @@ class WriteAdmission:
         Returns None for most writes. A write that adds keys with a TTL, or is exempt from the quota, gets a
         reservation: enter it before the next ``await``, and hold it while the write is in flight.
 
-        Raises ``WorkBudgetExceeded``, ``TooManyLeases``, and the errors of ``ensure_capacity``.
+        Raises ``WorkBudgetExceeded``, and the errors of ``ensure_capacity``.
         """
         if isinstance(command, Put):
             adds_bytes = len(command.key) + len(command.value)
@@ -89,11 +89,8 @@ class WriteAdmission:
 
         # Each key with a TTL needs its own lease, which takes much more memory than a short key.
         limiter = self._ttl_lease_limiter
-        lease_bytes = 0
-        if new_lease_count := limiter.count_new_ttl_leases(command):
-            if not limiter.can_admit(new_lease_count, user):
-                new_lease_count = await self._recheck_lease_limit(command, deadline, idempotency_key, user)
-            lease_bytes = limiter.estimate_quota_bytes(new_lease_count)
+        new_lease_count = limiter.count_new_ttl_leases(command)
+        lease_bytes = limiter.estimate_quota_bytes(new_lease_count) if new_lease_count else 0
 
         # Check the quota and disk space. Some writes, such as a job's ack, may exceed the quota.
         policy = self._exemption_policy
@@ -257,21 +254,6 @@ class WriteAdmission:
         exemption = self._exemption_policy.track_pending(exempt_write) if exempt_write else nullcontext()
         with exemption, self._ttl_lease_limiter.track_pending_leases(new_lease_count):
             yield
-
-    async def _recheck_lease_limit(
-        self, command: RequestCommand, deadline: float, idempotency_key: str | None, user: str
-    ) -> int:
-        """Catch up with the log, in case leases have expired, and check the lease limit again.
-
-        Returns the number of leases that ``command`` adds. Raises ``TooManyLeases``.
-        """
-        await self._executor.node_interface.read_barrier(deadline)
-        if self._executor.has_applied(idempotency_key, user):
-            return 0
-        new_lease_count = self._ttl_lease_limiter.count_new_ttl_leases(command)
-        if new_lease_count and not self._ttl_lease_limiter.can_admit(new_lease_count, user):
-            raise self._ttl_lease_limiter.make_limit_error(user)
-        return new_lease_count
 
     def _fits_with_leases(self, adds_bytes: int, new_lease_count: int) -> bool:
         lease_bytes = self._ttl_lease_limiter.estimate_quota_bytes(new_lease_count)

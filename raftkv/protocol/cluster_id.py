@@ -28,10 +28,7 @@ SNAPSHOT_GROUP_HEADER = "Raftkv-Snapshot-Group"
 """In a snapshot response that covers only one group of a sharded store: the name of that group."""
 
 SNAPSHOT_HISTORY_HEADER = "Raftkv-Snapshot-History"
-"""In a snapshot request: ``false`` leaves out the history, which has deleted and replaced values.
-
-It isn't a query parameter, because nodes of 0.9.0 would reject that. They ignore the header.
-"""
+"""In a snapshot request: ``false`` leaves out the history, which has deleted and replaced values."""
 
 BACKUP_ID_HEADER = "Raftkv-Backup-Id"
 """In a request for the log: identifies a continuous backup, so that nodes can wait for each of several.

@@ -8,9 +8,8 @@ from typing import Any, BinaryIO
 import click
 
 from raftkv import BadRequest, Client, ResultsNotKept
-from raftkv.base.json_fields import RepeatedFieldError, reject_repeated_fields
 from raftkv.cli.options import idempotency_key_option, pass_write_client, replicated_option
-from raftkv.cli.output import CliError, ExitCode, escape_bytes, print_json, print_message
+from raftkv.cli.output import ExitCode, escape_bytes, print_json, print_message
 from raftkv.cli.text_input import MAX_REQUEST_BYTES, explain_syntax_error, read_text
 from raftkv.client.encoding import decode_bytes_field
 from raftkv.client.results import Result
@@ -130,11 +129,6 @@ def _submit_request_from_file(
     they were too large to store, the ``results`` field is None.
     """
     body = read_text(file, MAX_FILE_BYTES).encode()
-    try:
-        # Nodes check this, too, but not those of earlier releases.
-        reject_repeated_fields(body)
-    except RepeatedFieldError as error:
-        raise CliError(f"nothing was changed: {error}") from None
     try:
         return send_request(body, **options).document
     except BadRequest as rejection:

@@ -93,7 +93,7 @@ class GroupKeyStatesPage(Struct):
     deletions_complete_since_ms: int = field(default=0, name="since_ms")
     # By how much the clocks were set back since each key's deletion, for the keys where they were.
     rewinds_since_deletion_ms: dict[bytes, int] = field(default_factory=dict, name="rewinds")
-    # The changes that ``changes_per_key`` asks for. None if it is 0, or if the group runs 0.9.0.
+    # The changes that ``changes_per_key`` asks for. None if it is 0.
     changes_by_key: ChangesByKey | None = field(default=None, name="changes")
 
 

@@ -10,7 +10,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import lru_cache
-from typing import Any, Concatenate, NamedTuple, Protocol, cast
+from typing import Any, Concatenate, Literal, NamedTuple, Protocol, cast
 
 import msgpack
 
@@ -24,7 +24,6 @@ from raftkv.database.types import GroupRpcChannel
 from raftkv.database.write_admission import WriteAdmission
 from raftkv.errors import BadRequest, InvalidMoveStep, NoQuorum, UpgradeUnfinished
 from raftkv.state_machine.commands.commands import ShardingCommand, decode_sharding_step, encode
-from raftkv.state_machine.commands.feature_levels import OLDEST_LEVEL
 from raftkv.state_machine.commands.operations import Compare, CompareOperator, CompareTarget, Delete, Put, Txn
 from raftkv.state_machine.commands.steps import FenceGroup, FreezeShard, ImportShardChunk
 from raftkv.state_machine.engine.machine import KvMachine
@@ -77,10 +76,7 @@ class GroupStateResponse(NamedTuple):
         )
 
 
-_FreezeResult = (
-    tuple[copying.ShardRowChunk, copying.ShardMetadataPage]
-    | tuple[copying.ShardRowChunk, copying.ShardMetadataPage, copying.ShardResultPage]
-)
+_FreezeResult = tuple[copying.ShardRowChunk, copying.ShardMetadataPage, copying.ShardResultPage]
 
 TableUpdater = Callable[[Callable[[ShardOwnerTable], ShardOwnerTable], float], Awaitable[ShardOwnerTable]]
 """``(change, deadline)``: apply ``change`` to the home cluster's current table, and return the result."""
@@ -215,23 +211,22 @@ class GroupRpcHandler:
     # -- shard moves: see ``state_machine.engine.sharding.copying`` ----------------------------------------
 
     async def get_feature_level(self, *, deadline: float) -> int:
-        """Return the group's feature level. Nodes that only support ``OLDEST_LEVEL`` lack this method."""
+        """Return the group's feature level."""
         return self._machine.feature_level
 
     def _check_target_level(self, target_level: int) -> None:
         """Raise ``UpgradeUnfinished`` if a move's target may be unable to read or continue this group's data.
 
-        The source checks this itself, because its level can rise during a move, and because a mover that
-        only supports ``OLDEST_LEVEL`` doesn't compare levels. Such a mover passes no ``target_level``.
+        The source checks this itself, because its level can rise during a move.
         """
         if target_level < self._machine.feature_level:
             raise UpgradeUnfinished(
                 f"the shard's group has reached feature level {self._machine.feature_level}: upgrade all "
-                "members of the home cluster and of the target group. The move then continues"
+                "members of the target group. The move then continues"
             )
 
     async def read_rows(
-        self, shards: Sequence[int], after: bytes, target_level: int = OLDEST_LEVEL, /, *, deadline: float
+        self, shards: Sequence[int], after: bytes, target_level: int, /, *, deadline: float
     ) -> copying.ShardRowChunk:
         """Return the next chunk of the shards' keys, values and metadata, from the cursor ``after``."""
         self._check_target_level(target_level)
@@ -260,7 +255,7 @@ class GroupRpcHandler:
     async def read_results(
         self, shards: Sequence[int], after: copying.ResultCursor, are_frozen: bool, /, *, deadline: float
     ) -> copying.ShardResultPage:
-        """Return the next page of the shards' idempotency keys. Needs ``IDEMPOTENCY_CAPACITY_LEVEL``."""
+        """Return the next page of the shards' idempotency keys."""
         return copying.read_result_page(self._machine, shards, after, are_frozen=are_frozen)
 
     async def freeze_shards(
@@ -269,16 +264,16 @@ class GroupRpcHandler:
         shard_epochs: Sequence[tuple[int, int]],
         since: Sequence[int],
         copy_started_at_ms: int,
-        level_and_cursor: tuple[int, copying.ResultCursor | None] = (OLDEST_LEVEL, None),
+        level_and_cursor: tuple[int, copying.ResultCursor],
         /,
         *,
         deadline: float,
     ) -> _FreezeResult:
         """Stop serving the shards in ``shard_epochs``, a list of (shard, sequence number of its move).
 
-        To save round trips, return the first results of ``read_changes`` (from the cursor ``since``) and of
-        ``read_shard_metadata``. ``level_and_cursor`` has the target's feature level and, optionally, a cursor
-        for which a page of ``read_results`` is returned, in place of the metadata's idempotency keys.
+        To save round trips, return the first results of ``read_changes`` (from the cursor ``since``),
+        ``read_shard_metadata`` and ``read_results``. ``level_and_cursor`` has the target's feature level,
+        and the cursor for ``read_results``.
 
         Raises ``InvalidMoveStep`` if another group might be serving one of the shards.
         """
@@ -292,11 +287,9 @@ class GroupRpcHandler:
         shards = frozenset(shard for shard, _ in shard_epochs)
         # This raises if a shard isn't frozen, so the steps' results need no check.
         metadata = await self.read_shard_metadata(
-            shard_epochs, copy_started_at_ms, (), target_level, result_cursor is None, deadline=deadline
+            shard_epochs, copy_started_at_ms, (), target_level, False, deadline=deadline
         )
         changes = copying.read_changed_rows(self._machine, shards, since)
-        if result_cursor is None:
-            return changes, metadata
         results = copying.read_result_page(self._machine, sorted(shards), result_cursor, are_frozen=True)
         return changes, metadata, results
 
@@ -305,21 +298,19 @@ class GroupRpcHandler:
         shard_epochs: Sequence[tuple[int, int]],
         copy_started_at_ms: int,
         after: Sequence[Any],
-        target_level: int = OLDEST_LEVEL,
-        with_results: bool = True,
+        target_level: int,
+        _with_results: Literal[False],
         /,
         *,
         deadline: float,
     ) -> copying.ShardMetadataPage:
-        """Return the next page of the frozen shards' metadata, such as leases and idempotency keys.
+        """Return the next page of the frozen shards' metadata: their leases and client sessions.
 
         ``copy_started_at_ms`` is this group's cluster time when the first rows were read, and ``after`` is
-        the previous page's cursor. A mover that calls ``read_results`` passes False as ``with_results``.
+        the previous page's cursor. Without ``_with_results``, nodes of 0.10.0 would add the idempotency keys.
         """
         self._check_target_level(target_level)
-        return copying.read_metadata_page(
-            self._machine, dict(shard_epochs), copy_started_at_ms, after, with_results
-        )
+        return copying.read_metadata_page(self._machine, dict(shard_epochs), copy_started_at_ms, after)
 
     async def list_leftover_keys(
         self, shards: Sequence[int], after: bytes, /, *, deadline: float
@@ -527,8 +518,12 @@ def _decode_pins_result(result: Any) -> dict[int, ShardPinSummary]:
 
 
 def _decode_freeze_result(result: Any) -> _FreezeResult:
-    pages = copying.ShardRowChunk._make(result[0]), copying.ShardMetadataPage._make(result[1])
-    return pages if len(result) == len(pages) else (*pages, copying.ShardResultPage._make(result[2]))
+    changes, metadata, results = result
+    return (
+        copying.ShardRowChunk._make(changes),
+        copying.ShardMetadataPage._make(metadata),
+        copying.ShardResultPage._make(results),
+    )
 
 
 class GroupClient:

@@ -177,8 +177,6 @@ def test_config_table_overrides_other_spelling_at_top_level(tmp_path: Path) -> N
 @pytest.mark.parametrize(
     ("arguments", "text"),
     [
-        (["txn", "-"], '{"if": [{"key": "a", "value": "1"}], "if": [], "then": []}'),
-        (["batch", "-"], '{"ops": [{"delete": {"key": "a"}, "delete": {"key": "b"}}]}'),
         (["service", "register", "web", "a:80", "--meta", '{"zone": "a", "zone": "b"}'], ""),
         (["verify", "-"], '{"client": 1, "client": 2}'),
     ],

@@ -12,17 +12,20 @@ from raftkv.state_machine.engine.sharding.copying import ShardMetadataPage, Shar
 from raftkv.state_machine.engine.sharding.state import GroupMembershipStatus
 from tests.support.database.sharded import ShardedStore
 
-# The methods of release 0.1.0, each with its arguments in the order in which they are sent.
+# The methods of release 0.10.0, each with its arguments in the order in which they are sent.
 RELEASED_METHODS = {
     "state": "",
     "table": "",
     "is_empty": "",
     "steps": "home_cluster_id encoded_steps",
     "pinned": "shards",
-    "rows": "shards after",
+    "pins": "",
+    "level": "",
+    "rows": "shards after target_level",
+    "results": "shards after are_frozen",
     "changes": "shards since",
-    "freeze": "home_cluster_id shard_epochs since copy_started_at_ms",
-    "rest": "shard_epochs copy_started_at_ms after",
+    "freeze": "home_cluster_id shard_epochs since copy_started_at_ms level_and_cursor",
+    "rest": "shard_epochs copy_started_at_ms after target_level _with_results",
     "left": "shards after",
     "accounts": "",
     "accounts_version": "",

@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 
 from raftkv.database.sharding.shard_admin import HOME_GROUP_NAME
-from raftkv.errors import BadRequest, UpgradeUnfinished
+from raftkv.errors import UpgradeUnfinished
 from raftkv.state_machine.commands.commands import BatchCommand
 from raftkv.state_machine.commands.feature_levels import FEATURE_LEVEL, OLDEST_LEVEL
 from raftkv.state_machine.commands.operations import Increment
@@ -14,6 +14,7 @@ from raftkv.state_machine.idempotency.keys import RETENTION_MS
 from tests.support.database.sharded import KEY, SHARD, ShardedStore, intercept_rpc, move_shard
 
 COUNT = Increment(KEY, 1)
+LAST_LEVEL = FEATURE_LEVEL - 1
 
 
 async def make_store(source_level: int = FEATURE_LEVEL, target_level: int = FEATURE_LEVEL) -> ShardedStore:
@@ -30,8 +31,8 @@ async def request_move(store: ShardedStore) -> None:
     await store.admins[HOME_GROUP_NAME].move_shard(SHARD, "g2", store.deadline)
 
 
-@pytest.mark.parametrize("source_level", [OLDEST_LEVEL, FEATURE_LEVEL])
-@pytest.mark.parametrize("target_level", [OLDEST_LEVEL, FEATURE_LEVEL])
+@pytest.mark.parametrize("source_level", [LAST_LEVEL, FEATURE_LEVEL])
+@pytest.mark.parametrize("target_level", [LAST_LEVEL, FEATURE_LEVEL])
 async def test_shard_moves_unless_target_has_lower_level(source_level: int, target_level: int) -> None:
     store = await make_store(source_level, target_level)
     await request_move(store)
@@ -46,16 +47,16 @@ async def test_shard_moves_unless_target_has_lower_level(source_level: int, targ
     assert (await store.get(KEY)).value == b"1"
 
 
-async def test_node_that_does_not_know_levels_counts_as_oldest() -> None:
-    store = await make_store()
-
-    async def reject() -> None:
-        raise BadRequest("unknown method 'level'")
-
-    intercept_rpc(store, "g2", "level", reject)
+async def test_move_waits_until_source_has_left_first_level() -> None:
+    store = await make_store(source_level=OLDEST_LEVEL)
     await request_move(store)
+    with pytest.raises(UpgradeUnfinished, match="g1 still has feature level 1: start or remove"):
+        await store.settle()
+    assert (await store.execute(COUNT)).value == 2
+    store.services[HOME_GROUP_NAME].machine.feature_level = FEATURE_LEVEL
     await store.settle()
-    assert store.owners(SHARD) == [HOME_GROUP_NAME]
+    assert store.owners(SHARD) == ["g2"]
+    assert (await store.execute(COUNT, idempotency_key="first")).value == 1
 
 
 @pytest.mark.parametrize("method", ["rows", "freeze", "rest"])
@@ -63,8 +64,10 @@ async def test_move_is_aborted_if_level_of_source_rises_meanwhile(
     method: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(copying, "_PAGE_BYTES", 1)
-    store = await make_store(OLDEST_LEVEL, OLDEST_LEVEL)
-    await store.execute(COUNT, idempotency_key="second")
+    store = await make_store(LAST_LEVEL, LAST_LEVEL)
+    # The metadata has a page for each client session.
+    for client in "ab":
+        await store.execute(COUNT, idempotency_key=f"client:{client * 32}:1:1")
 
     async def raise_level(*_: Any) -> None:
         store.services[HOME_GROUP_NAME].machine.feature_level = FEATURE_LEVEL
@@ -75,7 +78,7 @@ async def test_move_is_aborted_if_level_of_source_rises_meanwhile(
         await store.settle()
     await store.settle()
     assert store.owners(SHARD) == [HOME_GROUP_NAME]
-    assert (await store.execute(COUNT)).value == 3
+    assert (await store.execute(COUNT)).value == 4
 
 
 async def test_only_recent_idempotency_keys_are_copied_during_freeze(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -15,6 +15,7 @@ from raftkv.consensus.types import EntryKind, Index
 from raftkv.protocol.ring import shard_of_key
 from raftkv.server.bootstrap import restoring
 from raftkv.server.bootstrap.startup import load_startup_state
+from raftkv.state_machine.commands.feature_levels import FEATURE_LEVEL
 from raftkv.state_machine.engine.custom_chunks import CustomStateDecoder
 from raftkv.state_machine.engine.etcd.state import ImportPhase
 from raftkv.state_machine.engine.machine import KvMachine
@@ -155,6 +156,8 @@ async def test_interrupted_shard_move_of_each_release_finishes(store: Path, tmp_
         machine = load_machine(directory)
         assert machine.shards.local_shards[shard].stage == stage
         cluster_id = read_identity(OsFileSystem(), directory).cluster_id
+        # A leader raises the level once all members have started.
+        machine.feature_level = FEATURE_LEVEL
         groups.start(name, FakeService(machine=machine, cluster_id=cluster_id, time_ms=machine.time_ms))
     (url,) = groups.table.groups["g2"].urls
     groups.start(url, groups.stop("g2"))

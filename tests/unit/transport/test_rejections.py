@@ -14,7 +14,7 @@ from raftkv.transport.hello import LINK_PATH, CloseCode, find_hello_rejection
 from raftkv.transport.limits import LinkLimits
 from raftkv.transport.wire.codec import encode_envelopes
 from raftkv.transport.wire.control_frames import encode_hello, encode_status
-from raftkv.transport.wire.frames import WireError
+from raftkv.transport.wire.frames import OLDEST_VERSION, PROTOCOL_VERSION, WireError
 from tests.support.logs import capture_logs
 from tests.support.scale import examples
 from tests.support.transport.nodes import (
@@ -35,9 +35,9 @@ from tools.harness.waiting import DEADLINE_S, until
 
 REJECTIONS: list[tuple[dict[str, Any], CloseCode, str]] = [
     (
-        {"version": 12, "max_version": 13},
+        {"version": 13, "max_version": 14},
         CloseCode.INCOMPATIBLE_VERSION,
-        "n1 supports protocol 11, n2 12-13: upgrade n1, one release at a time",
+        "n1 supports protocol 12, n2 13-14: upgrade n1, one release at a time",
     ),
     ({"cluster_id": "c2"}, CloseCode.WRONG_CLUSTER, "n1 belongs to cluster c1, not c2"),
     (
@@ -79,13 +79,29 @@ async def test_protocol_6_hello_is_rejected_with_upgrade_advice() -> None:
         b"\xa6groups\x91\x00\xaaclient_url\xadhttp://a:8001\xabmax_version\x06\xacpeer_address\xa6a:9001"
         b"\xa5moved\xc2\xa9directory\xa2d1\xa4runs\x91\x92\x07\xa1x\xaalast_index\x09"
     )
-    reason = "n1 supports protocol 11, n2 6: upgrade n2, one release at a time"
+    reason = "n1 supports protocol 12, n2 6: upgrade n2, one release at a time"
     one = RecordingPeer("n1", {"n2": UNREACHABLE_ADDRESS})
     with capture_logs() as lines:
         async with running_peers(one), raw_link(one) as socket:
             await socket.send_bytes(older)
             assert await receive_close(socket) == (CloseCode.INCOMPATIBLE_VERSION, reason)
     assert [line["reason"] for line in lines if line["event"] == "Rejected connection"] == [reason]
+
+
+@pytest.mark.parametrize(
+    ("oldest", "newest", "reason"),
+    [
+        pytest.param(
+            10, 10, "n1 supports protocol 11-12, n2 10: upgrade n2, one release at a time", id="0.9.0"
+        ),
+        pytest.param(10, 11, None, id="0.10.0"),
+        pytest.param(12, 13, None, id="next release"),
+    ],
+)
+def test_only_adjacent_releases_are_accepted(oldest: int, newest: int, reason: str | None) -> None:
+    local = make_identity("n1", version=OLDEST_VERSION, max_version=PROTOCOL_VERSION)
+    rejection = find_hello_rejection(make_hello(version=oldest, max_version=newest), local, (NodeId("n2"),))
+    assert (rejection and rejection.encoded_reason.decode()) == reason
 
 
 def test_valid_hello_is_accepted() -> None:

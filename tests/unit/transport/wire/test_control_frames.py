@@ -48,7 +48,7 @@ def test_hello_encodes_to_and_decodes_from_golden_bytes() -> None:
     )
     assert encode_hello(hello) == golden
     assert decode_hello(golden) == hello
-    # Protocol version 10 has one more field.
+    # Unknown keys are ignored.
     assert decode_hello(b"\x92\x00\x8c" + golden[3:] + b"\xa5moved\xc3") == hello
 
 
