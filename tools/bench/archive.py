@@ -63,7 +63,7 @@ async def compare_puts(options: argparse.Namespace) -> tuple[str, list[str]]:
         for _ in range(options.repetitions):
             for url, samples in zip(urls, rates, strict=True):
                 request = ("raftkv", "put", str(KEYS), str(VALUE_BYTES))
-                samples.append((await run_wrk([url], request, CONNECTIONS, options.seconds)).per_second)
+                samples.append((await run_wrk(url, request, CONNECTIONS, options.seconds)).per_second)
     rate, baseline = map(statistics.median, rates)
     table = (
         "| PUTs/s with the archive | without | ratio |\n|---:|---:|---:|\n"

@@ -17,11 +17,10 @@ import aiohttp
 
 from tools.bench.common.document import BENCHMARKS, describe_environment, omit_columns, write_section
 from tools.bench.common.harness import RunError, echo, make_parser, run_main, running_cluster
-from tools.bench.common.open_loop import percentile
+from tools.bench.common.percentile import percentile
 from tools.bench.common.preload import write_keys
 from tools.bench.common.process_stats import load_average
-from tools.bench.common.wrk import LoadResult, require_tools
-from tools.bench.throughput.bench import run_load
+from tools.bench.common.wrk import LoadResult, require_tools, run_wrk
 from tools.harness.cluster import HarnessNode
 
 LOAD_POLL_S = 5.0
@@ -77,9 +76,11 @@ async def measure(
         for level in levels:
             for connections in options.connections:
                 node = leader if level.on_leader else follower
-                run_options = argparse.Namespace(**{**vars(options), "connections": connections})
                 query = level.query.format(revision=revision)
-                run = await run_load(node.url, "get", run_options, nodes, query)
+                request = ("raftkv", "get", str(options.keys), str(options.value_bytes), query)
+                run = await run_wrk(
+                    node.url, request, connections, options.seconds, threads=options.threads, nodes=nodes
+                )
                 if run.failed:
                     raise RunError(f"{run.failed} reads failed at level {level.name}: {run.errors}")
                 results[level][connections].append(run)

@@ -92,12 +92,11 @@ def read_thread_cpu_seconds(pid: int) -> dict[int, float]:
 async def profile(cluster: Cluster, operation: str, seconds: int, directory: Path) -> CpuProfile:
     leader = await cluster.leader()
     nodes = [leader, *cluster.others(leader)]
-    urls = [leader.url]
     request = ("raftkv", operation, str(KEYS), str(VALUE_BYTES))
-    await run_wrk(urls, request, CONNECTIONS, WARM_UP_S)
+    await run_wrk(leader.url, request, CONNECTIONS, WARM_UP_S)
     # Measure CPU time without py-spy, which pauses the process for each sample.
     before = [read_thread_cpu_seconds(node.pid) for node in nodes]
-    run = await run_wrk(urls, request, CONNECTIONS, seconds)
+    run = await run_wrk(leader.url, request, CONNECTIONS, seconds)
     used = [
         {
             thread: cpu_s - earlier.get(thread, 0.0)
@@ -107,7 +106,7 @@ async def profile(cluster: Cluster, operation: str, seconds: int, directory: Pat
     ]
     if run.failed:
         raise RunError(f"{run.failed} requests failed")
-    load = asyncio.create_task(run_wrk(urls, request, CONNECTIONS, seconds + 1))
+    load = asyncio.create_task(run_wrk(leader.url, request, CONNECTIONS, seconds + 1))
     shares = compute_shares(await sample_stacks(leader, seconds, directory / f"{operation}.raw"))
     await load
     to_us = 1e6 / (run.per_second * seconds)

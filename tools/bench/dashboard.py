@@ -112,7 +112,7 @@ async def measure_put_ratio(cluster: LocalCluster, leader: str) -> float:
     async def measure_throughput(pages: int) -> float:
         async with asyncio.TaskGroup() as group:
             polls = [group.create_task(poll(node.url)) for node in cluster.nodes * pages]
-            run = await run_wrk([leader], ("raftkv", "put", "10000", "64"), 64, 2)
+            run = await run_wrk(leader, ("raftkv", "put", "10000", "64"), 64, 2)
             for task in polls:
                 task.cancel()
         return run.per_second

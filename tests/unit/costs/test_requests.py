@@ -1,7 +1,6 @@
 """Tests that no request blocks a node's event loop for long, whatever the store contains.
 
 Work is measured in function calls, to be independent of the machine: each scanned row costs at least one.
-``scripts/bench costly-requests`` measures the same requests in ms, with a million keys.
 """
 
 import sys
@@ -95,7 +94,7 @@ def test_expensive_requests_do_bounded_work_per_event_loop_callback(node: RestNo
         assert client.request("POST", "/v3/kv/range", [], b'{"key": "YQ=="}').status == 200
         for name, method, path, body, status in [
             *generate_rest_requests(SIZES, node.store.revision),
-            *generate_etcd_requests(SIZES, "json"),
+            *generate_etcd_requests(SIZES),
         ]:
             peak = PeakCallbackCost()
             with peak.counting(loop):

@@ -34,7 +34,7 @@ async def write_keys(kind: str, url: str, keys: int, value_bytes: int) -> None:
 
 def _build_batch_request(kind: str, numbers: Iterable[int], value: bytes) -> tuple[str, str]:
     """Return the path and body of a request that writes these keys."""
-    keys = [format_key(number) for number in numbers]
+    keys = [_format_key(number) for number in numbers]
     if kind == "raftkv":
         text = value.decode()
         return "/v1/batch", json.dumps({"ops": [{"put": {"key": key, "value": text}} for key in keys]})
@@ -43,6 +43,6 @@ def _build_batch_request(kind: str, numbers: Iterable[int], value: bytes) -> tup
     return "/v3/kv/txn", json.dumps({"success": puts})
 
 
-def format_key(number: int) -> str:
+def _format_key(number: int) -> str:
     """Format a key in the same way as requests.lua."""
     return f"key{number:05}"

@@ -1,28 +1,14 @@
 -- Requests for wrk, to raftkv or to etcd's JSON gateway, with random keys.
---   STORE_ADDRESSES=HOST:PORT,... wrk ... -s requests.lua URL -- STORE OPERATION KEYS VALUE_BYTES [QUERY]
--- Thread i connects to address i (default: URL). The last line printed is the result as JSON, with latencies in
--- microseconds. QUERY is added to raftkv's GET requests. With STORE_OWNERS=1312..., a digit for each key, a thread uses
--- only the keys of its address. STORE_TOKEN is sent with raftkv's PUT requests.
+--   wrk ... -s requests.lua URL -- STORE OPERATION KEYS VALUE_BYTES [QUERY]
+-- QUERY is added to raftkv's GET requests. The last line printed is the result as JSON, with latencies in microseconds.
 
 local ALPHABET = "ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/"
 
-place = 1 -- of the thread's address
 local threads = 0
-local addresses = {}
 
 function setup(thread)
   threads = threads + 1
   thread:set("number", threads)
-  if #addresses == 0 then
-    for host, port in string.gmatch(os.getenv("STORE_ADDRESSES") or "", "([^:,]+):(%d+)") do
-      table.insert(addresses, wrk.lookup(host, port)[1])
-    end
-  end
-  if #addresses > 0 then
-    local place = (threads - 1) % #addresses + 1
-    thread:set("place", place)
-    thread.addr = addresses[place]
-  end
 end
 
 local function base64(text)
@@ -85,29 +71,19 @@ function init(args)
   encoded = {}
   json = {["Content-Type"] = "application/json"}
   octets = {["Content-Type"] = "application/octet-stream"}
-  local token = os.getenv("STORE_TOKEN") or ""
-  if token ~= "" then octets["Authorization"] = "Bearer " .. token end
   math.randomseed(number * 7919)
-  local owners = os.getenv("STORE_OWNERS") or ""
-  if owners ~= "" then
-    numbers = {}
-    for n = 0, keys - 1 do
-      if owners:sub(n + 1, n + 1) == tostring(place) then table.insert(numbers, n) end
-    end
-  end
   make = store[operation]
 end
 
 function request()
-  if numbers then return make(numbers[math.random(#numbers)]) end
   return make(math.random(0, keys - 1))
 end
 
 -- wrk counts responses with a status above 399 as errors.
 function done(summary, latency, requests)
   io.write(string.format(
-    '{"requests": %d, "duration_us": %d, "p50_us": %d, "p99_us": %d, "max_us": %d, ' ..
+    '{"requests": %d, "duration_us": %d, "p50_us": %d, "p99_us": %d, ' ..
     '"refused": %d, "connect": %d, "read": %d, "write": %d, "timeout": %d}\n',
-    summary.requests, summary.duration, latency:percentile(50), latency:percentile(99), latency.max,
+    summary.requests, summary.duration, latency:percentile(50), latency:percentile(99),
     summary.errors.status, summary.errors.connect, summary.errors.read, summary.errors.write, summary.errors.timeout))
 end

@@ -24,39 +24,32 @@ class LoadResult:
     p50_ms: float
     p99_ms: float
     failed: int  # requests with an error response, or without a response
-    max_ms: float = 0.0
     errors: str = ""  # counts by kind
     cpu_s: Mapping[str, float] = field(default_factory=dict)  # by node, where known
 
 
 async def run_wrk(
-    urls: Sequence[str],
+    url: str,
     request: Sequence[str],
     connections: int,
     seconds: int,
     *,
-    threads: int = 0,
+    threads: int = 1,
     nodes: Sequence[HarnessNode] = (),
-    owners: str = "",
 ) -> LoadResult:
     """Generate load with wrk. Raises RunError if wrk fails.
 
     Args:
-        urls: Where to send the requests.
+        url: Where to send the requests.
         request: Arguments for requests.lua.
         connections: Total number of connections.
         seconds: Duration of the run.
-        threads: Number of wrk threads. By default, one per URL.
+        threads: Number of wrk threads.
         nodes: Nodes whose CPU time is measured.
-        owners: One digit per key: the 1-based index of its URL. By default, any key goes to any URL.
     """
-    threads = threads or min(len(urls), connections)
     command = ["wrk", f"-t{threads}", f"-c{connections}", f"-d{seconds}s", "--timeout", "10s"]
-    addresses = ",".join(url.partition("://")[2] for url in urls) if len(urls) > 1 else ""
     meter = CpuMeter(nodes)
-    output = await capture_output(
-        [*command, "-s", str(SCRIPT), urls[0], "--", *request], STORE_ADDRESSES=addresses, STORE_OWNERS=owners
-    )
+    output = await capture_output([*command, "-s", str(SCRIPT), url, "--", *request])
     cpu_s = meter.used_s()
     lines = [line for line in output.splitlines() if line.startswith('{"requests"')]
     if not lines:
@@ -67,7 +60,6 @@ async def run_wrk(
         p50_ms=result["p50_us"] / 1e3,
         p99_ms=result["p99_us"] / 1e3,
         failed=sum(result[kind] for kind in ERROR_KINDS),
-        max_ms=result["max_us"] / 1e3,
         errors=", ".join(f"{kind} {result[kind]}" for kind in ERROR_KINDS if result[kind]),
         cpu_s=cpu_s,
     )

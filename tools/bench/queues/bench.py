@@ -26,7 +26,7 @@ import raftkv
 from raftkv.testing import LocalCluster
 from tools.bench.common.document import describe_environment, format_measurement, write_section
 from tools.bench.common.harness import echo, make_parser, make_temp_directory, report_verdict, run_main
-from tools.bench.common.open_loop import percentile
+from tools.bench.common.percentile import percentile
 from tools.bench.queues.libraries import (
     SYNC_EACH_WRITE,
     CeleryAdapter,

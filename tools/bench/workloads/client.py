@@ -15,7 +15,7 @@ from typing import Any
 
 import grpc
 
-from tools.bench.common.open_loop import percentile
+from tools.bench.common.percentile import percentile
 from tools.bench.common.secured import create_user_token
 from tools.bench.common.wrk import capture_output
 from tools.bench.workloads import backlog_program, client_program, scan_program

@@ -34,7 +34,7 @@ async def measure_throughput(
         store.loaded_keys = KEYS
     request = (kind, operation, str(KEYS), str(VALUE_BYTES))
     node = store.cluster.others(store.leader)[0] if at_follower else store.leader
-    run = await run_wrk([node.url], request, connections, store.options.seconds)
+    run = await run_wrk(node.url, request, connections, store.options.seconds)
     assert not run.failed, f"requests have failed: {run.errors}"
     return run.per_second
 

@@ -1,1 +1,0 @@
-"""Throughput and latency of bare PUT and GET requests."""
