@@ -15,8 +15,7 @@ import time
 from collections.abc import Sequence
 from typing import NamedTuple
 
-import raftkv
-from tools.bench.common.document import describe_environment, write_section
+from tools.bench.common.document import describe_build, describe_environment, write_section
 from tools.bench.common.harness import Cluster, echo, make_parser, report_verdict, run_main, running_cluster
 from tools.bench.common.preload import write_keys
 from tools.bench.common.process_stats import resident_bytes
@@ -126,7 +125,7 @@ async def run(options: argparse.Namespace) -> int:
             missed += missed_here
     if options.write:
         turns = f"PUT rounds: {options.repetitions}, of {options.seconds} s"
-        details = describe_environment(f"raftkv {raftkv.__version__}; {turns}")
+        details = describe_environment(f"{describe_build()}; {turns}")
         write_section("scripts/bench archive", [*tables, details])
     return report_verdict("archive", missed)
 

@@ -20,6 +20,7 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
+from raftkv.consensus.types import RaftTiming
 from tools.bench.common.document import require_matplotlib
 from tools.bench.common.etcd import etcd_put, running_etcd_cluster
 from tools.bench.common.harness import (
@@ -34,7 +35,7 @@ from tools.bench.common.harness import (
 )
 from tools.bench.delayed_links import running_sites
 from tools.bench.failover_metrics import AFTER_S, BEFORE_S, RoundMetrics, compute_round_metrics
-from tools.bench.failover_report import format_table, plot, write_document
+from tools.bench.failover_report import format_table, write_document
 from tools.bench.faults import (
     FAULTS,
     ROUND_TRIP_MS,
@@ -53,6 +54,11 @@ SETTLE_S = 0.5  # how long writes continue after recovery
 CLIENT_TIMEOUT_S = 10.0
 NODES = 3
 MAX_ROUND_TRIP_MS = 1.25 * ROUND_TRIP_MS  # processes emulate the links, and need CPU time
+# raftkv's default timing, for etcd. Both choose each election timeout between this one and twice as much.
+EQUAL_ETCD_OPTIONS = (
+    f"--heartbeat-interval={RaftTiming().heartbeat_ms:.0f}",
+    f"--election-timeout={RaftTiming().election_timeout_min_ms:.0f}",
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -146,20 +152,21 @@ async def running_trial(options: argparse.Namespace, fault: str) -> AsyncIterato
                 raise RunError(f"The round trip takes {measured_ms:.0f} ms, so this machine is too busy")
             hosts = [Host(host.ip, host.command_prefix) for host in site_hosts]
         stores = [
-            await start_store(stack, name, options.directory, hosts[NODES * i : NODES * (i + 1)])
+            await start_store(stack, name, options, hosts[NODES * i : NODES * (i + 1)])
             for i, name in enumerate(names)
         ]
         yield FailoverTrial(stores, network, options.rate, random.Random(options.seed), asyncio.Lock())
 
 
 async def start_store(
-    stack: AsyncExitStack, name: str, directory: Path | None, hosts: Sequence[Host]
+    stack: AsyncExitStack, name: str, options: argparse.Namespace, hosts: Sequence[Host]
 ) -> FailoverTarget:
     cluster: Cluster
     if name == "raftkv":
-        cluster = await stack.enter_async_context(running_cluster(directory, hosts=hosts))
+        cluster = await stack.enter_async_context(running_cluster(options.directory, hosts=hosts))
     else:
-        cluster = await stack.enter_async_context(running_etcd_cluster(directory, hosts))
+        timing = EQUAL_ETCD_OPTIONS if options.equal_timeouts else ()
+        cluster = await stack.enter_async_context(running_etcd_cluster(options.directory, hosts, timing))
     status = await cluster.status(cluster.nodes[0])
     put = raftkv_put if name == "raftkv" else etcd_put
     return FailoverTarget(name, status["version"] if status else "unknown", cluster, put)
@@ -178,8 +185,11 @@ def filter_supported_faults(requested: Sequence[str]) -> list[str]:
 
 
 async def run(options: argparse.Namespace) -> int:
-    faults = filter_supported_faults(options.events)
-    if options.write:
+    events = options.events or (["stop"] if options.equal_timeouts else list(FAULTS))
+    faults = filter_supported_faults(events)
+    if options.write and faults != events:
+        raise RunError("--write publishes whole tables, so it can't skip events")
+    if options.write and not options.equal_timeouts:
         require_matplotlib()
     results: dict[tuple[str, str], list[RoundMetrics]] = {}
     versions: dict[str, str] = {}
@@ -198,10 +208,9 @@ async def run(options: argparse.Namespace) -> int:
                         directories.append(store.cluster.directory)
                         failed += [f"{key} failed: {error}" for key, error in result.failures.items()][:5]
                         failed += result.violations
-    if options.write:
-        plot(results)
-        write_document(results, versions, options)
     echo(f"\n{format_table(results)}")
+    if options.write:
+        write_document(results, versions["etcd"], options)
     return report_verdict("failover", failed, list(dict.fromkeys(directories)))
 
 
@@ -211,13 +220,23 @@ def main(arguments: Sequence[str] | None) -> int:
     )
     parser.add_argument("--rounds", type=int, default=30, help="rounds of each event")
     parser.add_argument(
-        "--events", nargs="+", choices=FAULTS, default=list(FAULTS), metavar="EVENT", help="faults to inject"
+        "--events", nargs="+", choices=FAULTS, metavar="EVENT", help="inject only these faults"
     )
     parser.add_argument("--against", choices=["etcd"], help="compare raftkv with this store")
+    parser.add_argument(
+        "--equal-timeouts",
+        action="store_true",
+        help="give etcd raftkv's heartbeat and election timeout; without --events, only pause the leader",
+    )
     parser.add_argument("--rate", type=float, default=400.0, help="writes per second")
-    parser.add_argument("--write", action="store_true", help="update docs/reference/benchmarks.md")
+    parser.add_argument("--write", action="store_true", help="update the benchmarks page and the README")
     parser.add_argument("--seed", type=int, help="seed for the random delays between events")
-    return asyncio.run(run(parser.parse_args(arguments)))
+    options = parser.parse_args(arguments)
+    if (options.write or options.equal_timeouts) and not options.against:
+        parser.error("--write and --equal-timeouts need --against etcd")
+    if options.write and options.events:
+        parser.error("--write publishes whole tables: leave out --events")
+    return asyncio.run(run(options))
 
 
 if __name__ == "__main__":

@@ -1,11 +1,12 @@
 """The table and the plot of scripts/bench failover, for docs/reference/benchmarks.md."""
 
 import argparse
-from collections.abc import Mapping
 from statistics import mean, median
 
+from tools.bench.common.comparison import update_readme
 from tools.bench.common.document import (
     BENCHMARKS,
+    describe_build,
     describe_environment,
     import_pyplot,
     omit_columns,
@@ -46,16 +47,19 @@ def format_table(results: FailoverResults) -> str:
     return "\n".join(rows) + "\n"
 
 
-def write_document(
-    results: FailoverResults, versions: Mapping[str, str], options: argparse.Namespace
-) -> None:
-    stores = ", ".join(f"{store} {version}" for store, version in versions.items())
+def write_document(results: FailoverResults, etcd_version: str, options: argparse.Namespace) -> None:
     details = describe_environment(
-        f"{stores}; {options.rate:g} writes per second, {options.rounds} rounds of each event"
+        f"{describe_build()}, etcd {etcd_version}; {options.rate:g} writes per second, "
+        f"{options.rounds} rounds of each event"
     )
-    image = f"![Acknowledged writes over time, for each event and each store](../images/{PLOT.name})\n"
     table = omit_columns(format_table(results), _DETAIL_COLUMNS)
-    write_section("scripts/bench failover", [table, details, image])
+    if options.equal_timeouts:
+        write_section("scripts/bench failover --equal-timeouts", [table, details])
+    else:
+        plot(results)
+        image = f"![Acknowledged writes over time, for each event and each store](../images/{PLOT.name})\n"
+        write_section("scripts/bench failover", [table, details, image])
+    update_readme()
 
 
 def plot(results: FailoverResults) -> None:

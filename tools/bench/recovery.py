@@ -23,8 +23,13 @@ from contextlib import suppress
 from multiprocessing import get_context
 from typing import NamedTuple
 
-from raftkv import AsyncClient, Client, LeaseLost, RaftkvError, __version__
-from tools.bench.common.document import describe_environment, format_measurement, write_section
+from raftkv import AsyncClient, Client, LeaseLost, RaftkvError
+from tools.bench.common.document import (
+    describe_build,
+    describe_environment,
+    format_measurement,
+    write_section,
+)
 from tools.bench.common.harness import echo, make_parser, report_verdict, run_main, running_cluster
 from tools.bench.workloads.client_program import measure_in_tasks, measure_in_threads
 
@@ -199,7 +204,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         row, missed = evaluate_recovery(mode, asyncio.run(measure(mode, options)))
         report.append(row)
         violations += missed
-    report += ["", describe_environment(f"raftkv {__version__}; one run of {RUN_S} s for each row")]
+    report += ["", describe_environment(f"{describe_build()}; one run of {RUN_S} s for each row")]
     echo("\n".join(["", *report]))
     if options.write:
         write_section("scripts/bench recovery", report)

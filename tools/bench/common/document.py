@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from tools.bench.common.harness import RunError
+from tools.bench.common.old_build import REPOSITORY, run_step
 from tools.bench.common.process_stats import load_average
 
 BENCHMARKS = Path(__file__).parents[3] / "docs" / "reference" / "benchmarks.md"
@@ -69,6 +70,12 @@ def import_pyplot() -> Any:
 def describe_environment(details: str) -> str:
     """Return a wrapped paragraph with the machine, ``details`` and load average."""
     return textwrap.fill(f"{describe_machine()}; {details}; load {load_average():.1f}.", 100) + "\n"
+
+
+def describe_build() -> str:
+    """Name the checkout's commit. Its version would be that of the last release."""
+    commit = run_step("git", "-C", str(REPOSITORY), "rev-parse", "--short", "HEAD").decode().strip()
+    return f"raftkv at commit {commit}"
 
 
 def describe_machine() -> str:

@@ -11,9 +11,13 @@ from collections.abc import Sequence
 from pathlib import Path
 from statistics import median
 
-import raftkv
 from raftkv.testing import LocalCluster
-from tools.bench.common.document import describe_environment, format_measurement, write_section
+from tools.bench.common.document import (
+    describe_build,
+    describe_environment,
+    format_measurement,
+    write_section,
+)
 from tools.bench.common.harness import (
     RunError,
     echo,
@@ -98,7 +102,7 @@ def compare(programs: ProgramRunner, cluster: LocalCluster, options: argparse.Na
             f"| {name} | {' | '.join(format_measurement(median(rates[backend, case])) for case in CASES)} |"
         )
     details = describe_environment(
-        f"raftkv {raftkv.__version__}, {project.evaluate('versions()')}, "
+        f"{describe_build()}, {project.evaluate('versions()')}, "
         f"PostgreSQL {database.query('SHOW server_version').split()[0]}; {WORKERS} workers; "
         f"rounds: {options.repetitions}, each with {options.tasks:,} tasks"
     )

@@ -22,9 +22,13 @@ from statistics import median
 import urllib3
 from prometheus_client.parser import text_string_to_metric_families
 
-import raftkv
 from raftkv.testing import LocalCluster
-from tools.bench.common.document import describe_environment, format_measurement, write_section
+from tools.bench.common.document import (
+    describe_build,
+    describe_environment,
+    format_measurement,
+    write_section,
+)
 from tools.bench.common.harness import echo, make_parser, make_temp_directory, report_verdict, run_main
 from tools.bench.common.percentile import percentile
 from tools.bench.queues.libraries import (
@@ -132,10 +136,7 @@ def format_table(results: Mapping[str, Sequence[Sequence[float]]]) -> str:
 
 
 def compare(cluster: LocalCluster, directory: Path, options: argparse.Namespace) -> None:
-    versions = (
-        f"raftkv {raftkv.__version__}, rq {version('rq')}, Celery {version('celery')}, "
-        f"Redis {redis_version()}"
-    )
+    versions = f"{describe_build()}, rq {version('rq')}, Celery {version('celery')}, Redis {redis_version()}"
     with running_workloads(cluster, directory, max(options.jobs, options.single_jobs)) as workloads:
         results: dict[str, list[list[float]]] = {name: [] for name in workloads}
         for repetition in range(options.repetitions):

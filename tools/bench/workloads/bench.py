@@ -15,14 +15,14 @@ from collections.abc import Mapping, Sequence
 from contextlib import AsyncExitStack
 from pathlib import Path
 
-import raftkv
-from tools.bench.common.document import describe_environment, write_section
+from tools.bench.common.comparison import update_readme
+from tools.bench.common.document import describe_build, describe_environment, write_section
 from tools.bench.common.etcd import find_etcd
 from tools.bench.common.harness import RunError, echo, make_parser, report_verdict, run_main
 from tools.bench.common.old_build import cached_build, run_step
 from tools.bench.workloads import busy, catch_up, client, counters, etcd_api, everyday, rest, small
-from tools.bench.workloads.store import ETCD, NEW, OLD, running_store
-from tools.bench.workloads.table import format_header
+from tools.bench.workloads.store import ETCD, NEW, OLD, SECURED, UNSECURED, running_store
+from tools.bench.workloads.table import WorkloadRow, format_header
 
 # For each group, the number of nodes and the function that creates its table rows.
 GROUPS = {
@@ -39,26 +39,36 @@ GROUPS = {
 }
 
 
+def choose_programs(group: str, rows: Sequence[WorkloadRow], programs: Mapping[str, Path]) -> dict[str, Path]:
+    """Return the program for each column of the group's table."""
+    chosen = dict(programs)
+    if group == "secured":
+        chosen = dict.fromkeys((SECURED, UNSECURED), chosen.pop(NEW)) | chosen
+    if not any(row.with_etcd for row in rows):
+        del chosen[ETCD]
+    return chosen
+
+
 async def run_group(group: str, programs: Mapping[str, Path], options: argparse.Namespace) -> list[str]:
-    """Measure one group of workloads, and return the failures."""
+    """Measure one group of workloads, and return the failures. A table with failures isn't published."""
     size, make_rows = GROUPS[group]
     rows = [row for row in make_rows(options) if re.search(options.rows, row.name)]
     if not rows:
         return []
-    version = run_step(str(programs[ETCD]), "--version").split()[2].decode()
-    if not any(row.with_etcd for row in rows):
-        programs = {name: program for name, program in programs.items() if name != ETCD}
+    programs = choose_programs(group, rows, programs)
+    builds = [describe_build()]
+    if ETCD in programs:
+        builds.append(f"etcd {run_step(str(programs[ETCD]), '--version').split()[2].decode()}")
     lines = [format_header(programs)]
     node_options = busy.NODE_OPTIONS if group == "busy" else ()
     failed = []
     echo(f"\n{group}\n\n{lines[0]}")
     async with AsyncExitStack() as stack:
-        stores = [
-            await stack.enter_async_context(
-                running_store(name, program, size, options, node_options, is_secured=group == "secured")
-            )
-            for name, program in programs.items()
-        ]
+        stores = []
+        for name, program in programs.items():
+            is_secured = group == "secured" and name != UNSECURED
+            running = running_store(name, program, size, options, node_options, is_secured=is_secured)
+            stores.append(await stack.enter_async_context(running))
         for row in rows:
             results = await row.measure_stores(stores, options.repetitions)
             failed += [
@@ -66,12 +76,12 @@ async def run_group(group: str, programs: Mapping[str, Path], options: argparse.
             ]
             lines.append(row.format_line(programs, results))
             echo(lines[-1])
-    details = describe_environment(
-        f"raftkv {raftkv.__version__}, etcd {version}; rounds: {options.repetitions}"
-    )
+    details = describe_environment(f"{', '.join(builds)}; rounds: {options.repetitions}")
     echo(f"\n{details}")
-    if options.write:
-        write_section(f"scripts/bench workloads {group}", [*lines, "", details])
+    if options.write and not failed:
+        legend = [counters.LEGEND] if group == "counters" else []
+        write_section(f"scripts/bench workloads {group}", [*lines, "", *legend, details])
+        update_readme()
     return failed
 
 
@@ -85,7 +95,7 @@ def main(arguments: Sequence[str] | None) -> int:
     parser.add_argument("--keys", type=int, default=150_000, help="size of the stores in the group etcd")
     parser.add_argument("--records", type=int, default=50_000, help="keys in the group everyday")
     parser.add_argument("--megabytes", type=int, default=2_000, help="size of the stores in the group growth")
-    parser.add_argument("--write", action="store_true", help="update docs/reference/benchmarks.md")
+    parser.add_argument("--write", action="store_true", help="update the benchmarks page and the README")
     options = parser.parse_args(arguments)
     if min(options.repetitions, options.seconds, options.keys, options.records, options.megabytes) < 1:
         parser.error("numbers must be at least 1")

@@ -13,6 +13,9 @@ from tools.harness.cluster import HarnessNode
 NEW = "raftkv"
 OLD = "old"
 ETCD = "etcd"
+# In the group "secured", two clusters of this checkout replace NEW.
+SECURED = "secured"
+UNSECURED = "unsecured"
 QUOTA_BYTES = 8_000_000_000  # etcd's default is too small for the largest load
 DEADLINE_S = 120.0
 

@@ -44,6 +44,7 @@ def test_omit_columns_shortens_each_row_and_keeps_other_text() -> None:
     "name",
     [
         *("archive", "consistency", "django", "failover", "lossy-links", "queues", "recovery", "sites"),
+        "failover --equal-timeouts",
         *(f"workloads {group}" for group in GROUPS),
     ],
 )
