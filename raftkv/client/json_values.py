@@ -4,18 +4,22 @@ A model is a dataclass, a msgspec struct or a pydantic model. pydantic converts 
 and msgspec all others. Each is imported when a value first needs it.
 
 All three encoders lose some data without an error: they mask a secret, write NaN as ``null``, or give two
-dict keys the same name. So a value is searched for such losses first, unless it is plain JSON that can't have
-any.
+dict keys the same name. So a value is searched for such losses first, unless it can't have any. Most values
+have only a few simple types, which is quick to check. If they are large, msgspec encodes them, which is five
+times as fast as the ``json`` module.
 """
 
 import json
 import re
 from collections import deque
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from dataclasses import dataclass, fields, is_dataclass
 from functools import lru_cache
 from math import isfinite
 from typing import Any, ClassVar, Protocol, get_args
+lazy from datetime import date, datetime
+lazy from decimal import Decimal
+lazy from uuid import UUID
 
 lazy import msgspec
 lazy from pydantic import TypeAdapter
@@ -47,12 +51,17 @@ _SECRET_MASK = "*" * 10  # pydantic's default
 _NOT_FINITE = "which is not JSON compliant. Use None or text instead"
 _JSON_OPTIONS: dict[str, Any] = {"ensure_ascii": False, "separators": (",", ":"), "allow_nan": False}
 _encode_plain = json.JSONEncoder(**_JSON_OPTIONS).encode
+# A smaller value isn't worth importing msgspec for.
+_MIN_LARGE_PARTS = 50
+
+
+class _NotSimpleError(Exception):
+    """A value may have a loss, or msgspec would encode it differently."""
 
 
 def is_model(value: object) -> bool:
     kind = type(value)
-    # An ``Item`` is a dataclass too, but whoever passes one means its value.
-    if isinstance(value, type) or kind.__module__.startswith("raftkv."):
+    if isinstance(value, type) or _is_own(kind):
         return False
     return is_dataclass(kind) or hasattr(kind, "__struct_fields__") or _is_pydantic(kind)
 
@@ -63,10 +72,16 @@ def encode_json(value: object) -> bytes:
     Raises ``ValueError`` if that would lose data, and ``TypeError`` for a type that JSON can't represent.
     """
     try:
+        is_large = _count_simple_parts((value,)) >= _MIN_LARGE_PARTS
+    except _NotSimpleError, RecursionError:
+        pass
+    else:
+        return msgspec.json.encode(value) if is_large else _encode_with_models(value).encode()
+    try:
         text = _encode_plain(value)
     except TypeError, ValueError:
         _refuse_losses(value)
-        return json.dumps(value, default=_convert_model, **_JSON_OPTIONS).encode()
+        return _encode_with_models(value).encode()
     if _find_converted_key(text):
         _refuse_losses(value)
     return text.encode()
@@ -79,6 +94,48 @@ def decode_json(data: bytes, kind: Any = None) -> Any:
     if _mentions_pydantic(kind):
         return _get_adapter(kind).validate_json(data, by_alias=True, by_name=True)
     return msgspec.json.decode(data, type=kind, dec_hook=_decode_pydantic_field)
+
+
+def _count_simple_parts(parts: Collection[Any], in_model: bool = False) -> int:
+    """Count the parts at all levels, or raise ``_NotSimpleError``. Plain loops are the fastest way here."""
+    count = len(parts)
+    for part in parts:
+        kind = type(part)
+        if kind is str or kind is int or kind is bool or part is None:
+            continue
+        if kind is dict:
+            for key in part:
+                if type(key) is not str:
+                    if set(map(type, part)) != {int}:
+                        raise _NotSimpleError
+                    break
+            count += _count_simple_parts(part.values(), in_model)
+        elif kind is list or kind is tuple:
+            count += _count_simple_parts(part, in_model)
+        elif kind is float:
+            # The encoders write exponents differently.
+            if not (1e-4 <= abs(part) < 1e16 or part == 0):
+                raise _NotSimpleError
+        elif (names := _list_msgspec_fields(kind)) is not None:
+            count += _count_simple_parts([getattr(part, name, None) for name in names], in_model=True)
+        elif not (in_model and kind in (datetime, date, Decimal, UUID)):
+            raise _NotSimpleError
+    return count
+
+
+@lru_cache(maxsize=256)
+def _list_msgspec_fields(kind: Any) -> tuple[str, ...] | None:
+    """Return the names of the fields of a dataclass or struct, or None for any other type."""
+    if _is_pydantic(kind) or _is_own(kind) or issubclass(kind, (type, dict, list, tuple, str, int, float)):
+        return None
+    if is_dataclass(kind):
+        return tuple(field.name for field in fields(kind))
+    return getattr(kind, "__struct_fields__", None)
+
+
+def _is_own(kind: type) -> bool:
+    # An ``Item`` is a dataclass too, but whoever passes one means its value.
+    return kind.__module__.startswith("raftkv.")
 
 
 def _is_pydantic(kind: object) -> bool:
@@ -107,6 +164,9 @@ def _convert_model(model: object) -> Any:
     if _is_pydantic(kind):
         return _dump_pydantic(model, by_alias=_reads_its_aliases(kind))
     return msgspec.to_builtins(model, str_keys=True, enc_hook=_convert_model)
+
+
+_encode_with_models = json.JSONEncoder(default=_convert_model, **_JSON_OPTIONS).encode
 
 
 def _dump_pydantic(model: object, *, by_alias: bool) -> Any:

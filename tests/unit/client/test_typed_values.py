@@ -23,6 +23,8 @@ from tests.support.api.node import RestNode
 from tests.support.virtual_time import MemoryLoop
 
 NOON = datetime(2030, 1, 2, 12, tzinfo=UTC)
+# A value with this many parts is large.
+PADDING = [0] * 100
 
 
 @dataclass
@@ -278,8 +280,54 @@ DOCUMENTS = st.recursive(
 @pytest.mark.slow
 @given(DOCUMENTS)
 def test_plain_value_has_the_bytes_of_the_json_module(document: object) -> None:
-    expected = json.dumps([document], ensure_ascii=False, separators=(",", ":"))
-    assert encode_value([document]) == expected.encode()
+    for value in ([document], [document, *PADDING]):
+        assert encode_value(value) == json.dumps(value, ensure_ascii=False, separators=(",", ":")).encode()
+
+
+@dataclass
+class ListWithFields(list[int]):
+    name: str = ""
+
+
+class TaggedStruct(msgspec.Struct, tag=True, rename="camel", omit_defaults=True):
+    user_id: int
+    note: str = ""
+
+
+@pytest.mark.parametrize(
+    "part",
+    [
+        [0.0, -0.0, 1e-4, 0.1, 9999999999999998.0, 10**30, -(10**30), {10**30: (), -1: {}}],
+        "".join(map(chr, range(0x2030))) + "😀",
+        9.9e-5,
+        1e16,
+        {True: 1},
+        {None: 1},
+        {0.5: 1},
+        ListWithFields(),
+        TaggedStruct(1),
+        book(DataclassBooking, {1: [UUID(int=1), date(2030, 1, 2), book(StructBooking)]}),
+        book(StructBooking, Color.RED),
+        book(PydanticDataclassBooking),
+    ],
+    ids=lambda part: type(part).__name__,
+)
+def test_part_has_the_same_bytes_in_a_small_and_a_large_value(part: object) -> None:
+    assert encode_value([part, *PADDING]) == encode_value([part])[:-1] + b",0" * len(PADDING) + b"]"
+
+
+@pytest.mark.parametrize(
+    ("part", "error"),
+    [
+        *((part, ValueError) for part in (nan, -inf, {1: 0, "1": 0}, {"1": 0, 1: 0}, "\udcff")),
+        *((part, TypeError) for part in (NOON, Decimal(1), {1}, b"", Color.RED, store("v"), StructBooking)),
+        (book(DataclassBooking, nan), ValueError),
+    ],
+    ids=lambda part: type(part).__name__,
+)
+def test_large_value_is_refused_like_a_small_one(part: object, error: type[Exception]) -> None:
+    with pytest.raises(error, match=r"can't be stored|surrogates"):
+        encode_value([*PADDING, {"part": part}])
 
 
 @given(SCALARS)
