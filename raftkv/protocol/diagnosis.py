@@ -203,8 +203,12 @@ def format_data_dir_rejection_prefix(node: str, peer: str) -> str:
 
 def format_member_replacement_advice(node: str) -> str:
     """Return the operator instructions for a member whose data is lost, corrupt or outdated."""
+    return f"Replace the member: {_format_replacement_steps(node)}"
+
+
+def _format_replacement_steps(node: str) -> str:
     return (
-        "Replace the member: start a new node with an empty data directory and --join, and run "
+        "start a new node with an empty data directory and --join, and run "
         f"raftkv member replace {node} NEW_ID HOST:PORT"
     )
 
@@ -345,7 +349,9 @@ def _diagnose_with_leader(cluster: _ClusterView, leader: NodeReport) -> Diagnosi
     steps_by_verdict = {
         Verdict.MEMBER_OUTDATED: [_advise_replacement(cluster, leader, node) for node in sorted(outdated)],
         Verdict.LINKS_BROKEN: _advise_on_links(cluster.find_broken_links(running)),
-        Verdict.MEMBER_DOWN: _advise_on_absent_members(cluster.members - running - outdated),
+        Verdict.MEMBER_DOWN: [
+            _advise_on_absent_member(cluster, node) for node in sorted(cluster.members - running - outdated)
+        ],
     }
     steps = [step for verdict_steps in steps_by_verdict.values() for step in verdict_steps]
     # Such a node has asked ``--join`` only once, perhaps before this cluster was up.
@@ -648,12 +654,13 @@ def _advise_on_links(links: set[str]) -> list[str]:
     ]
 
 
-def _advise_on_absent_members(nodes: set[str]) -> list[str]:
-    return [
-        f"Start or reconnect {node}. Its log may name the cause. If it won't return, run: "
-        f"raftkv member remove {node}"
-        for node in sorted(nodes)
-    ]
+def _advise_on_absent_member(cluster: _ClusterView, node: str) -> str:
+    # Only removing a voter would leave the cluster tolerating fewer failures than it was built for.
+    is_voter = node in cluster.voters
+    step = (
+        f"replace it: {_format_replacement_steps(node)}" if is_voter else f"run raftkv member remove {node}"
+    )
+    return f"Start or reconnect {node}. Its log may name the cause. If it won't return, {step}"
 
 
 def _advise_on_unqueried_members(cluster: _ClusterView) -> list[str]:

@@ -141,7 +141,7 @@ class Operator:
         return Step(f"set aside and rejoin {machines}", rejoin, is_final=True, has_warning=has_warning)
 
     def _make_replacement_step(self, machine: Machine, *, has_warning: bool) -> Step:
-        replace = partial(self._procedures.replace, machine)
+        replace = partial(self._procedures.replace, machine.node_id, machine)
         return Step(f"replace {machine}", replace, is_final=True, has_warning=has_warning)
 
     def _make_recovery_step(self, survivors: Sequence[Machine] = ()) -> Step:
@@ -236,10 +236,13 @@ class Operator:
         """Give up the members that couldn't be started."""
         lab = self._lab
         working = {machine.node_id for machine in lab.running if not machine.last_error}
-        for node in re.findall(r"If it won't return, run: raftkv member remove (\S+)", text):
-            if node not in working:
-                remove = partial(lab.try_cluster_command, "member", "remove", node)
-                return Step(f"remove {node}", remove, is_final=True)
+        for command, node in re.findall(r"If it won't return, .*?raftkv member (replace|remove) (\S+)", text):
+            if node in working:
+                continue
+            if command == "replace":
+                return Step(f"replace {node}", partial(self._procedures.replace, node), is_final=True)
+            remove = partial(lab.try_cluster_command, "member", "remove", node)
+            return Step(f"remove {node}", remove, is_final=True)
         return self._make_recovery_step() if "Only if their data is permanently lost" in text else None
 
     def _on_other_cluster(self, text: str) -> Step | None:

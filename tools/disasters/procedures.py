@@ -106,9 +106,9 @@ class Procedures:
             machine.adds_self = True
         self._lab.start(*machines)
 
-    def replace(self, machine: Machine) -> None:
-        """Start a new node on the member's machine, and run ``raftkv member replace``."""
-        old_id = machine.node_id
+    def replace(self, old_id: str, machine: Machine | None = None) -> None:
+        """Start a new node on ``machine``, or else on a new one, and run ``raftkv member replace``."""
+        machine = machine or self._lab.add_machine()
         self._empty_volume(machine)
         self._replacement_count += 1
         machine.node_id = f"n{machine.number}-{self._replacement_count}"

@@ -233,6 +233,7 @@ function assessReplication() {
   const partitioned = running.filter((node) => node.votes && spareVoters >= 0 && !working.includes(node));
   const connected = running.filter((node) => !partitioned.includes(node));
   const brokenLinks = findBrokenLinks(connected);
+  const command = unreachable.some((node) => node.votes) ? "replace" : "remove";
   const problems = [
     outdated.length &&
       `Empty or outdated data on ${formatNames(outdated)}: keep any data, and use raftkv member replace. ${SEE_STATUS}`,
@@ -241,7 +242,7 @@ function assessReplication() {
       `Start or reconnect ${formatNames(unreachable)}.`,
       spareVoters >= 0 &&
         !cluster.faults &&
-        " Its log may name the cause. If a node won't return, use raftkv member remove.",
+        ` Its log may name the cause. If a node won't return, use raftkv member ${command}.`,
     ],
     !sides.length &&
       partitioned.length &&

@@ -101,7 +101,7 @@ def test_degraded_cluster_with_learner(page: Page, start_cluster: StartCluster) 
 
     operator.kill(n3)
     reports = fetch_reports(operator)
-    assert re.search("Start or reconnect n3.*member remove", compare(page, reports, Verdict.MEMBER_DOWN))
+    assert re.search("Start or reconnect n3.*member replace", compare(page, reports, Verdict.MEMBER_DOWN))
     joint = change(reports, voters=["n1", "n2", "n4"], outgoing=["n1", "n2", "n3"])
     compare(page, joint, Verdict.MEMBER_DOWN)
     compare(page, change(joint, "n2", disk_full=True), Verdict.WRITES_BLOCKED)

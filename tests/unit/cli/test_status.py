@@ -71,7 +71,8 @@ def test_piped_output_names_unreachable_node_and_warns_that_no_more_nodes_may_fa
     assert result.stderr.endswith(
         "2 of 3 nodes up. The cluster has no node to spare.\n"
         "Start or reconnect n3. Its log may name the cause. "
-        "If it won't return, run: raftkv member remove n3\n"
+        "If it won't return, replace it: start a new node with an empty data directory and --join, "
+        "and run raftkv member replace n3 NEW_ID HOST:PORT\n"
     )
 
 

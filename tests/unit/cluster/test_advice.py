@@ -20,6 +20,10 @@ MAJORITY_LOST = "Too many members have lost their data"
 def replace_as_advised(operator: Operator, advice: str, by: HarnessNode) -> None:
     (old,) = operator.find_nodes("Stop NODES. Replace the member", advice)
     operator.kill(old)
+    run_replacement(operator, advice, old, by)
+
+
+def run_replacement(operator: Operator, advice: str, old: HarnessNode, by: HarnessNode) -> None:
     new = start_new_node(operator.cluster, "n9", by)
     (command,) = re.findall(r"raftkv member replace \w+ NEW_ID HOST:PORT", advice)
     operator.must_run(command.replace("NEW_ID HOST:PORT", f"{new.name} {new.peer_address}"), by)
@@ -234,7 +238,32 @@ def test_voter_stays_away(start_cluster: StartCluster, returns: bool) -> None:
     if returns:
         operator.start(*operator.find_nodes("Start or reconnect NODES.", advice))
     else:
-        operator.must_run(re.findall("run: (.*)", advice)[0])
+        run_replacement(operator, advice, operator.nodes[0], operator.nodes[1])
+    operator.assert_healthy()
+
+
+def test_two_voters_that_stay_away_are_replaced_in_turn(start_cluster: StartCluster) -> None:
+    operator = start_cluster(5)
+    n1, n2, n3, *_ = operator.nodes
+    operator.kill(n1, n2)
+    operator.settle()
+    advice = operator.read_advice(Verdict.MEMBER_DOWN, 0)
+    commands = re.findall(r"raftkv member replace \w+ NEW_ID HOST:PORT", advice)
+    for command, name in zip(commands, ("n8", "n9"), strict=True):
+        new = start_new_node(operator.cluster, name, n3)
+        operator.must_run(command.replace("NEW_ID HOST:PORT", f"{name} {new.peer_address}"), n3)
+    operator.wait_for_voters(*operator.cluster.others(n1, n2))
+
+
+def test_learner_that_stays_away_is_removed(start_cluster: StartCluster) -> None:
+    operator = start_cluster(3)
+    learner = start_new_node(operator.cluster, "n9", operator.nodes[0])
+    operator.must_run(f"member add n9 {learner.peer_address} --learner")
+    operator.kill(learner)
+    operator.settle()
+    (command,) = re.findall("raftkv member .*", operator.read_advice(Verdict.MEMBER_DOWN, 0))
+    assert command == "raftkv member remove n9"
+    operator.must_run(command)
     operator.assert_healthy()
 
 
