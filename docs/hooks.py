@@ -1,6 +1,6 @@
 """Hooks for MkDocs: the site has the dashboard's icon, and the complete docstrings of the Python API.
 
-In the repository, the API's reference has tables of names instead, each between the comments
+In the repository, the API's reference has tables of names and their signatures instead, each between
 ``<!-- names of PACKAGE: begin -->`` and ``<!-- names of PACKAGE: end -->``.
 """
 
@@ -26,7 +26,7 @@ def on_files(files: Files, config: MkDocsConfig) -> Files:
 
 
 def on_page_markdown(markdown: str, **_: object) -> str:
-    """Replace each table of names with instructions for mkdocstrings to describe these names."""
+    """Replace each table and its signatures with instructions for mkdocstrings to describe these names."""
     return _NAMES.sub(lambda table: "\n".join(_instructions(table[1], table[2])), markdown)
 
 
