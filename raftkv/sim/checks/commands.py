@@ -66,6 +66,7 @@ _INCREMENT_AMOUNT = 3
 _NUMBERED_IDEMPOTENCY_KEY_PREFIX = "client:"
 
 _SEND_QUEUED_RETRY_PROBABILITY = 0.3
+_CONDITIONAL_BATCH_PROBABILITY = 0.3
 _SIMULTANEOUS_EXPIRY_PROBABILITY = 0.15
 _LATE_DUPLICATE_PROBABILITY = 0.1
 _NUMBERED_KEY_PROBABILITY = 0.6
@@ -252,9 +253,20 @@ class CommandGenerator:
             return self._draw_single_command(kind, mod_revisions)
         if self._random.random() < _SIMULTANEOUS_EXPIRY_PROBABILITY:
             return self._draw_simultaneous_expiry()
+        if self._random.random() < _CONDITIONAL_BATCH_PROBABILITY:
+            return BatchCommand([self._draw_conditional_write(mod_revisions) for _ in range(5)])
         kinds = self._random.choices(("txn", "put", "increment", "delete_range", "grant", "expensive"), k=2)
         parts = [self._draw_single_command(part_kind, mod_revisions) for part_kind in kinds]
         return BatchCommand([*parts, Delete(self.draw_key())])
+
+    def _draw_conditional_write(self, mod_revisions: dict[bytes, int]) -> Put | Delete:
+        """Return a write with a condition that often holds, as in the batches of a rollback."""
+        key = self.draw_key()
+        kind = self._random.choices(list(ConditionKind), weights=(3, 1, 1, 3))[0]
+        condition = Condition(kind, (mod_revisions.get(key, 0),))
+        if self._random.random() < 0.3:
+            return Delete(key, condition)
+        return Put(key, self._draw_unique_value(), condition=condition)
 
     def _draw_simultaneous_expiry(self) -> BatchCommand:
         """Return a key with a TTL and a lease with a key, which expire in the same log entry."""
