@@ -5,6 +5,7 @@ delete a large range in pages, by repeating one request. Its size is therefore e
 and the keys that remain: by the time that the pages alone are too large, they have displaced everything else.
 """
 
+from collections import Counter
 from typing import NamedTuple
 
 from raftkv.archive.eviction import LowPriorityRange
@@ -59,15 +60,13 @@ class LargeDeletionTracker:
         if is_whole and 2 * event.size_bytes <= max_bytes:
             return None
         now_ms = event.cluster_ms
-        sizes = {
-            key: estimate_change_bytes(key, old)
-            for _, key, old, new in event.changes
-            if new is None and start <= key < end
-        }
+        sizes = {key: len(old or b"") for _, key, old, new in event.changes if not new and start <= key < end}
         if not sizes:
             return None
         self._end_paused_deletions(now_ms, max_bytes)
-        revision, page_bytes = self._store.revision, sum(sizes.values())
+        revision = self._store.revision
+        size_counts = Counter(zip(map(len, sizes), sizes.values(), strict=True))
+        page_bytes = sum(count * estimate_change_bytes(*size) for size, count in size_counts.items())
         deleted_end = max(sizes) + b"\0"
         remaining_count = self._store.count(deleted_end, end)
         deleted = LowPriorityRange(start, deleted_end if remaining_count else end, revision, revision)

@@ -4,7 +4,6 @@
 
 from collections.abc import Generator, Sequence
 from contextlib import closing
-from functools import partial
 from itertools import takewhile
 from typing import Any
 
@@ -22,7 +21,6 @@ from raftkv.archive.schema import (
     to_upper_bound,
     verify_and_decode_record,
 )
-from raftkv.archive.sqlite import CorruptArchiveError
 
 # Maximum number of rows of any key among which ``read_latest_changes`` searches.
 _MAX_REVERSE_SCAN_ROWS = 20_000
@@ -52,12 +50,14 @@ WITH RECURSIVE found (key) AS (
 """
 
 
-def _read_indexed_record(file: ArchiveFile, entry: IndexEntry) -> ChangeRecord:
-    """Read a change that was found in the index, and therefore must exist."""
-    query = f"SELECT {COLUMNS} FROM changes WHERE key = ? AND revision = ? AND rowid = ?"
-    if not (rows := file.fetch_all(query, *entry)):
-        raise CorruptArchiveError(f"a change near revision {entry.revision} is missing")
-    return verify_and_decode_record(rows[0])
+def _read_indexed_records(file: ArchiveFile, entries: Sequence[IndexEntry]) -> Generator[ChangeRecord]:
+    """Yield the changes that were found in the index, and therefore must exist."""
+    query = f"SELECT {_CHANGE_COLUMNS} FROM json_each(?) AS k LEFT JOIN changes AS c ON c.rowid = k.value"
+    with file.open_cursor(query, str([entry.change_id for entry in entries])) as rows:
+        for entry, row in zip(entries, rows, strict=True):
+            if row[:2] != (entry.revision, entry.key):
+                raise make_corrupt_change_error(entry.revision)
+            yield verify_and_decode_record(row)
 
 
 def _query_key_records(
@@ -177,7 +177,8 @@ def read_range_at(
     bounds = (start, to_upper_bound(end), revision)
     order = "DESC" if reverse else "ASC"
     first_changes = file.load_index().find_one_per_key(*bounds, limit, reverse=reverse)
-    records = steps.take_page_of_records(map(partial(_read_indexed_record, file), first_changes))
+    with closing(_read_indexed_records(file, first_changes)) as first_records:
+        records = steps.take_page_of_records(first_records)
     gaps_query = (
         f"SELECT key FROM gaps WHERE key >= ? AND key < ? AND revision > ? ORDER BY key {order} LIMIT ?"
     )

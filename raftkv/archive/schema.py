@@ -132,13 +132,13 @@ class ArchiveFileMetadata(NamedTuple):
         )
 
 
-def estimate_change_bytes(key: bytes, old: bytes | None) -> int:
+def estimate_change_bytes(key_bytes: int, old_bytes: int) -> int:
     """Return the file space that a change takes among others of its size, including its index entries.
 
     That can be twice its own size: for example, a page holds only one row of 2,100 bytes.
     """
-    row_bytes = len(key) + len(old or b"") + _ROW_HEADER_BYTES
-    return sqlite.estimate_row_space(row_bytes) + len(key) + _INDEX_ENTRIES_BYTES
+    row_space = sqlite.estimate_row_space(key_bytes + old_bytes + _ROW_HEADER_BYTES)
+    return row_space + key_bytes + _INDEX_ENTRIES_BYTES
 
 
 def create(connection: apsw.Connection) -> None:
@@ -203,7 +203,7 @@ def _get_required_schema_names() -> set[tuple[Any, ...]]:
 
 def compute_checksum(key: bytes, old: bytes | None) -> int:
     """Return a CRC-32C. ``zlib.crc32`` would have to reacquire the GIL after each value over 5 KiB."""
-    checksum: int = google_crc32c.extend(google_crc32c.value(key), old or b"")
+    checksum: int = google_crc32c.value(key + old if old else key)
     return checksum
 
 
