@@ -9,12 +9,18 @@ from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
 from contextlib import aclosing
 from functools import partial
 from types import TracebackType
-from typing import Any, Self, Unpack
+from typing import Any, NamedTuple, Self, Unpack
 
 from raftkv.base.durations import Duration, to_timeout_s
 from raftkv.client.encoding import decode_bytes_field, decode_key, encode_key
 from raftkv.client.http.executor import RequestExecutor
-from raftkv.client.http.streams import ServerSentEvent, StreamEventBatch, StreamOptions, stream_events
+from raftkv.client.http.streams import (
+    ServerSentEvent,
+    StreamEventBatch,
+    StreamOptions,
+    new_tuple,
+    stream_events,
+)
 from raftkv.client.requests import QueryParams, build_query
 from raftkv.client.results import Event, UnfrozenEvent, parse_item
 from raftkv.client.runtime.interface import Task, wait_for_task
@@ -24,9 +30,17 @@ StoppableIteratorFactory = Callable[[Callable[[], Awaitable[Any]]], AsyncIterato
 
 PUT = "put"
 DELETE = "delete"
+_CHANGE_NAMES = (PUT, DELETE)
 
 # Yield to other tasks after this many events, so that a large revision doesn't block lease renewals.
 _EVENTS_PER_YIELD = 500
+
+
+class WatchBatch(NamedTuple):
+    """The changes of one revision, or none in a progress report, and the watch's revision after them."""
+
+    events: tuple[Event, ...]
+    revision: int
 
 
 class AsyncWatch:
@@ -62,21 +76,18 @@ class AsyncWatch:
         self._open_stream = partial(
             stream_events, executor, description, "/v1/watch", query, start=start_query, **options
         )
-        self._batches_from_stream = self._receive_batches(self._open_stream())
+        # The most recently received batch.
+        self._current_batch = WatchBatch((), self.revision)
+        # Whether ``start`` has read that batch, which the application has yet to get.
+        self._is_prefetched = False
 
-        self._prefetched_batch: tuple[Event, ...] | None = None
-
-        # The most recently received batch. Once it is delivered, ``revision`` becomes ``_received_revision``.
-        self._current_batch: tuple[Event, ...] = ()
-        self._received_revision = self.revision
-
-        # These two generators don't know when an item reaches the application, so their consumers must call
-        # ``_mark_delivered``.
-        self._batches = self._iter_batches()
+        # These two generators don't know when an item reaches the application, so their consumers must
+        # advance ``revision``.
+        self._batches = self._receive_batches(self._open_stream())
         self._events = self._iter_events()
 
-        # Like ``_batches``, but calls ``_mark_delivered`` itself.
-        self._auto_marked_batches = self._iter_and_mark_delivered(self._batches)
+        # The events of each of ``_batches``. This one advances ``revision`` itself.
+        self._auto_marked_batches = self._iter_and_mark_delivered()
 
         # Keeps waiting for the next change after ``poll`` times out, so that the change isn't lost. Its
         # result is None if the stream has ended.
@@ -100,64 +111,51 @@ class AsyncWatch:
         """Open the stream, and wait for the first batch, which shows that a node has accepted the watch."""
         if timeout is not None:
             # Replace the stream from ``__init__``, which doesn't connect until it is read.
-            self._batches_from_stream = self._receive_batches(self._open_stream(timeout=timeout))
-        self._prefetched_batch = await anext(self._batches_from_stream)
+            self._batches = self._receive_batches(self._open_stream(timeout=timeout))
+        await anext(self._batches)
+        self._is_prefetched = True
 
     async def _receive_batches(
         self, raw_batches: AsyncGenerator[StreamEventBatch]
-    ) -> AsyncGenerator[tuple[Event, ...]]:
+    ) -> AsyncGenerator[WatchBatch]:
         """Parse and yield each raw batch, after advancing ``revision`` past all earlier batches."""
         async with aclosing(raw_batches):
-            async for raw_batch in raw_batches:
+            async for _, raw_events in raw_batches:
                 self._has_start_revision = True
-                events: list[Event] = []
-                for count, raw_event in enumerate(raw_batch.events, start=1):
-                    if raw_event.name in (PUT, DELETE):
-                        events.append(_parse_event(raw_event))
-                    if count % _EVENTS_PER_YIELD == 0:
-                        await self._runtime.sleep(0)
-                batch_revision = raw_batch.events[-1].data.get("revision")
-                if isinstance(batch_revision, int) and batch_revision > self._received_revision:
-                    self._received_revision = batch_revision
-                self._current_batch = tuple(events)
+                if len(raw_events) == 1 and raw_events[0].name in _CHANGE_NAMES:  # Fast path.
+                    events: tuple[Event, ...] = (_parse_event(raw_events[0]),)
+                else:
+                    events = await self._parse_events(raw_events)
+                revision = raw_events[-1].data.get("revision")
+                if not isinstance(revision, int) or revision < self._current_batch.revision:
+                    revision = self._current_batch.revision
+                self._current_batch = new_tuple(WatchBatch, (events, revision))
 
                 # This generator resumes only after all earlier batches were delivered. So the application has
                 # seen every change before this batch, and an empty batch leaves nothing to deliver.
-                delivered_revision = events[0].revision - 1 if events else self._received_revision
-                self.revision = max(self.revision, delivered_revision)
+                self.revision = max(self.revision, events[0].revision - 1 if events else revision)
                 yield self._current_batch
+                if self._is_prefetched:
+                    self._is_prefetched = False
+                    yield self._current_batch
 
-    def _mark_delivered(self, event_or_batch: object) -> None:
-        """Record a delivery to the application, and advance ``revision`` if it ends the current batch.
+    async def _parse_events(self, raw_events: tuple[ServerSentEvent, ...]) -> tuple[Event, ...]:
+        events = []
+        for count, raw_event in enumerate(raw_events, start=1):
+            if raw_event.name in _CHANGE_NAMES:
+                events.append(_parse_event(raw_event))
+            if count % _EVENTS_PER_YIELD == 0:
+                await self._runtime.sleep(0)
+        return tuple(events)
 
-        Suppose that revision 7 writes the keys a and b. After the event for a, ``revision`` is still 6, so a
-        watch that resumes from ``revision + 1`` doesn't miss b. After the event for b, it is 7.
-        """
-        batch = self._current_batch
-        if not batch:
-            return
-        is_whole_batch = event_or_batch is batch
-        is_last_event = event_or_batch is batch[-1]
-        if is_whole_batch or is_last_event:
-            self.revision = self._received_revision
-
-    async def _iter_and_mark_delivered[T](self, items: AsyncGenerator[T]) -> AsyncGenerator[T]:
-        async for item in items:
-            self._mark_delivered(item)
-            yield item
-
-    async def _iter_batches(self) -> AsyncGenerator[tuple[Event, ...]]:
-        if (first_batch := self._prefetched_batch) is not None:
-            self._prefetched_batch = None
-            yield first_batch
-            del first_batch  # Don't keep its values in memory for the rest of the watch.
-        async with aclosing(self._batches_from_stream):
-            async for batch in self._batches_from_stream:
-                yield batch
+    async def _iter_and_mark_delivered(self) -> AsyncGenerator[tuple[Event, ...]]:
+        async for events, revision in self._batches:
+            self.revision = revision
+            yield events
 
     async def _iter_events(self) -> AsyncGenerator[Event]:
-        async for batch in self._batches:
-            for count, event in enumerate(batch, start=1):
+        async for events, _ in self._batches:
+            for count, event in enumerate(events, start=1):
                 yield event
                 if count % _EVENTS_PER_YIELD == 0:
                     await self._runtime.sleep(0)
@@ -181,7 +179,11 @@ class AsyncWatch:
             event = None if poll_task.cancelled() else poll_task.result()
         if event is None:
             raise StopAsyncIteration
-        self._mark_delivered(event)
+        # Suppose that revision 7 writes the keys a and b. After the event for a, ``revision`` is still 6, so
+        # a watch that resumes from ``revision + 1`` doesn't miss b. After the event for b, it is 7.
+        events, revision = self._current_batch
+        if events and event is events[-1]:
+            self.revision = revision
         return event
 
     async def poll(self, timeout: Duration) -> Event | None:
@@ -236,12 +238,7 @@ class AsyncWatch:
         await self._close_stream()
 
     async def _close_stream(self) -> None:
-        for generator in (
-            self._auto_marked_batches,
-            self._events,
-            self._batches,
-            self._batches_from_stream,
-        ):
+        for generator in (self._auto_marked_batches, self._events, self._batches):
             await generator.aclose()
 
     async def __aenter__(self) -> Self:

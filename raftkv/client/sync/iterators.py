@@ -109,7 +109,7 @@ class Watch(BlockingIterator[Event]):
     Without ``from_revision``, it starts with its ``with`` block, or else with the first read. To end it,
     leave the block or call ``close``.
 
-    A thread reads ahead of the program, by up to 256 changes or 1 MiB of keys and values, rounded up to a
+    A thread reads ahead of the program, by up to 1,000 changes or 1 MiB of keys and values, rounded up to a
     whole revision. An error is raised after the changes that precede it.
     """
 
