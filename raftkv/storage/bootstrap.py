@@ -54,7 +54,9 @@ from raftkv.storage.segment import (
     CorruptionError,
     OwningNode,
     decode_segment_header,
+    list_directory,
     parse_segment_names,
+    remove_durably,
     require_consecutive_segments,
     translate_disk_errors,
 )
@@ -143,7 +145,7 @@ def read_and_verify_identity(files: FileSystem, directory: Path, node_id: NodeId
 
 def _check_no_orphaned_data(files: FileSystem, directory: Path) -> None:
     """Raise ``FatalNodeError`` if a directory without an identity has restored data, a log or snapshots."""
-    names = _list_directory(files, directory)
+    names = list_directory(files, directory)
     if RESTORED_DIRECTORY_NAME in names:
         raise FatalNodeError(
             f"{directory}: raftkv restore did not finish. Empty the directory and run it again",
@@ -162,7 +164,7 @@ def _check_no_orphaned_data(files: FileSystem, directory: Path) -> None:
 
 def check_directory_empty(files: FileSystem, directory: Path) -> None:
     """Raise ``FatalNodeError`` unless ``directory`` exists, and is empty apart from ``_IGNORED_NAMES``."""
-    names = [name for name in _list_directory(files, directory) if name not in _IGNORED_NAMES]
+    names = [name for name in list_directory(files, directory) if name not in _IGNORED_NAMES]
     if names:
         raise FatalNodeError(
             f"{directory}: the directory isn't empty (it has {names[0]!r}). A new cluster needs an empty "
@@ -232,9 +234,9 @@ def initialize_log(
     snapshots = SnapshotStore(files, directory, member_identity.file_header_ids)
 
     # Remove any log that an interrupted attempt or ``reset_identity`` left behind.
-    names = _list_directory(files, directory)
+    names = list_directory(files, directory)
     manifest_paths = [directory / MANIFEST_NAME] if MANIFEST_NAME in names else []
-    _remove_durably(
+    remove_durably(
         files, [*manifest_paths, *require_consecutive_segments(directory, names), *snapshots.list_paths()]
     )
 
@@ -260,7 +262,7 @@ def initialize_log(
     # Writing the identity is the commit point. Only then can the restored data be deleted.
     write_identity(files, directory, member_identity)
     if identity.starting_data is not None:
-        _remove_durably(
+        remove_durably(
             files, SnapshotStore(files, directory / RESTORED_DIRECTORY_NAME, owner=None).list_paths()
         )
     return member_identity
@@ -273,7 +275,7 @@ def has_empty_log(
 
     Without ``allow_stored_term``, the node must not have stored a term either. Raises ``FatalNodeError``.
     """
-    names = _list_directory(files, directory)
+    names = list_directory(files, directory)
     if (
         len(parse_segment_names(names)) != 1
         or SnapshotStore(files, directory, identity.file_header_ids).list_paths()
@@ -311,8 +313,8 @@ def reset_identity(files: FileSystem, directory: Path, identity: NodeIdentity) -
     """
     # Remove the manifest first. Next to an identity without a cluster, its incarnation number would make
     # ``read_and_verify_identity`` report corruption.
-    if MANIFEST_NAME in _list_directory(files, directory):
-        _remove_durably(files, [directory / MANIFEST_NAME])
+    if MANIFEST_NAME in list_directory(files, directory):
+        remove_durably(files, [directory / MANIFEST_NAME])
     return _create_identity(files, directory, identity.node_id, restored_data=None)
 
 
@@ -338,15 +340,3 @@ def _write_snapshot(snapshots: SnapshotStore, meta: SnapshotMeta, chunks: Iterab
     except BaseException:
         writer.abort()
         raise
-
-
-def _list_directory(files: FileSystem, directory: Path) -> list[str]:
-    with translate_disk_errors(directory, "listing the directory"):
-        return files.list_directory(directory)
-
-
-def _remove_durably(files: FileSystem, paths: list[Path]) -> None:
-    for path in paths:
-        with translate_disk_errors(path, "removing the file"):
-            files.unlink(path)
-            files.sync_directory(path.parent)

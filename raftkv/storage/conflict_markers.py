@@ -11,7 +11,7 @@ from pathlib import Path
 from raftkv.base.exit_codes import EXIT_CORRUPT
 from raftkv.errors import FatalNodeError
 from raftkv.storage.files import FileSystem
-from raftkv.storage.segment import translate_disk_errors
+from raftkv.storage.segment import list_directory
 
 
 class ConflictMarker(StrEnum):
@@ -45,8 +45,7 @@ def write_conflict_marker(
 
 def check_no_conflict_marker(files: FileSystem, directory: Path) -> None:
     """Raise ``FatalNodeError`` if ``directory`` has a marker (exit code 65) or can't be listed (73, 74)."""
-    with translate_disk_errors(directory, "listing the directory"):
-        names = files.list_directory(directory)
+    names = list_directory(files, directory)
     for marker in ConflictMarker:
         if marker in names:
             detail = ""

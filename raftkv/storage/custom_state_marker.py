@@ -10,7 +10,7 @@ from pathlib import Path
 from raftkv.base.exit_codes import EXIT_CONFIG
 from raftkv.errors import FatalNodeError
 from raftkv.storage.files import FileSystem
-from raftkv.storage.segment import translate_disk_errors
+from raftkv.storage.segment import list_directory, translate_disk_errors
 
 CUSTOM_STATE_MARKER_NAME = "CUSTOM_STATE"
 
@@ -18,7 +18,7 @@ CUSTOM_STATE_MARKER_NAME = "CUSTOM_STATE"
 def mark_custom_state(files: FileSystem, directory: Path) -> None:
     """Create the marker durably, unless it exists. Raises ``FatalNodeError`` if the disk fails."""
     path = directory / CUSTOM_STATE_MARKER_NAME
-    if not _is_marked(files, directory):
+    if CUSTOM_STATE_MARKER_NAME not in list_directory(files, directory):
         with translate_disk_errors(path, "creating a file"):
             files.create(path).close()
             files.sync_directory(directory)
@@ -26,15 +26,10 @@ def mark_custom_state(files: FileSystem, directory: Path) -> None:
 
 def check_no_custom_state(files: FileSystem, directory: Path) -> None:
     """Raise ``FatalNodeError`` if the directory has the marker, or the disk fails."""
-    if _is_marked(files, directory):
+    if CUSTOM_STATE_MARKER_NAME in list_directory(files, directory):
         raise FatalNodeError(
             f"{directory}: this node has a custom state machine, and would lose that state by running "
             "without it. The data is intact. Start the node from your program, with Node(config, machine). "
             f"If the cluster has no custom state, delete the file {CUSTOM_STATE_MARKER_NAME}",
             EXIT_CONFIG,
         )
-
-
-def _is_marked(files: FileSystem, directory: Path) -> bool:
-    with translate_disk_errors(directory, "listing the directory"):
-        return CUSTOM_STATE_MARKER_NAME in files.list_directory(directory)

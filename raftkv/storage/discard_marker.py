@@ -9,7 +9,13 @@ on the marker: without it, startup repairs the same gap, but reports it as corru
 from pathlib import Path
 
 from raftkv.storage.files import FileSystem, is_out_of_space
-from raftkv.storage.segment import CorruptionError, parse_segment_names, translate_disk_errors
+from raftkv.storage.segment import (
+    CorruptionError,
+    list_directory,
+    parse_segment_names,
+    remove_durably,
+    translate_disk_errors,
+)
 
 DISCARD_MARKER_NAME = "DISCARDING"
 
@@ -35,8 +41,7 @@ class LogDiscardMarker:
         self._path = directory / DISCARD_MARKER_NAME
 
     def exists(self) -> bool:
-        with translate_disk_errors(self._directory, "listing the directory"):
-            return DISCARD_MARKER_NAME in self._files.list_directory(self._directory)
+        return DISCARD_MARKER_NAME in list_directory(self._files, self._directory)
 
     def create(self) -> None:
         """Create the marker durably. Do nothing if the disk is too full even for an empty file."""
@@ -51,18 +56,9 @@ class LogDiscardMarker:
     def remove(self) -> None:
         """Remove the marker, if it exists."""
         if self.exists():
-            self._remove_durably(DISCARD_MARKER_NAME)
+            remove_durably(self._files, [self._path])
 
     def remove_all_but_last_segment(self) -> None:
         """Remove all log segment files except the last, which holds the term, the vote and the log's end."""
-        with translate_disk_errors(self._directory, "listing the directory"):
-            segments = parse_segment_names(self._files.list_directory(self._directory))
-        for _, name in segments[:-1]:
-            self._remove_durably(name)
-
-    def _remove_durably(self, name: str) -> None:
-        # Sync after each removal, so that a crash can't leave a gap between segments, which would look like
-        # corruption.
-        with translate_disk_errors(self._directory / name, "removing a file"):
-            self._files.unlink(self._directory / name)
-            self._files.sync_directory(self._directory)
+        segments = parse_segment_names(list_directory(self._files, self._directory))
+        remove_durably(self._files, [self._directory / name for _, name in segments[:-1]])

@@ -11,6 +11,7 @@ is always replaced atomically.
 import json
 import re
 from collections.abc import Mapping
+from contextlib import closing
 from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from typing import Any
@@ -158,12 +159,9 @@ def write_identity(files: FileSystem, directory: Path, identity: NodeIdentity) -
     path = directory / IDENTITY_NAME
     temp_path = path.with_name(IDENTITY_NAME + TEMPORARY_SUFFIX)
     try:
-        file = files.create(temp_path)
-        try:
+        with closing(files.create(temp_path)) as file:
             file.append(json.dumps(document, indent=1).encode() + b"\n")
             file.sync()
-        finally:
-            file.close()
         files.rename(temp_path, path)
         files.sync_directory(directory)
     except OSError as error:

@@ -27,6 +27,7 @@ from raftkv.storage.segment import (
     FILE_HEADER_BYTES,
     CorruptionError,
     decode_segment_header,
+    list_directory,
     make_corruption_error,
     parse_segment_names,
     translate_disk_errors,
@@ -64,7 +65,7 @@ def scrub(
     checks: dict[Path, Callable[[], Iterator[int]]] = {}
     checks[directory / IDENTITY_NAME] = partial(_check_identity, files, directory)
     checks[directory / MANIFEST_NAME] = partial(_check_manifest, files, directory)
-    segments = [directory / name for _, name in parse_segment_names(_list_directory(files, directory))]
+    segments = [directory / name for _, name in parse_segment_names(list_directory(files, directory))]
     for path, next_path in pairwise(segments):
         # Segment names sort from oldest to newest.
         if path < active_path:
@@ -87,11 +88,6 @@ def scrub(
             # Ignore files that have been removed since the directory was listed.
             elif not isinstance(cause, FileNotFoundError):
                 raise
-
-
-def _list_directory(files: FileSystem, directory: Path) -> list[str]:
-    with translate_disk_errors(directory, "listing the directory"):
-        return files.list_directory(directory)
 
 
 def _check_identity(files: FileSystem, directory: Path) -> Iterator[int]:

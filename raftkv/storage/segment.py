@@ -13,7 +13,7 @@ A segment is a header followed by WAL batches: groups of records that are writte
 import errno
 import re
 import struct
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
@@ -171,8 +171,7 @@ def parse_segment_names(names: Sequence[str]) -> list[tuple[int, str]]:
 
 def list_segment_first_indexes(files: FileSystem, directory: Path) -> list[int]:
     """Return the ``first_index`` of each segment in ``directory``. Raises ``FatalNodeError``."""
-    with translate_disk_errors(directory, "listing the directory"):
-        names = files.list_directory(directory)
+    names = list_directory(files, directory)
     return [int(match[2]) for name in names if (match := _SEGMENT_NAME_PATTERN.fullmatch(name))]
 
 
@@ -266,3 +265,15 @@ def translate_disk_errors(
         yield
     except OSError as error:
         raise make_disk_failure_error(path, operation, error, consequence) from error
+
+
+def list_directory(files: FileSystem, directory: Path) -> list[str]:
+    with translate_disk_errors(directory, "listing the directory"):
+        return files.list_directory(directory)
+
+
+def remove_durably(files: FileSystem, paths: Iterable[Path]) -> None:
+    for path in paths:
+        with translate_disk_errors(path, "removing the file"):
+            files.unlink(path)
+            files.sync_directory(path.parent)

@@ -13,7 +13,7 @@ import asyncio
 import os
 import sys
 from collections.abc import Callable, Iterable
-from contextlib import AbstractAsyncContextManager, suppress
+from contextlib import AbstractAsyncContextManager, closing, suppress
 from pathlib import Path
 from zlib import crc32
 
@@ -375,12 +375,9 @@ class _StartupRestorer:
         """Durably record that the staged data is complete."""
         path = self._staging_dir / _STAGING_MARKER_NAME
         with translate_disk_errors(path, "writing the file"):
-            file = self._files.create(path)
-            try:
+            with closing(self._files.create(path)) as file:
                 file.append(
                     msgspec.json.encode(_StagingCompleteMarker(self._config.restore_mark, restore_point))
                 )
                 file.sync()
-            finally:
-                file.close()
             self._files.sync_directory(self._staging_dir)
