@@ -16,9 +16,8 @@ The same data directories never form two clusters, because:
   new directory id, and any member that accepted its first attempt is no longer empty.
 """
 
-from base64 import b64decode, b64encode
 from collections.abc import Mapping, Sequence
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, fields
 from typing import Any, NamedTuple
 
 import msgspec
@@ -356,6 +355,7 @@ _MESSAGE_KINDS: dict[type, str] = {
     InitialClusterState: "beginning",
     BootstrapRejected: "rejected",
 }
+_MESSAGE_TYPES = {kind: message_type for message_type, kind in _MESSAGE_KINDS.items()}
 
 # The fields of ``InitialMemberMessage`` that have another name on the wire.
 _WIRE_FIELD_NAMES = {
@@ -370,8 +370,6 @@ def encode_bootstrap_message(message: BootstrapMessage) -> bytes:
     document: dict[str, Any] = {"kind": _MESSAGE_KINDS[type(message)]}
     for name, value in asdict(message).items():
         document[_WIRE_FIELD_NAMES.get(name, name)] = value
-    if isinstance(message, InitialClusterState):
-        document["entries"] = [[int(kind), b64encode(data).decode()] for kind, data in message.entries]
     return msgspec.json.encode(document)
 
 
@@ -379,83 +377,42 @@ def decode_bootstrap_message(data: bytes) -> BootstrapMessage:
     """Decode a message. Raises ``ValueError`` if it is malformed."""
     try:
         document = msgspec.json.decode(data)
-        kind = document.pop("kind")
-        if kind == "initial_member":
-            return _parse_initial_member(**document)
-        if kind == "rejected":
-            return _parse_rejection(**document)
-        if kind == "beginning":
-            return _parse_initial_cluster_state(**document)
+        message_type = _MESSAGE_TYPES[document.pop("kind")]
+        names = {_WIRE_FIELD_NAMES.get(field.name, field.name): field.name for field in fields(message_type)}
+        values = {names[name]: value for name, value in document.items()}
+        message: BootstrapMessage = msgspec.convert(values, message_type)
     except (TypeError, KeyError, AttributeError, RecursionError) as error:
         raise ValueError(f"the message is not from a raftkv node: {error!r}") from None
-    raise ValueError("the message is not from a raftkv node")
+    for value in values.values():
+        if isinstance(value, str) and (len(value) > _MAX_TEXT_CHARS or not value.isprintable()):
+            raise ValueError("not a single line of text")
+    if isinstance(message, InitialMemberMessage):
+        _validate_initial_member(message)
+    else:
+        check_id(message.cluster_id)
+        if isinstance(message, InitialClusterState):
+            _validate_initial_cluster_state(message)
+    return message
 
 
-def _parse_initial_member(
-    *,
-    node: str,
-    directory: str,
-    address: str,
-    initial_members: list[str],
-    checksum: str,
-    level: int,
-    restore: str = "",
-    moment: str = "",
-) -> InitialMemberMessage:
-    member_ids = tuple(_validate_id(member_id) for member_id in initial_members)
-    if (
-        type(level) is not int
-        or not member_ids
-        or list(member_ids) != sorted(set(member_ids))
-        or node not in member_ids
-    ):
-        raise ValueError("expected an integer level, and sorted, unique member ids that include the sender")
-    valid_checksum = _validate_text(checksum)
-    return InitialMemberMessage(
-        _validate_id(node),
-        _validate_id(directory),
-        _validate_address(address),
-        member_ids,
-        valid_checksum,
-        level,
-        _validate_text(restore),
-        _validate_text(moment),
-    )
+def _validate_initial_member(member: InitialMemberMessage) -> None:
+    member_ids = member.initial_members
+    if list(member_ids) != sorted(set(member_ids)) or member.node not in member_ids:
+        raise ValueError("expected sorted, unique member ids that include the sender")
+    for identifier in (*member_ids, member.directory_id):
+        check_id(identifier)
+    check_address(member.address)
 
 
-def _parse_rejection(*, cluster_id: str, reason: str, client_url: str, is_member: bool) -> BootstrapRejected:
-    return BootstrapRejected(
-        _validate_id(cluster_id), _validate_text(reason), _validate_text(client_url), bool(is_member)
-    )
-
-
-def _parse_initial_cluster_state(
-    *, cluster_id: str, contacts: dict[str, str], entries: list[list[Any]], min_revision: int = 0
-) -> InitialClusterState:
-    if type(min_revision) is not int or not 0 <= min_revision <= MAX_REVISION:
+def _validate_initial_cluster_state(state: InitialClusterState) -> None:
+    if not 0 <= state.min_revision <= MAX_REVISION:
         raise ValueError("min_revision is not a valid revision")
-    decoded_entries = tuple((EntryKind(kind), b64decode(data, validate=True)) for kind, data in entries)
-    if decoded_entries:
-        first_kind, _ = decoded_entries[0]
-        if first_kind is not EntryKind.CONFIG:
-            raise ValueError("the first log entry must be a membership")
-    for kind, data in decoded_entries:
+    if state.entries and state.entries[0][0] is not EntryKind.CONFIG:
+        raise ValueError("the first log entry must be a membership")
+    for kind, data in state.entries:
         if kind is EntryKind.CONFIG:
             # Decoded only to validate it.
             decode_membership(data)
-    valid_contacts = {_validate_id(node): _validate_address(address) for node, address in contacts.items()}
-    return InitialClusterState(_validate_id(cluster_id), valid_contacts, decoded_entries, min_revision)
-
-
-def _validate_id(value: Any) -> NodeId:
-    return check_id(_validate_text(value))
-
-
-def _validate_address(value: Any) -> str:
-    return check_address(_validate_text(value))
-
-
-def _validate_text(value: Any) -> str:
-    if type(value) is not str or len(value) > _MAX_TEXT_CHARS or not value.isprintable():
-        raise ValueError("not a single line of text")
-    return value
+    for node, address in state.contacts.items():
+        check_id(node)
+        check_address(address)

@@ -10,6 +10,8 @@ from collections.abc import Iterable, Mapping
 from dataclasses import asdict, dataclass, field, replace
 from typing import Any, Literal
 
+import msgspec
+
 from raftkv.base.json_fields import load_json
 
 FORMAT = "raftkv-trace/1"
@@ -113,7 +115,7 @@ def decode_traces(data: bytes) -> list[RecordedTrace]:
         return [_decode_story(fields) for fields in document["stories"]]
     except KeyError as error:
         raise ValueError(f"the field {error} is missing") from None
-    except (TypeError, AttributeError, RecursionError) as error:
+    except (TypeError, RecursionError) as error:
         raise ValueError(f"a field has the wrong type: {error}") from None
 
 
@@ -128,63 +130,7 @@ def _encode_story(trace: RecordedTrace) -> dict[str, Any]:
 
 
 def _decode_story(fields: Any) -> RecordedTrace:
-    lanes = [_require_type(lane, str) for lane in fields["lanes"]]
-    steps = [_decode_event(step) for step in fields["steps"]]
-    if unknown := {name for step in steps for name in (step.node, *step.others)} - {"", *lanes}:
+    trace = msgspec.convert(fields, RecordedTrace)
+    if unknown := {name for step in trace.steps for name in (step.node, *step.others)} - {"", *trace.lanes}:
         raise ValueError(f"there is no lane for {min(unknown)!r}")
-    return RecordedTrace(
-        title=_require_type(fields["title"], str),
-        lanes=lanes,
-        steps=steps,
-        first_logs=_decode_logs(fields["first_logs"]),
-        last_logs=_decode_logs(fields["last_logs"]),
-        omitted_steps=_require_type(fields["omitted_steps"], int),
-        failure=_require_type(fields["failure"], str),
-        end_ms=_require_type(fields["end_ms"], int),
-        caption=_require_type(fields.get("caption", ""), str),
-        first_cluster=_decode_cluster(fields.get("first_cluster")),
-    )
-
-
-def _decode_event(fields: Any) -> StoryEvent:
-    string_fields: dict[str, Any] = {
-        name: _require_type(fields[name], str) for name in ("node", "text", "message", "state")
-    }
-    others = _require_type(fields["others"], dict)
-    return StoryEvent(
-        _require_type(fields["at_ms"], int),
-        logs=_decode_logs(fields["logs"]),
-        others=others,
-        cluster=_decode_cluster(fields.get("cluster")),
-        **string_fields,
-    )
-
-
-def _decode_cluster(fields: Any) -> ClusterSummary | None:
-    if fields is None:
-        return None
-    nodes = {
-        name: NodeSummary(
-            _require_type(node["role"], str),
-            _require_type(node["term"], int),
-            _require_type(node["vote"], str),
-        )
-        for name, node in fields["nodes"].items()
-    }
-    cuts = [(_require_type(sender, str), _require_type(receiver, str)) for sender, receiver in fields["cuts"]]
-    return ClusterSummary(nodes, tuple(cuts))
-
-
-def _decode_logs(logs: Any) -> dict[str, NodeLogSummary]:
-    return {
-        node: NodeLogSummary(
-            tuple(log["terms"]), _require_type(log["committed"], int), bool(log.get("leads"))
-        )
-        for node, log in logs.items()
-    }
-
-
-def _require_type[T](value: object, expected_type: type[T]) -> T:
-    if not isinstance(value, expected_type):
-        raise TypeError(f"expected {expected_type.__name__}, got {value!r:.40}")
-    return value
+    return trace

@@ -224,5 +224,7 @@ def test_bootstrap_message_with_list_in_string_field_is_rejected(name: str) -> N
     }
     message = {"kind": "initial_member", "level": FEATURE_LEVEL, **initial_member}
     assert isinstance(decode_bootstrap_message(json.dumps(message).encode()), InitialMemberMessage)
-    with pytest.raises(ValueError, match="text"):
+    with pytest.raises(ValueError, match="Expected `str`"):
         decode_bootstrap_message(json.dumps({**message, name: ["a"]}).encode())
+    with pytest.raises(ValueError, match="text"):
+        decode_bootstrap_message(json.dumps({**message, name: "a\nb"}).encode())
