@@ -8,7 +8,7 @@ from queue import SimpleQueue
 from typing import Any
 
 # A call, and the future for its result (None if nobody waits for it).
-_Job = tuple[Callable[[], Any], "asyncio.Future[Any] | None"]
+_Job = tuple[Callable[[], Any], asyncio.Future[Any] | None]
 
 
 class OsIoThread:
@@ -53,17 +53,14 @@ class OsIoThread:
             if future is not None:
                 # RuntimeError means that the event loop is already closed.
                 with suppress(RuntimeError):
-                    self._loop.call_soon_threadsafe(_resolve_future, future, result, error)
+                    self._loop.call_soon_threadsafe(resolve_future, future, result, error)
 
 
-def _resolve_future(future: asyncio.Future[Any], result: Any, error: BaseException | None) -> None:
-    # The caller was cancelled.
+def resolve_future(future: asyncio.Future[Any], result: Any, error: BaseException | None) -> None:
+    """Complete ``future`` with ``error`` if there is one, or with ``result``. Skip a cancelled future."""
     if future.done():
         return
     if error is None:
         future.set_result(result)
-    elif isinstance(error, StopIteration):
-        # A future can't hold a StopIteration.
-        future.set_exception(RuntimeError("a call raised StopIteration"))
     else:
         future.set_exception(error)

@@ -11,8 +11,8 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, NamedTuple
 
+from raftkv.server.worker import resolve_future
 from raftkv.sim.node.host import THREAD_WAKEUP_MS, SimServerProtocol
-from raftkv.sim.world.loop import resolve_future
 from raftkv.sim.world.world import Callback
 
 

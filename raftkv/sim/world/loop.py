@@ -19,6 +19,7 @@ from contextvars import Context, copy_context
 from functools import partial
 from typing import Any
 
+from raftkv.server.worker import resolve_future
 from raftkv.sim.world.internals import get_running_loop_or_none, suppress_pending_task_warning, switch_loop
 from raftkv.sim.world.world import SimWorld
 
@@ -331,13 +332,3 @@ class VirtualLoop(asyncio.AbstractEventLoop):
         elif "handle" in context:
             # A callback has failed. Other reports, such as unretrieved task exceptions, are ignored.
             raise context["exception"]
-
-
-def resolve_future(future: asyncio.Future[Any], result: object, error: BaseException | None) -> None:
-    """Complete ``future`` with ``error`` if there is one, or with ``result``. Skip a cancelled future."""
-    if future.done():
-        return
-    if error is None:
-        future.set_result(result)
-    else:
-        future.set_exception(error)

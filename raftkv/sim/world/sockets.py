@@ -17,7 +17,8 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, Literal, NamedTuple
 
-from raftkv.sim.world.loop import VirtualLoop, resolve_future
+from raftkv.server.worker import resolve_future
+from raftkv.sim.world.loop import VirtualLoop
 from raftkv.sim.world.world import Callback, SimWorld
 
 ProxyIdleAction = Literal["closes", "drops", "resets", "answers"]

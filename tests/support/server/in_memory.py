@@ -15,7 +15,7 @@ import pytest
 
 from raftkv.consensus.types import Index, StorageWrite
 from raftkv.server.os_environment import OsEnvironment
-from raftkv.sim.world.loop import resolve_future
+from raftkv.server.worker import resolve_future
 from raftkv.storage.disk import WalWriterStatistics
 from raftkv.storage.wal import Wal
 from raftkv.transport.acceptor import TcpAcceptor
