@@ -18,6 +18,7 @@ from raftkv.client.encoding import build_path, decode_bytes_field, decode_key, e
 from raftkv.client.http.executor import RequestExecutor
 from raftkv.client.json_values import decode_json
 from raftkv.client.requests import BufferedResponse, Request, build_json_request, build_query
+from raftkv.client.results import parse_dataclass, parse_times
 from raftkv.errors import Outcome, RaftkvError
 
 JobState = Literal["waiting", "delayed", "running", "dead"]
@@ -191,17 +192,7 @@ def parse_delivery(document: Mapping[str, Any] | None) -> JobDelivery | None:
 
 
 def parse_queue_stats(document: Mapping[str, Any]) -> QueueStats:
-    return QueueStats(
-        waiting=document["waiting"],
-        delayed=document["delayed"],
-        running=document["running"],
-        dead=document["dead"],
-        oldest_age_s=document["oldest_age_s"],
-        paused=document["paused"],
-        failing=document["failing"],
-        worker_count=document["worker_count"],
-        workers=tuple(document["workers"]),
-    )
+    return parse_dataclass(QueueStats, document, workers=tuple(document["workers"]))
 
 
 class DeadLetterId(str):
@@ -220,18 +211,12 @@ def _parse_job_id(document: Mapping[str, Any], field_prefix: str = "") -> str:
 
 
 def parse_job_info(document: Mapping[str, Any]) -> JobInfo:
-    time = document["time"]
-    return JobInfo(
+    return parse_dataclass(
+        JobInfo,
+        document,
         id=_parse_job_id(document),
         value=decode_bytes_field(document, "value"),
-        state=document["state"],
-        priority=document["priority"],
-        attempts=document["attempts"],
-        time=None if time is None else datetime.fromisoformat(time),
-        error=document.get("error", ""),
-        started=datetime.fromisoformat(document["started"]) if "started" in document else None,
-        traceback=document.get("traceback", ""),
-        worker=document.get("worker", ""),
+        **parse_times(document, "time", "started"),
     )
 
 
@@ -303,13 +288,9 @@ class QueueApiClient:
         )
         return await self.send(request, timeout)
 
-    async def send_bodyless_write(
-        self, method: str, path: str, idempotency_key: str | None, timeout: Duration | None
-    ) -> dict[str, Any]:
+    async def send_bodyless_write(self, method: str, path: str, timeout: Duration | None) -> dict[str, Any]:
         """Send a write that has no body, always over HTTP."""
-        return await self.send(
-            Request(method, path, accepts_idempotency_key=True, idempotency_key=idempotency_key), timeout
-        )
+        return await self.send(Request(method, path, accepts_idempotency_key=True), timeout)
 
     async def send_job_write(
         self, method: str, job_id: str, action: str, idempotency_key: str | None, timeout: Duration | None
@@ -411,20 +392,20 @@ class QueueApiClient:
             if (cursor := batch["cursor"]) is None:
                 return affected_count
 
-    async def poll_for_job(self, request: Request, wait_s: float, timeout: Duration | None) -> dict[str, Any]:
+    async def poll_for_job(self, request: Request, wait_s: float) -> dict[str, Any]:
         """Poll once for a job, waiting for up to ``wait_s``. The node may respond earlier without a job.
 
         If the client is at its long poll limit, the node responds immediately. This method then sleeps after
         a response without a job, so that the caller doesn't poll in a busy loop.
         """
         if wait_s <= 0:
-            return await self.send(request, timeout)
+            return await self.send(request, timeout=None)
         runtime = self.executor.runtime
         deadline = runtime.time() + wait_s
         with self.executor.limits.new_poll_permit() as permit:
             while True:
                 poll = permit.prepare_poll_request(request._replace(wait_s=wait_s, is_long_poll=True))
-                response = await self.send(poll, timeout)
+                response = await self.send(poll, timeout=None)
                 # "more" means that a job may still be available, so the caller should poll again immediately.
                 has_job = response.get("job") or response.get("more") or has_available_job(response)
                 if has_job or poll.is_long_poll:

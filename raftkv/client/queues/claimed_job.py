@@ -105,7 +105,7 @@ class JobClaimer:
                 request = build_json_request(
                     "POST", "/take", fields, accepts_idempotency_key=True, allows_websocket=True
                 )
-                response = await self.api.poll_for_job(request, deadline - runtime.time(), timeout=None)
+                response = await self.api.poll_for_job(request, deadline - runtime.time())
                 job = await self.accept_delivery(parse_delivery(response["job"]), lease)
             except NoSuchLease:
                 # Retry once with a new lease.
@@ -131,9 +131,7 @@ class JobClaimer:
     async def wait_for_available_job(self) -> None:
         """Wait until the queue has a job to claim. Needs no lease. Raises ``RaftkvError``."""
         while True:
-            response = await self.api.poll_for_job(
-                Request("GET", _QUEUE_STATUS_PATH), _LONG_POLL_S, timeout=None
-            )
+            response = await self.api.poll_for_job(Request("GET", _QUEUE_STATUS_PATH), _LONG_POLL_S)
             if has_available_job(response):
                 return
 

@@ -487,7 +487,7 @@ class AsyncQueue:
         Args:
             timeout: The time limit in seconds. Defaults to the client's timeout.
         """
-        await self._api.send_bodyless_write("PUT", "/paused", idempotency_key=None, timeout=timeout)
+        await self._api.send_bodyless_write("PUT", "/paused", timeout)
 
     async def resume(self, *, timeout: Duration | None = None) -> None:
         """Deliver jobs again, after ``pause``.
@@ -495,7 +495,7 @@ class AsyncQueue:
         Args:
             timeout: The time limit in seconds. Defaults to the client's timeout.
         """
-        await self._api.send_bodyless_write("DELETE", "/paused", idempotency_key=None, timeout=timeout)
+        await self._api.send_bodyless_write("DELETE", "/paused", timeout)
 
     async def dead_letters(self, *, timeout: Duration | None = None) -> tuple[DeadLetter, ...]:
         """List the jobs that have failed permanently. They stay until you retry or cancel them.

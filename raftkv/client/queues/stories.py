@@ -41,6 +41,7 @@ from raftkv.base.durations import Duration
 from raftkv.client.encoding import decode_bytes_field, decode_key
 from raftkv.client.queues.calls import QueueApiClient
 from raftkv.client.requests import Request, build_query
+from raftkv.client.results import parse_dataclass, parse_times
 from raftkv.protocol.queues import MAX_STORIES_PER_REQUEST, AttemptResult, JobOutcome
 
 
@@ -137,34 +138,20 @@ async def fetch_finished_jobs(
         stories += map(_parse_story, page["stories"])
         cursor = page["cursor"]
         if cursor is None or len(stories) == limit:
-            return FinishedJobs(tuple(stories), cursor, _parse_time(page["since"]))
+            return FinishedJobs(tuple(stories), cursor, **parse_times(page, "since"))
 
 
 def _parse_story(document: Mapping[str, Any]) -> JobStory:
     has_value = "value" in document or "value_base64" in document
-    return JobStory(
+    return parse_dataclass(
+        JobStory,
+        document,
         id=decode_key(decode_bytes_field(document, "id")),
-        outcome=document["outcome"],
-        enqueued=_parse_time(document["enqueued"]),
-        ended=_parse_time(document["ended"]),
         attempts=tuple(map(_parse_attempt, document["attempts"])),
-        has_all_attempts=document["has_all_attempts"],
         value=decode_bytes_field(document, "value") if has_value else None,
+        **parse_times(document, "enqueued", "ended"),
     )
 
 
 def _parse_attempt(document: Mapping[str, Any]) -> JobAttempt:
-    return JobAttempt(
-        number=document["number"],
-        result=document["result"],
-        worker=document["worker"],
-        due=_parse_time(document["due"]),
-        started=_parse_time(document["started"]),
-        ended=_parse_time(document["ended"]),
-        error=document["error"],
-        traceback=document["traceback"],
-    )
-
-
-def _parse_time(text: str | None) -> datetime | None:
-    return None if text is None else datetime.fromisoformat(text)
+    return parse_dataclass(JobAttempt, document, **parse_times(document, "due", "started", "ended"))
