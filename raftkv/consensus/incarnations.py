@@ -8,14 +8,13 @@ member has cast and which entries it has acknowledged.
 """
 
 from collections.abc import Mapping
-from types import MappingProxyType
 
 from raftkv.consensus.types import Incarnation
 
 # The maximum number of incarnation ids that a data directory retains.
 MAX_INCARNATIONS = 256
 
-_NO_INCARNATIONS: Mapping[int, str] = MappingProxyType({})
+_NO_INCARNATIONS: Mapping[int, str] = frozendict()
 
 
 def find_incarnation_conflict(

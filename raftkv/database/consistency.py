@@ -44,7 +44,6 @@ class ReadFreshness(NamedTuple):
 
 
 LINEARIZABLE = Consistency()
-LINEARIZABLE_FRESHNESS = ReadFreshness("linearizable", None)
 
 
 async def wait_until_fresh(

@@ -18,7 +18,6 @@ from bisect import bisect_left, bisect_right
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from enum import StrEnum
-from types import MappingProxyType
 
 _COUNTER = re.compile(rb"-[0-9]{1,19}|[0-9]{1,20}")
 _RELATIONS = {
@@ -214,7 +213,7 @@ class ListResult:
 Result = WriteResult | DeleteResult | ConditionNotMet | ReadResult | ListResult
 
 # The possible result types of each action. The first is the result if no condition fails.
-RESULT_TYPES: Mapping[type[Action], tuple[type[Result], ...]] = MappingProxyType(
+RESULT_TYPES: Mapping[type[Action], tuple[type[Result], ...]] = frozendict(
     {
         Put: (WriteResult, ConditionNotMet),
         Delete: (DeleteResult, ConditionNotMet),

@@ -116,19 +116,12 @@ class HttpSession:
         )
 
     async def open_stream(
-        self,
-        request: Request,
-        endpoint: str,
-        *,
-        headers_timeout_s: float,
-        connect_timeout_s: float = inf,
-        stall_s: float = inf,
+        self, request: Request, endpoint: str, *, headers_timeout_s: float, stall_s: float = inf
     ) -> StreamingResponse:
         """Send a request, and return the response as soon as its headers arrive.
 
-        The headers must arrive within ``headers_timeout_s``, which includes up to ``connect_timeout_s`` for
-        connecting. Each chunk of the body must then arrive within ``stall_s``. Raises ``RequestNotSent`` or
-        ``NoResponse``.
+        The headers must arrive within ``headers_timeout_s``, which includes connecting. Each chunk of the
+        body must then arrive within ``stall_s``. Raises ``RequestNotSent`` or ``NoResponse``.
         """
 
         async def add_stall_timeout(response: StreamingResponse) -> StreamingResponse:
@@ -136,7 +129,9 @@ class HttpSession:
                 return response
             return response._replace(chunks=self._iter_with_stall_timeout(response, stall_s))
 
-        return await self._request(request, endpoint, add_stall_timeout, headers_timeout_s, connect_timeout_s)
+        return await self._request(
+            request, endpoint, add_stall_timeout, headers_timeout_s, connect_timeout_s=inf
+        )
 
     def reopen(self) -> None:
         self._is_closed = False

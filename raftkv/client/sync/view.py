@@ -7,7 +7,6 @@ import atexit
 import inspect
 import weakref
 from contextlib import suppress
-from types import TracebackType
 from typing import Self, overload
 
 from raftkv.base.durations import Duration
@@ -86,12 +85,7 @@ class View(BlockingWrapper[AsyncView], LiveMapping):
         self.start()
         return self
 
-    def __exit__(
-        self,
-        exc_type: type[BaseException] | None,
-        error: BaseException | None,
-        traceback: TracebackType | None,
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         self.close()
 
     def _after_fork(self) -> None:
