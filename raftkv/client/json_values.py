@@ -100,7 +100,7 @@ def _count_simple_parts(parts: Collection[Any], in_model: bool = False) -> int:
     """Count the parts at all levels, or raise ``_NotSimpleError``. Plain loops are the fastest way here."""
     count = len(parts)
     for part in parts:
-        kind = type(part)
+        kind: Any = type(part)
         if kind is str or kind is int or kind is bool or part is None:
             continue
         if kind is dict:
