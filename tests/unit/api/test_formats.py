@@ -30,12 +30,21 @@ _DOCUMENTS = _trees(st.recursive(_LEAVES, lambda inner: st.lists(inner) | _trees
 
 @pytest.mark.deep
 @pytest.mark.parametrize("form", [JSON_FORMAT, MSGPACK_FORMAT], ids=["json", "msgpack"])
-@given(_DOCUMENTS)
+@given(_DOCUMENTS, st.integers(2, 60))
 def test_serializing_in_chunks_gives_same_bytes_as_serializing_whole_document(
-    form: ResponseFormat, document: Any
+    form: ResponseFormat, document: Any, chunk_bytes: int
 ) -> None:
-    with mock.patch("raftkv.api.http.formats._CHUNK_BYTES", 2):
+    with mock.patch("raftkv.api.http.formats._CHUNK_BYTES", chunk_bytes):
         assert b"".join(form.dump_chunks(document)) == form.dump(document)
+
+
+@pytest.mark.parametrize("sizes", [[10], [900], [40_000], [10] * 99 + [500_000]], ids=len)
+def test_json_chunks_of_a_long_list_stay_small(sizes: list[int]) -> None:
+    values = [b"v" * size for size in sizes] * (200 // len(sizes))
+    document = Tree([Tree(b"k", value) for value in (*values, b"\xff")])
+    chunks = list(JSON_FORMAT.dump_chunks(document))
+    assert b"".join(chunks) == JSON_FORMAT.dump(document)
+    assert max(map(len, chunks)) < 70_000
 
 
 @pytest.mark.parametrize(
