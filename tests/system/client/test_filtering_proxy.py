@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from raftkv import AsyncClient, Client, RaftkvError
+from raftkv import AsyncClient, Client, Put, RaftkvError
 from raftkv.launcher import reserve_ports
 from tests.support.examples.programs import PATH, Program, requires_program
 from tools.harness.cluster import ProcessCluster, launch_cluster
@@ -86,7 +86,8 @@ async def test_proxy_that_allows_only_get_stops_writes(kind: type, cluster: Proc
     await cluster.put(cluster.nodes[0], "price", "10")
     rules = "mode http", "http-request deny unless METH_GET"
     async with client_behind_haproxy(kind, cluster, *rules) as call:
-        for write in (("put", "price", "0"), ("increment", "price"), ("delete", "price")):
+        batch = "batch", [Put("price", "0")]
+        for write in (("put", "price", "0"), ("increment", "price"), ("delete", "price"), batch):
             await repeat_until_on_socket(cluster, lambda: call("get", "price"))
             with pytest.raises(RaftkvError):
                 await call(*write, timeout=1)

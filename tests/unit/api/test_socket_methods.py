@@ -7,7 +7,9 @@ from unittest import mock
 
 import pytest
 
-from raftkv import AsyncClient
+from raftkv import AsyncClient, AsyncTransaction, Put
+from raftkv.api.app import RequestDispatcher
+from raftkv.api.http.call_socket import RestFallbackRequired, WebSocketCallExchange
 from raftkv.api.http.socket_methods import SocketMethodRegistry, SocketMethods
 from raftkv.protocol.packed_headers import SOCKET_ID_HEADER
 from raftkv.protocol.socket_messages import STATUS_USE_REST
@@ -56,6 +58,22 @@ def test_new_socket_carries_reads_and_declines_writes(node: RestNode, socket: Ra
     assert list_carried_writes(socket) == []
     assert not node.service.commands
     assert list(node.service.metrics.errors) == ["key_not_found"]
+
+
+@pytest.mark.parametrize("operation", [b'"put": {"key": "k", "value": "v"}', b'"get": {"key": "k"}'])
+def test_socket_carries_batch_only_after_a_post_has_reached_its_node(
+    node: RestNode, socket: RawCallSocket, operation: bytes
+) -> None:
+    body = b'{"ops": [{%b}]}' % operation
+    socket_id = socket.call("POST", "/v1/batch", JSON, body).headers[SOCKET_ID_HEADER]
+    # This is all that a proxy that allows only GET lets through.
+    assert send_with_id(node, socket_id, "GET", "/v1/batch", body).status == 405
+    assert socket.call("GET", "/v1/batch", JSON, body).status == STATUS_USE_REST
+    assert socket.call("POST", "/v1/batch", JSON, body).status == STATUS_USE_REST
+    assert not node.service.commands
+
+    assert send_with_id(node, socket_id, "POST", "/v1/batch", body).status == 200
+    assert socket.call("POST", "/v1/batch", JSON, body).status == 200
 
 
 @pytest.mark.parametrize("method", WRITES)
@@ -107,6 +125,38 @@ async def test_client_sends_only_first_write_of_each_method_over_http(loop: Memo
             assert (await client.increment("n")).value == count
             await client.delete("k")
         assert relay.requests == ["PUT /v1/kv/k", "POST /v1/txn", "DELETE /v1/kv/k"]
+
+
+@pytest.mark.parametrize("is_old_node", [False, True])
+async def test_transaction_reads_over_socket_unless_node_declines_batches(
+    loop: MemoryLoop, *, is_old_node: bool
+) -> None:
+    async def copy(transaction: AsyncTransaction) -> None:
+        a, b = await transaction.get("a"), await transaction.get("b")
+        assert a is not None
+        assert b is not None
+        transaction.put("a", a.value + b.value)
+
+    route_call = RequestDispatcher._route_socket_call
+
+    def decline_batches(app: RequestDispatcher, exchange: WebSocketCallExchange) -> object:
+        if is_old_node and exchange.path == "/v1/batch":
+            raise RestFallbackRequired
+        return route_call(app, exchange)
+
+    with mock.patch.object(RequestDispatcher, "_route_socket_call", decline_batches):
+        async with (
+            RestNode(loop) as node,
+            ClientRelay(node.port) as relay,
+            AsyncClient(relay.url, learn=False) as client,
+        ):
+            await client.batch([Put("a", ""), Put("b", "x")])
+            await relay.warm_up(lambda: client.increment("n"))
+            for _ in range(3):
+                await client.transact(copy)
+            assert set(relay.requests) == ({"POST /v1/batch"} if is_old_node else set())
+            assert await client.get_many(["a"]) == {"a": await client.get("a")}
+            assert node.store.get(b"a")[0] == b"xxx"  # type: ignore[index]
 
 
 @pytest.mark.slow

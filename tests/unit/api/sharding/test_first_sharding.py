@@ -1,5 +1,6 @@
 """Tests for requests that overlap the switch to a sharded store: lagging nodes and retries."""
 
+import json
 from collections.abc import Iterator
 from contextlib import closing
 from math import inf
@@ -11,7 +12,8 @@ from raftkv.database.batches import MAX_PART_OPERATIONS
 from raftkv.errors import ShardMoved
 from raftkv.state_machine.commands.commands import BatchCommand
 from raftkv.state_machine.commands.operations import Increment
-from tests.support.api.groups import KEY, GroupPair
+from tests.support.api.call_socket import RawCallSocket
+from tests.support.api.groups import JSON, KEY, GroupPair
 from tests.support.api.lagging import LaggingService
 from tests.support.api.node import RestNode
 from tests.support.virtual_time import MemoryLoop
@@ -84,6 +86,18 @@ def test_lagging_node_applies_whole_batch_across_groups(
     results = post(groups, groups.home, "/v1/batch", {"ops": INCREMENTS * repeats}, key)["results"]
     assert all("increment" in result for result in results)
     assert counters(groups) == [repeats, repeats]
+
+
+def test_lagging_node_does_not_send_a_partly_applied_batch_back_to_http(groups: GroupPair) -> None:
+    shard(groups)
+    restart_lagging(groups.home)
+    large_read = {"get": {"prefix": "{k}", "limit": 100}}
+    with RawCallSocket(groups.home) as socket:
+        reply = socket.call(
+            "POST", "/v1/batch", JSON, json.dumps({"ops": [*INCREMENTS, large_read]}).encode()
+        )
+    assert reply.status == 200, reply
+    assert counters(groups) == [1, 1]
 
 
 def test_lagging_node_reads_whole_batch_across_groups(groups: GroupPair) -> None:
