@@ -149,6 +149,7 @@ def test_export_fails_if_it_cannot_know_the_expiry(
     for option in ("--at 1m", "--format yaml --prefix a/"):
         assert "only exports the current keys" in shell.run(f"export --with-ttl {option}", code=2).stderr
     monkeypatch.setattr(NodeDatabase, "get_key_expiry", lambda *_: None)
+    monkeypatch.setattr(NodeDatabase, "make_listed_expiry_lookup", lambda _: None)
     assert "earlier release" in shell.run("export --with-ttl", code=1).stderr
 
 
