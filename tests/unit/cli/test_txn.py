@@ -120,6 +120,15 @@ def test_invalid_json_is_usage_error_for_txn_and_batch(node: RestNode) -> None:
         assert "isn't JSON" in result.stderr
 
 
+def test_repeated_field_is_usage_error_for_txn_and_batch(node: RestNode) -> None:
+    puts = '[{"put": {"key": "a", "value": "1"}}]'
+    for command, field in (("txn", "then"), ("batch", "ops")):
+        result = run(node, command, "-", stdin=f'{{"{field}": [], "{field}": {puts}}}')
+        assert (result.exit_code, result.stdout) == (2, "")
+        assert "occurs twice" in result.stderr
+    assert node.store.get_row(b"a") is None
+
+
 def test_put_attaches_new_or_existing_lease_and_rejects_unknown_lease(node: RestNode) -> None:
     assert run(node, "put", "k", "v", "--ttl", "30s").stdout == "created k (revision 1, version 1, lease 1)\n"
     assert run(node, "put", "k2", "v", "--lease", "1").exit_code == 0
