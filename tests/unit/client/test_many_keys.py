@@ -80,6 +80,7 @@ async def test_scan_stops_at_limit(
     client: AsyncClient, monkeypatch: pytest.MonkeyPatch, limit: int | None
 ) -> None:
     monkeypatch.setattr("raftkv.client.reads.KEYS_PER_PAGE", 2)
+    monkeypatch.setattr("raftkv.client.reads._KEYS_PER_LATER_PAGE", 2)
     await client.batch(Put(key, "v") for key in "abcdef")
     assert [item.key async for item in client.scan(after="a", limit=limit)] == list("bcdef")[:limit]
     with pytest.raises(ValueError, match="negative"):
