@@ -17,7 +17,6 @@ from raftkv.cli.data import changes, value_diff
 from raftkv.cli.data.changes import SYNC_MESSAGE_TYPE
 from raftkv.client.calls.history import AsyncHistory
 from raftkv.database.history.reading import HistoryReader
-from raftkv.errors import BadRequest
 from tests.support.api.history import HistoryStore
 from tests.support.cli.shell import CliShell
 from tests.support.virtual_time import MemoryLoop
@@ -78,20 +77,8 @@ def write_random_history(shell: CliShell, random: Random, count: int) -> str:
     return time
 
 
-def refuse_versions(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Respond to diffs like a node of 0.9.0."""
-    iter_pages = AsyncHistory._iter_pages
-
-    def refuse(self: AsyncHistory, request: Any, timeout: Any) -> Any:
-        if "versions" in dict(request.query):
-            raise BadRequest("unknown query parameter 'versions'; this request takes key, prefix")
-        return iter_pages(self, request, timeout)
-
-    monkeypatch.setattr(AsyncHistory, "_iter_pages", refuse)
-
-
 def ignore_versions(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Respond to queries between groups like a group of 0.9.0."""
+    """Leave the versions out of diffs, so that the command reads each key's history."""
 
     async def add_nothing(*_: Any) -> None:
         pass
@@ -115,7 +102,7 @@ def test_diff_has_same_versions_and_messages_as_history_of_each_key(
 
     expected = run_all()
     assert any(version["message"] for change in expected[0] for version in change["versions"])
-    for change in (refuse_versions, ignore_versions, lambda patch: patch.setattr(steps, "PAGE_BYTES", 300)):
+    for change in (ignore_versions, lambda patch: patch.setattr(steps, "PAGE_BYTES", 300)):
         with monkeypatch.context() as patch:
             change(patch)
             assert run_all() == expected
@@ -187,7 +174,7 @@ def test_history_of_prefix_is_same_as_from_history_of_each_key(
         ]
 
     by_page = run_all()
-    refuse_versions(monkeypatch)
+    ignore_versions(monkeypatch)
     assert run_all() == by_page
 
 

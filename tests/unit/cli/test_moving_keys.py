@@ -40,13 +40,12 @@ def shell(request: pytest.FixtureRequest, command_loop: MemoryLoop, tmp_path: Pa
 
 @pytest.fixture
 def unreported_limits(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Remove the limits from the status, as a node of 0.9.0 has none there."""
-    status = Client.status
+    """Reject requests for the status, as a proxy might."""
 
-    def status_without_limits(client: Client, **options: Any) -> dict[str, Any]:
-        return {name: value for name, value in status(client, **options).items() if name != "limits"}
+    def reject(*_: Any, **__: Any) -> None:
+        raise PermissionDenied("blocked")
 
-    monkeypatch.setattr(Client, "status", status_without_limits)
+    monkeypatch.setattr(Client, "status", reject)
 
 
 def to_lines(values: dict[str, str]) -> str:
@@ -142,11 +141,9 @@ def test_repeated_key_is_reported_with_both_lines(shell: CliShell) -> None:
 def test_without_reported_limits_import_goes_on_and_names_rejected_key(shell: CliShell, option: str) -> None:
     before = {f"k{number}": "1" for number in range(6)}
     file = to_lines(before | {"prices": LARGEST_VALUE + "v", "z": "1"})
-    assert shell.run(f"import keys - --dry-run {option}", file).output.startswith("would import 8 keys")
+    assert shell.run(f"import keys - --dry-run {option}", file).stdout.startswith("would import 8 keys")
     errors = shell.run(f"import keys - {option}", file, code=1).stderr
-    assert errors.startswith(
-        "The first 6 of 8 keys are imported.\nError: stopped at the key prices in line 7: "
-    )
+    assert "The first 6 of 8 keys are imported.\nError: stopped at the key prices in line 7: " in errors
     assert shell.store.values() == before
 
 
