@@ -8,7 +8,6 @@ events (``async for`` and ``poll``) or whole batches (``together``).
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
 from contextlib import aclosing
 from functools import partial
-from types import TracebackType
 from typing import Any, NamedTuple, Self, Unpack
 
 from raftkv.base.durations import Duration, to_timeout_s
@@ -245,12 +244,7 @@ class AsyncWatch:
         await self.start()
         return self
 
-    async def __aexit__(
-        self,
-        exc_type: type[BaseException] | None,
-        error: BaseException | None,
-        traceback: TracebackType | None,
-    ) -> None:
+    async def __aexit__(self, *_: object) -> None:
         await self.aclose()
 
 

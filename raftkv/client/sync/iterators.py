@@ -3,7 +3,6 @@
 from collections.abc import AsyncIterator, Iterator
 from contextlib import closing
 from math import inf
-from types import TracebackType
 from typing import Any, Self
 
 from raftkv.base.durations import Duration, to_timeout_s
@@ -94,12 +93,7 @@ class BlockingIterator[T](BlockingWrapper[FetchBuffer[Any]], Iterator[T]):
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(
-        self,
-        exc_type: type[BaseException] | None,
-        error: BaseException | None,
-        traceback: TracebackType | None,
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         self.close()
 
 
