@@ -95,9 +95,11 @@ class OrderedRows:
         first_keys = self._first_keys
         buckets = self._buckets
         indexes = [bisect_right(first_keys, key) - 1 for key in keys]
-        rows = [buckets[index].pop(key, None) for index, key in zip(indexes, keys, strict=True)]
+        # ``find_bucket`` gives a draft its own copy.
+        touched = {index: self.find_bucket(first_keys[index]) for index in set(indexes)}
+        rows = [touched[index].pop(key, None) for index, key in zip(indexes, keys, strict=True)]
         self._len -= len(rows) - rows.count(None)
-        underfull = {index for index in indexes if len(buckets[index]) <= self._merge_threshold}
+        underfull = [index for index, bucket in touched.items() if len(bucket) <= self._merge_threshold]
         # Go backwards, because a merge shifts the indexes of all later buckets.
         for index in sorted(underfull, reverse=True):
             if len(buckets) > 1:
@@ -246,9 +248,3 @@ class CopyOnWriteRows(OrderedRows):
     def remove(self, key: bytes) -> bytes | None:
         self._unshare_bucket(key)
         return super().remove(key)
-
-    def remove_many(self, keys: Sequence[bytes]) -> list[bytes | None]:
-        one_key_per_bucket = {bisect_right(self._first_keys, key): key for key in keys}
-        for key in one_key_per_bucket.values():
-            self._unshare_bucket(key)
-        return super().remove_many(keys)
