@@ -2,7 +2,7 @@
 
 import secrets
 import weakref
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
 from datetime import UTC, datetime
 from inspect import iscoroutinefunction
 from itertools import count
@@ -10,6 +10,7 @@ from math import inf
 from typing import Any, Literal, overload
 from weakref import WeakValueDictionary
 
+from raftkv.base.batches import split_into_batches
 from raftkv.base.durations import Duration, to_seconds, to_timeout_s
 from raftkv.client.calls.leases import LeaseClientProtocol
 from raftkv.client.encoding import Data, check_positive_int, encode_value
@@ -253,7 +254,8 @@ class AsyncQueue:
                 for position, value in enumerate(values)
             ]
         added_count = 0
-        for batch in _split_into_batches(jobs):
+        # Each batch fits into one transaction.
+        for batch in split_into_batches(jobs, lambda job: len(job[1]), MAX_JOBS_PER_PUT, _MAX_BATCH_BYTES):
             documents = [{"id": job_id, **encode_job_value(value), **options} for job_id, value in batch]
             request_key = self._api.derive_idempotency_key(idempotency_key, "add", added_count)
             try:
@@ -708,19 +710,3 @@ def _build_delivery_options(delay: Duration | None, at: datetime | None, priorit
             raise ValueError("give delay or at, not both")
         options["at"] = at.astimezone(UTC).isoformat()
     return options
-
-
-def _split_into_batches(jobs: Iterable[tuple[str, bytes]]) -> Iterator[list[tuple[str, bytes]]]:
-    """Split (id, value) pairs into batches that each fit into one transaction."""
-    batch: list[tuple[str, bytes]] = []
-    size_bytes = 0
-    for job in jobs:
-        _, value = job
-        if batch and (len(batch) == MAX_JOBS_PER_PUT or size_bytes + len(value) > _MAX_BATCH_BYTES):
-            yield batch
-            batch = []
-            size_bytes = 0
-        batch.append(job)
-        size_bytes += len(value)
-    if batch:
-        yield batch

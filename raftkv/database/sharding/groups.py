@@ -14,6 +14,7 @@ from typing import Any, Concatenate, Literal, NamedTuple, Protocol, cast
 
 import msgpack
 
+from raftkv.base.batches import split_into_batches
 from raftkv.base.logs import get_logger
 from raftkv.database.auth.accounts import AUTH_REQUIRED_KEY, CHANGE_MARKER_KEY, AccountStore
 from raftkv.database.auth.guard import recheck_before_write
@@ -388,9 +389,13 @@ class GroupRpcHandler:
         expected_revisions = {
             key: store.get_mod_revision(key) for key in (OWNER_TABLE_KEY, CHANGE_MARKER_KEY)
         }
-        commands: list[list[Put | Delete]] = [
-            [*batch, Put(CHANGE_MARKER_KEY, b"")] for batch in _split_into_batches(account_changes)
-        ]
+        batches = split_into_batches(
+            account_changes,
+            lambda change: len(encode(change)),
+            _MAX_CHANGES_PER_COMMAND,
+            _MAX_BYTES_PER_COMMAND,
+        )
+        commands: list[list[Put | Delete]] = [[*batch, Put(CHANGE_MARKER_KEY, b"")] for batch in batches]
         commands.append([Put(OWNER_TABLE_KEY, table.encode())])
         # Check only once, because the first command may enable authentication.
         await recheck_before_write(deadline)
@@ -570,20 +575,6 @@ def _diff_accounts(store: Store, accounts: Iterable[tuple[bytes, bytes]]) -> lis
     old = {key: item.value for key, item in _read_account_items(store) if key != CHANGE_MARKER_KEY}
     deleted = [Delete(key) for key in old if key not in new]
     return [*deleted, *(Put(key, value) for key, value in new.items() if old.get(key) != value)]
-
-
-def _split_into_batches(changes: Iterable[Put | Delete]) -> Iterator[list[Put | Delete]]:
-    batch: list[Put | Delete] = []
-    size_bytes = 0
-    for change in changes:
-        batch.append(change)
-        size_bytes += len(encode(change))
-        if len(batch) == _MAX_CHANGES_PER_COMMAND or size_bytes >= _MAX_BYTES_PER_COMMAND:
-            yield batch
-            batch = []
-            size_bytes = 0
-    if batch:
-        yield batch
 
 
 def decode_rpc_request(data: bytes) -> tuple[str, list[Any]]:
