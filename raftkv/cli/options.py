@@ -14,7 +14,7 @@ from click.core import ParameterSource
 import raftkv
 from raftkv.base.timestamps import TIME_FORMATS_HELP, reject_future_time_of_day
 from raftkv.cli.config_file import get_config_key
-from raftkv.cli.output import translate_client_errors
+from raftkv.cli.output import translate_client_errors, translate_value_errors
 from raftkv.cli.repeated_options import OverridableOption
 from raftkv.cli.units import parse_duration
 from raftkv.client import encoding
@@ -92,10 +92,8 @@ def parse_endpoints(ctx: click.Context, parameter: click.Parameter, value: Any) 
 def parse_urls(value: Any, tls: TlsSettings) -> tuple[str, ...]:
     """Parse comma-separated URLs, or a list from a TOML file. Duplicates are removed."""
     parts = value if isinstance(value, list | tuple) else str(value).split(",")
-    try:
+    with translate_value_errors():
         return EndpointPool([str(part) for part in parts], tls.default_scheme).all
-    except ValueError as error:
-        raise click.BadParameter(str(error)) from None
 
 
 def parse_raw_bytes(ctx: click.Context, parameter: click.Parameter, value: str | None) -> bytes | None:

@@ -1,12 +1,13 @@
 """Validation of the arguments and options that the ``raftkv queue`` commands share."""
 
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import Sequence
+from contextlib import suppress
 from datetime import datetime
 
 import click
 
 from raftkv.base.timestamps import parse_age, parse_time_or_age
+from raftkv.cli.output import translate_value_errors
 from raftkv.cli.units import parse_duration
 from raftkv.client.queues.claimed_job import parse_delay_s
 from raftkv.client.recipes.base import build_recipe_prefix
@@ -15,17 +16,9 @@ from raftkv.protocol.queues import validate_job_id
 DUE_TIME_FORMATS_HELP = "a time of today (09:20), or a date and time (2026-12-27T09:20)"
 
 
-@contextmanager
-def _convert_value_error_to_bad_parameter() -> Iterator[None]:
-    try:
-        yield
-    except ValueError as error:
-        raise click.BadParameter(str(error)) from None
-
-
 def validate_queue_name(ctx: click.Context, parameter: click.Parameter, value: str | None) -> str | None:
     if value is not None:
-        with _convert_value_error_to_bad_parameter():
+        with translate_value_errors():
             build_recipe_prefix("queues", value)
     return value
 
@@ -39,7 +32,7 @@ def validate_queue_names(
 
 
 def validate_id(ctx: click.Context, parameter: click.Parameter, value: str | None) -> str | None:
-    with _convert_value_error_to_bad_parameter():
+    with translate_value_errors():
         return None if value is None else validate_job_id(value)
 
 
@@ -50,7 +43,7 @@ def validate_ids(ctx: click.Context, parameter: click.Parameter, ids: Sequence[s
 
 
 def parse_delay_option(ctx: click.Context, parameter: click.Parameter, value: str) -> float:
-    with _convert_value_error_to_bad_parameter():
+    with translate_value_errors():
         return parse_delay_s(parse_duration(value))
 
 
