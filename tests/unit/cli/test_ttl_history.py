@@ -11,6 +11,7 @@ import pytest
 from raftkv import Client
 from raftkv.cli.admin import key_import
 from raftkv.cli.backup import export
+from raftkv.database.database import NodeDatabase
 from tests.support.api.history import HistoryStore
 from tests.support.cli.shell import CliShell
 from tests.support.virtual_time import MemoryLoop
@@ -141,10 +142,15 @@ def test_export_keeps_keys_that_are_written_meanwhile(
     ]
 
 
-def test_export_fails_if_it_cannot_know_the_expiry(shell: CliShell, client: Client) -> None:
+def test_export_fails_if_it_cannot_know_the_expiry(
+    shell: CliShell, client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
     client.put("{k}", "", ttl=10)
     for option in ("--at 1m", "--format yaml --prefix a/"):
         assert "only exports the current keys" in shell.run(f"export --with-ttl {option}", code=2).stderr
+    monkeypatch.setattr(NodeDatabase, "get_key_expiry", lambda *_: None)
+    monkeypatch.setattr(NodeDatabase, "make_listed_expiry_lookup", lambda _: None)
+    assert "the export is incomplete" in shell.run("export --with-ttl", code=1).stderr
 
 
 @pytest.mark.parametrize("expires_at", ["2027-01-05T09:20:00", "2027-01-05 09-10", "soon", 5, None])
