@@ -273,6 +273,7 @@ def list_directory(files: FileSystem, directory: Path) -> list[str]:
 
 
 def remove_durably(files: FileSystem, paths: Iterable[Path]) -> None:
+    """Sync after each removal. Otherwise, a crash could leave a gap between segments, like corruption."""
     for path in paths:
         with translate_disk_errors(path, "removing the file"):
             files.unlink(path)
