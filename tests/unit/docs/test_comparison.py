@@ -10,6 +10,7 @@ from tools.bench.common.comparison import (
     SECTION,
     SUBJECTS,
     Comparison,
+    count_wins,
     format_comparison,
     read_comparisons,
 )
@@ -68,8 +69,18 @@ def test_comparison_marks_winners_counts_rows_of_both_stores_and_names_tables_th
     ]
     assert " ".join(summary.split()) == (
         "Of the 4 [benchmarks](docs/reference/benchmarks.md) that measure both stores, raftkv wins 1, "
-        "loses 2 and ties 1 (within 5 %); etcd leads in failover with equal timeouts."
+        "loses 2 and ties 1 (within 5 %); etcd leads in failover with equal timeouts. "
+        "If etcd has several ways to do a task, only its fastest counts."
     )
+
+
+def test_task_counts_once_against_fastest_way_of_etcd() -> None:
+    rows = [
+        Comparison("bookings/s, 50 tasks, against etcd's version", "900", "1,070"),
+        Comparison("bookings/s, 50 tasks, against etcd's STM", "900", "51"),
+        Comparison("bookings/s, 1 task, against etcd's STM", "200", "100"),
+    ]
+    assert count_wins(rows) == {"etcd": 1, "raftkv": 1}
 
 
 def test_comparison_refuses_table_that_lacks_row_of_readme() -> None:

@@ -71,7 +71,7 @@ class Comparison(NamedTuple):
 
     @property
     def winner(self) -> Literal["raftkv", "etcd"] | None:
-        ours, theirs = (float(figure.replace(",", "")) for figure in (self.raftkv, self.etcd))
+        ours, theirs = _parse_figure(self.raftkv), _parse_figure(self.etcd)
         if max(ours, theirs) * 100 <= min(ours, theirs) * (100 + TIE_PERCENT):
             return None
         return "raftkv" if (ours > theirs) == is_rate(self.name) else "etcd"
@@ -121,9 +121,19 @@ def _format_row(headline: Headline, rows: Iterable[Comparison]) -> str:
     return f"| {headline.title} | {' | '.join(cells.values())} |"
 
 
+def count_wins(rows: Iterable[Comparison]) -> Counter[str | None]:
+    """Count the winners. If etcd has several ways to do a task, only the one with the highest rate counts."""
+    ascending = sorted(rows, key=lambda row: _parse_figure(row.etcd))
+    return Counter({row.name.partition(", against etcd's ")[0]: row.winner for row in ascending}.values())
+
+
+def _parse_figure(figure: str) -> float:
+    return float(figure.replace(",", ""))
+
+
 def _summarize(tables: dict[str, list[Comparison]]) -> str:
     """Count the wins and losses, and name the tables in which etcd wins more rows than raftkv."""
-    wins = {SUBJECTS[name]: Counter(row.winner for row in rows) for name, rows in tables.items()}
+    wins = {SUBJECTS[name]: count_wins(rows) for name, rows in tables.items()}
     total = sum(wins.values(), Counter())
     leads = [subject for subject, counts in wins.items() if counts["etcd"] > counts["raftkv"]] or ["no table"]
     if len(leads) > 1:
@@ -131,7 +141,8 @@ def _summarize(tables: dict[str, list[Comparison]]) -> str:
     return (
         f"Of the {total.total()} [benchmarks](docs/reference/benchmarks.md) that measure both stores, raftkv "
         f"wins {total['raftkv']}, loses {total['etcd']} and ties {total[None]} (within {TIE_PERCENT} %); "
-        f"etcd leads in {', '.join(leads)}."
+        f"etcd leads in {', '.join(leads)}. "
+        "If etcd has several ways to do a task, only its fastest counts."
     )
 
 
