@@ -63,7 +63,8 @@ def is_model(value: object) -> bool:
     kind = type(value)
     if isinstance(value, type) or _is_own(kind):
         return False
-    return is_dataclass(kind) or hasattr(kind, "__struct_fields__") or _is_pydantic(kind)
+    # pydantic comes first, because its classes are slow to report a missing attribute.
+    return _is_pydantic(kind) or is_dataclass(kind) or hasattr(kind, "__struct_fields__")
 
 
 def encode_json(value: object) -> bytes:
@@ -159,10 +160,10 @@ def _decode_pydantic_field(kind: type, value: object) -> object:
 def _convert_model(model: object) -> Any:
     """Convert a model to dicts and lists."""
     kind: Any = type(model)
-    if not is_model(model):
-        raise TypeError(f"an object of type {kind.__name__} can't be stored as JSON: convert it first")
     if _is_pydantic(kind):
         return _dump_pydantic(model, by_alias=_reads_its_aliases(kind))
+    if not is_model(model):
+        raise TypeError(f"an object of type {kind.__name__} can't be stored as JSON: convert it first")
     return msgspec.to_builtins(model, str_keys=True, enc_hook=_convert_model)
 
 
@@ -297,12 +298,9 @@ def _has_moved_number(model: Any) -> bool:
 
 
 def _list_fields(model: Any) -> list[tuple[str, Any]]:
-    if is_dataclass(model):
-        names = [field.name for field in fields(model)]
-    elif _is_pydantic(type(model)):
-        return [*vars(model).items(), *(model.model_extra or {}).items()]
-    else:
-        names = model.__struct_fields__
+    if hasattr(model, "__pydantic_extra__"):
+        return [*vars(model).items(), *(model.__pydantic_extra__ or {}).items()]
+    names = [field.name for field in fields(model)] if is_dataclass(model) else model.__struct_fields__
     return [(name, getattr(model, name, None)) for name in names]
 
 
