@@ -4,7 +4,14 @@ import pytest
 
 from raftkv.base.json_fields import RepeatedFieldError, reject_repeated_fields
 
+SIZES = pytest.mark.parametrize(
+    "wrapper",
+    ["{}", "{}" + " " * 100_000, "[" + '{{"k": 1}}, ' * 20_000 + "{}]"],
+    ids=["small", "long", "many objects"],
+)
 
+
+@SIZES
 @pytest.mark.parametrize(
     "text",
     [
@@ -17,11 +24,12 @@ from raftkv.base.json_fields import RepeatedFieldError, reject_repeated_fields
         '{"a": 1e999, "a": 2}',
     ],
 )
-def test_repeated_field_is_rejected(text: str) -> None:
+def test_repeated_field_is_rejected(text: str, wrapper: str) -> None:
     with pytest.raises(RepeatedFieldError, match="the field 'a' occurs twice"):
-        reject_repeated_fields(text.encode())
+        reject_repeated_fields(wrapper.format(text).encode())
 
 
+@SIZES
 @pytest.mark.parametrize(
     "text",
     [
@@ -32,5 +40,5 @@ def test_repeated_field_is_rejected(text: str) -> None:
     ],
     ids=range(4),
 )
-def test_look_alikes_and_other_faults_pass(text: str) -> None:
-    reject_repeated_fields(text.encode())
+def test_look_alikes_and_other_faults_pass(text: str, wrapper: str) -> None:
+    reject_repeated_fields(wrapper.format(text).encode())
