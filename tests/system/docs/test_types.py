@@ -112,7 +112,9 @@ def extract_modules(page: Path) -> Iterator[tuple[str, str]]:
     text = page.read_text(encoding="utf-8")
     name = re.sub(r"\W", "_", f"{page.parent.name}_{page.stem}")
     joined = ""
-    for block in re.finditer(r"```py(?:thon)?\n(.*?)```", text, re.DOTALL):
+    # In the Python reference, ``py`` marks the generated signatures, which aren't programs.
+    language = "python" if page.parent.name == "python" else "py(?:thon)?"
+    for block in re.finditer(rf"```{language}\n(.*?)```", text, re.DOTALL):
         before = text.count("\n", 0, block.start(1))
         code = dedent(block[1])
         if code.startswith('"""'):
