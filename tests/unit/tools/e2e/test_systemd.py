@@ -4,14 +4,14 @@ from unittest.mock import Mock
 
 import pytest
 
-from tools.e2e.systemd import Hosts, Step, read_steps, restore
+from tools.e2e.systemd import REHEARSAL, Hosts, Step, read_steps, restore
 
 
 def restore_with_outputs(outputs: list[str]) -> None:
     def follow(step: Step) -> list[str]:
         return outputs if len(step.nodes) > 1 else ["rehearsal/before"]
 
-    restore(Mock(Hosts, follow=follow), read_steps(), {})
+    restore(Mock(Hosts, follow=follow), read_steps(*REHEARSAL), {})
 
 
 @pytest.mark.parametrize("outputs", [["", "", ""], ["checksum a:", "checksum a:", "checksum b:"]])
