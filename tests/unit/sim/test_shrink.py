@@ -98,7 +98,9 @@ def test_simulate_command_prints_failing_seed_and_reproducing_fault_subset() -> 
         result = CliRunner().invoke(main, arguments)
         assert result.exit_code == 1
         assert f"failing seeds: {failed.seed}" in result.stderr
-        assert re.search(r"^ *\d+\.\d{3} n\d", result.stdout, re.MULTILINE)
+        events = re.findall(r"(?m)^ *\d+\.\d{3} .*$", failed.trace)
+        assert len(events) > 10
+        assert set(events) <= set(result.stdout.splitlines())
         line = next(line for line in result.stdout.splitlines() if "--only" in line)
         numbers = line.split("'")[1]
         assert len(numbers.split(",")) < len(failed.faults)
