@@ -15,7 +15,7 @@ from raftkv.state_machine.engine.machine import KvMachine
 from raftkv.state_machine.store.row import FIRST_CLIENT_KEY, unpack_lease_id
 
 
-class TtlLeaseLimiter:
+class TtlLeaseCounter:
     """Admission control for the keys with a TTL that are written through this node."""
 
     def __init__(self, machine: KvMachine, quota: Quota) -> None:

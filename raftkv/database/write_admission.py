@@ -17,7 +17,7 @@ from raftkv.base.text import format_size
 from raftkv.database.auth.permissions import KeyRangeSet
 from raftkv.database.executor import CommandExecutor
 from raftkv.database.quota_exemptions import QuotaExemptionPolicy, QuotaExemptWrite
-from raftkv.database.ttl_leases import TtlLeaseLimiter
+from raftkv.database.ttl_leases import TtlLeaseCounter
 from raftkv.database.types import LEASE_OVERHEAD_BYTES, Quota
 from raftkv.errors import DiskFull, Overloaded, QuotaExceeded, WorkBudgetExceeded
 from raftkv.state_machine.commands import cost
@@ -65,7 +65,7 @@ class WriteAdmission:
         self._quota = quota
         self._archive = archive
         self._exemption_policy = QuotaExemptionPolicy(machine, quota)
-        self._ttl_lease_limiter = TtlLeaseLimiter(machine, quota)
+        self._ttl_lease_counter = TtlLeaseCounter(machine, quota)
 
     async def admit(
         self,
@@ -88,9 +88,9 @@ class WriteAdmission:
             await self._check_deletion_cost(KeyRangeSet(ranges), deadline, idempotency_key, user)
 
         # Each key with a TTL needs its own lease, which takes much more memory than a short key.
-        limiter = self._ttl_lease_limiter
-        new_lease_count = limiter.count_new_ttl_leases(command)
-        lease_bytes = limiter.estimate_quota_bytes(new_lease_count) if new_lease_count else 0
+        counter = self._ttl_lease_counter
+        new_lease_count = counter.count_new_ttl_leases(command)
+        lease_bytes = counter.estimate_quota_bytes(new_lease_count) if new_lease_count else 0
 
         # Check the quota and disk space. Some writes, such as a job's ack, may exceed the quota.
         policy = self._exemption_policy
@@ -252,11 +252,11 @@ class WriteAdmission:
     def _reserve(self, new_lease_count: int, exempt_write: QuotaExemptWrite | None) -> Iterator[None]:
         """Count the new leases and the exempt bytes as in use during the ``with`` block."""
         exemption = self._exemption_policy.track_pending(exempt_write) if exempt_write else nullcontext()
-        with exemption, self._ttl_lease_limiter.track_pending_leases(new_lease_count):
+        with exemption, self._ttl_lease_counter.track_pending_leases(new_lease_count):
             yield
 
     def _fits_with_leases(self, adds_bytes: int, new_lease_count: int) -> bool:
-        lease_bytes = self._ttl_lease_limiter.estimate_quota_bytes(new_lease_count)
+        lease_bytes = self._ttl_lease_counter.estimate_quota_bytes(new_lease_count)
         return self.used_bytes + adds_bytes + lease_bytes <= self._quota.limit_bytes
 
     async def _recheck_quota_for_leases(
