@@ -45,6 +45,11 @@ def test_scenario(name: str, seed: int) -> None:
     assert getattr(leaders, name)(seed).failure is None
 
 
+@pytest.mark.slow
+def test_zab_may_elect_an_avoiding_node_that_has_more_entries_of_the_resigned_leader() -> None:
+    assert leaders.resigned_node_also_yields_to_nodes_that_yield(78).failure is None
+
+
 @pytest.mark.deep
 @pytest.mark.parametrize("consensus", ["raft", "paxos", "zab"])
 def test_random_runs_replace_leader_with_throttled_uplink(consensus: str) -> None:
