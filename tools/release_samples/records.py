@@ -233,6 +233,7 @@ SAMPLES: dict[str, Sample] = {
     "owner_table": Sample(_OWNER_TABLE, ShardOwnerTable.encode, ShardOwnerTable.decode),
     "snapshot": Sample(snapshot.CONTENTS, snapshot.encode, snapshot.decode),
     "snapshot_at_level_2": Sample(snapshot.LEVEL_2_CONTENTS, snapshot.encode, snapshot.decode),
+    "snapshot_at_level_3": Sample(snapshot.LEVEL_3_CONTENTS, snapshot.encode, snapshot.decode),
     "trace": Sample([_TRACE], lambda traces: story.encode_traces(traces).encode(), story.decode_traces),
     "history": _make_history_sample(_HISTORY),
     "history_with_increment": _make_history_sample([_INCREMENT]),

@@ -27,6 +27,8 @@ CONTENTS: dict[str, Any] = {
     "feature_level": 1,
     "revision": 30,
     "time_ms": 1_000,
+    "wall_offset_ms": 0,
+    "last_outage_at_ms": 0,
     "compacted_revision": 25,
     "restored_revision": 19,
     "checksum": 12_345,
@@ -100,6 +102,18 @@ LEVEL_2_CONTENTS: dict[str, Any] = {
     ],
 }
 
+LEVEL_3_CONTENTS: dict[str, Any] = {
+    **LEVEL_2_CONTENTS,
+    "feature_level": 3,
+    "wall_offset_ms": 40_000,
+    "last_outage_at_ms": 950,
+    # A long outage moves the end of a key's TTL to before the cluster's first entry.
+    "leases": {
+        11 + number: Lease(ttl_ms=6_000, expires_at_ms=at_ms, is_implicit=True, user="ada", is_key_ttl=True)
+        for number, at_ms in enumerate([6_500, -30_000])
+    },
+}
+
 
 def encode(contents: dict[str, Any]) -> bytes:
     """Export a state with these contents, and return the list of its chunks."""
@@ -110,6 +124,8 @@ def encode(contents: dict[str, Any]) -> bytes:
     store.restored_revision = contents["restored_revision"]
     store.history = ChangeHistory(contents["compacted_revision"], contents["checksum"])
     state.time_ms = contents["time_ms"]
+    state.wall_offset_ms = contents["wall_offset_ms"]
+    state.last_outage_at_ms = contents["last_outage_at_ms"]
     state.timeline = contents["timeline"]
     state.etcd.last_import = contents["import"]
     state.etcd.alarms = contents["alarms"]
@@ -138,6 +154,8 @@ def decode(data: bytes) -> dict[str, Any]:
         "feature_level": state.feature_level,
         "revision": store.revision,
         "time_ms": state.time_ms,
+        "wall_offset_ms": state.wall_offset_ms,
+        "last_outage_at_ms": state.last_outage_at_ms,
         "compacted_revision": store.history.compacted_revision,
         "restored_revision": store.restored_revision,
         "checksum": state.checksum,

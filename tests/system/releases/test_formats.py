@@ -45,15 +45,33 @@ from tools.release_files import (
     paused_apscheduler,
     run_schedule,
 )
-from tools.release_samples import level_2
+from tools.release_samples import level_2, level_3
 
 backups = pytest.mark.parametrize("name", ["backup.snap", "continuous"])
+sources = pytest.mark.parametrize("name", ["n1", "backup.snap", "continuous"])
 
 
 @contextmanager
 def running(cluster: LocalCluster) -> Iterator[Client]:
     with cluster, cluster.client(timeout=DEADLINE_S) as client:
         yield client
+
+
+def prepare_cluster(store: Path, name: str, directory: Path) -> LocalCluster:
+    """Return a stopped cluster with a copy of the store's data directory, or with its restored backup."""
+    source = shutil.copytree(store, directory / "store") / name
+    cluster = LocalCluster(1, directory=directory, options=("--no-repair",))
+    node = cluster.node("n1")
+    if name == "n1":
+        source.rename(node.data_dir)
+    else:
+        backup.restore(source, node.data_dir, node_id="n1", cluster=node.cluster)
+    return cluster
+
+
+def import_export(client: Client, store: Path) -> None:
+    command = [*PROGRAM, "import", "keys", store / "export.jsonl", "--endpoints", client.endpoints[0]]
+    subprocess.run(command, check=True)
 
 
 def export_backup(source: Path) -> list[tuple[str, str]]:
@@ -180,19 +198,12 @@ def test_node_serves_all_data_from_data_directory_of_each_release(store: Path, t
         check_accounts(client, store)
 
 
-@pytest.mark.parametrize("name", ["n1", "backup.snap", "continuous"])
+@sources
 @parametrize_stores("level-2", since="0.10.0")
 def test_ttls_stored_results_and_jobs_of_each_release_are_kept(
     store: Path, name: str, tmp_path: Path
 ) -> None:
-    source = shutil.copytree(store, tmp_path / "store") / name
-    cluster = LocalCluster(1, directory=tmp_path, options=("--no-repair",))
-    node = cluster.node("n1")
-    if name == "n1":
-        source.rename(node.data_dir)
-    else:
-        backup.restore(source, node.data_dir, node_id="n1", cluster=node.cluster)
-    with running(cluster) as client:
+    with running(prepare_cluster(store, name, tmp_path)) as client:
         for prefix in ("snapshot/", "log/"):
             assert [client.get(prefix + key).ttl_s for key in ("visits", "session")] == [level_2.TTL_S] * 2
             assert level_2.take_stock(client, prefix).results[0].value == 9
@@ -224,12 +235,69 @@ def test_export_of_each_release_imports_with_its_ttls(store: Path) -> None:
     dates = {record["key"]: record["expires_at"] for record in records if "expires_at" in record}
     assert dates.keys() == {"snapshot/visits", "snapshot/session", "log/visits", "log/session"}
     with running(LocalCluster(1)) as client:
-        command = [*PROGRAM, "import", "keys", store / "export.jsonl", "--endpoints", client.endpoints[0]]
-        subprocess.run(command, check=True)
+        import_export(client, store)
         for key, date in dates.items():
             remaining = datetime.fromisoformat(date) - datetime.now(UTC)
             assert client.get(key).remaining_s == pytest.approx(remaining.total_seconds(), abs=3_600)
         assert client.get("log/stock").lease is None
+
+
+def check_ttls_follow_calendar(client: Client, store: Path) -> None:
+    records = map(json.loads, (store / "export.jsonl").read_text().splitlines())
+    dates = {record["key"]: record.get("expires_at") for record in records}
+    for prefix in ("snapshot/", "log/"):
+        for name, ttl_s in (("visits", level_2.TTL_S), ("login", level_3.IMPORTED_TTL_S)):
+            item = client.get(prefix + name)
+            remaining = datetime.fromisoformat(dates[prefix + name]) - datetime.now(UTC)
+            assert item.ttl_s == ttl_s
+            assert item.remaining_s == pytest.approx(remaining.total_seconds(), abs=3_600)
+
+
+@sources
+@parametrize_stores("level-3", since="0.11.0")
+def test_ttls_of_each_release_count_the_time_since_it_was_made(
+    store: Path, name: str, tmp_path: Path
+) -> None:
+    with running(prepare_cluster(store, name, tmp_path)) as client:
+        check_ttls_follow_calendar(client, store)
+        assert describe_keys(client) == load_expected(store)["keys"]
+
+
+@parametrize_stores("level-3", since="0.11.0")
+def test_export_of_each_release_imports_with_its_whole_ttls(store: Path) -> None:
+    with running(LocalCluster(1)) as client:
+        import_export(client, store)
+        check_ttls_follow_calendar(client, store)
+
+
+@parametrize_stores("level-3", since="0.11.0")
+def test_further_jobs_and_chosen_grace_times_of_each_release_are_kept(store: Path, tmp_path: Path) -> None:
+    with running(prepare_cluster(store, "n1", tmp_path)) as client:
+        for name in level_3.QUEUES:
+            with client.queue(name).get(wait=DEADLINE_S) as job:
+                assert (job.id, job.text) == ("job-1", f"by {name}")
+        with paused_apscheduler(client) as scheduler:
+            jobs = {
+                job.id: (job.misfire_grace_time, job.has_chosen_grace_time) for job in scheduler.get_jobs()
+            }
+    assert jobs == {"default": (None, False), "chosen": (None, True)}
+
+
+@parametrize_stores("level-3", since="0.11.0")
+def test_evicted_archive_of_each_release_has_spared_prefix_and_knows_its_gap(
+    store: Path, tmp_path: Path
+) -> None:
+    copy = Path(shutil.copy(store / "evicted.sqlite", tmp_path))
+    last_order_revision = load_expected(store)["keys"]["orders/1"][1]
+    with closing(ArchiveFile(copy, read_identity(OsFileSystem(), store / "n1").cluster_id)) as archive:
+        changes = queries.read_key_history(archive, b"config/color", before=1_000, limit=10)
+        assert [change.old and unpack_item(change.old).value for change in changes] == [b"red", None]
+        assert queries.read_key_history(archive, b"orders/1", before=1_000, limit=10) == []
+        state = archive.state
+    assert state.find_overlapping_gaps(b"config/", b"config0", after_revision=0) == ()
+    (gap,) = state.find_overlapping_gaps(b"orders/", b"orders0", after_revision=0)
+    assert state.current_span.after_revision < gap.until_revision == last_order_revision
+    assert state.complete_span.after_revision >= last_order_revision
 
 
 @parametrize_stores("raft", since="0.7.0")
@@ -293,11 +361,7 @@ def test_backup_of_each_release_passes_verification(store: Path, name: str, tmp_
 @backups
 @parametrize_stores("raft")
 def test_backup_of_each_release_restores_data_and_accounts(store: Path, name: str, tmp_path: Path) -> None:
-    source = shutil.copytree(store, tmp_path / "store") / name
-    cluster = LocalCluster(1, directory=tmp_path)
-    node = cluster.node("n1")
-    backup.restore(source, node.data_dir, node_id="n1", cluster=node.cluster)
-    with running(cluster) as client:
+    with running(prepare_cluster(store, name, tmp_path)) as client:
         check_store(client, store)
         check_accounts(client, store)
 
@@ -317,8 +381,7 @@ def test_sharded_backup_of_each_release_restores_both_groups_and_exports_all_key
 @parametrize_stores("raft")
 def test_export_of_each_release_imports_with_same_values_and_content_types(store: Path) -> None:
     with running(LocalCluster(1)) as client:
-        command = [*PROGRAM, "import", "keys", store / "export.jsonl", "--endpoints", client.endpoints[0]]
-        subprocess.run(command, check=True)
+        import_export(client, store)
         imported = describe_keys(client)
         keys = load_expected(store)["keys"]
     assert {"config/text", "count"} <= imported.keys()

@@ -35,6 +35,7 @@ from tests.support.server.in_memory import nodes_in_memory  # noqa: F401
 from tests.support.server.standalone_node import make_config
 from tests.support.virtual_time import MemoryLoop
 from tools.release_samples.level_2 import TTL_S
+from tools.release_samples.level_3 import IMPORTED_TTL_S
 from tools.release_samples.nodes import HOUR_MS, make_restore_config, run_restore
 
 
@@ -112,6 +113,30 @@ def test_commit_index_and_purge_marker_of_each_release_are_recognized(store: Pat
     assert committed.index > state.last_applied.index
     assert committed == state.log.snapshot_meta_at(committed.index)
     assert keep_only_purge_marker(files, directory, state.machine.timeline.purged_revision)
+
+
+@parametrize_stores("level-3", since="0.11.0")
+def test_snapshot_and_log_of_each_release_count_their_outages(store: Path, tmp_path: Path) -> None:
+    before = load_machine(shutil.copytree(store / "n1", tmp_path / "before"), replays_log=False)
+    after = load_machine(shutil.copytree(store / "n1", tmp_path / "after"))
+    assert 0 < before.last_outage_at_ms < after.last_outage_at_ms
+    assert 0 < before.wall_offset_ms < after.wall_offset_ms
+    items = list_items(after)
+    lease_id = items[b"snapshot/visits"].lease
+    assert after.leases.get(lease_id).expires_at_ms < before.leases.get(lease_id).expires_at_ms
+
+    assert after.leases.get(items[b"log/visits"].lease).ttl_ms == TTL_S * 1000
+    imported = after.leases.get(items[b"log/login"].lease)
+    assert imported.ttl_ms == IMPORTED_TTL_S * 1000
+    assert 0 < imported.expires_at_ms - after.time_ms <= TTL_S * 1000
+
+
+@parametrize_stores("raft", "level-2", "level-3", since="0.11.0")
+def test_no_key_of_a_sample_ends_while_releases_still_read_it(store: Path) -> None:
+    """Such a key would let the tests pass on the day of the release, and fail later."""
+    machine = load_backup(store / "backup.snap", KvMachine())
+    leases = {key: machine.leases.get(item.lease) for key, item in list_items(machine).items() if item.lease}
+    assert [key for key, lease in leases.items() if lease.is_key_ttl and lease.ttl_ms < TTL_S * 1000] == []
 
 
 @parametrize_stores("moving", since="0.10.0")
