@@ -2,7 +2,8 @@
 
 import gc
 
-_RAISED_THRESHOLD = 50_000
+# The common commands create 50,000 to 80,000 objects, nearly all by importing modules.
+_RAISED_THRESHOLD = 100_000
 _DEFAULT_THRESHOLDS = gc.get_threshold()
 
 
@@ -15,6 +16,6 @@ def increase_gc_threshold() -> None:
 
 
 def restore_gc_threshold() -> None:
-    """Undo ``increase_gc_threshold`` for a long-running command, which would accumulate 10 MiB of garbage."""
+    """Undo ``increase_gc_threshold`` for a long-running command, which would accumulate 20 MiB of garbage."""
     if gc.get_threshold()[0] == _RAISED_THRESHOLD:
         gc.set_threshold(*_DEFAULT_THRESHOLDS)
