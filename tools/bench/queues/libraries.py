@@ -111,7 +111,7 @@ def running_redis(parent: Path, *options: str) -> Iterator[int]:
     command = ["redis-server", "--bind", "127.0.0.1", "--port", str(port), "--dir", directory, *options]
     with subprocess.Popen(command, stdout=subprocess.DEVNULL) as server:
         try:
-            startup_retry = Retry(ConstantBackoff(0.1), 300, supported_errors=(OSError,))
+            startup_retry = Retry(ConstantBackoff(0.1), 300)
             with redis.Redis("127.0.0.1", port, retry=startup_retry) as connection:
                 connection.ping()
             yield port
