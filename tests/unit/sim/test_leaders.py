@@ -4,6 +4,7 @@ from random import Random
 
 import pytest
 
+from raftkv.consensus.leadership.campaign_delay import CampaignDelay
 from raftkv.sim import simulate_seed
 from raftkv.sim.faults.swarm import GRAY_FAILURE_TRIALS, THROTTLE_UPLINK, draw_plan
 from raftkv.sim.run import Simulation
@@ -11,6 +12,7 @@ from tests.support.consensus.resignation import start_resignation_backoff
 from tools.explore.rules import MUTANTS_BY_NAME
 from tools.mutants import leaders
 from tools.mutants.cluster import ScriptedCluster, checked_scenario
+from tools.mutants.mutant import Mutant, edit
 
 SEEDS = [
     pytest.param(seed, id=algorithm, marks=pytest.mark.deep if algorithm == "mixed" else pytest.mark.slow)
@@ -48,6 +50,15 @@ def test_scenario(name: str, seed: int) -> None:
 @pytest.mark.slow
 def test_zab_may_elect_an_avoiding_node_that_has_more_entries_of_the_resigned_leader() -> None:
     assert leaders.resigned_node_also_yields_to_nodes_that_yield(78).failure is None
+
+
+@pytest.mark.slow
+def test_resignation_check_rejects_an_interim_leader_without_more_entries() -> None:
+    """With this seed, the log of the interim leader is exactly as long as that of its successor."""
+    patch = edit(CampaignDelay, "get_end_ms", "is Priority.NORMAL", ">= Priority.AVOIDS_LEADERSHIP")
+    with Mutant("node that avoids leadership campaigns at once", (patch,)).applied():
+        report = leaders.resigned_node_also_yields_to_nodes_that_yield(6)
+    assert "replaced once, but the leaders were ['n1', 'n5', 'n2']" in str(report.failure)
 
 
 @pytest.mark.deep
