@@ -200,7 +200,7 @@ async def run(options: argparse.Namespace) -> int:
     }
     echo(f"\n{format_table(columns)}")
     if options.write:
-        counts = f"medians of {options.requests} requests ({LARGE_REQUESTS} of 1 MiB)"
+        counts = f"Medians of {options.requests} requests ({LARGE_REQUESTS} of 1 MiB)"
         counts += f", {options.failovers} failovers of each kind"
         write_section("scripts/bench sites", [format_table(columns), describe_environment(counts)])
     return 0

@@ -69,7 +69,8 @@ def import_pyplot() -> Any:
 
 def describe_environment(details: str) -> str:
     """Return a wrapped paragraph with the machine, ``details`` and load average."""
-    return textwrap.fill(f"{describe_machine()}; {details}; load {load_average():.1f}.", 100) + "\n"
+    text = f"{describe_machine()}; {details}; load {load_average():.1f}."
+    return textwrap.fill(text, 100, break_on_hyphens=False) + "\n"
 
 
 def describe_build() -> str:
