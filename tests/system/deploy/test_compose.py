@@ -29,11 +29,17 @@ def image_environment() -> dict[str, str]:
 def test_sharded_compose_file_serves_same_keys_through_both_groups(tmp_path: Path) -> None:
     if why := namespace_skip_reason():
         pytest.skip(why)
+    # Not in the machine's network: a new address there makes other tests' browsers abort their requests.
+    command = ["unshare", "--net", sys.executable, "-m", __name__, str(tmp_path)]
+    subprocess.run(command, cwd=ROOT, check=True)
+
+
+def check_both_groups(directory: Path) -> None:
     text = (ROOT / "docker-compose.sharded.yml").read_text(encoding="utf-8")
     # Compose replaces ${VARIABLE:-default}.
     text = re.sub(r"\$\{\w+:-(\w+)}", r"\1", text)
     names = list(yaml.safe_load(text)["services"])
-    hosts = [Host(name, 8000, 9000, tmp_path) for name in names]
+    hosts = [Host(name, 8000, 9000, directory) for name in names]
     network = NamespaceNetwork(f"dc{os.getpid()}", hosts)
     with ExitStack() as stack:
         stack.callback(network.remove)
@@ -47,7 +53,7 @@ def test_sharded_compose_file_serves_same_keys_through_both_groups(tmp_path: Pat
             environment = {
                 **image_environment(),
                 "RAFTKV_TIMEOUT": str(DEADLINE_S),
-                "RAFTKV_DATA_DIR": str(tmp_path / host.name),
+                "RAFTKV_DATA_DIR": str(directory / host.name),
             }
             path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
             process = subprocess.Popen(
@@ -82,3 +88,7 @@ def test_sharded_compose_file_serves_same_keys_through_both_groups(tmp_path: Pat
 def _stop(process: subprocess.Popen[bytes]) -> None:
     with suppress(ProcessLookupError):
         os.killpg(process.pid, signal.SIGKILL)
+
+
+if __name__ == "__main__":
+    check_both_groups(Path(sys.argv[1]))
