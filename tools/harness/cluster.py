@@ -101,6 +101,18 @@ class HarnessNode(NodeProcess):
         return [f"{self.name}: {line}" for line in unexpected]
 
 
+async def send_once(
+    request: aiohttp.ClientRequest, send: aiohttp.ClientHandlerType
+) -> aiohttp.ClientResponse:
+    """A middleware that stops aiohttp from repeating a request, such as a PUT, whose connection breaks."""
+    try:
+        return await send(request)
+    except aiohttp.ClientConnectorError:  # nothing was sent
+        raise
+    except (aiohttp.ClientOSError, aiohttp.ServerDisconnectedError) as error:
+        raise aiohttp.ClientConnectionError(repr(error)) from error
+
+
 @dataclass(slots=True)
 class ProcessCluster:
     """Nodes, sorted by name, and a session for requests to them."""
@@ -114,9 +126,11 @@ class ProcessCluster:
 
     async def request(self, method: str, node: HarnessNode, path: str, **arguments: Any) -> NodeResponse:
         """Send a request without retries."""
-        # Without "close", aiohttp retries a PUT if a reused connection is broken.
+        # A connection that is kept could belong to a node that has been killed since.
         headers = {"Connection": "close", **get_auth_headers(), **arguments.pop("headers", {})}
-        async with self.session.request(method, node.url + path, headers=headers, **arguments) as response:
+        async with self.session.request(
+            method, node.url + path, headers=headers, middlewares=[send_once], **arguments
+        ) as response:
             raw = await response.read()
             is_json = response.content_type.endswith("json")
             return NodeResponse(

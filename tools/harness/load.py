@@ -20,7 +20,7 @@ from typing import Any, Self
 import aiohttp
 
 from tools.harness.access import get_auth_headers
-from tools.harness.cluster import HarnessNode, ProcessCluster
+from tools.harness.cluster import HarnessNode, ProcessCluster, send_once
 from tools.harness.connection import NoResponse, RawHttpConnection, RequestNotSent
 from tools.harness.waiting import DEADLINE_S, until
 
@@ -31,7 +31,7 @@ PutFunction = Callable[[aiohttp.ClientSession, str, str, bytes], Awaitable[tuple
 
 
 async def raftkv_put(session: aiohttp.ClientSession, url: str, key: str, value: bytes) -> tuple[str, str]:
-    async with session.put(f"{url}/v1/kv/{key}", data=value) as reply:
+    async with session.put(f"{url}/v1/kv/{key}", data=value, middlewares=[send_once]) as reply:
         return classify_put_response(reply.status, await reply.text())
 
 
@@ -158,7 +158,7 @@ class WriteLoad(_Writers):
         self._timeout = aiohttp.ClientTimeout(timeout_s)
 
     async def __aenter__(self) -> Self:
-        # Use a separate session, because aiohttp retries a PUT if a reused connection is broken.
+        # In a session of its own, the load gets no connection to a node that was killed earlier.
         self._session = aiohttp.ClientSession(connector=aiohttp.TCPConnector(limit=0), timeout=self._timeout)
         for number in range(self._writers):
             self._start(self._closed_loop(self._nodes[number % len(self._nodes)], number))

@@ -30,6 +30,7 @@ import grpc
 
 import raftkv
 from tests.support.etcd.grpc_client import get_message_types
+from tools.harness.cluster import send_once
 from tools.harness.waiting import DEADLINE_S
 from tools.harness.websocket_counter import WebSocketCallCounter
 
@@ -172,15 +173,8 @@ class Rest(FrontEnd):
             connector=aiohttp.TCPConnector(ssl=user.tls or True),
             headers=headers,
             timeout=aiohttp.ClientTimeout(),
-            middlewares=[self._send_once],
+            middlewares=[send_once],
         )
-
-    async def _send_once(
-        self, request: aiohttp.ClientRequest, send: aiohttp.ClientHandlerType
-    ) -> aiohttp.ClientResponse:
-        """Stop aiohttp from retrying a PUT after a connection error."""
-        with self._connection_errors():
-            return await send(request)
 
     @contextmanager
     def _connection_errors(self) -> Iterator[None]:
