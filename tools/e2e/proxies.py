@@ -49,6 +49,7 @@ DEADLINE_S = 30
 # A proxy has settled once this many requests in a row succeed. They span two rounds of its health checks.
 SUCCESSES_IN_A_ROW = 40
 REQUEST_INTERVAL_S = 0.1
+CONCURRENT_WRITES = 30
 # etcd's ``RangeRequest`` for the key "k".
 RANGE_REQUEST = b"\n\x01k"
 
@@ -174,6 +175,9 @@ async def check_dead_node(cluster: Cluster, client: ProxyClient) -> None:
 async def check_abandoned_writes(cluster: Cluster, client: ProxyClient) -> None:
     leader = await cluster.leader()
     follower = cluster.others(leader)[0]
+    # The proxy needs spare connections, because a health check may take one. While Traefik and Caddy open
+    # another, they may miss a disconnect, and send the write once the node has resumed.
+    await asyncio.gather(*(client.put("k") for _ in range(CONCURRENT_WRITES)))
     os.kill(follower.pid, signal.SIGSTOP)
     try:
         # One write after the other, until the proxy picks the paused node.
