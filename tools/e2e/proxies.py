@@ -181,7 +181,7 @@ async def check_abandoned_writes(cluster: Cluster, client: ProxyClient) -> None:
     os.kill(follower.pid, signal.SIGSTOP)
     try:
         # Until the signal takes effect, the node could still notice a write, which has then begun.
-        os.waitid(os.P_PID, follower.pid, os.WSTOPPED | os.WEXITED | os.WNOWAIT)
+        await asyncio.to_thread(os.waitid, os.P_PID, follower.pid, os.WSTOPPED | os.WEXITED | os.WNOWAIT)
         # One write after the other, until the proxy picks the paused node.
         for number in range(100):
             if await client.put(f"key{number}", timeout_s=0.5) is None:
