@@ -13,24 +13,11 @@ from tools.harness.group_responses import collect_group_responses
 
 # The fields that were added since the last release, each as "LOCATION: TYPE". Before you list one, check that
 # the release accepts it, and that the checkout can do without it: some responses are parsed strictly.
-ADDED_FIELDS: set[str] = {
-    # These, and the withdrawn ones, only differ because 0.10.0 took its sample as if at feature level 1.
-    f"RPC freeze['body'][2]{field}"
-    for field in (
-        *(": list", "[0]: list", "[0][0]: list", "[0][0][0]: int", "[0][0][1]: list", "[0][0][2]: list"),
-        *("[0][0][2][0]: list", "[0][0][2][0][0]: str", "[0][0][2][0][1]: int", "[0][0][2][0][2]: bytes"),
-        *("[0][0][2][0][3]: bytes", "[0][0][3]: list", "[1]: int", "[2]: list", "[2][0]: list"),
-        *("[2][0][0]: str", "[2][0][1]: int", "[3]: bool"),
-    )
-}
+ADDED_FIELDS: set[str] = set()
 
 # The fields that were withdrawn since then, in the same form. Before you list one, check that the release's
 # groups don't read it.
-WITHDRAWN_FIELDS: set[str] = {
-    f"RPC {metadata}[0][0][2][0]{field}"
-    for metadata in ("freeze['body'][1]", "rest['body']")
-    for field in (": list", "[0]: str", "[1]: int", "[2]: bytes", "[3]: bytes")
-}
+WITHDRAWN_FIELDS: set[str] = set()
 
 
 def iter_types(location: str, value: object) -> Iterator[str]:
