@@ -38,7 +38,7 @@ from tools.bench.common.harness import (
 from tools.e2e.programs import ProgramRunner
 from tools.e2e.web_servers import find_executable, make_cluster_upstream, render_example_config, start_nginx
 from tools.harness.certificates import ca
-from tools.harness.cluster import HarnessNode
+from tools.harness.cluster import HarnessNode, send_once
 from tools.harness.waiting import until
 
 PAGE = REPOSITORY / "docs/operations/proxies.md"
@@ -49,7 +49,7 @@ DEADLINE_S = 30
 # A proxy has settled once this many requests in a row succeed. They span two rounds of its health checks.
 SUCCESSES_IN_A_ROW = 40
 REQUEST_INTERVAL_S = 0.1
-CONCURRENT_WRITES = 30
+WARM_UP_WRITES = 30
 # etcd's ``RangeRequest`` for the key "k".
 RANGE_REQUEST = b"\n\x01k"
 
@@ -135,7 +135,9 @@ class ProxyClient:
         """Write a key, and return the node that has responded, or None after a failure."""
         with suppress(aiohttp.ClientError, TimeoutError):
             timeout = aiohttp.ClientTimeout(total=timeout_s)
-            async with self._session.put(f"{self._url}/v1/kv/{key}", data=b"v", timeout=timeout) as response:
+            async with self._session.put(
+                f"{self._url}/v1/kv/{key}", data=b"v", timeout=timeout, middlewares=[send_once]
+            ) as response:
                 return response.headers["Raftkv-Node"] if response.ok else None
         return None
 
@@ -177,7 +179,7 @@ async def check_abandoned_writes(cluster: Cluster, client: ProxyClient) -> None:
     follower = cluster.others(leader)[0]
     # The proxy needs spare connections, because a health check may take one. While Traefik and Caddy open
     # another, they may miss a disconnect, and send the write once the node has resumed.
-    await asyncio.gather(*(client.put("k") for _ in range(CONCURRENT_WRITES)))
+    await asyncio.gather(*(client.put("k") for _ in range(WARM_UP_WRITES)))
     os.kill(follower.pid, signal.SIGSTOP)
     try:
         # Until the signal takes effect, the node could still notice a write, which has then begun.

@@ -34,7 +34,7 @@ def test_sharded_compose_file_serves_same_keys_through_both_groups(tmp_path: Pat
     subprocess.run(command, cwd=ROOT, check=True)
 
 
-def check_both_groups(directory: Path) -> None:
+def check_sharded_compose_file(directory: Path) -> None:
     text = (ROOT / "docker-compose.sharded.yml").read_text(encoding="utf-8")
     # Compose replaces ${VARIABLE:-default}.
     text = re.sub(r"\$\{\w+:-(\w+)}", r"\1", text)
@@ -91,4 +91,4 @@ def _stop(process: subprocess.Popen[bytes]) -> None:
 
 
 if __name__ == "__main__":
-    check_both_groups(Path(sys.argv[1]))
+    check_sharded_compose_file(Path(sys.argv[1]))

@@ -1,6 +1,5 @@
 """Tests that the harness sends each request once. Otherwise, a node would be blamed for a duplicate write."""
 
-import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -22,7 +21,7 @@ def node(tmp_path: Path) -> HarnessNode:
 
 
 @asynccontextmanager
-async def serve_breaking_node() -> AsyncIterator[list[str]]:
+async def serve_disconnecting_node() -> AsyncIterator[list[str]]:
     """Run a node that acknowledges the first write, and breaks the connection of all others."""
     paths: list[str] = []
 
@@ -31,7 +30,6 @@ async def serve_breaking_node() -> AsyncIterator[list[str]]:
         paths.append(request.path)
         if len(paths) > 1:
             request.transport.close()
-            await asyncio.sleep(1)
         return web.Response(status=201)
 
     async with serve_fake_node(handle):
@@ -40,7 +38,7 @@ async def serve_breaking_node() -> AsyncIterator[list[str]]:
 
 async def test_load_does_not_repeat_a_write_whose_connection_breaks(node: HarnessNode) -> None:
     writes = WriteOutcomes()
-    async with serve_breaking_node() as received, WriteLoad([node], "", writes=writes, writers=1):
+    async with serve_disconnecting_node() as received, WriteLoad([node], "", writes=writes, writers=1):
         await until(lambda: writes.unknown, "a write has failed")
     assert received == ["/v1/kv/00/000001", "/v1/kv/00/000002"]
     assert (list(writes.acknowledged), list(writes.unknown)) == (["00/000001"], ["00/000002"])
@@ -49,7 +47,7 @@ async def test_load_does_not_repeat_a_write_whose_connection_breaks(node: Harnes
 async def test_cluster_does_not_repeat_a_write_whose_connection_breaks(
     node: HarnessNode, tmp_path: Path
 ) -> None:
-    async with serve_breaking_node() as received, aiohttp.ClientSession() as session:
+    async with serve_disconnecting_node() as received, aiohttp.ClientSession() as session:
         cluster = ProcessCluster([node], session, tmp_path)
         assert (await cluster.put(node, "first", "")).status == 201
         with pytest.raises(aiohttp.ClientConnectionError):
