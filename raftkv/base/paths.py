@@ -5,6 +5,8 @@ import re
 from itertools import takewhile
 from pathlib import Path
 
+EMPTY_PATH = "the path is empty, perhaps from an unset variable. For the current directory, write '.'"
+
 _QUOTED = re.compile("[\"'\u201c\u201e\u2018].*[\"'\u201c\u201d\u2019]", re.DOTALL)
 _VARIABLE = re.compile(r"\$[A-Za-z_]\w*|\$\{\w+\}|%\w+%")
 
@@ -12,9 +14,11 @@ _VARIABLE = re.compile(r"\$[A-Za-z_]\w*|\$\{\w+\}|%\w+%")
 def expand_path(path: str | os.PathLike[str]) -> str:
     """Return ``path`` with a leading ``~`` or ``~user`` expanded. Expanding the result changes nothing.
 
-    Raises ``ValueError`` if the path is ambiguous, or if it doesn't exist and is evidently a mistake.
+    Raises ``ValueError`` if the path is empty or ambiguous, or doesn't exist and is evidently a mistake.
     """
     text = os.fspath(path)
+    if not text:
+        raise ValueError(EMPTY_PATH)
     if mistake := _find_mistake(text):
         raise ValueError(f"the path {text!r} {mistake}")
     if text.startswith("~"):

@@ -54,7 +54,7 @@ class TlsSettings(NamedTuple):
         if cert is None:
             cert = getenv(CERT_VARIABLE, "")
             key = getenv(KEY_VARIABLE, "")
-        return cls(*(expand_path(path) for path in (ca, cert, key or "")))
+        return cls(*(expand_path(path) if path else "" for path in (ca, cert, key)))
 
 
 class TlsContextLoader:

@@ -62,7 +62,7 @@ def test_mistaken_path_is_refused_unless_it_exists(text: str, why: str) -> None:
     assert node_config("n1", text, **NODE).data_dir == Path(text)
 
 
-@pytest.mark.parametrize("text", ["", "-", "a b", "bob's", "'90s", "a/~/b", "kv~", "~draft.json", "a/$b"])
+@pytest.mark.parametrize("text", [".", "-", "a b", "bob's", "'90s", "a/~/b", "kv~", "~draft.json", "a/$b"])
 def test_unusual_path_stays_as_it_is(text: str) -> None:
     assert expand_path(text) == text
 
