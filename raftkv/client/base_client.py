@@ -5,7 +5,6 @@ from collections.abc import Callable, Sequence
 from contextlib import AbstractAsyncContextManager
 from functools import partial
 from typing import Any, Self
-from weakref import WeakSet
 
 from raftkv.client.http.availability import ConnectionState
 from raftkv.client.http.executor import RequestExecutor
@@ -22,8 +21,6 @@ class BaseClient:
     def __init__(self, executor: RequestExecutor, lifecycle: ClientLifecycle) -> None:
         self._executor = executor
         self._lifecycle = lifecycle
-        # The functions of ``transact`` that have put an existing key without reading it.
-        self._overwriting_functions: WeakSet[object] = WeakSet()
 
     def stop(self) -> None:
         """Start a graceful shutdown of this client's workers, schedules, campaigns and other loops.

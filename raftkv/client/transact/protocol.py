@@ -1,7 +1,6 @@
 """The part of ``AsyncClient`` that a transaction uses."""
 
 from typing import Protocol
-from weakref import WeakSet
 
 from raftkv.base.durations import Duration
 from raftkv.client.encoding import Key
@@ -13,7 +12,6 @@ from raftkv.client.results import Item, TxnResult
 
 class ClientProtocol(Protocol):
     _executor: RequestExecutor
-    _overwriting_functions: WeakSet[object]
 
     async def get(self, key: Key, *, timeout: Duration | None = None) -> Item | None: ...
 

@@ -3,38 +3,43 @@
 from dataclasses import replace
 from typing import NamedTuple
 
-from raftkv.client.encoding import decode_key, encode_value
+from raftkv.client.encoding import decode_key, encode_key, encode_value
 from raftkv.client.operations import Delete, Increment, Put
 from raftkv.client.results import Item
 from raftkv.errors import NotANumber
 
 
 class BufferedPut(NamedTuple):
-    """A put, and what it takes over from the key's previous item, if there is one."""
+    """A put, and what it does with the key's TTL or lease."""
 
     put: Put
-    keeps_content_type: bool
-    keeps_ttl: bool
+    # True keeps it, and False replaces it with that of ``put``. With None, the key must not have one.
+    keep_ttl: bool | None
 
     def after(self, earlier: BufferedPut | Delete) -> BufferedPut:
         """Return one put that has the effect of ``earlier`` followed by this one."""
-        if isinstance(earlier, Delete):
-            return BufferedPut(self.put, keeps_content_type=False, keeps_ttl=False)
-        put = self.put
-        if self.keeps_content_type and earlier.put.content_type is not None:
-            put = replace(put, content_type=earlier.put.content_type)
-        if self.keeps_ttl:
-            put = replace(put, lease=earlier.put.lease, ttl=earlier.put.ttl)
-        return BufferedPut(
-            put, self.keeps_content_type and earlier.keeps_content_type, self.keeps_ttl and earlier.keeps_ttl
-        )
+        if self.keep_ttl is False or isinstance(earlier, Delete):
+            return BufferedPut(self.put, keep_ttl=False)
+        if earlier.keep_ttl is not False:
+            return BufferedPut(self.put, None if earlier.keep_ttl is None else self.keep_ttl)
+        if self.resolve(expires=_expires_after(earlier.put)).keep_ttl:
+            return BufferedPut(
+                replace(self.put, lease=earlier.put.lease, ttl=earlier.put.ttl), keep_ttl=False
+            )
+        return BufferedPut(self.put, keep_ttl=False)
 
-    def resolve(self, content_type: str | None, *, may_expire: bool) -> Put:
-        """Return the put for a key that has these properties."""
-        put = self.put
-        if self.keeps_content_type and content_type is not None:
-            put = replace(put, content_type=content_type)
-        return replace(put, keep_ttl=True) if self.keeps_ttl and may_expire else put
+    def resolve(self, *, expires: bool) -> Put:
+        """Return the put for a key that does or doesn't expire. Raises ``ValueError`` instead of guessing."""
+        if not expires or self.keep_ttl is False:
+            return self.put
+        if self.keep_ttl is None:
+            key = decode_key(encode_key(self.put.key))
+            raise ValueError(
+                f"nothing was written: {key!r} has a TTL or a lease, and the transaction's put doesn't say "
+                "what becomes of it. Pass keep_ttl=True to let the key expire as before, or keep_ttl=False "
+                "to make it permanent"
+            )
+        return replace(self.put, keep_ttl=True)
 
 
 type Write = BufferedPut | Delete | Increment
@@ -54,11 +59,6 @@ class KeyWrites(NamedTuple):
         return KeyWrites(self.key, (*self.writes[:-1], merged))
 
     @property
-    def size_bytes(self) -> int:
-        values = (write.put.value for write in self.writes if isinstance(write, BufferedPut))
-        return sum(len(encode_value(value)) for value in values)
-
-    @property
     def ends_with_delete(self) -> bool:
         return isinstance(self.writes[-1], Delete)
 
@@ -67,30 +67,32 @@ class KeyWrites(NamedTuple):
         return not any(map(_replaces_item, self.writes))
 
     @property
-    def commit_needs_stored_item(self) -> bool:
+    def depends_on_stored_expiry(self) -> bool:
         first = next((write for write in self.writes if not isinstance(write, Increment)), None)
-        return first is not None and not _replaces_item(first)
+        return isinstance(first, BufferedPut) and first.keep_ttl is not False
 
-    def build_operations(self, stored: Item | None) -> list[Put | Delete | Increment]:
-        content_type = None if stored is None else stored.content_type
-        may_expire = stored is not None and stored.lease is not None
+    def get_content_type(self, stored: Item | None) -> str | None:
+        """Return the key's content type after the writes."""
+        for write in reversed(self.writes):
+            if not isinstance(write, Increment):
+                return None if isinstance(write, Delete) else write.put.content_type
+        return None if stored is None else stored.content_type
+
+    def build_operations(self, *, expires: bool) -> list[Put | Delete | Increment]:
+        """Return the operations for a stored key that does or doesn't expire. Raises ``ValueError``."""
         operations: list[Put | Delete | Increment] = []
         for write in self.writes:
-            if isinstance(write, BufferedPut):
-                operations.append(put := write.resolve(content_type, may_expire=may_expire))
-                content_type = put.content_type
-                may_expire = put.keep_ttl or put.ttl is not None or put.lease is not None
-                continue
-            operations.append(write)
-            if isinstance(write, Delete):
-                content_type, may_expire = None, False
+            operation = write.resolve(expires=expires) if isinstance(write, BufferedPut) else write
+            operations.append(operation)
+            if isinstance(operation, Increment):
+                expires |= operation.ttl is not None
             else:
-                may_expire |= write.ttl is not None
+                expires = isinstance(operation, Put) and _expires_after(operation)
         return operations
 
     def preview(self, stored: Item | None) -> Item | None:
-        """Return the key's item after the writes. Raises ``NotANumber``."""
-        operations = self.build_operations(stored)
+        """Return the key's item after the writes. Raises ``NotANumber`` or ``ValueError``."""
+        operations = self.build_operations(expires=stored is not None and stored.lease is not None)
         item = stored
         key = decode_key(self.key)
         for position, operation in enumerate(operations, start=1):
@@ -107,10 +109,14 @@ class KeyWrites(NamedTuple):
         return item
 
 
+def _expires_after(put: Put) -> bool:
+    return put.keep_ttl or put.ttl is not None or put.lease is not None
+
+
 def _replaces_item(write: Write) -> bool:
     """Return whether nothing of the key's previous item remains after ``write``."""
     if isinstance(write, BufferedPut):
-        return not (write.keeps_content_type or write.keeps_ttl)
+        return not write.keep_ttl
     return isinstance(write, Delete)
 
 

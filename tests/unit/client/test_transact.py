@@ -26,6 +26,7 @@ async def test_function_sees_own_writes_which_commit_at_one_revision(client: Asy
     before = (await client.batch([Put("a", "1", "text/plain"), Put("b", "2")])).revision
 
     async def work(transaction: AsyncTransaction) -> list[Any]:
+        await transaction.get("a")
         transaction.put("a", "3")
         transaction.delete("b")
         transaction.put(b"c", {"x": 1})
@@ -137,22 +138,15 @@ async def test_endless_conflicts_back_off_and_end_at_timeout(client: AsyncClient
 
 async def test_update_keeps_expiry_and_content_type_unless_told_otherwise(client: AsyncClient) -> None:
     lease = (await client.grant(10)).lease
-    await client.batch(
-        Put(key, "1", "text/plain", ttl=10) for key in ("kept", "blind", "longer", "permanent")
-    )
+    await client.batch(Put(key, "1", "text/plain", ttl=10) for key in ("kept", "longer", "permanent"))
     await client.put("leased", "1", lease=lease)
     await asyncio.sleep(6)
-
-    async def write_without_reading(transaction: AsyncTransaction) -> None:
-        transaction.put("blind", "2")
-
-    await client.transact(write_without_reading)
     await client.update("kept", add_one)
     await client.update("leased", add_one)
     await client.update("longer", add_one, ttl=60, content_type="text/csv")
     await client.update("permanent", add_one, keep_ttl=False)
     assert {item.key: (item.text, item.content_type) async for item in client.scan()} == {
-        **dict.fromkeys(("blind", "kept", "permanent"), ("2", "text/plain")),
+        **dict.fromkeys(("kept", "permanent"), ("2", "text/plain")),
         "leased": ("2", None),
         "longer": ("2", "text/csv"),
     }
@@ -160,25 +154,6 @@ async def test_update_keeps_expiry_and_content_type_unless_told_otherwise(client
     assert list(await values(client)) == ["longer", "permanent"]
     await asyncio.sleep(60)
     assert list(await values(client)) == ["permanent"]
-
-
-async def test_put_keeps_what_earlier_writes_of_the_run_left(client: AsyncClient) -> None:
-    await client.put("deleted", "1", content_type="text/plain", ttl=5)
-
-    async def work(transaction: AsyncTransaction) -> None:
-        await transaction.get("deleted")
-        transaction.delete("deleted")
-        transaction.put("deleted", "2")
-        transaction.put("twice", "1", content_type="text/csv", ttl=5)
-        transaction.put("twice", "2")
-
-    await client.transact(work)
-    assert [(item.text, item.content_type) async for item in client.scan()] == [
-        ("2", None),
-        ("2", "text/csv"),
-    ]
-    await asyncio.sleep(7)
-    assert list(await values(client)) == ["deleted"]
 
 
 async def test_key_that_expires_during_a_run_is_not_revived(client: AsyncClient) -> None:

@@ -89,8 +89,9 @@ async def test_large_values_can_be_overwritten_but_not_all_scanned(
     sizes = {"r/1": 3 << 20, "r/2": 3 << 20, "r/3": 3 << 20, "r/4": 9 << 20}
 
     async def overwrite(transaction: AsyncTransaction) -> None:
+        await transaction.get_many(sizes)
         for key in sizes:
-            transaction.put(key, "small")
+            transaction.put(key, "small", keep_ttl=True)
 
     async def change_both_and_get(key: bytes, **options: Any) -> Item | None:
         monkeypatch.delattr(client, "get")
@@ -185,7 +186,7 @@ async def test_writes_after_an_increment_keep_its_bounds_and_ttl(client: AsyncCl
         transaction.increment("references", -1, min=0)
         transaction.delete("references")
         transaction.increment("window", ttl=5)
-        transaction.put("window", "7")
+        transaction.put("window", "7", keep_ttl=True)
 
     await client.transact(replace_counters)
     with pytest.raises(OutOfBounds):

@@ -117,15 +117,15 @@ def test_history_omits_keys_that_are_written_with_a_job() -> None:
 
 
 @pytest.mark.slow
-def test_puts_without_reads_apply_once_and_keep_the_content_type() -> None:
+def test_puts_without_reads_apply_once_and_keep_the_ttl() -> None:
     @simulate(seeds=3, duration=6)
     async def run(sim: Sim) -> None:
         client = sim.client()
-        await client.put("old", "", content_type="text/csv")
+        await client.put("old", "", ttl="1h")
 
         async def put(key: str, name: str, call_id: float, transaction: AsyncTransaction) -> None:
             transaction.increment(f"commits/{call_id}")
-            transaction.put(key, name)
+            transaction.put(key, name, keep_ttl=True)
 
         async def write(client: AsyncClient, name: str) -> None:
             for number in range(15):
@@ -141,6 +141,6 @@ def test_puts_without_reads_apply_once_and_keep_the_content_type() -> None:
         async def nothing_is_repeated() -> None:
             assert {item.text async for item in client.scan("commits/")} == {"1"}
             item = await client.get("old")
-            assert (item.text in {"a", "b"}, item.content_type) == (True, "text/csv")
+            assert (item.text in {"a", "b"}, item.ttl_s) == (True, 3600)
 
     run()
