@@ -164,6 +164,10 @@ class QuotaExemptionPolicy:
             extra={"size_bytes": self._used_bytes, "quota_bytes": quota.limit_bytes},
         )
 
+    def may_grow_store(self, txn: Txn) -> bool:
+        """Return whether the ``then`` branch of ``txn`` may store more than it frees."""
+        return self._estimate_growth_bytes(txn, self._measure_freed_keys(txn)) > 0
+
     @contextmanager
     def track_pending(self, write: QuotaExemptWrite) -> Iterator[None]:
         """Count the growth and the freed keys of ``write`` as in flight during the ``with`` block."""
@@ -195,12 +199,7 @@ class QuotaExemptionPolicy:
         has_else_branch_writes = any(span.writes for operation in txn.otherwise for span in operation.spans())
         if has_else_branch_writes:
             return None
-        freed_bytes_by_key: dict[bytes, int] = {}
-        for operation in txn.then:
-            if isinstance(operation, Put | Delete) and operation.key not in self._pending_freed_keys:
-                existing_bytes = self._existing_row_bytes(operation.key)
-                if existing_bytes:
-                    freed_bytes_by_key[operation.key] = existing_bytes
+        freed_bytes_by_key = self._measure_freed_keys(txn)
         freed_keys = frozenset(freed_bytes_by_key)
         growth_bytes = self._estimate_growth_bytes(txn, freed_keys)
         if not self._quota.key_ttl_bytes(self._machine.leases.key_ttl_count + 1):
@@ -222,6 +221,16 @@ class QuotaExemptionPolicy:
             [QuotaExemptionKind.CLAIMS_AND_MOVED_VALUES, *_iter_claim_and_lease_exemptions(txn)]
         )
         return QuotaExemptWrite(strictest_kind, growth_bytes, freed_keys)
+
+    def _measure_freed_keys(self, txn: Txn) -> dict[bytes, int]:
+        """Return the sizes of the keys that ``txn`` deletes or replaces, and that no other write counts."""
+        freed_bytes_by_key: dict[bytes, int] = {}
+        for operation in txn.then:
+            if isinstance(operation, Put | Delete) and operation.key not in self._pending_freed_keys:
+                existing_bytes = self._existing_row_bytes(operation.key)
+                if existing_bytes:
+                    freed_bytes_by_key[operation.key] = existing_bytes
+        return freed_bytes_by_key
 
     def _find_account_exemption(self, txn: Txn) -> QuotaExemptWrite | None:
         """Return the exemption that an account change needs, or None.

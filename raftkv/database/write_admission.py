@@ -136,6 +136,10 @@ class WriteAdmission:
             )
         await self.ensure_capacity(adds_bytes, deadline, idempotency_key=None)
 
+    def may_grow_store(self, txn: Txn) -> bool:
+        """Return whether the ``then`` branch of ``txn`` may store more than it frees."""
+        return self._exemption_policy.may_grow_store(txn)
+
     @property
     def used_bytes(self) -> int:
         """The size that counts towards the quota."""
