@@ -61,7 +61,7 @@ def _function(cls: griffe.Class, name: str, method: Callable[..., Any]) -> griff
     """Describe a method that ``blocking`` has created, and has named after the wrapped method."""
     wrapped = cls.modules_collection[f"{method.__module__}.{method.__qualname__}"]
     returns = wrapped.returns
-    if hasattr(method, "__signature__"):
+    if inspect.unwrap(method).convert is not None:
         annotation = ast.parse(inspect.signature(method).return_annotation, mode="eval").body
         returns = griffe.get_annotation(annotation, parent=cls.package)
     line = cls.members[name].lineno

@@ -1,11 +1,11 @@
 """``BaseClient``: the settings, connection state and ``stop`` method shared by both clients."""
 
-import inspect
 from collections.abc import Callable, Sequence
 from contextlib import AbstractAsyncContextManager
 from functools import partial
 from typing import Any, Self
 
+from raftkv.client.callbacks import check_listener
 from raftkv.client.http.availability import ConnectionState
 from raftkv.client.http.executor import RequestExecutor
 from raftkv.client.recipes.lifecycle import ClientLifecycle
@@ -106,10 +106,9 @@ class BaseClient:
             ``listener``, so that this can be a decorator.
 
         Raises:
-            TypeError: ``listener`` is a coroutine function.
+            TypeError: ``listener`` is a coroutine function, or contains a ``yield``.
         """
-        if inspect.iscoroutinefunction(listener):
-            raise TypeError("a listener can't be a coroutine function: let it create a task instead")
+        check_listener("listener", listener)
         self._executor.availability.listeners.append(listener)
         return listener
 

@@ -20,7 +20,7 @@ from raftkv.protocol.cluster_id import CLUSTER_HEADER
 
 @dataclass(frozen=True, slots=True)
 class Probe:
-    """The result of probing one node: its response, or the failure reason.
+    """The result of probing one node: its response, or the failure reason. It is false after a failure.
 
     Attributes:
         endpoint: The probed node.
@@ -40,6 +40,9 @@ class Probe:
     def ok(self) -> bool:
         """Whether the probe succeeded."""
         return self.report is not None
+
+    def __bool__(self) -> bool:
+        return self.ok
 
 
 class AsyncNodes(ApiNamespace):

@@ -4,6 +4,7 @@ import threading
 from collections.abc import Callable
 from enum import StrEnum
 
+from raftkv.client.callbacks import reject_unrun
 from raftkv.client.forks import register_fork_listener
 from raftkv.client.logs import logger
 from raftkv.client.retry_state import RetryState
@@ -106,6 +107,6 @@ class AvailabilityTracker:
             logger.info("The cluster is available again")
         for listener in self.listeners.copy():
             try:
-                listener(state)
+                reject_unrun(listener(state))
             except Exception:
                 logger.exception("A connection state listener failed")

@@ -4,7 +4,6 @@ import secrets
 import weakref
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
 from datetime import UTC, datetime
-from inspect import iscoroutinefunction
 from itertools import count
 from math import inf
 from typing import Any, Literal, overload
@@ -12,6 +11,7 @@ from weakref import WeakValueDictionary
 
 from raftkv.base.batches import split_into_batches
 from raftkv.base.durations import Duration, to_seconds, to_timeout_s
+from raftkv.client.callbacks import check_handler, check_listener
 from raftkv.client.calls.leases import LeaseClientProtocol
 from raftkv.client.encoding import Data, check_positive_int, encode_value
 from raftkv.client.errors import DuplicateJob, Unreachable
@@ -38,7 +38,6 @@ from raftkv.client.queues.stories import FinishedJobs, JobStory, fetch_finished_
 from raftkv.client.queues.worker import JobFunction, QueueHandlerConfig, QueueWorker
 from raftkv.client.queues.worker_lease import REGISTRATION_TTL_S, WorkerLeasePool
 from raftkv.client.recipes.base import build_recipe_prefix, log_fatal_error
-from raftkv.client.recipes.leader import check_callback_signature
 from raftkv.client.recipes.lifecycle import (
     DEFAULT_GRACE_S,
     ActivityStopped,
@@ -661,11 +660,10 @@ async def run_queue_worker(
     """Run a worker for one or more queues. See ``AsyncClient.work``."""
     if not functions:
         raise ValueError("a worker needs at least one queue, with its function")
-    if on_stuck is not None and (not callable(on_stuck) or iscoroutinefunction(on_stuck)):
-        raise TypeError(f"on_stuck must be a synchronous function, got {on_stuck!r}")
+    check_listener("on_stuck", on_stuck)
     handlers = []
     for queue, function in functions.items():
-        check_callback_signature(function, "job", is_blocking=False)
+        check_handler(function, "job", is_blocking=False)
         time_limit_s = queue._time_limit_s if time_limit is None else parse_time_limit_s(time_limit)
         handlers.append(QueueHandlerConfig(queue._source, function, time_limit_s))
     if len({handler.source.lifecycle for handler in handlers}) > 1:

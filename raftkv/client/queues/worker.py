@@ -16,6 +16,7 @@ from typing import NamedTuple
 
 from raftkv.base.durations import Duration
 from raftkv.client.atomic import AtomicCounter
+from raftkv.client.callbacks import reject_unrun
 from raftkv.client.queues.claimed_job import ClaimedJob, JobClaimer, is_task_cancelling
 from raftkv.client.queues.fetcher import JobFetcher
 from raftkv.client.queues.job import AsyncJob
@@ -217,7 +218,7 @@ class QueueWorker:
         if self._on_stuck is None:
             return
         try:
-            self._on_stuck()
+            reject_unrun(self._on_stuck())
         except BaseException as error:
             if not is_user_function_failure(error):
                 raise
@@ -293,7 +294,7 @@ class QueueWorker:
         async def await_and_mark_finished(result: Awaitable[object]) -> None:
             # The slot may be cancelled before it learns that this task has ended.
             try:
-                await result
+                reject_unrun(await result)
             finally:
                 # If the function has blocked the event loop, the timer is due before the slot resumes.
                 if stuck_timer is not None:

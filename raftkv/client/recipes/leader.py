@@ -3,7 +3,6 @@
 The module also has the checks that validate user-supplied callbacks.
 """
 
-import inspect
 import threading
 from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack, suppress
@@ -11,7 +10,6 @@ from functools import partial
 from typing import Any, NoReturn
 
 from raftkv.base.durations import Duration
-from raftkv.base.signatures import get_signature
 from raftkv.client.locks.lock import AsyncLeadership
 from raftkv.client.recipes.base import logger
 from raftkv.client.recipes.lifecycle import (
@@ -135,37 +133,3 @@ async def run_as_leader(
 
     with lifecycle.track_activity(grace) as activity:
         await campaign_until_stopped(runtime, activity, leadership, partial(call_function_once, activity))
-
-
-def reject_coroutine_result(result: object) -> None:
-    """Raise ``TypeError`` if a blocking function returned a coroutine, which would never be run."""
-    if inspect.iscoroutine(result):
-        result.close()
-        raise TypeError("the function has returned a coroutine, which Client can't run: use AsyncClient")
-
-
-def accepts_argument_count(function: Callable[..., object], count: int) -> bool:
-    """Return whether ``function`` can be called with ``count`` positional arguments."""
-    dummy_arguments = [None] * count
-    try:
-        get_signature(function).bind(*dummy_arguments)
-    except TypeError:
-        return False
-    return True
-
-
-def check_callback_signature(function: Callable[..., object], *parameters: str, is_blocking: bool) -> None:
-    """Raise ``TypeError`` unless ``function`` accepts one positional argument per name in ``parameters``.
-
-    ``is_blocking`` means that the function is for the blocking ``Client``, so it must not be async. Without
-    this check, a mistake would only surface when this process becomes the leader, possibly months later.
-    """
-    expected = f"{'' if is_blocking else 'async '}def work({', '.join(parameters)})"
-    if is_blocking and inspect.iscoroutinefunction(function):
-        raise TypeError(f"Client needs a function like {expected}. For a coroutine function, use AsyncClient")
-    try:
-        get_signature(function).bind(*parameters)
-    except TypeError as error:
-        raise TypeError(
-            f"expected a function like {expected}, got {function!r}, for which that call fails: {error}"
-        ) from None

@@ -27,6 +27,7 @@ from math import inf
 
 from raftkv.base.durations import Duration, to_timeout_s
 from raftkv.client.atomic import AtomicCounter
+from raftkv.client.callbacks import reject_unrun
 from raftkv.client.forks import register_fork_listener
 from raftkv.client.runtime.interface import Notifier, Runtime, Task, Timeout, expire_now
 from raftkv.client.runtime.release_timeout import ShutdownTimeoutPolicy
@@ -492,7 +493,7 @@ async def _capture_error(function: Callable[[], Awaitable[object]]) -> BaseExcep
     """Run the user's function, and return its exception if it fails, or None if it succeeds."""
     try:
         if inspect.isawaitable(result := function()):
-            await result
+            reject_unrun(await result)
             return None
     except BaseException as error:
         if not is_user_function_failure(error):

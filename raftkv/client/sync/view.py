@@ -10,6 +10,7 @@ from contextlib import suppress
 from typing import Self, overload
 
 from raftkv.base.durations import Duration
+from raftkv.client.callbacks import reject_unrun
 from raftkv.client.encoding import Key
 from raftkv.client.forks import register_fork_callback, reset_if_forked
 from raftkv.client.lifetimes import retain
@@ -130,7 +131,8 @@ class View(BlockingWrapper[AsyncView], LiveMapping):
             ``callback``, so that this can be a decorator.
 
         Raises:
-            TypeError: ``callback`` is a coroutine function, which needs an ``AsyncClient``'s view.
+            TypeError: ``callback`` contains a ``yield``, or is a coroutine function, which needs an
+                ``AsyncClient``'s view.
             RaftkvError: The view couldn't start.
         """
         if inspect.iscoroutinefunction(callback):
@@ -142,7 +144,7 @@ class View(BlockingWrapper[AsyncView], LiveMapping):
         # the callback. Call it here, so that forked workers inherit its effects.
         if self._inner_without_fork_check._is_following_deferred:
             try:
-                callback(self.copy())
+                reject_unrun(callback(self.copy()))
             except Exception:
                 logger.exception(
                     "A callback of the view %r has failed", self._inner_without_fork_check._prefix

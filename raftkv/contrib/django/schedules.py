@@ -1,7 +1,7 @@
 """Parsing of the ``RAFTKV_SCHEDULES`` setting. Each entry becomes a call to ``Client.schedule``."""
 
 from collections.abc import Callable
-from inspect import iscoroutinefunction, signature
+from inspect import isasyncgenfunction, iscoroutinefunction, isgeneratorfunction, signature
 from typing import Any
 
 from django.conf import settings
@@ -52,10 +52,12 @@ def _parse_schedule_entry(name: str, entry: dict[str, Any]) -> Callable[[], None
         target = import_string(target_path)
     except ImportError as error:
         raise ImproperlyConfigured(f"The CALL of {setting_name} can't be imported: {error}") from error
-    is_function = callable(target) and not iscoroutinefunction(target)
+    is_function = callable(target) and not any(
+        is_kind(target) for is_kind in (iscoroutinefunction, isgeneratorfunction, isasyncgenfunction)
+    )
     if not is_function and not hasattr(target, "enqueue"):
         raise ImproperlyConfigured(
-            f"The CALL of {setting_name} must be a task, or a function that isn't async"
+            f"The CALL of {setting_name} must be a task, or a function that isn't async and has no yield"
         )
     if _has_required_arguments(target):
         raise ImproperlyConfigured(f"The CALL of {setting_name} needs arguments, but a schedule passes none")
@@ -64,8 +66,8 @@ def _parse_schedule_entry(name: str, entry: dict[str, Any]) -> Callable[[], None
     except (TypeError, ValueError) as error:
         raise ImproperlyConfigured(f"{setting_name} is invalid: {error}") from error
 
-    def run_isolated(run: raftkv.Run) -> None:
-        copy_task_context().run(_run_or_enqueue, name, target_path, target, run)
+    def run_isolated(run: raftkv.Run) -> object:
+        return copy_task_context().run(_run_or_enqueue, name, target_path, target, run)
 
     return lambda: client.schedule(add_namespace(name), function=run_isolated, **options)
 
@@ -85,18 +87,20 @@ def _has_required_arguments(target: Any) -> bool:
     return False
 
 
-def _run_or_enqueue(schedule_name: str, target_path: str, target: Any, run: raftkv.Run) -> None:
+def _run_or_enqueue(schedule_name: str, target_path: str, target: Any, run: raftkv.Run) -> object:
     """Execute one run of a schedule: call ``target`` if it is a function, or enqueue it if it is a task.
 
     ``run.enqueued`` records a task's dotted path and id as the run's result.
     """
     with recycle_connections():
         if not hasattr(target, "enqueue"):
-            target()
-        elif not run.manual and hasattr(backend := target.get_backend(), "enqueue_once"):
+            # The client rejects a result that shows that the function hasn't run, such as a generator.
+            return target()
+        if not run.manual and hasattr(backend := target.get_backend(), "enqueue_once"):
             # raftkv's task backend can deduplicate the task if this run is retried. Other backends can't.
             # A manual run is never retried, and its time would make the backend reject earlier due times.
             # One that repeats a due time must enqueue again, although the backend has seen that time.
             run.enqueued(target_path, backend.enqueue_once(target, schedule_name, run.due))
         else:
             run.enqueued(target_path, str(getattr(target.enqueue(), "id", "")))
+    return None
