@@ -86,6 +86,10 @@ def test_format_is_chosen_by_file_name(tmp_path: Path, name: str, text: str) -> 
         *((f'B="hunter2\\{letter}"', "line 4 has a single backslash in double quotes") for letter in "abfv"),
         (r'export B = "C:\new\hunter2"', "line 4 has a single backslash"),
         (r'B="d:\Users\hunter2"', "line 4 has a single backslash"),
+        *(
+            (f'B="{path}\\hunter2"', "line 4 has a single backslash")
+            for path in (r".\temp", r"\\host\reports", r"%HOME%\t1", r"${A}\réunion", r"a\\\temp", r"..\bin")
+        ),
         (r"B='\\hunter2\share'", "line 4 has two backslashes in single quotes"),
         ('B="hunter2', "line 4 isn't NAME=VALUE"),
         ('B="hunter2" more', "line 4 isn't NAME=VALUE"),
@@ -112,7 +116,7 @@ def test_bad_line_is_rejected_by_its_number_without_its_text(tmp_path: Path, lin
     [
         ("${A}/${A}", "one/one"),
         ('"${A}\n${db.host}${.hidden}"', "one\ndbh"),
-        ("${A:-x} ${EMPTY:-y} ${PATH:-z:-/a b} ${UNSET:-}|${EMPTY}", "one y z:-/a b |"),
+        ("${A:-x} ${EMPTY:-y} ${UNSET:-z:-/a b} ${UNSET:-}|${EMPTY}", "one y z:-/a b |"),
         ("${TEMPLATE}", "${A} $A"),
         (r'"C:\\bin\\${A}"', r"C:\bin\one"),
         ("${A} # not ${UNSET} or $A", "one"),
@@ -122,7 +126,13 @@ def test_bad_line_is_rejected_by_its_number_without_its_text(tmp_path: Path, lin
         ("x$LATER}y${z#", "x$LATER}y${z#"),
         (r"C:\bin\\a\$x", r"C:\bin\\a\$x"),
         (r"'C:\bin\'s'", r"C:\bin's"),
-        (r'"\d+\$ \"a\"\tQ:\n"', '\\d+\\$ "a"\tQ:\n'),
+        (r'"\d+\$ \"a\"\t Q:\n"', '\\d+\\$ "a"\t Q:\n'),
+        (r'"\t"', "\t"),
+        ('"a\tb"', "a\tb"),
+        (r'"-----BEGIN-----\nMII\r\n9a\n"', "-----BEGIN-----\nMII\r\n9a\n"),
+        (r'".\\temp\\reports\t${A}"', ".\\temp\\reports\tone"),
+        (r"'.\temp\reports'", r".\temp\reports"),
+        (r".\temp\reports", r".\temp\reports"),
         ('it\'s "a\\b"', 'it\'s "a\\b"'),
     ],
 )
@@ -130,6 +140,38 @@ def test_references_are_expanded_and_other_text_stays(tmp_path: Path, written: s
     text = f"A=one\nEMPTY=\ndb.host=db\n.hidden=h\nTEMPLATE='${{A}} $A'\nLog:Level=x\nB={written}\nLATER=1\n"
     (tmp_path / ".env").write_text(text, encoding="utf-8")
     assert read_sync_source(tmp_path / ".env")[b"B"].value.decode() == value
+
+
+@pytest.mark.parametrize(
+    "text",
+    ["SECRET=${SECRET:-changeme}", 'URL="db://${SECRET:-}@db"', "A=${SECRET:-x}\nSECRET=y", "A=${SECRET}"],
+)
+def test_reference_to_variable_of_the_environment_is_refused_without_its_value(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, text: str
+) -> None:
+    monkeypatch.setenv("SECRET", "hunter2")
+    (tmp_path / ".env").write_text(text, encoding="utf-8")
+    with pytest.raises(CliError, match=r"line 1 refers to SECRET.* set in the environment") as raised:
+        read_sync_source(tmp_path / ".env")
+    assert "hunter2" not in raised.value.message
+
+
+@pytest.mark.parametrize(
+    ("variable", "text", "value"),
+    [
+        ("same", "A=${SECRET:-same}", "same"),
+        ("", "A=${SECRET:-default}", "default"),
+        ("hunter2", "SECRET=file\nA=${SECRET:-default}", "file"),
+        ("hunter2", "SECRET=\nA=${SECRET:-default}", "default"),
+        ("hunter2", "A='${SECRET:-default}'", "${SECRET:-default}"),
+    ],
+)
+def test_variable_of_the_environment_is_no_obstacle_if_a_shell_reads_the_same(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, variable: str, text: str, value: str
+) -> None:
+    monkeypatch.setenv("SECRET", variable)
+    (tmp_path / ".env").write_text(text, encoding="utf-8")
+    assert read_sync_source(tmp_path / ".env")[b"A"].value.decode() == value
 
 
 @pytest.mark.parametrize(("lines", "copies"), [(40, 2), (2, 100_000)])

@@ -4,6 +4,7 @@ The syntax is that of python-dotenv. What shells, Docker Compose and python-dote
 refused, if its author probably meant something else. No error quotes a value, which may be a secret.
 """
 
+import os
 import re
 from collections.abc import Iterator, Mapping
 from io import StringIO
@@ -20,7 +21,9 @@ _QUOTED_BINDING = re.compile(
     re.DOTALL | re.VERBOSE,
 )
 _NAME_AND_COLON = re.compile(r"\s*(?:export\s+)?[\w.-]+ *:(?!//)")
-_ESCAPE = re.compile(r"\\(\$\{|.)", re.DOTALL)
+# What follows a backslash. "t" and "r" come with the next letter or digit, as at the start of a file name.
+_ESCAPE = re.compile(r"\\(\$\{|[tr][^\W_]|.)", re.DOTALL)
+_UNLIKELY_CONTROL_ESCAPE = re.compile(r"[abfv]|[tr].")
 _DRIVE_AND_SINGLE_BACKSLASH = re.compile(r"[A-Za-z]:\\(?!\\)")
 _SHELL_NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
 _BARE_REFERENCE = re.compile(rf"\$({_SHELL_NAME.pattern})")
@@ -91,10 +94,12 @@ def _describe_unclear_backslash(quote: str, written: str) -> str | None:
             "a backslash before ${, which only some programs read as an escape. For a backslash and a "
             f"variable, write \\\\${{NAME}} in double quotes. {_KEEP_AS_TEXT}, without the escape"
         )
-    if not escaped.isdisjoint("abfv") or (quote and _DRIVE_AND_SINGLE_BACKSLASH.match(written)):
+    if any(map(_UNLIKELY_CONTROL_ESCAPE.match, escaped)) or (
+        quote and _DRIVE_AND_SINGLE_BACKSLASH.match(written)
+    ):
         return (
             "a single backslash in double quotes, where it can begin a control character: write \\\\ for "
-            f"each backslash. {_KEEP_AS_TEXT}"
+            f"each backslash, and type a tab as it is. {_KEEP_AS_TEXT}"
         )
     return None
 
@@ -121,10 +126,16 @@ def _expand_references(value: str, earlier: Mapping[str, str], line: int) -> Ite
                 f"line {line} has a ${{...}} that can't be expanded: write ${{NAME}} or ${{NAME:-default}}, "
                 f"without nesting them. {_KEEP_AS_TEXT}"
             )
+        if name not in earlier and os.environ.get(name, "") not in ("", default):
+            way_out = f", or unset {name} to store the default" if has_default else ""
+            raise ValueError(
+                f"line {line} refers to {name}, which no earlier line defines. It is set in the environment, "
+                f"whose values are never stored: write the value in the file{way_out}. {_KEEP_AS_TEXT}"
+            )
         if name not in earlier and not has_default:
             raise ValueError(
-                f"line {line} has a ${{NAME}} that no earlier line defines, and the environment isn't read: "
-                f"define it above, or write ${{NAME:-default}}. {_KEEP_AS_TEXT}"
+                f"line {line} has a ${{NAME}} that no earlier line defines: define it above, or write "
+                f"${{NAME:-default}}. {_KEEP_AS_TEXT}"
             )
         yield value[end : reference.start()]
         yield earlier.get(name) or default
