@@ -5,7 +5,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from random import Random
 
-from raftkv import AsyncClient, AsyncJob, AsyncTransaction, Outcome, RaftkvError, exists
+from raftkv import AlreadyApplied, AsyncClient, AsyncJob, AsyncTransaction, Outcome, RaftkvError, exists
 from raftkv.errors import OutOfBounds
 from tests.support.virtual_time import advance
 
@@ -31,14 +31,11 @@ class BookingService:
 
     async def book(self, request: str, user: int, seat: int) -> bool:
         async def run(tx: AsyncTransaction) -> bool:
-            if await tx.get(f"{{shop}}/requests/{request}"):
-                return True
             bookings = await tx.scan(f"{{shop}}/bookings/{user}/")
             if len(bookings) >= MAX_BOOKINGS_PER_USER or await tx.get(f"{{shop}}/seats/{seat}"):
                 return False
             tx.require(exists("{shop}/free"))
             tx.increment("{shop}/free", -1, min=0)
-            tx.put(f"{{shop}}/requests/{request}", "")
             tx.put(f"{{shop}}/seats/{seat}", str(user))
             tx.put(f"{{shop}}/bookings/{user}/{seat}", "")
             tx.enqueue("shop", Task("bill", user, seat))
@@ -47,7 +44,9 @@ class BookingService:
 
         while True:
             try:
-                return await self.client.transact(run, timeout=1)
+                return await self.client.transact(run, once=f"{{shop}}/requests/{request}", timeout=1)
+            except AlreadyApplied:
+                return True
             except OutOfBounds as error:
                 if error.outcome is Outcome.NOT_APPLIED:
                     return False

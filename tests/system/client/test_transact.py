@@ -1,10 +1,14 @@
 """Tests for ``transact`` and ``update`` of the blocking client, whose function makes nested calls."""
 
+from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
+from threading import Barrier
+from types import NoneType
 
 import pytest
 
-from raftkv import UNCHANGED, Client, Job, Transaction
+from raftkv import UNCHANGED, AlreadyApplied, Client, Job, Transaction
 
 
 def test_blocking_client_repeats_transaction_after_conflict_and_rejects_coroutines(
@@ -30,6 +34,22 @@ def test_blocking_client_repeats_transaction_after_conflict_and_rejects_coroutin
     with pytest.raises(TypeError, match="use AsyncClient"):
         client.update("b", coroutine_function)
     assert {key: item.text for key, item in client.get_many(["a", "b"]).items()} == {"b": "1"}
+
+
+def test_threads_that_share_a_once_key_commit_once(raftkv_client: Client) -> None:
+    client = raftkv_client
+    all_are_running = Barrier(4)
+
+    def count(transaction: Transaction) -> None:
+        all_are_running.wait(60)
+        transaction.increment("count")
+
+    with ThreadPoolExecutor(4) as pool:
+        calls = [pool.submit(client.transact, count, once="done/1", timeout=60) for _ in range(4)]
+    assert Counter(type(call.exception()) for call in calls) == {NoneType: 1, AlreadyApplied: 3}
+    with pytest.raises(AlreadyApplied):
+        client.update("count", lambda _: "0", once="done/1")
+    assert client.get("count").text == "1"
 
 
 @dataclass

@@ -3,11 +3,11 @@
 import asyncio
 from dataclasses import replace
 from random import Random
-from typing import Any
+from typing import Any, NamedTuple
 
 import pytest
 
-from raftkv import UNCHANGED, AsyncClient, AsyncTransaction, Increment, Item, Put, Txn
+from raftkv import UNCHANGED, AlreadyApplied, AsyncClient, AsyncTransaction, Increment, Item, Put, Txn
 from raftkv.errors import NotANumber, OutOfBounds, TooLarge
 from tests.support.api.node import RestNode
 from tests.support.client.node import REALISTIC_LIMITS
@@ -222,27 +222,39 @@ type Step = tuple[str, str, dict[str, Any]]
 
 def choose_step(rng: Random) -> Step:
     kind = rng.choice(["scan", "scan", "get", "put", "delete", "increment"])
+    if kind == "put":
+        expiry = rng.choice([{}, {}, {"keep_ttl": True}, {"keep_ttl": False}, {"ttl": 600}])
+        return kind, rng.choice(KEYS), {"value": str(rng.randrange(1000)), **expiry}
     if kind != "scan":
-        return kind, rng.choice(KEYS), {"value": str(rng.randrange(1000))} if kind == "put" else {}
+        return kind, rng.choice(KEYS), {}
     options = {"limit": rng.choice([None, 1, 2]), "reverse": rng.random() < 0.5}
     return kind, rng.choice(["a/", "b/"]), options | {"after": rng.choice([None, None, rng.choice(KEYS)])}
 
 
-def run_serially(steps: list[Step], state: dict[str, str]) -> list[Any]:
-    """Apply the steps to ``state``, and return what they read."""
+class Stored(NamedTuple):
+    text: str
+    expires: bool
+
+
+def run_serially(steps: list[Step], state: dict[str, Stored]) -> list[Any]:
+    """Apply the steps to ``state``, and return what they read. A put without a choice keeps the expiry."""
     seen: list[Any] = []
     for kind, key, options in steps:
+        old = state.get(key, Stored("0", expires=False))
         if kind == "scan":
             after, reverse = options["after"], options["reverse"]
             keys = [each for each in sorted(state, reverse=reverse) if each.startswith(key)]
             keys = [each for each in keys if after is None or (each < after if reverse else each > after)]
-            seen.append([(each, state[each]) for each in keys[: options["limit"]]])
+            seen.append([(each, state[each].text) for each in keys[: options["limit"]]])
         elif kind == "get":
-            seen.append(state.get(key))
+            seen.append(old.text if key in state else None)
         elif kind == "delete":
             state.pop(key, None)
+        elif kind == "increment":
+            state[key] = old._replace(text=str(int(old.text) + 1))
         else:
-            state[key] = options["value"] if kind == "put" else str(int(state.get(key, "0")) + 1)
+            expires = "ttl" in options or (old.expires and options.get("keep_ttl", True))
+            state[key] = Stored(options["value"], expires)
     return seen
 
 
@@ -252,8 +264,10 @@ async def test_random_concurrent_transactions_match_a_serial_order(client: Async
     rng = Random(seed)
     programs = [[choose_step(rng) for _ in range(rng.randint(1, 5))] for _ in range(80)]
     runs: list[tuple[int, list[Any]]] = []
+    results: dict[int, list[Any]] = {}
+    errors: set[type[Exception]] = set()
 
-    async def run(number: int) -> list[Any]:
+    async def run(number: int) -> None:
         async def work(transaction: AsyncTransaction) -> list[Any]:
             seen: list[Any] = []
             runs.append((number, seen))
@@ -270,17 +284,26 @@ async def test_random_concurrent_transactions_match_a_serial_order(client: Async
             return seen
 
         await asyncio.sleep(rng.random() * 2)
-        return await client.transact(work, timeout=60)
+        try:
+            once = f"done/{number}" if number in repeated else None
+            results[number] = await client.transact(work, once=once, timeout=60)
+        except (AlreadyApplied, ValueError) as error:
+            errors.add(type(error))
 
-    results = await asyncio.gather(*map(run, range(len(programs))))
-    state: dict[str, str] = {}
+    repeated = range(0, len(programs), 3)
+    await asyncio.gather(*map(run, [*range(len(programs)), *repeated]))
+    state: dict[str, Stored] = {}
     states = [{}]
-    for item in sorted([item async for item in client.scan("commits/")], key=lambda item: item.mod_revision):
+    commits = sorted([item async for item in client.scan("commits/")], key=lambda item: item.mod_revision)
+    for item in commits:
         number = int(item.key.removeprefix("commits/"))
+        assert item.version == 1
         assert run_serially(programs[number], state) == results[number]
         states.append(dict(state))
-    assert await values(client, "a/") | await values(client, "b/") == state
+    stored = await client.get_many(KEYS)
+    assert {key: (item.text, item.lease is not None) for key, item in stored.items()} == state
     assert len(runs) > len(programs)
+    assert errors == {AlreadyApplied, ValueError}
     # Even a run that only reads, or that is abandoned, sees a state that has existed.
     for number, seen in runs:
         assert any(run_serially(programs[number], dict(each))[: len(seen)] == seen for each in states)

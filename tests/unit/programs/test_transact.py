@@ -8,7 +8,17 @@ from random import Random
 
 import pytest
 
-from raftkv import AsyncClient, AsyncTransaction, DeleteRange, Increment, Outcome, Put, RaftkvError, Txn
+from raftkv import (
+    AlreadyApplied,
+    AsyncClient,
+    AsyncTransaction,
+    DeleteRange,
+    Increment,
+    Outcome,
+    Put,
+    RaftkvError,
+    Txn,
+)
 from raftkv.testing import Sim, simulate
 from tests.support.client import booking
 
@@ -64,6 +74,44 @@ def test_transactions_keep_the_total_and_apply_at_most_once() -> None:
             assert all(counts[number] in allowed[outcome] for number, outcome in enumerate(outcomes))
             # The checker would take the commits for writes out of nowhere.
             assert not sim.history
+
+    run()
+
+
+@pytest.mark.slow
+def test_calls_that_rivals_repeat_with_once_apply_exactly_once() -> None:
+    @simulate(seeds=3, duration=8)
+    async def run(sim: Sim) -> None:
+        client = sim.client()
+        await client.put("log", [])
+        finished = set()
+
+        async def append(client: AsyncClient, number: int) -> None:
+            while True:
+                try:
+                    await client.update(
+                        "log", lambda item: [*item.json(), number], once=f"done/{number}", timeout=1
+                    )
+                except RaftkvError as error:
+                    if not isinstance(error, AlreadyApplied):
+                        await asyncio.sleep(0.1)
+                        continue
+                return
+
+        # A process that has crashed starts again with the first number.
+        async def append_all(client: AsyncClient, name: str) -> None:
+            for number in range(20):
+                await append(client, number)
+                await asyncio.sleep(0.3)
+            finished.add(name)
+
+        for name in "ab":
+            sim.process(name, append_all, name)
+
+        @sim.eventually
+        async def each_number_is_there_once() -> None:
+            assert len(finished) == 2
+            assert (await client.get("log")).json() == list(range(20))
 
     run()
 
