@@ -2,8 +2,12 @@
 
 Estimates are based on the current local state, so writes that are applied before the command can make them
 wrong.
+
+A request may have to wait for the memory, or be refused it, which shows its client that the estimate is
+large. So keys that the client may not read count as missing.
 """
 
+from collections.abc import Callable
 from itertools import islice
 
 from raftkv.state_machine.commands.commands import BatchCommand, EtcdEnvelope
@@ -20,15 +24,22 @@ _ROW_OVERHEAD_BYTES = 100
 # A ``Claim`` returns the first unclaimed key of a range. Assume the largest of this many leading rows.
 _CLAIM_CANDIDATES = 8
 
+RangePredicate = Callable[[bytes, bytes | None], bool]
+"""A test of the keys in ``[start, end)``. An ``end`` of None means no upper bound."""
 
-def estimate_result_bytes(store: Store, command: object) -> int:
-    """Estimate the size of the data that ``command`` reads. For a transaction, use the larger branch."""
-    return min(MAX_READ_BYTES, _ResultSizeEstimator(store).estimate(command))
+
+def estimate_result_bytes(store: Store, command: object, may_read: RangePredicate | None) -> int:
+    """Estimate the size of the data that ``command`` reads. For a transaction, use the larger branch.
+
+    ``may_read`` is None if the client may read all keys.
+    """
+    return min(MAX_READ_BYTES, _ResultSizeEstimator(store, may_read).estimate(command))
 
 
 class _ResultSizeEstimator:
-    def __init__(self, store: Store) -> None:
+    def __init__(self, store: Store, may_read: RangePredicate | None) -> None:
         self._store = store
+        self._may_read = may_read
         self._remaining_samples = _MAX_SAMPLED_ROWS
 
     def estimate(self, command: object) -> int:
@@ -36,13 +47,13 @@ class _ResultSizeEstimator:
             case Put():
                 return 0
             case Get() | Touch():
-                return len(self._store.get_row(command.key) or b"")
+                return len(self._get_row(command.key) or b"")
             case EtcdEnvelope():
                 return self.estimate(command.command)
             case Txn() | EtcdTxn():
                 return max(sum(map(self.estimate, command.then)), sum(map(self.estimate, command.otherwise)))
             case EtcdPut():
-                return len(self._store.get_row(command.key) or b"") if command.with_previous else 0
+                return len(self._get_row(command.key) or b"") if command.with_previous else 0
             case EtcdRange():
                 if command.count_only:
                     return 0
@@ -67,7 +78,7 @@ class _ResultSizeEstimator:
         """Estimate the size of the first ``limit`` rows of a range, or of all rows if ``limit`` is 0."""
         # The range is a single key.
         if end == start + b"\0":
-            row = self._store.get_row(start)
+            row = self._get_row(start)
             return 0 if row is None else len(start) + len(row) + _ROW_OVERHEAD_BYTES
         # Sample two rows even if the budget is used up, to have something to extrapolate from.
         max_samples = max(2, self._remaining_samples)
@@ -77,9 +88,16 @@ class _ResultSizeEstimator:
         count = self._store.count(start, end)
         return sum(sizes) * min(limit or count, count) // max_samples
 
+    def _get_row(self, key: bytes) -> bytes | None:
+        if self._may_read is not None and not self._may_read(key, key + b"\0"):
+            return None
+        return self._store.get_row(key)
+
     def _sample_row_sizes(
         self, start: bytes, end: bytes | None, max_samples: int, *, reverse: bool = False
     ) -> list[int]:
+        if self._may_read is not None and not self._may_read(start, end):
+            return []
         rows = islice(self._store.iter_rows(start, end, reverse=reverse), max_samples)
         sizes = [len(key) + len(row) + _ROW_OVERHEAD_BYTES for key, row in rows]
         self._remaining_samples -= len(sizes)
