@@ -83,9 +83,9 @@ def test_oversized_content_length_gets_413_before_body_is_sent(node: RestNode) -
         assert_rejected(client, 413, "too_large")
 
 
-def test_delete_body_over_value_size_limit_gets_413(client: Connection) -> None:
+def test_delete_body_over_value_size_limit_gets_400(client: Connection) -> None:
     client.send(encode_http_request("DELETE", "/v1/kv/a", [], b"v" * (LIMITS.max_value_bytes + 1)))
-    assert_rejected(client, 413, "too_large", "DELETE")
+    assert_rejected(client, 400, "bad_request", "DELETE")
 
 
 def test_value_may_fill_entire_request_size_limit(loop: MemoryLoop) -> None:

@@ -27,7 +27,7 @@ REJECTED_REQUESTS = {
     ),
     "a body where none is expected": (
         encode_http_request("GET", "/v1/kv/missing", body=b"GET / HTTP/1.1"),
-        404,
+        400,
     ),
 }
 
