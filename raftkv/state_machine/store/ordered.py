@@ -4,11 +4,15 @@ The keys are partitioned into *buckets*: key ranges with at most ``MAX_BUCKET_KE
 search over their first keys. A bucket is a plain dict. It is sorted lazily on iteration, and stays sorted
 until a key is added. A single dict would be resized in one step, which takes 40 ms at 700,000 keys. Splitting
 a bucket takes half a millisecond.
+
+A bucket that holds rows of a special kind has a *stamp*, which is replaced whenever it gains one. So a search
+for such rows can skip the other buckets, and tell whether its earlier result for a bucket is still complete.
 """
 
 from bisect import bisect_left, bisect_right
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import chain, islice
+from typing import NamedTuple
 
 # A dict's hash table fits 341 keys into 512 slots, or 682 keys into 1,024; one more key doubles the table.
 # Keep buckets small: in a store of a million keys, sorting one takes 0.2 ms, and a command may have dozens of
@@ -18,15 +22,27 @@ MAX_BUCKET_KEYS = 682
 Bucket = dict[bytes, bytes]
 
 
+class StampedRange(NamedTuple):
+    """The part ``[start, end)`` of a bucket that has ``stamp``. An ``end`` of None is unbounded."""
+
+    start: bytes
+    end: bytes | None
+    stamp: object
+
+
 class OrderedRows:
-    """A sorted map from keys to values (*rows*), stored as three parallel lists with one element per bucket.
+    """A sorted map from keys to values (*rows*), stored as four parallel lists with one element per bucket.
 
     ``_first_keys[i] <= key < _first_keys[i + 1]`` holds for every key in ``_buckets[i]``. ``_is_sorted[i]``
-    is True if that bucket's keys are known to be in order.
+    is True if that bucket's keys are known to be in order. ``_stamps[i]`` is None only if the bucket has no
+    row for which ``needs_stamp`` is true, provided that the owner calls ``stamp`` after writing such a row.
     """
 
-    def __init__(self, max_bucket_keys: int = MAX_BUCKET_KEYS) -> None:
+    def __init__(
+        self, max_bucket_keys: int = MAX_BUCKET_KEYS, needs_stamp: Callable[[bytes], bool] = bool
+    ) -> None:
         self._max_bucket_keys = max_bucket_keys
+        self._needs_stamp = needs_stamp
         self._half_bucket_keys = max_bucket_keys // 2
         # A bucket that shrinks to this size is merged with its neighbor if possible.
         self._merge_threshold = self._half_bucket_keys // 4
@@ -38,6 +54,7 @@ class OrderedRows:
         self._first_keys: list[bytes] = [b""]
         self._buckets: list[Bucket] = [{}]
         self._is_sorted = [True]
+        self._stamps: list[object | None] = [None]
         self._len = 0
 
     def __len__(self) -> int:
@@ -71,6 +88,7 @@ class OrderedRows:
                 self._first_keys.append(keys[start])
                 self._buckets.append({})
                 self._is_sorted.append(True)
+                self._stamps.append(None)
             end = start + self._half_bucket_keys - len(self._buckets[-1])
             self._buckets[-1].update(zip(keys[start:end], rows[start:end], strict=True))
             start = end
@@ -105,6 +123,23 @@ class OrderedRows:
             if len(buckets) > 1:
                 self._maybe_merge_with_next(index - 1 if index else index)
         return rows
+
+    def stamp(self, key: bytes) -> None:
+        """Give the key's bucket a new stamp."""
+        self._stamps[bisect_right(self._first_keys, key) - 1] = object()
+
+    def find_stamped_range(self, start: bytes, end: bytes | None) -> StampedRange | None:
+        """Return the first part of ``[start, end)`` that lies in a bucket with a stamp, if there is one."""
+        if end is not None and end <= start:
+            return None
+        first_keys = self._first_keys
+        stamps = self._stamps
+        stop = len(first_keys) if end is None else bisect_left(first_keys, end)
+        for index in range(bisect_right(first_keys, start) - 1, stop):
+            if stamps[index] is not None:
+                part_end = first_keys[index + 1] if index + 1 < stop else end
+                return StampedRange(max(start, first_keys[index]), part_end, stamps[index])
+        return None
 
     def first_key(self) -> bytes | None:
         """Return the smallest key, or None if the map is empty."""
@@ -166,10 +201,11 @@ class OrderedRows:
 
     def copy(self) -> OrderedRows:
         """Return an independent copy. This takes about 2 ms per 100,000 keys."""
-        clone = OrderedRows(self._max_bucket_keys)
+        clone = OrderedRows(self._max_bucket_keys, self._needs_stamp)
         clone._len = self._len
         clone._first_keys = self._first_keys.copy()
         clone._is_sorted = self._is_sorted.copy()
+        clone._stamps = self._stamps.copy()
         clone._buckets = list(map(dict.copy, self._buckets))
         return clone
 
@@ -178,6 +214,7 @@ class OrderedRows:
         self._first_keys = draft._first_keys
         self._buckets = draft._buckets
         self._is_sorted = draft._is_sorted
+        self._stamps = draft._stamps
         self._len = draft._len
 
     def list_buckets(self) -> list[Bucket]:
@@ -201,6 +238,11 @@ class OrderedRows:
         self._len_at_last_split = self._len
         self._buckets[index : index + 1] = halves
         self._is_sorted[index : index + 1] = [True, True]
+        stamp = self._stamps[index]
+        self._stamps[index : index + 1] = [
+            stamp if stamp is not None and any(map(self._needs_stamp, half.values())) else None
+            for half in halves
+        ]
         self._first_keys.insert(index + 1, keys[middle])
 
     def _maybe_merge_with_next(self, index: int) -> None:
@@ -211,6 +253,8 @@ class OrderedRows:
             return
         self._buckets[index : index + 2] = [{**bucket, **next_bucket}]
         self._is_sorted[index : index + 2] = [self._is_sorted[index] and self._is_sorted[index + 1]]
+        has_stamp = any(self._stamps[index : index + 2])
+        self._stamps[index : index + 2] = [object() if has_stamp else None]
         del self._first_keys[index + 1]
 
 
@@ -221,10 +265,11 @@ class CopyOnWriteRows(OrderedRows):
     """
 
     def __init__(self, original: OrderedRows) -> None:
-        super().__init__(original._max_bucket_keys)
+        super().__init__(original._max_bucket_keys, original._needs_stamp)
         self._len = original._len
         self._first_keys = original._first_keys.copy()
         self._is_sorted = original._is_sorted.copy()
+        self._stamps = original._stamps.copy()
         self._buckets = original._buckets.copy()
         self._original = original
 

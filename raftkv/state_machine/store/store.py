@@ -15,7 +15,7 @@ from raftkv.state_machine.store.claimed_runs import ClaimedRuns
 from raftkv.state_machine.store.history import Change, ChangeHistory
 from raftkv.state_machine.store.leased_keys import LeasedKeyIndex
 from raftkv.state_machine.store.lock_order import LockQueueIndex
-from raftkv.state_machine.store.ordered import CopyOnWriteRows, OrderedRows
+from raftkv.state_machine.store.ordered import CopyOnWriteRows, OrderedRows, StampedRange
 from raftkv.state_machine.store.range_changes import MAX_CACHE_BYTES
 from raftkv.state_machine.store.row import (
     FIRST_CLIENT_KEY,
@@ -76,7 +76,7 @@ class Store:
         self.unversioned_change_count = 0
         # The size of all keys and rows.
         self.size_bytes = 0
-        self._rows = OrderedRows()
+        self._rows = OrderedRows(needs_stamp=has_lease)
         self.claimed_runs = ClaimedRuns(self._rows)
         self._open_snapshots: list[StoreSnapshot] = []
         # The number of rows that a large command changes between yields. The simulator lowers it.
@@ -161,6 +161,14 @@ class Store:
     ) -> Iterator[tuple[bytes, bytes]]:
         """Iterate over a range's (key, row) pairs in order. The store must not change meanwhile."""
         return self._rows.iter_descending(end, start) if reverse else self._rows.iter_ascending(start, end)
+
+    def find_leased_range(self, start: bytes, end: bytes | None) -> StampedRange | None:
+        """Return the first part of a range that may have keys with a lease. It lies within one bucket.
+
+        While it has the same stamp, none of its keys has been attached to a lease. Nodes may differ in these
+        parts, so they must not affect a command.
+        """
+        return self._rows.find_stamped_range(start, end)
 
     def list_leased_keys(self, lease: int) -> list[bytes]:
         """Return the keys attached to ``lease``, sorted."""
@@ -357,7 +365,7 @@ class Store:
         return old_rows
 
     def _update_lease_indexes(self, changes: Iterable[Change]) -> None:
-        """Update ``leased_keys``, ``lock_order`` and ``emptied_leases``. A lease id of 0 means no lease."""
+        """Update ``leased_keys``, ``lock_order``, ``emptied_leases`` and the stamps. Lease 0 means none."""
         for _, key, old_row, new_row in changes:
             old_lease = 0 if old_row is None else unpack_lease_id(old_row)
             new_lease = 0 if new_row is None else unpack_lease_id(new_row)
@@ -374,6 +382,7 @@ class Store:
                     self.emptied_leases.append(old_lease)
             if new_lease and old_lease != new_lease:
                 self.leased_keys.add(new_lease, key)
+                self._rows.stamp(key)
 
     # -- snapshots -----------------------------------------------------------------------------------------
 

@@ -1,6 +1,7 @@
 """Tests that reads find no overdue key while the sweep is behind, and what reads say about a key's TTL."""
 
 import asyncio
+import json
 from base64 import b64encode
 from collections.abc import AsyncIterator
 from math import inf
@@ -98,11 +99,12 @@ async def test_read_in_a_batch_does_not_wait_for_overdue_keys_beyond_its_limit(b
 
 
 async def test_search_of_a_large_range_ends_at_the_deadline(behind: RestNode) -> None:
-    behind.store.apply_writes([(b"docs/%d" % number, b"", None) for number in range(5_000)])
+    puts = [operations.Put(b"docs/%d" % number, b"", ttl_ms=60_000) for number in range(1_500)]
+    await behind.service.propose(encode(BatchCommand(puts)))
     database, spans = behind.service.database, [KeySpan(b"docs/", b"docs0")]
-    await database.expire_overdue_keys(spans, deadline=inf)
     with pytest.raises(TimedOut):
         await database.expire_overdue_keys(spans, deadline=0)
+    await database.expire_overdue_keys(spans, deadline=inf)
 
 
 @pytest.mark.parametrize("is_serializable", [False, True])
@@ -120,6 +122,31 @@ async def test_lease_of_an_overdue_key_is_gone(behind: RestNode) -> None:
     for key, status in (LAST_KEY, 404), ("k/live", 200):
         lease = behind.store.get(key.encode()).lease
         assert (await call(behind, "GET", f"/v1/leases/{lease}"))[0] == status
+
+
+async def test_listing_of_leases_skips_overdue_keys(behind: RestNode) -> None:
+    live_lease = behind.store.get(b"k/live").lease
+    status, text = await call(behind, "GET", "/v1/leases?limit=1")
+    page = json.loads(text)
+    assert (status, [each["lease"] for each in page["leases"]], page["after"]) == (200, [live_lease], None)
+    with pytest.raises(TimedOut):
+        await behind.service.database.list_leases(0, 1, deadline=0)
+
+
+@pytest.mark.parametrize("kind", ["locks", "elections"])
+@pytest.mark.parametrize("suffix", ["?", "?name=job&", "/job?"])
+async def test_lock_ends_with_the_key_ttl_that_holds_it(behind: RestNode, kind: str, suffix: str) -> None:
+    service = behind.service
+    await service.propose(encode(operations.Put(b"session", b"", ttl_ms=500)))
+    holder = {"lease": behind.store.get(b"session").lease, "value": "secret"}
+    assert (await call(behind, "POST", f"/v1/{kind}/job", holder))[0] == 200
+    path = f"/v1/{kind}{suffix}"
+    assert "secret" in (await call(behind, "GET", path))[1]
+    service.time_ms += 500
+    await service.propose(encode(Tick()))
+    assert "secret" in (await call(behind, "GET", f"{path}consistency=stale"))[1]
+    status, text = await call(behind, "GET", path)
+    assert (status, "secret" in text) == (200, False)
 
 
 async def test_read_that_cannot_delete_a_key_fails_as_a_read(behind: RestNode) -> None:

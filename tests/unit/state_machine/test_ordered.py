@@ -13,13 +13,16 @@ from raftkv.state_machine.store.slices import batched
 from tests.support.scale import examples
 
 KEYS = st.binary(max_size=2).map(lambda key: bytes(byte % 8 for byte in key))
+SPECIAL = b"special"
 
 
 class OrderedRowsAgainstDict(RuleBasedStateMachine):
     def __init__(self) -> None:
         super().__init__()
-        self.rows = OrderedRows(max_bucket_keys=8)
+        self.rows = OrderedRows(max_bucket_keys=8, needs_stamp=SPECIAL.__eq__)
         self.known: dict[bytes, bytes] = {}
+        # For each key, the stamps that it had before it last became special.
+        self.outdated_stamps: dict[bytes, list[object]] = {}
 
     @initialize(keys=st.sets(KEYS))
     def begin(self, keys: set[bytes]) -> None:
@@ -34,6 +37,25 @@ class OrderedRowsAgainstDict(RuleBasedStateMachine):
         else:
             self.rows.add(key, row)
         self.known[key] = row
+
+    @rule(key=KEYS)
+    def put_special(self, key: bytes) -> None:
+        if (part := self.rows.find_stamped_range(key, key + b"\0")) is not None:
+            self.outdated_stamps.setdefault(key, []).append(part.stamp)
+        self.put(key, SPECIAL)
+        self.rows.stamp(key)
+
+    @rule(start=KEYS, end=st.none() | KEYS)
+    def find_special(self, start: bytes, end: bytes | None) -> None:
+        found = []
+        position: bytes | None = start
+        while position is not None and (part := self.rows.find_stamped_range(position, end)):
+            keys = [key for key, row in self.rows.iter_ascending(part.start, part.end) if row == SPECIAL]
+            assert not any(part.stamp in self.outdated_stamps.get(key, ()) for key in keys)
+            found += keys
+            position = part.end
+        special = sorted(key for key, row in self.known.items() if row == SPECIAL)
+        assert found == [key for key in special if start <= key and (end is None or key < end)]
 
     @rule(data=st.data())
     def remove(self, data: st.DataObject) -> None:
