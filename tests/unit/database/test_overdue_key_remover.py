@@ -19,8 +19,7 @@ from raftkv.state_machine.store.row import unpack_lease_id
 from raftkv.state_machine.store.store import Store, prefix_end
 from tests.support.api.node import FakeService
 
-# What the sweep deletes in each entry.
-BATCH_SIZE = 250
+SWEPT_KEYS_PER_ENTRY = 250
 HOUR_MS = 3_600_000
 
 
@@ -48,7 +47,7 @@ class SweepingNode(FakeService):
 
     async def fall_behind(self, entry_count: int) -> None:
         """End all TTLs of up to a second. The sweep gets to them after ``entry_count`` entries."""
-        await self.put(b"backlog/", BATCH_SIZE * (entry_count + 1), ttl_ms=100)
+        await self.put(b"backlog/", SWEPT_KEYS_PER_ENTRY * (entry_count + 1), ttl_ms=100)
         await self.advance(1_000)
 
     async def advance(self, duration_ms: int) -> None:
@@ -92,13 +91,13 @@ async def test_many_readers_share_one_search_and_small_batches(
     node: SweepingNode, work: Counter[str]
 ) -> None:
     await node.put(b"sessions/", 1_500, ttl_ms=500)
-    await node.fall_behind(12)
+    await node.fall_behind(18)
     await asyncio.gather(*(node.clear(b"sessions/") for _ in range(50)))
     assert work["rows"] <= 1_500
     assert not node.list_overdue(b"sessions/")
     lease_ids = [lease_id for batch in node.batches for lease_id in batch]
     assert len(lease_ids) == len(set(lease_ids)) == 1_500
-    assert max(map(len, node.batches)) == BATCH_SIZE
+    assert max(map(len, node.batches)) == SWEPT_KEYS_PER_ENTRY // 2
 
 
 async def test_few_keys_do_not_wait_for_the_large_ranges_of_others(node: SweepingNode) -> None:
