@@ -30,6 +30,7 @@ These safeguards have no mutant, and only other tests cover them:
 - ``tests/unit/storage/test_manifest.py``: after a graceful shutdown during a repair, the manifest still
   records the lost end of the log. An older manifest or identity file isn't trusted.
 - ``tests/unit/api/test_cluster_id_header.py``: requests for another cluster are rejected.
+- ``tests/unit/database/test_overdue_key_remover.py``: a read reuses no outdated scan for overdue keys.
 
 See also ``docs/internals/how-it-is-tested.md``.
 """
