@@ -25,6 +25,7 @@ TTL_FAULTS = (
     "partition_all",
     "failover",
     "freeze_all",
+    "wake_one_by_one",
     "suspend_hosts",
     "stall_disks",
     "jump_all_clocks",
@@ -38,6 +39,9 @@ TTL_FAULTS = (
 _OUTAGE_EXCUSE_MS = 2_500
 
 _OUTAGE_RANGE_S = (1.0, 12.0)
+# The times between two nodes that wake.
+_WAKE_GAP_RANGE_S = (0.0, 4.0)
+_BARELY_NO_OUTAGE_RANGE_S = (1.6, 2.2)
 # The mover gives up on a copy if the source is silent for longer.
 _MAX_OUTAGE_DURING_COPY_S = 4.8
 _CLOCK_ERRORS_MS = (5_000, 60_000, 365 * 86_400_000)
@@ -166,6 +170,37 @@ class TtlFaults:
                 leader.kill()
             await self._heal([server for server in servers if server.is_up])
             await self.wait_until_writable()
+        await self._heal(servers)
+
+    async def _inject_wake_one_by_one(self) -> None:
+        """The leader wakes before it has a majority, or never freezes. A minority dies after waking."""
+        random = self._random
+        servers = sorted(self._shuffle_servers(), key=lambda server: server.is_leader)
+        *followers, leader = servers
+        self._excuse_outage()
+        for server in followers if followers and random.random() < 0.2 else servers:
+            server.pause()
+            await asyncio.sleep(random.uniform(0.0, 0.3))
+        # Longer than what is excused, even with kills.
+        await asyncio.sleep(_OUTAGE_EXCUSE_MS / 1000)
+        await self._sleep_for_outage()
+        waking = followers.copy()
+        waking.insert(random.choice((0, 1, 1, 1)), leader)
+        kills_left = len(followers) // 2
+        # The leader's successor may be elected soon after the leader's last heartbeat, or much later.
+        gap_range_s = random.choice((_BARELY_NO_OUTAGE_RANGE_S, _BARELY_NO_OUTAGE_RANGE_S, _WAKE_GAP_RANGE_S))
+        for server in waking:
+            server.resume()
+            if server is leader:
+                gap_range_s = random.choice(((0.0, 0.1), (0.0, 0.1), _WAKE_GAP_RANGE_S))
+                await asyncio.sleep(random.uniform(0.0, 1.0))
+            await asyncio.sleep(random.uniform(*gap_range_s))
+            if kills_left and random.random() < (0.7 if server is leader else 0.1):
+                kills_left -= 1
+                # If a majority was awake, this begins another outage.
+                self._excuse_outage()
+                server.kill()
+        await self.wait_until_writable()
         await self._heal(servers)
 
     async def _inject_suspend_hosts(self) -> None:

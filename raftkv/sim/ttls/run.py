@@ -15,9 +15,10 @@ from raftkv.state_machine.commands.cost import DEFAULT_WORK_LIMIT
 from raftkv.state_machine.engine.snapshot import decode_state_header
 
 # Outages take seconds, so the nodes do less per second than usual.
-_TIMING = RaftTiming(
-    heartbeat_ms=200.0, election_timeout_min_ms=600.0, election_timeout_max_ms=900.0, lease_ms=500.0
-)
+_HEARTBEAT_MS = 200.0
+_LEASE_MS = 500.0
+# With the longer ones, a leader without a majority stays in office for a part of an outage.
+_ELECTION_TIMEOUTS_MS = ((600.0, 900.0), (600.0, 900.0), (1_500.0, 2_500.0), (4_000.0, 6_000.0))
 _INTERVALS = TaskIntervals(disk_space_s=5.0, commit_index_s=5.0)
 # With this limit, an entry deletes only 15 overdue keys, so the sweep falls behind after an outage.
 _SMALL_WORK_LIMIT = 500
@@ -33,6 +34,7 @@ _TIMEOUT_MS = 240_000.0
 
 class _TtlGroupRegistry(SimGroupRegistry):
     node_count = 3
+    timing = RaftTiming()
 
     def make_group(self, name: str, backup: GroupBackup | None) -> SimGroup:
         group = super().make_group(name, backup)
@@ -43,7 +45,7 @@ class _TtlGroupRegistry(SimGroupRegistry):
     def draw_plan(self, random: Random, number: int, backup: GroupBackup | None) -> GroupPlan:
         return GroupPlan(
             size=self.node_count,
-            timing=_TIMING,
+            timing=self.timing,
             intervals=_INTERVALS,
             snapshots=SnapshotPlan(trigger_entries=random.choice((0, 50))),
             fsync_ms=random.choice((0.5, 5.0)),
@@ -65,8 +67,19 @@ class _TtlGroupRegistry(SimGroupRegistry):
 class TtlSimulation:
     """A store of one or two groups, with clients that check when their keys end."""
 
-    def __init__(self, seed: int, only: frozenset[int] | None = None, consensus: str = "raft") -> None:
-        """Build the store. If ``only`` is given, only the faults with these numbers are injected."""
+    def __init__(
+        self,
+        seed: int,
+        only: frozenset[int] | None = None,
+        consensus: str = "raft",
+        *,
+        fault_kind: str | None = None,
+        node_count: int | None = None,
+    ) -> None:
+        """Build the store. If ``only`` is given, only the faults with these numbers are injected.
+
+        ``fault_kind`` and ``node_count`` replace what the seed would draw.
+        """
         self.seed = seed
         self._only = only
         self._registry = registry = _TtlGroupRegistry(seed, only, consensus, self._on_state_machine_change)
@@ -76,16 +89,19 @@ class TtlSimulation:
         self._faults = TtlFaults(registry, self.clients)
 
         random = Random(f"TTLs of {seed}")
-        is_sharded = random.random() < 0.3
-        registry.node_count = random.choice((1, 1, 3) if is_sharded else (1, 3, 3, 3, 5))
+        is_sharded = random.random() < 0.3 and fault_kind in (None, "move_shard")
+        registry.node_count = node_count or random.choice((1, 1, 3) if is_sharded else (1, 3, 3, 5, 5))
+        registry.timing = RaftTiming(_HEARTBEAT_MS, *random.choice(_ELECTION_TIMEOUTS_MS), lease_ms=_LEASE_MS)
         for name in [HOME_GROUP_NAME, _SECOND_GROUP] if is_sharded else [HOME_GROUP_NAME]:
             registry.live_groups[name] = registry.add_group(name)
-        # Half of a sharded store's faults are moves.
-        weights = [is_sharded * (len(TTL_FAULTS) - 1) if kind == "move_shard" else 1 for kind in TTL_FAULTS]
+        weights = dict.fromkeys(TTL_FAULTS, 1) | {"wake_one_by_one": 3, "move_shard": 0}
+        if is_sharded:
+            # Half of its faults are moves.
+            weights["move_shard"] = sum(weights.values())
         # (seconds of calm before it, kind, seed)
         self._schedule = [
-            (random.uniform(*_CALM_RANGE_S), kind, random.getrandbits(32))
-            for kind in random.choices(TTL_FAULTS, weights, k=_FAULT_COUNT)
+            (random.uniform(*_CALM_RANGE_S), fault_kind or kind, random.getrandbits(32))
+            for kind in random.choices(TTL_FAULTS, list(weights.values()), k=_FAULT_COUNT)
         ]
 
     def _on_state_machine_change(self) -> None:
