@@ -2,7 +2,9 @@
 
 from raftkv.consensus.node import ConsensusNode
 from raftkv.database.database import NodeDatabase
-from raftkv.server.outages import OutageCounter
+from raftkv.server.missed_time import MissedTime
+from raftkv.server.outages import _Holding, _Leadership
+from raftkv.server.wall_offset import OffsetMeter, OffsetRecorder, WallOffset
 from raftkv.sim.report import SimulationReport, run_and_report
 from raftkv.sim.ttls.run import TtlSimulation
 from raftkv.state_machine.engine import outages
@@ -15,24 +17,39 @@ def _simulate_ttls(seed: int) -> SimulationReport:
     return run_and_report(TtlSimulation(seed))
 
 
+def _wake_five_nodes(seed: int) -> SimulationReport:
+    """Only in a cluster of five can a leader and a follower be awake without being a majority."""
+    return run_and_report(TtlSimulation(seed, fault_kind="wake_one_by_one", node_count=5))
+
+
+_count_outage_if_over = _Leadership._count_outage_if_over
+
+
+def _count_outage_after_a_second(self: _Leadership, hold: _Holding, now_ms: float) -> None:
+    """Give up waiting for a majority, and append that the offset is unknown."""
+    if now_ms < hold.since_ms + 1_000 or self._meter.measure() is not None:
+        _count_outage_if_over(self, hold, now_ms)
+    else:
+        self._try_count_outage(WallOffset(0, 0, 0))
+
+
+_BARRIER = "await context.driver.read_barrier(context.clock() + _BARRIER_TIMEOUT_S)"
+
 _PATCHES: dict[str, Patch] = {
     "TTLs: no requests held after an outage": edit(ConsensusNode, "hold_requests", "= True", "= False"),
     "TTLs: outage counted without a margin": (outages, "OUTAGE_MARGIN_MS", 0),
-    "TTLs: a minority's clock trusted": edit(
-        OutageCounter, "_measure_offset_ms", "all_ms[-majority]", "own_ms"
-    ),
-    "TTLs: an old clock report trusted": edit(OutageCounter, "_measure_offset_ms", "_MAX_HOLD_MS", "inf"),
+    "TTLs: a minority's clock trusted": edit(OffsetMeter, "measure", "all_ms[-majority]", "own_ms"),
+    "TTLs: an old clock report trusted": edit(OffsetMeter, "measure", "_MAX_REPORT_AGE_MS", "inf"),
     "TTLs: offset not recorded after a jump": edit(
-        OutageCounter,
-        "_check_offset",
+        OffsetRecorder,
+        "check",
         "error_ms > _OFFSET_TOLERANCE_MS",
         "30_000 > error_ms > _OFFSET_TOLERANCE_MS",
     ),
     "TTLs: offset not recorded during a stall": edit(
-        OutageCounter, "_check_offset", "last_offset_ms = self._appended_offset_ms", "return"
+        OffsetRecorder, "check", "last_offset_ms = self._appended_offset_ms", "return"
     ),
-    "TTLs: in touch at the first heartbeat": edit(OutageCounter, "update", ">= _IN_TOUCH_AFTER_MS", ">= 0"),
-    "TTLs: a suspended host isn't noticed": edit(OutageCounter, "update", "self._get_suspended_s()", "0"),
+    "TTLs: a suspended host isn't noticed": edit(MissedTime, "update", "self._get_suspended_s()", "0"),
     "TTLs: commands find overdue keys": edit(
         KvMachine, "apply_in_slices", "if self.may_have_overdue_keys:", "if False:"
     ),
@@ -50,4 +67,22 @@ _PATCHES: dict[str, Patch] = {
     ),
 }
 
-ALL = tuple(Mutant(name, (patch,), scenario=_simulate_ttls) for name, patch in _PATCHES.items())
+_WAKING_PATCHES: dict[str, Patch] = {
+    "TTLs: in touch at the first heartbeat": edit(MissedTime, "run", _BARRIER, "pass"),
+    "TTLs: in touch after 2 s of heartbeats": edit(
+        MissedTime,
+        "run",
+        _BARRIER,
+        "await asyncio.sleep(2); asked_at_ms += 2_000 if self._is_following() else -inf",
+    ),
+    "TTLs: hold ends without a majority": (
+        _Leadership,
+        "_count_outage_if_over",
+        _count_outage_after_a_second,
+    ),
+}
+
+ALL = (
+    *(Mutant(name, (patch,), scenario=_simulate_ttls) for name, patch in _PATCHES.items()),
+    *(Mutant(name, (patch,), scenario=_wake_five_nodes) for name, patch in _WAKING_PATCHES.items()),
+)

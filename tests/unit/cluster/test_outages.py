@@ -7,8 +7,10 @@ from pathlib import Path
 
 import pytest
 
+from raftkv.replica.replica import Replica
 from raftkv.server.os_environment import OsEnvironment
 from tests.support.cluster.clocks import set_clocks
+from tests.support.cluster.members import add_member, start_new_node, until_voters
 from tests.support.server.in_memory import FakeWalWriter
 from tools.harness.cluster import HarnessNode, ProcessCluster, launch_cluster
 
@@ -20,6 +22,7 @@ OUTAGE_S = 20
 # The margin of 2 s, and a little for elections.
 MAX_LATE_S = 2.5
 SETTLE_S = 3
+LONG_TIMEOUTS = ["--election-timeout-min", "4s", "--election-timeout-max", "6s", "--disk-timeout", "60s"]
 
 
 @pytest.fixture(autouse=True)
@@ -31,6 +34,11 @@ async def clock_errors_s(monkeypatch: pytest.MonkeyPatch) -> dict[str, float]:
 
 def now_s() -> float:
     return asyncio.get_running_loop().time()
+
+
+def send(number: int, *nodes: HarnessNode) -> None:
+    for node in nodes:
+        node.signal(number)
 
 
 async def put_keys(cluster: ProcessCluster, node: HarnessNode) -> float:
@@ -117,19 +125,83 @@ async def test_key_ttl_counts_a_freeze(
         due_s = await put_keys(cluster, leader)
         groups = [leader], cluster.others(leader)
 
-        async def send(number: int, is_leader_first: bool, gap_s: float) -> None:
+        async def send_in_turn(number: int, is_leader_first: bool, gap_s: float) -> None:
             for group in groups if is_leader_first else reversed(groups):
-                for node in group:
-                    node.signal(number)
+                send(number, *group)
                 await asyncio.sleep(gap_s)
 
-        await send(signal.SIGSTOP, does_leader_stop_first, 0.27)
+        await send_in_turn(signal.SIGSTOP, does_leader_stop_first, 0.27)
         await asyncio.sleep(OUTAGE_S)
         await asyncio.gather(
-            ask_for_code(cluster, cluster.nodes), send(signal.SIGCONT, does_leader_wake_first, 0.1)
+            ask_for_code(cluster, cluster.nodes), send_in_turn(signal.SIGCONT, does_leader_wake_first, 0.1)
         )
         # A report that is less than a second old passes for current.
         assert 0 <= await measure_lateness_s(cluster, cluster.nodes, due_s) < MAX_LATE_S + 1
+
+
+@pytest.mark.parametrize("consensus", ["raft", "paxos", "zab"])
+@pytest.mark.parametrize("leader_sleeps_s", [0, 4, 10])
+async def test_key_ttl_counts_an_outage_in_which_the_leader_stays_in_office(
+    tmp_path: Path, consensus: str, leader_sleeps_s: int
+) -> None:
+    async with launch_cluster(tmp_path, options=[*LONG_TIMEOUTS, "--consensus", consensus]) as cluster:
+        leader = await cluster.leader()
+        first, second = cluster.others(leader)
+        due_s = await put_keys(cluster, leader)
+        send(signal.SIGSTOP, *cluster.nodes)
+        await asyncio.sleep(leader_sleeps_s)
+        send(signal.SIGCONT, leader)
+        await asyncio.sleep(OUTAGE_S)
+        send(signal.SIGCONT, first)
+        await ask_for_code(cluster, [leader, first])
+        assert 0 <= await measure_lateness_s(cluster, [leader, first], due_s) < MAX_LATE_S
+        send(signal.SIGCONT, second)
+
+
+@pytest.mark.parametrize("leader_wakes_after_s", [0.0, 1.0, 1.85])
+async def test_key_ttl_counts_an_outage_if_a_follower_has_heard_only_a_leader_without_a_majority(
+    tmp_path: Path, leader_wakes_after_s: float
+) -> None:
+    timeouts = ["--election-timeout-min", "1s", "--election-timeout-max", "2s", "--disk-timeout", "60s"]
+    async with launch_cluster(tmp_path, 5, options=timeouts) as cluster:
+        leader = await cluster.leader()
+        early, *others = cluster.others(leader)
+        due_s = await put_keys(cluster, leader)
+        # It alone has the last entry, so it wins the election.
+        for node in others:
+            node.kill()
+        await cluster.put(leader, "last", "", "?timeout=100ms")
+        send(signal.SIGSTOP, early)
+        await asyncio.sleep(0.15)
+        send(signal.SIGSTOP, leader)
+        await asyncio.sleep(OUTAGE_S)
+        send(signal.SIGCONT, early)
+        await asyncio.sleep(leader_wakes_after_s)
+        send(signal.SIGCONT, leader)
+        await asyncio.sleep(0.6)
+        leader.kill()
+        survivors = [early, *others[:2]]
+        for node in others[:2]:
+            node.start()
+        assert await cluster.leader(survivors) is early
+        await ask_for_code(cluster, survivors)
+        assert 0 <= await measure_lateness_s(cluster, survivors, due_s) < MAX_LATE_S
+
+
+async def test_first_read_finds_no_key_that_was_due_while_cluster_time_ran_without_a_majority(
+    tmp_path: Path,
+) -> None:
+    """A pause that is shorter than the election timeout doesn't stop cluster time."""
+    timeouts = ["--election-timeout-min", "30s", "--election-timeout-max", "40s", "--disk-timeout", "60s"]
+    async with launch_cluster(tmp_path, 1, options=timeouts) as cluster:
+        [node] = cluster.nodes
+        due_s = await put_keys(cluster, await cluster.leader())
+        send(signal.SIGSTOP, node)
+        asking = asyncio.create_task(ask_for_code(cluster, [node]))
+        await asyncio.sleep(9)
+        send(signal.SIGCONT, node)
+        await asking
+        assert 0 <= await measure_lateness_s(cluster, [node], due_s) < MAX_LATE_S
 
 
 @pytest.mark.parametrize("is_suspended", [False, True])
@@ -258,3 +330,55 @@ async def test_idle_cluster_and_short_failover_append_nothing_for_ttls(tmp_path:
         await asyncio.sleep(SETTLE_S)
         # The one new entry opens the term.
         assert (await cluster.require_status(successor))["commit_index"] == index + 1
+
+
+async def assert_transfer_appends_nothing_for_ttls(cluster: ProcessCluster, target: HarnessNode) -> None:
+    leader = await cluster.leader()
+    index = (await cluster.require_status(leader))["commit_index"]
+    reply = await cluster.request("POST", leader, "/v1/cluster/leader", json={"id": target.name})
+    assert reply.status == 200, reply
+    await asyncio.sleep(SETTLE_S)
+    assert await cluster.leader() is target
+    assert (await cluster.require_status(target))["commit_index"] == index + 1
+
+
+@pytest.mark.parametrize("consensus", ["raft", "paxos", "zab"])
+@pytest.mark.parametrize("does_restart", [False, True])
+async def test_follower_gets_in_touch_with_an_idle_cluster(
+    tmp_path: Path, consensus: str, does_restart: bool
+) -> None:
+    """It has restarted, or was frozen while the others had an outage."""
+    async with launch_cluster(tmp_path, options=["--consensus", consensus]) as cluster:
+        follower, *_ = cluster.others(await cluster.leader())
+        await asyncio.sleep(SETTLE_S)
+        if does_restart:
+            await kill_and_restart(cluster, [follower])
+        else:
+            send(signal.SIGSTOP, follower)
+            await kill_and_restart(cluster, cluster.others(follower))
+            await cluster.leader(cluster.others(follower))
+            send(signal.SIGCONT, follower)
+        await asyncio.sleep(SETTLE_S)
+        await assert_transfer_appends_nothing_for_ttls(cluster, follower)
+
+
+async def test_new_member_gets_in_touch_with_an_idle_cluster(tmp_path: Path) -> None:
+    async with launch_cluster(tmp_path, 1) as cluster:
+        [leader] = cluster.nodes
+        new = start_new_node(cluster, "n2", leader)
+        await add_member(cluster, new, leader)
+        await until_voters(cluster, leader, "n1", "n2")
+        await asyncio.sleep(SETTLE_S)
+        await assert_transfer_appends_nothing_for_ttls(cluster, new)
+
+
+async def test_followers_that_miss_no_time_ask_for_no_evidence(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A read barrier would keep the leader from treating them as idle."""
+    async with launch_cluster(tmp_path) as cluster:
+        await put_keys(cluster, await cluster.leader())
+        barriers: list[object] = []
+        monkeypatch.setattr(Replica, "add_read_barrier", lambda *arguments, **_: barriers.append(arguments))
+        await asyncio.sleep(30)
+        assert not barriers

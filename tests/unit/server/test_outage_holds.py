@@ -1,0 +1,81 @@
+"""Tests for what ends a leader's hold after an outage, and for what puts it in touch."""
+
+from types import SimpleNamespace
+from typing import cast
+
+import pytest
+
+from raftkv.consensus.messages import AppendEntriesReply, HeartbeatReply
+from raftkv.server.environment import NodeContext
+from raftkv.server.missed_time import MissedTime
+from raftkv.server.outages import OutageCounter
+from raftkv.server.wall_offset import OffsetMeter, WallOffset
+from tests.support.replica.harness import ReplicaCluster
+
+AGREEING_CLOCKS = WallOffset(own_ms=5_000, min_ms=5_000, max_ms=5_000)
+DISAGREEING_CLOCKS = WallOffset(own_ms=60_000, min_ms=5_000, max_ms=5_000)
+
+
+class HoldingLeader:
+    """The leader of three replicas. It has just lost touch, and has no reports of clocks."""
+
+    def __init__(self) -> None:
+        self.cluster = ReplicaCluster()
+        self.server = self.cluster.elect()
+        self.node = self.server.replica.node
+        self.offset: WallOffset | None = None
+        self.suspended_s = 0.0
+        context = cast(NodeContext, SimpleNamespace(replica=self.server.replica, machine=self.server.machine))
+        meter = cast(OffsetMeter, SimpleNamespace(measure=lambda: self.offset))
+        self.missed_time = MissedTime(context, lambda: self.suspended_s)
+        self.server.replica.before_requests = OutageCounter(context, self.missed_time, meter).update
+        self._last_index = self.node.log.last_index
+        self.cluster.advance(100)
+
+    @property
+    def appended_count(self) -> int:
+        return self.node.log.last_index - self._last_index
+
+
+def test_hold_lasts_until_a_majority_has_reported_its_clocks() -> None:
+    leader = HoldingLeader()
+    leader.server.add_read_barrier("read")
+    leader.cluster.advance(3_000, step_ms=25)
+    assert (leader.appended_count, leader.server.results) == (0, {})
+    leader.offset = AGREEING_CLOCKS
+    leader.cluster.settle()
+    assert (leader.appended_count, leader.server.results) == (1, {"read": [None]})
+
+
+def test_hold_waits_a_second_for_clocks_that_disagree() -> None:
+    leader = HoldingLeader()
+    leader.offset = DISAGREEING_CLOCKS
+    leader.cluster.advance(900, step_ms=25)
+    assert leader.appended_count == 0
+    leader.cluster.advance(200, step_ms=25)
+    assert leader.appended_count == 1
+
+
+def test_hold_lasts_until_a_majority_has_confirmed_a_later_heartbeat() -> None:
+    leader = HoldingLeader()
+    leader.offset = AGREEING_CLOCKS
+    leader.cluster.advance(100)
+    leader.cluster.dropped_types = {HeartbeatReply}
+    leader.suspended_s = 60
+    leader.cluster.advance(200)
+    assert leader.appended_count == 1
+    leader.cluster.dropped_types = set()
+    leader.cluster.advance(100)
+    assert leader.appended_count == 2
+
+
+@pytest.mark.parametrize("is_committed", [False, True])
+def test_former_leader_is_in_touch_only_if_its_count_was_committed(is_committed: bool) -> None:
+    leader = HoldingLeader()
+    leader.cluster.dropped_types = set() if is_committed else {AppendEntriesReply}
+    leader.offset = AGREEING_CLOCKS
+    leader.cluster.advance(100)
+    assert leader.appended_count == 1
+    leader.node.step_down()
+    leader.cluster.settle()
+    assert leader.missed_time.is_in_touch == is_committed
