@@ -16,7 +16,7 @@ from pathlib import Path
 REPOSITORY = Path(__file__).resolve().parents[1]
 # Files that contain the version -> a regex for the text before the version.
 VERSION_PREFIXES = {
-    "raftkv/__init__.py": '^__version__ = "',
+    "raftkv/base/version.py": '^__version__ = "',
     "deploy/chart/Chart.yaml": "^version: |^appVersion: ",
     "deploy/chart/values.yaml": "^image: raftkv:",
     "README.md": "^Version ",

@@ -17,7 +17,7 @@ unset PYTHONDONTWRITEBYTECODE # else tests and libraries are compiled in every p
 say() { printf '%s\n' "$*" >&2; }
 die() { say "$(basename "$0"): $*"; exit 1; }
 usage() { sed -n '1d; /^#/!q; s/^# \{0,1\}//p' "${1:-scripts/$(basename "$0")}"; } # the comment at the top of the script
-raftkv_version() { sed -n 's/^__version__ = "\(.*\)"$/\1/p' raftkv/__init__.py; }
+raftkv_version() { sed -n 's/^__version__ = "\(.*\)"$/\1/p' raftkv/base/version.py; }
 
 # Whether a Python was built without optimizations, as pyenv does by default: it takes twice as long for everything.
 # Debian's is optimized, but has neither this flag nor this option.

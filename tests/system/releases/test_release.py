@@ -21,7 +21,7 @@ from scripts.release import (
 )
 
 LOG = "# Changelog\n\n## Unreleased\n\n### Added\n\n- Locks.\n"
-VERSION = "raftkv/__init__.py"
+VERSION = "raftkv/base/version.py"
 
 
 def write_samples(repository: Path, directory: Path) -> None:
