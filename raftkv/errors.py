@@ -197,7 +197,7 @@ class OutOfBounds(RaftkvError):
 
     @property
     def key(self) -> str | None:
-        """The counter's key. None from 0.10.0, or if two such increments share their first 150 key bytes."""
+        """The counter's key. None if two such increments share their first 150 key bytes."""
         key = self.extra.get("key")
         if isinstance(encoded := self.extra.get("key_base64"), str):
             key = b64decode(encoded)

@@ -31,10 +31,7 @@ SNAPSHOT_HISTORY_HEADER = "Raftkv-Snapshot-History"
 """In a snapshot request: ``false`` leaves out the history, which has deleted and replaced values."""
 
 BACKUP_ID_HEADER = "Raftkv-Backup-Id"
-"""In a request for the log: identifies a continuous backup, so that nodes can wait for each of several.
-
-It isn't a query parameter, because nodes of 0.10.0 would reject that. They ignore the header.
-"""
+"""In a request for the log: identifies a continuous backup, so that nodes can wait for each of several."""
 
 # The following headers are used between the groups of a sharded store.
 

@@ -7,6 +7,7 @@ import-linter.
 
 import ast
 import re
+import tomllib
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from functools import cached_property
@@ -259,6 +260,14 @@ def test_lint_rule_reports_violating_sample_exactly_once(rule: Rule, path: str, 
 @pytest.mark.parametrize(("rule", "path", "text"), COMPLIANT_SAMPLES)
 def test_lint_rule_accepts_compliant_sample(rule: Rule, path: str, text: str) -> None:
     assert list(rule(Source(path, text))) == []
+
+
+def test_import_contracts_ignore_no_import() -> None:
+    # An ignored import also hides every import that leads through it, such as ``from raftkv import Node``.
+    contracts = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["tool"]["importlinter"][
+        "contracts"
+    ]
+    assert [contract["name"] for contract in contracts if "ignored_imports" in contract] == []
 
 
 def test_every_file_in_sleep_allowlist_still_calls_sleep() -> None:

@@ -198,10 +198,7 @@ def _proves_no_attempt_succeeded(error: RaftkvError, request: Request) -> bool:
     if request.idempotency_key is None:
         # If an earlier attempt had acquired the lock, this one would have found its lock entry.
         return isinstance(error, LockHeld | NoSuchLease)
-    if isinstance(error, TooManyLeases):
-        # A node of 0.10.0 adds this field if it rejects the write itself, before the state machine sees it.
-        return "reserved_leases" not in error.extra
     if isinstance(error, NotFound | IdempotencyKeyReleased):
         # These can occur without the write being executed.
         return False
-    return error.status in _STATE_MACHINE_STATUSES or isinstance(error, WorkBudgetExceeded)
+    return error.status in _STATE_MACHINE_STATUSES or isinstance(error, TooManyLeases | WorkBudgetExceeded)

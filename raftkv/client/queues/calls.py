@@ -309,10 +309,10 @@ class QueueApiClient:
             Request("GET", path, build_query(**query), allows_websocket=bool(path)), timeout
         )
 
-    async def count_jobs(self) -> tuple[QueueStats, str | None]:
-        """Return the statistics, and the cursor for ``clear``. A node of 0.10.0 has no such cursor."""
+    async def count_jobs(self) -> tuple[QueueStats, str]:
+        """Return the statistics, and the cursor for ``clear``."""
         document = await self.get_json(QUEUE_STATUS_PATH, None)
-        return parse_queue_stats(document), document.get("cursor")
+        return parse_queue_stats(document), document["cursor"]
 
     async def clear(self, state: JobState | None, timeout: Duration | None, cursor: str | None = None) -> int:
         """Remove jobs in batches, and return their number. With ``cursor``, remove only the counted jobs."""

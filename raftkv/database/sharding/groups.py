@@ -308,7 +308,7 @@ class GroupRpcHandler:
         """Return the next page of the frozen shards' metadata: their leases and client sessions.
 
         ``copy_started_at_ms`` is this group's cluster time when the first rows were read, and ``after`` is
-        the previous page's cursor. Without ``_with_results``, nodes of 0.10.0 would add the idempotency keys.
+        the previous page's cursor. Nodes of 0.11.0 send and require ``_with_results``.
         """
         self._check_target_level(target_level)
         return copying.read_metadata_page(self._machine, dict(shard_epochs), copy_started_at_ms, after)

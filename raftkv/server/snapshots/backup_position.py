@@ -14,8 +14,6 @@ from raftkv.replica.interfaces import PeerView
 from raftkv.server.snapshots.retention import MAX_TRACKED_BACKUPS, STALL_TIMEOUT_S
 
 _POSITIONS_FIELD = "backup_positions"
-# The only field that nodes of 0.10.0 send and read.
-_SINGLE_POSITION_FIELD = "backup_position"
 
 # The id that all readers without an id share.
 _NO_ID = ""
@@ -63,9 +61,7 @@ class BackupPositions:
             for backup_id, request in self._requests.items()
             if self._clock() - request.requested_at_s < STALL_TIMEOUT_S
         }
-        if not positions:
-            return {}
-        return {_POSITIONS_FIELD: positions, _SINGLE_POSITION_FIELD: min(positions.values())}
+        return {_POSITIONS_FIELD: positions} if positions else {}
 
     def needs_entry(self, index: Index) -> bool:
         """Return whether any backup that was seen recently has yet to store the entry at ``index``."""
@@ -85,5 +81,5 @@ class BackupPositions:
 def _parse_positions(report: Mapping[str, Any]) -> dict[str, int]:
     positions = report.get(_POSITIONS_FIELD)
     if not isinstance(positions, dict):
-        positions = {_NO_ID: report.get(_SINGLE_POSITION_FIELD)}
+        return {}
     return {backup_id: position for backup_id, position in positions.items() if type(position) is int}

@@ -14,8 +14,8 @@ from msgspec.msgpack import Decoder, Encoder
 from raftkv.errors import format_error_line
 
 # The newest and oldest supported protocol versions. The oldest is the newest of the last release.
-PROTOCOL_VERSION = 12
-OLDEST_VERSION = 11
+PROTOCOL_VERSION = 13
+OLDEST_VERSION = 12
 
 MAX_FRAME_BYTES = 64 << 20
 # A ``WireError`` quotes at most this much of the underlying error.

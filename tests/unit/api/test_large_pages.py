@@ -116,26 +116,14 @@ def test_full_page_of_history_takes_one_read(loop: MemoryLoop, tmp_path: Path) -
             assert read_page.call_count == 3
 
 
-@pytest.mark.parametrize(
-    ("max_keys", "limits"), [(5000, [1000, 5000]), (1000, [1000, 5000, 1000, 1000])], ids=["new", "0.10.0"]
-)
-async def test_scan_and_view_use_the_largest_page_that_the_node_accepts(
-    loop: MemoryLoop, max_keys: int, limits: list[int]
-) -> None:
+async def test_scan_and_view_use_larger_pages_after_the_first(loop: MemoryLoop) -> None:
     async with RestNode(loop) as node, AsyncClient(node.url, learn=False) as client:
         keys = fill(node, 2500)
-        read_page = client.page
-
-        async def refuse_large_page(**options: Any) -> object:
-            if options["limit"] > max_keys:
-                raise BadRequest(f"limit must be from 0 to {max_keys}")
-            return await read_page(**options)
-
-        with mock.patch.object(client, "page", side_effect=refuse_large_page) as page:
+        with mock.patch.object(client, "page", side_effect=client.page) as page:
             assert [item.key async for item in client.scan()] == keys
             async with client.view("") as view:
                 assert sorted(view) == keys
-        assert [call.kwargs["limit"] for call in page.mock_calls] == limits * 2
+        assert [call.kwargs["limit"] for call in page.mock_calls] == [1000, 5000] * 2
 
 
 async def test_scan_raises_any_other_refusal_of_a_later_page(loop: MemoryLoop) -> None:

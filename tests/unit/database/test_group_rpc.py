@@ -12,7 +12,7 @@ from raftkv.state_machine.engine.sharding.copying import ShardMetadataPage, Shar
 from raftkv.state_machine.engine.sharding.state import GroupMembershipStatus
 from tests.support.database.sharded import ShardedStore
 
-# The methods of release 0.10.0, each with its arguments in the order in which they are sent.
+# The methods of release 0.11.0, each with its arguments in the order in which they are sent.
 RELEASED_METHODS = {
     "state": "",
     "table": "",

@@ -64,8 +64,7 @@ def test_backup_is_followed_to_another_node() -> None:
 
 def test_outdated_and_invalid_reports_are_ignored() -> None:
     node = Node()
-    node.hear({"backup_position": 1}, age_s=STALL_TIMEOUT_S)
-    node.hear({"backup_position": "1"})
+    node.hear({"backup_positions": {"a": 1}}, age_s=STALL_TIMEOUT_S)
     node.hear({"backup_positions": {"a": "1"}})
     node.hear({"backup_positions": [1]})
     node.hear({})
@@ -93,16 +92,6 @@ def test_backup_with_id_is_followed_to_another_node() -> None:
     node.hear(other.position.status_fields())
     assert not node.waits_for(9)
     assert node.waits_for(10)
-
-
-def test_positions_are_exchanged_with_nodes_that_know_only_one() -> None:
-    node = Node()
-    node.serve((7, 7), to="slow")
-    node.serve((9, 9), to="fast")
-    assert node.position.status_fields()["backup_position"] == 7
-    assert not node.waits_for(6)
-    node.hear({"backup_position": 5})
-    assert node.waits_for(6)
 
 
 def test_report_has_a_limited_number_of_backups() -> None:

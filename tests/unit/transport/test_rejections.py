@@ -35,9 +35,9 @@ from tools.harness.waiting import DEADLINE_S, until
 
 REJECTIONS: list[tuple[dict[str, Any], CloseCode, str]] = [
     (
-        {"version": 13, "max_version": 14},
+        {"version": 14, "max_version": 15},
         CloseCode.INCOMPATIBLE_VERSION,
-        "n1 supports protocol 12, n2 13-14: upgrade n1, one release at a time",
+        "n1 supports protocol 13, n2 14-15: upgrade n1, one release at a time",
     ),
     ({"cluster_id": "c2"}, CloseCode.WRONG_CLUSTER, "n1 belongs to cluster c1, not c2"),
     (
@@ -79,7 +79,7 @@ async def test_protocol_6_hello_is_rejected_with_upgrade_advice() -> None:
         b"\xa6groups\x91\x00\xaaclient_url\xadhttp://a:8001\xabmax_version\x06\xacpeer_address\xa6a:9001"
         b"\xa5moved\xc2\xa9directory\xa2d1\xa4runs\x91\x92\x07\xa1x\xaalast_index\x09"
     )
-    reason = "n1 supports protocol 12, n2 6: upgrade n2, one release at a time"
+    reason = "n1 supports protocol 13, n2 6: upgrade n2, one release at a time"
     one = RecordingPeer("n1", {"n2": UNREACHABLE_ADDRESS})
     with capture_logs() as lines:
         async with running_peers(one), raw_link(one) as socket:
@@ -92,10 +92,10 @@ async def test_protocol_6_hello_is_rejected_with_upgrade_advice() -> None:
     ("oldest", "newest", "reason"),
     [
         pytest.param(
-            10, 10, "n1 supports protocol 11-12, n2 10: upgrade n2, one release at a time", id="0.9.0"
+            10, 11, "n1 supports protocol 12-13, n2 10-11: upgrade n2, one release at a time", id="0.10.0"
         ),
-        pytest.param(10, 11, None, id="0.10.0"),
-        pytest.param(12, 13, None, id="next release"),
+        pytest.param(11, 12, None, id="0.11.0"),
+        pytest.param(13, 14, None, id="next release"),
     ],
 )
 def test_only_adjacent_releases_are_accepted(oldest: int, newest: int, reason: str | None) -> None:
