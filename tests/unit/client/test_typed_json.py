@@ -1,0 +1,166 @@
+"""Tests that ``json(T)`` obeys all of ``T``, or raises."""
+
+import json
+from dataclasses import dataclass, field, make_dataclass
+from datetime import timedelta
+from typing import Annotated, Any, NamedTuple, NewType, TypedDict
+
+import msgspec
+import pydantic
+import pytest
+from pydantic import BaseModel, Field, PositiveInt, StringConstraints
+
+from raftkv import Item
+from raftkv.client.encoding import encode_value
+from tests.support.client.healthy_models import Article, Created, Money, Paid, Photo, Signed, Tree, Wrapper
+
+type Many[T] = list[T]
+type Nested = int | list[Nested]
+
+
+def read(document: object, kind: Any) -> Any:
+    return Item("k", json.dumps(document).encode(), 1, 1, 1).json(kind)
+
+
+def store_and_read(value: Any, kind: Any) -> Any:
+    return Item("k", encode_value(value), 1, 1, 1).json(kind)
+
+
+def list_places(hint: Any) -> dict[str, tuple[Any, Any]]:
+    """Return types that contain ``hint``, each with a document in which "X" stands for its value."""
+    type Alias = hint
+    plain = make_dataclass("Plain", [("n", hint)])
+    struct = msgspec.defstruct("Struct", [("n", hint)])
+    late = make_dataclass("Late", [("n", hint), ("id", int, field(init=False, default=0))])
+
+    class Pair(NamedTuple):
+        n: hint
+
+    class Document(TypedDict):
+        n: hint
+
+    class Child(Wrapper[hint]):
+        pass
+
+    return {
+        "alone": (hint, "X"),
+        "alias": (Alias, "X"),
+        "new type": (NewType("Count", hint), "X"),
+        "generic alias": (Many[hint], ["X"]),
+        "dict": (dict[str, hint | None], {"a": None, "b": "X"}),
+        "typed dict": (Document, {"n": "X"}),
+        "dataclass": (plain, {"n": "X"}),
+        "dataclass with a late field": (late, {"n": "X"}),
+        "generic dataclass": (Signed[hint], {"body": "X"}),
+        "struct": (struct, {"n": "X"}),
+        "structs": (dict[str, list[struct | None]], {"a": [None, {"n": "X"}]}),
+        "generic struct": (Wrapper[Wrapper[Alias]], {"body": {"body": "X"}}),
+        "subclass of a generic struct": (Child, {"body": "X"}),
+        "tuples in a struct": (Wrapper[tuple[int, Pair]], {"body": [-1, ["X"]]}),
+        "typed dict in a struct": (Wrapper[Many[Document | None]], {"body": [{"n": "X"}]}),
+        "beside a pydantic model": (tuple[Paid, hint], [{}, "X"]),
+        "in a union with a pydantic model": (plain | Photo, {"n": "X"}),
+    }
+
+
+@pytest.mark.parametrize("place", list_places(int))
+@pytest.mark.parametrize(
+    "hint", [PositiveInt, Annotated[int, Field(gt=0)], Annotated[int, msgspec.Meta(gt=0)]]
+)
+def test_constraint_of_either_library_is_obeyed_anywhere(hint: Any, place: str) -> None:
+    kind, document = list_places(hint)[place]
+    valid, invalid = (json.loads(json.dumps(document).replace('"X"', number)) for number in ("75", "-75"))
+    assert "75" in repr(read(valid, kind))
+    with pytest.raises(ValueError, match=r"greater than 0|>= 1|doesn't satisfy"):
+        read(invalid, kind)
+
+
+def test_conversion_that_a_struct_would_skip_raises() -> None:
+    lower = Annotated[str, StringConstraints(to_lower=True)]
+    assert (read({"body": "A"}, Signed[lower]).body, read({"body": "a"}, Wrapper[lower]).body) == ("a", "a")
+    with pytest.raises(ValueError, match="its field 'body' can't be read"):
+        read({"body": "A"}, Wrapper[lower])
+
+
+def test_alias_is_read_like_the_type_that_it_names() -> None:
+    type Content = Photo | Tree
+
+    assert store_and_read([Tree("a")], list[Content]) == [Tree("a")]
+    assert read([1, [2]], Nested) == [1, [2]]
+
+
+def test_first_class_of_a_union_wins_whatever_was_read_before() -> None:
+    first, second = (pydantic.create_model(name, n=(int, 0)) for name in "AB")
+    assert [type(read({}, kind)) for kind in (first | second, second | first)] == [first, second]
+
+
+def test_annotation_need_not_be_hashable() -> None:
+    assert read(5, Annotated[int, {"unit": "s"}]) == 5
+
+
+class Note(BaseModel):
+    text: bytes
+
+
+def test_each_class_reads_bytes_as_it_wrote_them() -> None:
+    for body in (Note(text=b"abcd"), Photo(data=b"\xff\xd8")):
+        signed = Signed(body, b"abcd")
+        for kind in (Signed[type(body)], Signed[Note | Photo], Signed[type(body)] | Money):
+            assert store_and_read(signed, kind) == signed
+    assert read(["abcd", {"text": "abcd"}], tuple[bytes, Note]) == (b"abcd", Note(text=b"abcd"))
+
+
+@pytest.mark.parametrize(
+    ("config", "hint", "stored", "advice"),
+    [
+        ({"ser_json_bytes": "base64"}, bytes, "YWJj", "val_json_bytes"),
+        ({"ser_json_bytes": "hex"}, bytes, "616263", "val_json_bytes"),
+        ({"ser_json_temporal": "milliseconds"}, timedelta, 90000.0, "needs a validator"),
+    ],
+)
+def test_form_that_a_class_writes_but_would_misread_raises(
+    config: Any, hint: Any, stored: object, advice: str
+) -> None:
+    model = pydantic.create_model("Model", __config__=config, part=(hint | None, None))
+    assert read({"part": None}, model) == model()
+    for kind, document in [(model, {"part": stored}), (Wrapper[model], {"body": {"part": stored}})]:
+        with pytest.raises(ValueError, match=f"its field 'part' can't be read: .*{advice}"):
+            read(document, kind)
+
+
+def test_class_that_reads_its_own_form_of_a_duration_is_obeyed() -> None:
+    class Timer(BaseModel, ser_json_temporal="milliseconds"):
+        length: Annotated[
+            timedelta, pydantic.BeforeValidator(lambda ms: ms if isinstance(ms, timedelta) else ms / 1000)
+        ]
+
+    timer = Timer(length=timedelta(seconds=90))
+    assert store_and_read(timer, Signed[Timer] | Timer) == timer
+
+
+@dataclass
+class Ticket:
+    seat: int
+    id: int = field(init=False, default=0)
+
+
+@pydantic.with_config(str_max_length=100)
+@dataclass
+class Configured:
+    data: bytes
+
+
+def test_field_that_pydantic_would_misread_in_a_union_raises() -> None:
+    ticket = Ticket(1)
+    assert store_and_read(ticket, Ticket | Money) == ticket
+    assert store_and_read(Article("Hello"), Article | Money) == Article("Hello")
+    ticket.id = 5
+    for value, name in [(ticket, "id"), (Configured(b"abcd"), "data")]:
+        assert store_and_read(value, type(value)) == value
+        with pytest.raises(ValueError, match=f"its field '{name}' can't be read"):
+            store_and_read(value, type(value) | Money)
+
+
+def test_type_that_no_library_can_read_raises_type_error() -> None:
+    with pytest.raises(TypeError, match=r"JSON can't be read as .*Created \| .*Paid"):
+        read({}, Created | Paid)
