@@ -1,0 +1,200 @@
+"""The types that a transaction has read a key as, and the encoding of a value that it puts there."""
+
+from collections import defaultdict
+from collections.abc import Mapping
+from contextlib import suppress
+from decimal import Decimal
+from typing import Any, NamedTuple
+
+import msgspec
+
+from raftkv.client.json_values import encode_json, encode_unchecked
+from raftkv.client.models import is_model, refuse
+from raftkv.client.read_back import check_read_back
+from raftkv.client.same_data import get_origin_class, has_same_data
+from raftkv.client.transact.merge.matching import match_parts
+from raftkv.client.transact.merge.origins import Origin, trace_origin
+from raftkv.client.transact.merge.parts import (
+    Part,
+    Slot,
+    decode_document,
+    encode_document,
+    list_slots,
+    pair_with_json,
+)
+
+
+class _Reading(NamedTuple):
+    """The result of ``item.json(kind)``. ``origin`` is None if that result can't be written as JSON."""
+
+    kind: Any
+    value: object
+    origin: Origin | None
+
+
+class _UnknownField(NamedTuple):
+    owner: Part
+    slot: Slot
+    stored: Any
+
+
+class KeyReadings:
+    """The typed reads of one key in one run of a transaction, if they have skipped or respelled anything."""
+
+    def __init__(self) -> None:
+        self._readings: list[_Reading] = []
+
+    def add(self, data: bytes, kind: Any, value: object) -> None:
+        """Note a read. This can't wait for a put, because the function may change ``value`` in place."""
+        if not (isinstance(value, dict | list | tuple) or is_model(value)):
+            return
+        origin = None
+        # A class's own serializer may raise anything, which must not fail a read.
+        with suppress(Exception):
+            written = encode_unchecked(value)
+            if written == data or not written.startswith((b"{", b"[")):
+                return
+            origin = trace_origin(pair_with_json(value, decode_document(written)), decode_document(data))
+        self._readings.append(_Reading(kind, value, origin))
+
+    def encode(self, value: object) -> bytes | None:
+        """Encode a value with the fields that its class has skipped. Raises like ``encode_json``.
+
+        Returns None if the key wasn't read as the value's class. Such a value replaces all fields.
+        """
+        readings = [each for each in self._readings if _get_class(each.value) is _get_class(value)]
+        if not readings:
+            return None
+        if isinstance(value, Mapping):
+            value = dict(value)
+        try:
+            data, refusal = encode_json(value), None
+        except ValueError as error:
+            # The cause may be an excluded field, which the merge adds.
+            data, refusal = None, error
+            with suppress(ValueError, RecursionError):
+                data = encode_unchecked(value)
+            if data is None:
+                raise
+        if not data.startswith((b"{", b"[")):
+            return encode_json(value)
+        written = pair_with_json(value, decode_document(data))
+        kind, read_value, root = readings[0] if len(readings) == 1 else _find_closest(readings, written)
+        if root is None:
+            refuse((), "replaces a value that its class can't write, and may lose fields of that. Put a dict")
+
+        unknown_fields: list[_UnknownField] = []
+        has_excluded = False
+        for part, origin in match_parts(written, root).items():
+            _restore_spellings(part, origin)
+            has_excluded |= _restore_excluded(part, origin)
+            slots = list_slots(part.document) if origin.unknown else {}
+            unknown_fields += (
+                _UnknownField(part, *each) for each in origin.unknown.items() if each[0] not in slots
+            )
+        if not (unknown_fields or has_excluded):
+            if refusal is not None:
+                raise refusal
+            return encode_document(written.document)
+        if isinstance(read_value, tuple) and isinstance(value, list):
+            value = tuple(value)
+        return _encode_with_unknown(value, None if is_model(value) else kind, written, unknown_fields)
+
+
+def _get_class(value: object) -> type:
+    if isinstance(value, Mapping):
+        return dict
+    return list if isinstance(value, tuple) else get_origin_class(type(value))
+
+
+def _find_closest(readings: list[_Reading], written: Part) -> _Reading:
+    """Return the latest reading that shares the most objects with a value, or else the most classes."""
+    identities = {id(part.value) for part in written.walk() if part.value is not None}
+    kinds = {part.kind for part in written.walk()}
+
+    def count_shared(reading: _Reading) -> tuple[int, int]:
+        parts = list(reading.origin.base.walk()) if reading.origin else []
+        return sum(id(part.value) in identities for part in parts), len(kinds & {part.kind for part in parts})
+
+    return max(reversed(readings), key=count_shared)
+
+
+def _restore_spellings(part: Part, origin: Origin) -> None:
+    """Write each unchanged number as it was stored, such as 1.10, or with more digits than a float has."""
+    written, base = list_slots(part.document), list_slots(origin.base.document)
+    for slot, stored_slot in origin.stored_slots.items():
+        stored, number = origin.stored[stored_slot], written.get(slot)
+        is_respelled = type(stored) is type(number) is msgspec.Raw and stored != number == base[slot]
+        if is_respelled and _is_same_number(bytes(stored).decode(), bytes(base[slot]).decode()):
+            part.document[slot] = stored
+
+
+def _is_same_number(stored: str, written: str) -> bool:
+    return Decimal(stored) == Decimal(written) or repr(float(stored)) == written
+
+
+def _restore_excluded(part: Part, origin: Origin) -> bool:
+    """Add the unchanged fields that the class leaves out, and return whether there were any."""
+    unchanged = {
+        name: field.stored
+        for name, field in origin.excluded.items()
+        if name not in part.document
+        and has_same_data(field.value, getattr(part.value, field.attribute, None))
+    }
+    if unchanged:
+        part.document.update(unchanged)
+    return bool(unchanged)
+
+
+def _encode_with_unknown(value: object, kind: Any, written: Part, fields: list[_UnknownField]) -> bytes:
+    """Encode a value with the unknown fields, except those that its class turns out to read."""
+
+    def encode_checked() -> bytes:
+        data = encode_document(written.document)
+        check_read_back(value, data, kind)
+        return data
+
+    _add_fields(fields)
+    with suppress(ValueError):
+        return encode_checked()
+
+    # A validator may read a name that no field has, to migrate an old document. If that name stayed, it would
+    # override the new value.
+    _remove_fields(fields)
+    data = encode_checked()
+    groups = defaultdict[object, list[_UnknownField]](list)
+    for field in fields:
+        groups[field.owner.kind, field.slot].append(field)
+    for group in groups.values():
+        _add_fields(group)
+        try:
+            data = encode_checked()
+        except ValueError:
+            _remove_fields(group)
+            _refuse_if_partly_read(group)
+    return data
+
+
+def _refuse_if_partly_read(fields: list[_UnknownField]) -> None:
+    for owner, slot, stored in fields:
+        if b"{" in encode_document(stored) and type(stored) is not str:
+            refuse(
+                (*owner.path, slot),
+                "is a stored object that would override the new value, but that its class may only partly "
+                "know. Put a dict",
+            )
+
+
+def _add_fields(fields: list[_UnknownField]) -> None:
+    for owner, slot, stored in fields:
+        if type(owner.document) is dict:
+            owner.document[slot] = stored
+        elif slot == len(owner.document):
+            owner.document.append(stored)
+        else:
+            refuse(owner.path, "is written as too short an array to keep its unknown elements. Put a list")
+
+
+def _remove_fields(fields: list[_UnknownField]) -> None:
+    for owner, slot, _ in reversed(fields):
+        del owner.document[slot]
