@@ -1,14 +1,18 @@
-"""Tests that a booking service keeps its invariants while leaders are killed and workers crash."""
+"""Tests that programs with transactions keep their invariants while leaders are killed and workers crash."""
 
 import asyncio
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, asynccontextmanager
+from dataclasses import dataclass, replace
+from functools import partial
+from itertools import starmap
 from pathlib import Path
 from random import Random
 from typing import Any
 
 import pytest
+from pydantic import BaseModel
 
-from raftkv import AsyncClient, Permission, Unreachable
+from raftkv import AlreadyApplied, AsyncClient, NoQuorum, Outcome, Permission, TimedOut, Unreachable
 from raftkv.client.http.executor import RequestExecutor
 from raftkv.protocol.ring import shard_of_key
 from tests.support.api.accounts import ROOT_TOKEN
@@ -51,19 +55,15 @@ async def create_token(admin: AsyncClient, prefixes: list[str]) -> str:
     return (await admin.tokens.create("shop")).token
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("store", ["plain", "secured", "sharded"])
-async def test_booking_service_keeps_its_invariants(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, crashed: list[RequestExecutor], store: str
-) -> None:
-    rng = Random(store)
+@asynccontextmanager
+async def running_store(store: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+    """Yield the cluster that has the keys of ``{shop}``, an administrator, all URLs and a token."""
     options, root_token, token = [], None, None
     if store == "secured":
         (token_file := tmp_path / "root.token").touch(0o600)
         token_file.write_text(root_token := ROOT_TOKEN)
         monkeypatch.setenv(TOKEN_VARIABLE, ROOT_TOKEN)
         options = ["--root-token-file", str(token_file)]
-    expiry_queue = "shop" if store == "sharded" else "expiries"
 
     async with AsyncExitStack() as stack:
         cluster = await stack.enter_async_context(launch_cluster(tmp_path, options=options))
@@ -76,6 +76,21 @@ async def test_booking_service_keeps_its_invariants(
             cluster = await stack.enter_async_context(launch_cluster(directory))
             await admin.shards.add_group("g2", [node.url for node in cluster.nodes])
             await admin.shards.move(shard_of_key(b"shop"), "g2")
+        yield cluster, admin, urls, token
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("store", ["plain", "secured", "sharded"])
+async def test_booking_service_keeps_its_invariants(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, crashed: list[RequestExecutor], store: str
+) -> None:
+    rng = Random(store)
+    expiry_queue = "shop" if store == "sharded" else "expiries"
+
+    async with (
+        running_store(store, tmp_path, monkeypatch) as (cluster, admin, urls, token),
+        AsyncExitStack() as stack,
+    ):
         await admin.put("{shop}/free", str(CAPACITY))
 
         async def work() -> None:
@@ -111,3 +126,92 @@ async def test_booking_service_keeps_its_invariants(
         await asyncio.wait([survivor])
         await booking.check_each_step_happened_once(admin, answers)
         assert sum(answers.values()) > CAPACITY
+
+
+@dataclass
+class OldLine:
+    id: str
+    cents: int
+
+
+@dataclass
+class OldAccount:
+    balance: int
+    lines: list[OldLine]
+
+
+class NewLine(BaseModel):
+    id: str
+    cents: int
+    currency: str = "EUR"
+
+
+class NewAccount(BaseModel):
+    balance: int
+    lines: list[NewLine]
+    points: int = 0
+
+
+def pay_with_old_release(order, item):
+    account = item.json(OldAccount)
+    lines = [replace(line, cents=line.cents + 1) for line in account.lines]
+    return OldAccount(account.balance - 1, [OldLine(order, 0), *lines])
+
+
+def pay_with_new_release(order, item):
+    account = item.json(NewAccount)
+    lines = [line.model_copy(update={"cents": line.cents + 1}) for line in account.lines]
+    lines.insert(0, NewLine(id=order, cents=0, currency="USD"))
+    return NewAccount(balance=account.balance - 1, lines=lines, points=account.points + 1)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("store", ["plain", "secured", "sharded"])
+async def test_two_releases_keep_every_field_and_apply_each_call_once(tmp_path, monkeypatch, store):
+    rng = Random(store)
+    commit = AsyncClient.commit
+    orders, repeated_orders = [], []
+
+    async def commit_and_lose_responses(client, txn, **options):
+        result = await commit(client, txn, **options)
+        if rng.random() < 0.2:
+            raise TimedOut("the response was lost", outcome=Outcome.UNKNOWN)
+        return result
+
+    async def pay_once(client, pay, order):
+        while True:
+            try:
+                return await client.update(
+                    "{shop}/account", partial(pay, order), once=f"{{shop}}/done/{order}"
+                )
+            except AlreadyApplied:
+                return repeated_orders.append(order)
+            except TimedOut, NoQuorum:
+                pass
+
+    async def keep_paying(release, pay):
+        async with AsyncClient(urls, token=token) as client:
+            while not faults.done():
+                orders.append(order := f"{release}-{len(orders)}")
+                await pay_once(client, pay, order)
+                await asyncio.sleep(rng.random() / 2)
+
+    async def kill_leaders():
+        for _ in range(3):
+            await kill_leader_during_commit(cluster, admin)
+
+    async with running_store(store, tmp_path, monkeypatch) as (cluster, admin, urls, token):
+        await admin.put("{shop}/account", OldAccount(0, []))
+        monkeypatch.setattr(AsyncClient, "commit", commit_and_lose_responses)
+        faults = asyncio.create_task(kill_leaders())
+        releases = [("old", pay_with_old_release), ("new", pay_with_new_release)] * 2
+        await asyncio.gather(*starmap(keep_paying, releases), faults)
+        account = (await admin.get("{shop}/account")).json(NewAccount)
+
+    new_orders = {order for order in orders if order.startswith("new")}
+    assert repeated_orders
+    assert 0 < len(new_orders) < len(orders)
+    assert (account.balance, account.points) == (-len(orders), len(new_orders))
+    assert sorted(line.id for line in account.lines) == sorted(orders)
+    assert [line.cents for line in account.lines] == list(range(len(orders)))
+    assert {line.id for line in account.lines if line.currency == "USD"} == new_orders
