@@ -84,10 +84,10 @@ class QueueSimulation(RealClientSimulation):
     # 0 means no archives, which makes a run faster.
     archive_bytes = 0
 
-    def __init__(self, seed: int) -> None:
+    def __init__(self, seed: int, plan: HistoryPlan | None = None) -> None:
         random = Random(f"queues of {seed}")
         kinds = random.sample(_FAULTS, random.randint(0, 2)) + ["rolling_restart"] * (seed % 3 != 2)
-        plan = HistoryPlan(
+        plan = plan or HistoryPlan(
             duration_ms=(_BURSTS * _BURST_S + 4) * 1000,
             archive_limits_bytes=(self.archive_bytes,),
             snapshot_bytes_choices=(0, 100_000),

@@ -42,6 +42,8 @@ from raftkv.protocol.queues import (
 )
 
 _LONG_POLL_S = 60.0
+# Ample time for a working node to finish a claim whose request was interrupted.
+_LATE_CLAIM_S = 0.5
 # A deadline in the past, so that a claim doesn't wait for a job.
 _NO_WAIT_DEADLINE = -inf
 # Paths are relative to the queue's URL, which itself returns the queue's status.
@@ -117,7 +119,7 @@ class JobClaimer:
             except BaseException as error:
                 if not isinstance(error, Exception):
                     # The request was interrupted, but the node may already have claimed a job.
-                    await runtime.run_cleanup(lease.release_orphaned_jobs())
+                    await runtime.run_cleanup(self._undo_interrupted_claim(lease))
                 raise
             finally:
                 lease.remove_reference(lease_reference)
@@ -127,6 +129,14 @@ class JobClaimer:
                 return job
             if not response["job"] and not response["more"]:
                 return None
+
+    async def _undo_interrupted_claim(self, lease: WorkerLease) -> None:
+        await lease.release_orphaned_jobs()
+        if not self.worker_lock.allows_new_holders:
+            # That check may have overtaken the claim. A job that is about to run alone must not crash with
+            # an orphan on this lease, and the periodic check would come too late.
+            await self.lifecycle.runtime.sleep(_LATE_CLAIM_S)
+            await lease.release_orphaned_jobs()
 
     async def wait_for_available_job(self) -> None:
         """Wait until the queue has a job to claim. Needs no lease. Raises ``RaftkvError``."""

@@ -9,6 +9,7 @@ A *slot* runs one job at a time, so the number of slots is the worker's concurre
   jobs than there are slots. Each empty queue therefore gets a *watcher*: a task that waits for a job without
   claiming it. A queue gets no claim requests while it has a watcher.
 - A failing queue also has a watcher until it responds again, so that it doesn't delay the other queues.
+- A queue gets no claim requests while its next job waits for its turn to run alone (``isolation.py``).
 """
 
 from collections import deque
@@ -33,6 +34,7 @@ class JobFetcher:
         self.sources = claimers
         self._until_empty = until_empty
         runtime = claimers[0].lifecycle.runtime
+        self._worker_lock = claimers[0].worker_lock
         self._poller_notifier = Notifier(runtime)
         self._pollers = [_QueuePoller(claimer, self._poller_notifier) for claimer in claimers]
 
@@ -84,9 +86,10 @@ class JobFetcher:
                     if poller in pollers and poller.can_send_request:
                         poller.inflight_request_tokens.add(request_token)
                         return poller
-                await self._poller_notifier.wait_until(
-                    lambda: any(candidate.can_send_request for candidate in pollers)
-                )
+                with self._worker_lock.subscribe_to_allowed_claims(self._poller_notifier.notify):
+                    await self._poller_notifier.wait_until(
+                        lambda: any(candidate.can_send_request for candidate in pollers)
+                    )
 
 
 class _QueuePoller:
@@ -112,7 +115,11 @@ class _QueuePoller:
         if self._fatal_error is not None:
             raise self._fatal_error
         max_inflight_requests = max(1, self._consecutive_claim_count)
-        return not self._watchers and len(self.inflight_request_tokens) < max_inflight_requests
+        return (
+            not self._watchers
+            and len(self.inflight_request_tokens) < max_inflight_requests
+            and self._source.worker_lock.allows_claim(self._source.api.name)
+        )
 
     async def claim_job(self, *, long_poll: bool) -> ClaimedJob | None:
         job = None

@@ -41,14 +41,16 @@ class JobBurst:
         self._runtime = runtime
         self._worker_lock = worker_lock
         self._is_only_queue = queue_count == 1
-        # Set by ``start_timer``, when the first job has arrived.
+        # Set by ``start``, when the first job has arrived.
+        self._queue_name = ""
         self._deadline = 0.0
 
         # A worker that exits after ``worker_max_jobs`` should serve every queue before then. With 12 jobs and
         # 3 queues, for example, a burst has at most 4 jobs. The limit may be fractional.
         self._max_burst_jobs = min(MAX_BURST_JOBS, worker_max_jobs / queue_count)
 
-    def start_timer(self) -> None:
+    def start(self, queue_name: str) -> None:
+        self._queue_name = queue_name
         self._deadline = self._runtime.time() + MAX_BURST_S
 
     def release_worker_lock(self) -> None:
@@ -63,7 +65,11 @@ class JobBurst:
     @property
     def can_continue(self) -> bool:
         """Whether the current job's acknowledgement may prefetch another job."""
-        return not self.is_preempted and self._is_within_limits
+        return (
+            not self.is_preempted
+            and self._is_within_limits
+            and self._worker_lock.allows_claim(self._queue_name, self)
+        )
 
     @property
     def _is_within_limits(self) -> bool:

@@ -4,7 +4,10 @@ A slot waits for a job from any of the worker's queues. To save requests, it the
 burst of jobs (``JobBurst``): the write that acknowledges one job also prefetches the next.
 
 A job that may crash its process must run alone. Each burst therefore holds the client's ``JobIsolationLock``
-in shared mode, and upgrades it to exclusive mode for such a job.
+in shared mode, and upgrades it to exclusive mode for such a *suspect*.
+
+The slot normally keeps the suspect while the running jobs finish. But if one of them kills the process, that
+counts as a crash of the suspect, too. So on its last attempt, the suspect waits in its queue instead.
 """
 
 from collections.abc import AsyncIterator
@@ -14,9 +17,14 @@ from math import inf
 from raftkv.base.durations import Duration
 from raftkv.client.queues.claimed_job import ClaimedJob
 from raftkv.client.queues.fetcher import JobFetcher
+from raftkv.client.queues.isolation import Upgrade
 from raftkv.client.queues.job_limits import JobBurst, JobPermit
 from raftkv.client.recipes.base import logger
 from raftkv.client.recipes.lifecycle import ActivityStopped, StoppableActivity
+from raftkv.errors import RaftkvError
+
+# How often a client that has released a suspect checks whether another worker has taken it.
+_SUSPECT_POLL_S = 2.0
 
 
 class WorkerSlot:
@@ -54,6 +62,7 @@ class WorkerSlot:
         try:
             if (job := await self._claim_next_job()) is not None:
                 self._burst.jobs_started += 1
+                self._worker_lock.mark_running(self._burst)
                 job.mark_started_by_worker(prefetch_permit)
             yield job
         finally:
@@ -82,7 +91,7 @@ class WorkerSlot:
         if job is None:
             job = await self._fetch_job_in_new_burst()
         while job is not None and job.runs_alone:
-            if await self._upgrade_lock_or_release_job(job):
+            if (job := await self._isolate(job)) is not None:
                 return job
             job = await self._fetch_job_in_new_burst()
         return job
@@ -94,8 +103,8 @@ class WorkerSlot:
         job = await self.activity.wait_unless_stopped(
             lambda: self._worker_lock.acquire_shared_and_fetch(self._burst, self._fetcher.fetch)
         )
-        self._burst.start_timer()
         if job is not None:
+            self._burst.start(job.claimer.api.name)
             job.burst = self._burst
         return job
 
@@ -107,21 +116,47 @@ class WorkerSlot:
             finally:
                 self._burst.release_worker_lock()
 
-    async def _upgrade_lock_or_release_job(self, job: ClaimedJob) -> bool:
-        """Make the worker lock exclusive, wait a limited time for other jobs to finish, and return True.
+    async def _isolate(self, suspect: ClaimedJob) -> ClaimedJob | None:
+        """Upgrade the worker lock, wait a limited time for other jobs to finish, and return the job to run.
 
-        If another job upgraded the worker lock first, release ``job`` and return False.
+        If that isn't ``suspect``, it has been released. None means that the slot must fetch another job.
         """
-        logger.info("%r runs alone, because its previous worker died", job)
-        is_upgraded = False
+        queue_name = suspect.claimer.api.name
+        has_spare_attempt = suspect.delivery.attempt < suspect.claimer.max_attempts
+        may_start = False
         try:
-            is_upgraded = await self.activity.wait_unless_stopped(
-                lambda: self._worker_lock.try_upgrade(self._burst)
+            if (upgrade := self._worker_lock.try_upgrade(self._burst, queue_name)) is None:
+                return None
+            logger.info("%r runs alone, because it may have crashed its workers", suspect)
+            may_start = await self.activity.wait_unless_stopped(
+                lambda: self._worker_lock.wait_until_alone(waits_for_jobs=has_spare_attempt)
             )
         finally:
-            if not is_upgraded:
-                await self._runtime.run_cleanup(_release_job(job))
-        return is_upgraded
+            if not may_start:
+                await self._runtime.run_cleanup(_release_job(suspect))
+        if may_start:
+            return suspect
+        return await self.activity.wait_unless_stopped(lambda: self._reclaim_when_alone(suspect, upgrade))
+
+    async def _reclaim_when_alone(self, suspect: ClaimedJob, upgrade: Upgrade) -> ClaimedJob | None:
+        """Wait for the other jobs, and claim from the queue of a released suspect, unless that is gone."""
+        api = suspect.claimer.api
+        # If exclusive mode ends first, the other slots must not get the suspect.
+        upgrade.avoided_queues.add(api.name)
+        try:
+            while not await self._worker_lock.wait_until_alone(_SUSPECT_POLL_S):
+                if (await api.get_json(api.build_job_path(suspect.delivery.id), None))["state"] != "waiting":
+                    return None
+            job = await suspect.claimer.claim_job(deadline=-inf)
+        except RaftkvError:
+            # The job is gone, or the next fetch will report the error.
+            return None
+        self._worker_lock.stop_avoiding(upgrade, api.name)
+        if job is not None:
+            job.burst = self._burst
+            if not job.runs_alone:
+                self._worker_lock.downgrade(self._burst)
+        return job
 
 
 async def _release_job(job: ClaimedJob) -> None:

@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 
 from raftkv import Client, DuplicateJob, Increment, Job, JobLost, Put
+from raftkv.client.queues import isolation
 from raftkv.client.queues.ack_batcher import AckBatcher
 from raftkv.client.runtime import threads
 from tests.support.api.node import RestNode
@@ -232,12 +233,15 @@ def test_reopened_client_claims_job_with_new_lease(node: RestNode) -> None:
     assert len(leases) == 2
 
 
-def test_job_redelivered_after_lease_loss_runs_alone_despite_multiple_worker_threads(client: Client) -> None:
+def test_job_redelivered_after_two_lost_leases_runs_alone_despite_multiple_worker_threads(
+    client: Client,
+) -> None:
     queue = client.queue("q", ttl=TTL_S, max_attempts=1)
     running = {}
     queue.put("suspect")
-    queue.get()
-    client.revoke(client.leases()[0].lease)
+    for _ in range(2):
+        queue.get()
+        client.revoke(client.leases()[0].lease)
 
     def count(job: Job) -> None:
         if job.text == "suspect":
@@ -252,6 +256,38 @@ def test_job_redelivered_after_lease_loss_runs_alone_despite_multiple_worker_thr
     for worker in workers:
         worker.join()
     assert running == {"suspect": 1, "other": 1}
+
+
+def test_threads_start_other_jobs_beside_a_long_suspect_but_no_second_suspect(
+    client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(isolation, "MAX_EXCLUSIVE_S", 0.2)
+    first, second, healthy = (client.queue(name, ttl=TTL_S) for name in ("first", "second", "healthy"))
+    for queue in first, second:
+        queue.put(queue.name, id="suspect")
+        for _ in range(2):
+            client.revoke(queue.get()._inner._claimed._lease.kept_lease.id)
+    second.pause()
+    healthy.pause()
+    healthy.put("healthy")
+    finished = list[str]()
+
+    def is_second_released() -> bool:
+        items = client.scan("queues/{second}/jobs/")
+        return [item.key.endswith("-2.2") for item in items] == [True]
+
+    def run(job: Job) -> None:
+        if job.text == "first":
+            second.resume()
+            block_until(is_second_released, "the second suspect is released")
+            healthy.resume()
+            block_until(lambda: finished, "another job has finished")
+        finished.append(job.text)
+        if len(finished) == 3:
+            client.stop()
+
+    client.work(dict.fromkeys((first, second, healthy), run), concurrency=3)
+    assert finished == ["healthy", "first", "second"]
 
 
 @pytest.mark.skipif(sys.platform == "win32", reason="commands need Unix")

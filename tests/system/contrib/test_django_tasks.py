@@ -335,9 +335,9 @@ def test_dead_lettered_task_has_failed_status_until_retried(monkeypatch: pytest.
     result = tasks.count.enqueue()
     with override_settings(TASKS=make_tasks_setting(MAX_ATTEMPTS=2)), monkeypatch.context() as patch:
         patch.setattr("raftkv.contrib.django.tasks._call_task", die)
-        run_worker()
-        run_worker()
-    assert (refreshed(result).status, result.attempts) == ("FAILED", 2)
+        for _ in range(3):
+            run_worker()
+    assert (refreshed(result).status, result.attempts) == ("FAILED", 3)
     assert result.errors[0].exception_class is GivenUp
     assert result.last_attempted_at == result.finished_at
     (letter,) = client.queue(QUEUE).dead_letters()

@@ -260,7 +260,7 @@ async def test_failing_delayed_job_is_retried_then_dead_lettered(
 async def test_job_is_dead_lettered_after_repeated_worker_crashes(client: AsyncClient) -> None:
     queue = client.queue(NAME, max_attempts=1)
     await queue.put("poison")
-    for _ in range(2):  # the first worker may have died before it received the job
+    for _ in range(3):  # only the third worker runs it alone
         await queue.get()
         await client.revoke((await client.leases())[0].lease)
     assert await queue.get(wait=0) is None

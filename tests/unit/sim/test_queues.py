@@ -6,7 +6,7 @@ from itertools import count
 import pytest
 
 from tests.support.scale import scaled
-from tools.job_simulations import queue_replace, queue_reuse, queue_stories
+from tools.job_simulations import queue_crashes, queue_replace, queue_reuse, queue_stories
 from tools.job_simulations.queue_backlog import BATCH_PROBE, simulate_backlog
 from tools.job_simulations.queue_fairness import simulate_queue_fairness
 from tools.job_simulations.queue_run import PROBES, play
@@ -30,6 +30,26 @@ def test_queue_simulations_match_model_and_hit_every_queue_coverage_probe() -> N
             break
         assert run_count < scaled(4) + 50, f"never seen: {[name for name in PROBES if not probes[name]]}"
         report = play(FIRST_SEED + run_count)
+        assert report.failure is None, f"seed {report.seed}: {report.failure}\n{report.trace}"
+        probes.update(report.probes)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(FIRST_SEED, FIRST_SEED + 3))
+def test_jobs_that_kill_each_worker_take_no_healthy_job_along(seed: int) -> None:
+    report = queue_crashes.simulate_crashing_jobs(seed)
+    assert report.failure is None, f"{report.failure}\n{report.trace}"
+
+
+@pytest.mark.deep
+def test_simulations_of_crashing_jobs_hit_every_probe() -> None:
+    probes = Counter[str]()
+    for run_count in count():
+        missing = [name for name in queue_crashes.PROBES if not probes[name]]
+        if run_count >= scaled(4) and not missing:
+            break
+        assert run_count < scaled(4) + 50, f"never seen: {missing}"
+        report = queue_crashes.simulate_crashing_jobs(FIRST_SEED + 3 + run_count)
         assert report.failure is None, f"seed {report.seed}: {report.failure}\n{report.trace}"
         probes.update(report.probes)
 

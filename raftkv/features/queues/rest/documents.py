@@ -120,8 +120,8 @@ class JobDelivery(ApiDocument):
     """One delivery of a job. Finish it with its `receipt`, and renew its `lease` until then.
 
     A transaction can check that it is still active: the `create_revision` of `key` must be the
-    `fencing_token`, which jobs that were taken together share. With `run_alone`, the job may have crashed
-    earlier workers, so it shouldn't share a process.
+    `fencing_token`, which jobs that were taken together share. With `run_alone`, the job's last two workers
+    have crashed, so it shouldn't share a process.
     """
 
     id: bytes

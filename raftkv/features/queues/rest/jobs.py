@@ -263,7 +263,7 @@ async def take_job(request: Request) -> Response:
     wait_deadline = request.wait_deadline or _EXPIRED_DEADLINE
     context = await build_queue_request_context(request)
     take_result = await request.run_wait(partial(queue.claims.take, worker, wait_deadline, context))
-    job = _build_delivery(queue, take_result.jobs[0], worker) if take_result.jobs else None
+    job = _build_delivery(queue, take_result.jobs[0]) if take_result.jobs else None
     return request.respond(TakeJobResponse(job, take_result.should_retry))
 
 
@@ -301,7 +301,7 @@ async def acknowledge_job(request: Request) -> Response:
         name_failed_increment(error, TxnRequest(then=body.then))
         raise
     count_outcome("succeeded", len(receipts))
-    jobs = [] if worker is None else [_build_delivery(queue, job, worker) for job in take_result.jobs]
+    jobs = [_build_delivery(queue, job) for job in take_result.jobs]
     results = _serialize_txn_results(request, body.then, write_result)
     return request.respond(
         AckJobResponse(
@@ -378,7 +378,7 @@ def _build_worker_options(request: Request, body: TakeJobRequest) -> TakeJobOpti
     return TakeJobOptions(body.max_attempts, lease, ttl_ms, request.exchange.memory_tracker, body.worker)
 
 
-def _build_delivery(queue: JobQueue, job: StoredJob, worker: TakeJobOptions) -> JobDelivery:
+def _build_delivery(queue: JobQueue, job: StoredJob) -> JobDelivery:
     assert job.claim is not None
     return JobDelivery(
         id=job.parsed_key.id,
@@ -389,7 +389,7 @@ def _build_delivery(queue: JobQueue, job: StoredJob, worker: TakeJobOptions) -> 
         lease=job.claim.lease,
         fencing_token=job.claim.create_revision,
         key=job.key + CLAIM_SUFFIX,
-        run_alone=job.must_run_alone(worker.max_attempts),
+        run_alone=job.must_run_alone,
     )
 
 

@@ -278,12 +278,12 @@ async def test_job_raising_system_exit_is_retried_alone_then_dead_lettered(
             raise SystemExit(code)
 
     await queue.put_many(["exits", "next"])
-    for _ in range(2):
+    for _ in range(3):
         with pytest.raises(SystemExit):
             await queue.work(function, until_empty=True)
     await queue.work(function, until_empty=True)
-    assert runs == [("exits", 1, False), ("exits", 2, True), ("next", 1, False)]
-    assert [(dead.text, dead.attempts) for dead in await queue.dead_letters()] == [("exits", 2)]
+    assert runs == [("exits", 1, False), ("exits", 2, False), ("exits", 3, True), ("next", 1, False)]
+    assert [(dead.text, dead.attempts) for dead in await queue.dead_letters()] == [("exits", 3)]
 
 
 async def test_disconnected_worker_cancels_handler_within_lease_ttl(

@@ -419,6 +419,7 @@ async def test_prefetched_job_is_released_before_suspected_poison_job_runs_alone
         return result
 
     await client.queue("q").put_many(["suspect", "a", "b"])
+    await (await client.queue("q").get())._claimed.end_delivery("release", {"crashed": True}, None, None)
     suspect = await client.queue("q").get()
     intercept(monkeypatch, other, "ack", bring_suspect)
     intercept(monkeypatch, other, "release", slowly)

@@ -110,7 +110,7 @@ def evict(store: HistoryStore, node_index: int = 0, step_bytes: float = float("i
         ("put take crash take release take ack", ["done: 1 crashed, 2 released, 2 done"]),
         ("put take expire take release take ack", ["done: 1 lease_ended, 2 released, 2 done"]),
         ("put take fail take fail cancel", ["dead: 1 failed, 2 failed"]),
-        ("put take expire take expire take", ["dead: 1 lease_ended, 2 lease_ended"]),
+        ("put" + " take expire" * 3 + " take", ["dead: 1 lease_ended, 2 lease_ended, 3 lease_ended"]),
         ("put take fail take fail retry take ack", ["done: 1 done", "dead: 1 failed, 2 failed"]),
         ("put take fail take fail put cancel", ["cancelled: ", "dead: 1 failed, 2 failed"]),
         ("put replace replace take ack", ["done: 1 done", "replaced: ", "replaced: "]),

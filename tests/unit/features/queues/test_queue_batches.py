@@ -46,7 +46,7 @@ def test_job_that_cannot_become_dead_letter_does_not_withhold_other_jobs(
     curl.put(*"abcdef")
     batch = curl.take_batch(3)
     batch["next"]["max_attempts"] = 1
-    for _ in range(2):
+    for _ in range(3):
         curl.request_ok("POST /release", receipt=curl.take()["receipt"], crashed=True)
     monkeypatch.setattr(NackHandler, "move_to_dead_letters", reject)
     response = curl.request_ok("POST /ack", **batch)
