@@ -18,7 +18,7 @@ from uuid import uuid7
 
 import pytest
 
-from raftkv import Client, Item, RaftkvError
+from raftkv import Client, Item, OutOfBounds, RaftkvError
 from raftkv.testing import LocalCluster
 from tests.support.examples.programs import EXAMPLES
 from tools.harness.waiting import DEADLINE_S, block_until
@@ -96,6 +96,15 @@ def test_job_rewards_a_paid_order_and_releases_an_unpaid_one(raftkv_client: Clie
     counters = raftkv_client.get_many([shop.STOCK + "cup", shop.POINTS + "anna"])
     assert [item.text for item in counters.values()] == ["3", "2"]
     assert count_jobs(raftkv_client) == 0
+
+
+def test_repeated_request_spends_points_once(raftkv_client: Client) -> None:
+    with pytest.raises(OutOfBounds):
+        shop.spend_points(raftkv_client, "anna", 30, "a")
+    raftkv_client.increment(shop.POINTS + "anna", 100)
+    for request_id in "aab":
+        shop.spend_points(raftkv_client, "anna", 30, request_id)
+    assert raftkv_client.get(shop.POINTS + "anna").text == "40"
 
 
 def count_jobs(client: Client) -> int:
