@@ -4,6 +4,7 @@ from types import TracebackType
 from typing import Any, Self, TypeForm, overload
 
 from raftkv.base.durations import Duration
+from raftkv.client.http.executor import RequestExecutor
 from raftkv.client.json_values import decode_json
 from raftkv.client.operations import Compare, CreateRevision, Operation
 from raftkv.client.queues.claimed_job import ClaimedJob, format_error_and_traceback
@@ -171,6 +172,15 @@ class AsyncJob:
                 attempt may count. If the delay was rejected, the attempt has failed.
         """
         await self._claimed.release(delay, idempotency_key, timeout)
+
+    @property
+    def _executor(self) -> RequestExecutor:
+        """Identifies the client that this job belongs to."""
+        return self._claimed.claimer.api.executor
+
+    async def _ack_in_transaction(self, fields: dict[str, Any], timeout_s: float) -> None:
+        """Acknowledge with a transaction's conditions and writes. If that is rejected, the job still runs."""
+        await self._claimed.end_delivery("ack", fields, None, timeout_s, keep_open_if_rejected=True)
 
     async def __aenter__(self) -> Self:
         return self

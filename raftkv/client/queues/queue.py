@@ -622,6 +622,15 @@ class AsyncQueue:
                                     await self._runtime.shield(_release_job_and_close_slot(job, slot))
                                 raise
 
+    @property
+    def _executor(self) -> RequestExecutor:
+        """Identifies the client that this queue belongs to."""
+        return self._api.executor
+
+    async def _put_in_transaction(self, fields: dict[str, Any], timeout_s: float) -> dict[str, Any]:
+        """Add jobs with a transaction's conditions and writes, and return the response."""
+        return await self._api.post_json("/jobs", fields, None, timeout_s)
+
     def _build_job(
         self,
         value: Data,

@@ -37,7 +37,7 @@ class JobChanges:
         return bool(self._new_jobs) or self._acked_job is not None
 
     def add(self, queue: AsyncQueue, job_id: str, fields: dict[str, Any], *, has_own_id: bool) -> None:
-        self._require_same_client(queue._api.executor, "queue")
+        self._require_same_client(queue._executor, "queue")
         if (queue.name, job_id) in self._new_jobs:
             raise _make_duplicate_error(queue.name, [job_id])
         if len(self._new_jobs) == MAX_JOBS_PER_PUT:
@@ -45,7 +45,7 @@ class JobChanges:
         self._new_jobs[queue.name, job_id] = _NewJob(queue, fields, has_own_id)
 
     def ack(self, job: AsyncJob) -> None:
-        self._require_same_client(job._claimed.claimer.api.executor, "job")
+        self._require_same_client(job._executor, "job")
         if self._acked_job not in (None, job):
             raise ValueError(f"a transaction can acknowledge one job, and already has {self._acked_job!r}")
         self._acked_job = job
@@ -66,12 +66,11 @@ class JobChanges:
             fields["further_jobs"] = further_jobs
         try:
             if self._acked_job is not None:
-                claimed = self._acked_job._claimed
-                await claimed.end_delivery("ack", fields, None, timeout_s, keep_open_if_rejected=True)
+                await self._acked_job._ack_in_transaction(fields, timeout_s)
                 return True
             assert queue is not None
             fields["jobs"] = [job.fields for job in main_jobs]
-            response = await queue._api.post_json("/jobs", fields, None, timeout_s)
+            response = await queue._put_in_transaction(fields, timeout_s)
         except ConditionFailed as error:
             if error.outcome is not Outcome.NOT_APPLIED:
                 raise
