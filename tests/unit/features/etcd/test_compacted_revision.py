@@ -80,6 +80,31 @@ def test_snapshot_has_changes_at_compacted_revision_in_order(
     assert versions == sorted(versions)
 
 
+@pytest.mark.parametrize("key", ["a", "\0raftkv-revision"])
+def test_snapshot_ends_at_the_revision_of_the_store_and_keeps_all_keys(
+    node: RestNode, gateway: GatewayClient, key: str
+) -> None:
+    async def use_revisions() -> int:
+        async with AsyncClient(node.url) as client, client.lock("nightly"):
+            pass
+        return node.store.revision
+
+    assert list_snapshot(gateway) == []
+    put = int(gateway.call("kv/put", key=key.encode())["header"]["revision"]), 0, f"+{key}"
+    assert list_snapshot(gateway) == [put]
+
+    revision = node.run(use_revisions())
+    first, (last_revision, _, deletion) = list_snapshot(gateway)
+    assert first == put
+    assert last_revision == revision > put[0]
+    assert deletion.startswith("-")
+    assert deletion != f"-{key}"
+
+    # etcd also takes its revision from a compaction.
+    gateway.call("kv/compaction", revision=revision)
+    assert list_snapshot(gateway) == [put]
+
+
 def change(revision: int, operation: str) -> tuple[int, bytes, bytes | None]:
     sign, key = operation
     return revision, key.encode(), pack_row(b"", revision, revision, 1, None, 0, 0) if sign == "+" else None
