@@ -14,9 +14,9 @@ from itertools import groupby
 
 from raftkv.backup.continuous.bucket import BackupBucket, UnreadableObjectError
 from raftkv.backup.continuous.catalog import BackupChain, LogSegmentInfo, StoredSnapshotInfo, split_at_gaps
-from raftkv.backup.continuous.objects import read_segments, write_segment
+from raftkv.backup.continuous.objects import read_encoded_segments, write_segment
 from raftkv.consensus.types import Entry
-from raftkv.replica.excerpt import LogExcerpt
+from raftkv.replica.excerpt import LogExcerpt, has_later_fields
 
 # Segments that end in the same time window of this length are merged.
 MERGE_WINDOW_MS = 600_000
@@ -162,8 +162,15 @@ def _split_by_size(segments: Sequence[LogSegmentInfo]) -> list[list[LogSegmentIn
 def _merge_into_one_segment(
     bucket: BackupBucket, chain: BackupChain, batch: Sequence[LogSegmentInfo]
 ) -> None:
-    """Write the batch's entries as one segment, and then delete the original segments."""
-    decoded_segments = list(read_segments(bucket, chain, batch))
+    """Write the batch's entries as one segment, and then delete the original segments.
+
+    A batch with a later release's fields stays as it is, because only that release knows how to merge them.
+    """
+    decoded_segments = []
+    for data in read_encoded_segments(bucket, chain, batch):
+        if has_later_fields(data):
+            return
+        decoded_segments.append(LogExcerpt.decode(data))
     preceding_entry = decoded_segments[0].previous_position
     entries: list[Entry] = []
     for decoded in decoded_segments:
@@ -175,7 +182,7 @@ def _merge_into_one_segment(
     until_ms = max(segment.until_ms for segment in batch)
     since_ms = min(segment.since_ms for segment in batch)
     merged_segment = LogExcerpt(preceding_entry, tuple(entries), feature_level, until_ms)
-    write_segment(bucket, chain, merged_segment, since_ms)
+    write_segment(bucket, chain, merged_segment.encode(), since_ms)
 
     # A segment that already covered the whole batch may have the merged segment's name, and must then stay.
     last_index = preceding_entry.index + len(entries)

@@ -239,7 +239,7 @@ class ClusterCopier:
         if excerpt.entries or self._is_segment_forced or idle_s >= IDLE_SEGMENT_INTERVAL_S:
             # ``since_ms`` must be a time by which all earlier entries were committed. The excerpt's end time
             # qualifies, so a new segment starts and ends at the same time.
-            write_segment(self._bucket, self._chain_for_object_names, excerpt, since_ms=excerpt.until_ms)
+            write_segment(self._bucket, self._chain_for_object_names, data, since_ms=excerpt.until_ms)
             self._last_copied_position = excerpt.last_position
             self._segment_written_at_s = requested_at_s
             self._is_segment_forced = False

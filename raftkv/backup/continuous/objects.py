@@ -23,19 +23,27 @@ CHUNK_BYTES = 8 << 20
 _READER_THREADS = 8
 
 
-def write_segment(bucket: BackupBucket, chain: BackupChain, excerpt: LogExcerpt, since_ms: int) -> None:
-    """Store ``excerpt`` as a segment. ``since_ms`` is a time by which all earlier entries were committed."""
+def write_segment(bucket: BackupBucket, chain: BackupChain, data: bytes, since_ms: int) -> None:
+    """Store an encoded excerpt, unchanged. By the time ``since_ms``, all earlier entries were committed."""
+    excerpt = LogExcerpt.decode(data)
     segment = LogSegmentInfo(
         excerpt.previous_position.index, excerpt.last_position.index, since_ms, excerpt.until_ms
     )
-    bucket.create(chain.segment_name(segment), excerpt.encode())
+    bucket.create(chain.segment_name(segment), data)
 
 
 def read_segments(
     bucket: BackupBucket, chain: BackupChain, segments: Iterable[LogSegmentInfo]
 ) -> Iterator[LogExcerpt]:
     """Yield the content of each segment, in order. Raises ``UnreadableObjectError``."""
-    return map(LogExcerpt.decode, _read_objects(bucket, map(chain.segment_name, segments)))
+    return map(LogExcerpt.decode, read_encoded_segments(bucket, chain, segments))
+
+
+def read_encoded_segments(
+    bucket: BackupBucket, chain: BackupChain, segments: Iterable[LogSegmentInfo]
+) -> Iterator[bytes]:
+    """Like ``read_segments``, but without decoding."""
+    return _read_objects(bucket, map(chain.segment_name, segments))
 
 
 def write_snapshot(
