@@ -242,6 +242,17 @@ def test_export_of_each_release_imports_with_its_ttls(store: Path) -> None:
         assert client.get("log/stock").lease is None
 
 
+@backups
+@parametrize_stores("level-2", since="0.10.0")
+def test_backup_of_each_release_exports_the_expiry_times_of_its_store(store: Path, name: str) -> None:
+    def parse_dates(lines: str) -> dict[str, float]:
+        records = [record for record in map(json.loads, lines.splitlines()) if "expires_at" in record]
+        return {record["key"]: datetime.fromisoformat(record["expires_at"]).timestamp() for record in records}
+
+    output = subprocess.check_output([*PROGRAM, "export", "--backup", store / name], text=True)
+    assert parse_dates(output) == pytest.approx(parse_dates((store / "export.jsonl").read_text()), abs=1)
+
+
 def check_ttls_follow_calendar(client: Client, store: Path) -> None:
     records = map(json.loads, (store / "export.jsonl").read_text().splitlines())
     dates = {record["key"]: record.get("expires_at") for record in records}

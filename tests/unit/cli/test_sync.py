@@ -525,7 +525,10 @@ def test_yaml_export_omits_leased_keys_and_syncs_back_without_differences(shell:
         client.put(f"{P}same/binary", b"\xff\0\n", content_type="image/png")
         client.put(f"{P}leased", "1", ttl=3600)
     exported = shell.run(f"export --prefix {P} --format yaml")
-    assert exported.stderr == "Left out 1 key with a lease.\nLeft out the content type of 1 key.\n"
+    assert exported.stderr == (
+        "Left out 1 key with a TTL: YAML can't carry an expiry time. Use --format jsonl.\n"
+        "Left out the content type of 1 key.\n"
+    )
     Path("s.yaml").write_bytes(exported.stdout_bytes)
     shell.run(f"sync {P} s.yaml --prune --check")
     shell.run("sync copy/ s.yaml --yes")

@@ -3,6 +3,7 @@
 import json
 from collections.abc import Iterator
 from contextlib import closing
+from datetime import datetime
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -13,6 +14,7 @@ from raftkv.cli.admin import key_import
 from raftkv.cli.backup import export
 from raftkv.database.database import NodeDatabase
 from tests.support.api.history import HistoryStore
+from tests.support.archive.archived_machine import START_MS
 from tests.support.cli.shell import CliShell
 from tests.support.virtual_time import MemoryLoop
 
@@ -47,7 +49,7 @@ def test_import_restores_the_remaining_time_and_skips_expired_keys(
     client.put("granted", "2", lease=client.grant(60, key="granted").lease)
     client.put("permanent", "3")
     client.put("{k}", "4", content_type="a/b", ttl=60)
-    exported = shell.run("export --with-ttl")
+    exported = shell.run("export")
     assert "Left out 1 key with a lease" in exported.stderr
     assert list(map(json.loads, exported.stdout.splitlines())) == [
         {"key": "brief", "value": "1", "expires_at": "1970-01-01T00:00:10.000Z", "ttl": "10000ms"},
@@ -86,7 +88,7 @@ def test_imported_key_ends_on_time_and_a_touch_restarts_its_whole_ttl(
     keys = [f"{{k}}{number}" for number in range(count)]
     for key in keys:
         client.put(key, "é\x01", ttl=90)
-    exported = shell.run("export --with-ttl").stdout
+    exported = shell.run("export").stdout
     client.delete_prefix("{k}")
     clock.now_s = 20
     shell.run(f"import keys - {option}", exported)
@@ -134,7 +136,7 @@ def test_export_keeps_keys_that_are_written_meanwhile(
         return 0
 
     clock.time = write_after_first_page
-    lines = map(json.loads, shell.run("export --with-ttl --prefix {k}").stdout.splitlines())
+    lines = map(json.loads, shell.run("export --prefix {k}").stdout.splitlines())
     assert [(line["key"], line.get("expires_at")) for line in lines] == [
         ("{k}a", "1970-01-01T00:00:10.000Z"),
         ("{k}c", None),
@@ -147,16 +149,91 @@ def test_export_fails_if_it_cannot_know_the_expiry(
 ) -> None:
     client.put("{k}", "", ttl=10)
     for option in ("--at 1m", "--format yaml --prefix a/"):
-        assert "only exports the current keys" in shell.run(f"export --with-ttl {option}", code=2).stderr
+        assert "needs expiry times" in shell.run(f"export --with-ttl {option}", code=2).stderr
     monkeypatch.setattr(NodeDatabase, "get_key_expiry", lambda *_: None)
     monkeypatch.setattr(NodeDatabase, "make_listed_expiry_lookup", lambda _: None)
-    assert "the export is incomplete" in shell.run("export --with-ttl", code=1).stderr
+    assert "the export is incomplete" in shell.run("export", code=1).stderr
 
 
 @pytest.mark.parametrize("expires_at", ["2027-01-05T09:20:00", "2027-01-05 09-10", "soon", 5, None])
 def test_import_rejects_an_invalid_expiry_time(shell: CliShell, expires_at: object) -> None:
     line = json.dumps({"key": "a", "value": "", "expires_at": expires_at})
     assert "nothing was imported: line 1" in shell.run("import keys -", line, code=1).stderr
+
+
+def export_expiries(shell: CliShell, options: str) -> tuple[dict[str, tuple[float, str] | None], str]:
+    """Return each exported key's expiry, in seconds after the store's start, with its TTL. Also stderr."""
+    result = shell.run(f"export {options}")
+    expiries = {}
+    for line in map(json.loads, result.stdout.splitlines()):
+        expiries[line["key"]] = None
+        if "ttl" in line:
+            expires_at_s = datetime.fromisoformat(line["expires_at"]).timestamp()
+            expiries[line["key"]] = round(expires_at_s - START_MS / 1000), line["ttl"]
+    return expiries, result.stderr
+
+
+def test_backup_and_store_export_the_same_keys_with_their_expiry(
+    shell: CliShell, client: Client, clock: SimpleNamespace, tmp_path: Path
+) -> None:
+    clock.now_s = START_MS / 1000
+    client.put("permanent", "")
+    client.put("brief", "", ttl=10)
+    client.put("{k}cart", "", ttl=90)
+    client.put("{k}granted", "", lease=client.grant(90, key="{k}").lease)
+    client.put("{k}shared/1", "", ttl=90)
+    client.put("{k}shared/2", "", lease=client.get("{k}shared/1").lease)
+    backup = f"--backup {tmp_path / 'all.snap'}"
+    shell.run(f"backup {tmp_path / 'all.snap'}")
+    leases = "Left out 3 keys with a lease.\n"
+    expected = {"permanent": None, "brief": (10, "10000ms"), "{k}cart": (90, "90000ms")}
+    for source in ("", backup):
+        assert export_expiries(shell, source) == (expected, leases)
+        assert export_expiries(shell, f"{source} --with-ttl") == (expected, leases)
+        without_ttl = export_expiries(shell, f"{source} --without-ttl")
+        assert without_ttl == ({"permanent": None}, f"{leases}Left out 2 keys with a TTL.\n")
+
+    clock.now_s += 20
+    del expected["brief"]
+    ended = "Left out 1 key whose TTL has ended since the backup.\n"
+    assert export_expiries(shell, backup) == (expected, leases + ended)
+
+
+def test_yaml_and_the_history_say_why_they_omit_keys_with_a_ttl(
+    shell: CliShell, client: Client, clock: SimpleNamespace, tmp_path: Path
+) -> None:
+    client.put("{k}/permanent", "a")
+    client.put("{k}/cart", "b", ttl=90)
+    shell.run(f"backup {tmp_path / 'all.snap'}")
+    shell.store.now_ms += 60_000
+    for options, note in (
+        ("--format yaml", "1 key with a TTL: YAML can't"),
+        (f"--format yaml --backup {tmp_path / 'all.snap'}", "1 key with a TTL: YAML can't"),
+        ("--at 30s", "1 key with a TTL or a lease: the history has no expiry times"),
+    ):
+        result = shell.run(f"export --prefix {{k}}/ {options}")
+        assert ("permanent" in result.stdout, "cart" in result.stdout) == (True, False)
+        assert note in result.stderr
+
+
+def test_rollback_names_the_commands_that_bring_back_keys_with_a_ttl(
+    shell: CliShell, client: Client, clock: SimpleNamespace, tmp_path: Path
+) -> None:
+    clock.now_s = START_MS / 1000
+    client.put("{k}/permanent", "old")
+    client.put("{k}/cart", "books", ttl=90)
+    shell.run(f"backup {tmp_path / 'all.snap'}")
+    revision = client.put("{k}/permanent", "new").revision
+    client.delete_prefix("{k}/")
+    assert "export" not in shell.run(f"rollback {{k}}/permanent --to {revision} --dry-run").stderr
+    for option in ("--dry-run", "--yes"):
+        advice = shell.run(f"rollback --prefix {{k}}/ --to {revision} {option}").stderr.splitlines()[-1]
+        export_command, import_command = (part.partition("raftkv ")[2] for part in advice.split(" | "))
+    clock.now_s += 20
+    exported = shell.run(export_command.replace("BACKUP", str(tmp_path / "all.snap")))
+    shell.run(import_command, exported.stdout)
+    items = [(item.text, item.remaining_s and round(item.remaining_s)) for item in client.scan("{k}/")]
+    assert items == [("books", 70), ("new", None)]
 
 
 def test_rollback_fails_if_the_deleted_keys_had_a_ttl(shell: CliShell, client: Client) -> None:
