@@ -207,11 +207,15 @@ class NodeInterface(UnprivilegedNode, Protocol):
         """
         ...
 
+    def check_backup_allowed(self) -> None:
+        """Raise ``BadRequest`` if the node runs without the cluster's custom state machine."""
+        ...
+
     async def backup(self, *, with_history: bool = True) -> StreamingBackup:
         """Return a backup of the state machine's current state. Its history has deleted and replaced values.
 
         Raises ``NoQuorum`` if nothing has been applied yet, ``TooManyRequests`` if too many backups are open,
-        and ``BadRequest`` if the node runs without the cluster's custom state machine.
+        and the error of ``check_backup_allowed``.
         """
         ...
 

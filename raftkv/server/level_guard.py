@@ -7,27 +7,22 @@ The level must not rise behind the check, either. It only rises if all members s
 that is added after that proposal could be too old. Therefore, no member is added while a rise is due.
 """
 
-from raftkv.consensus.types import ChangeBlocker, Membership, NodeId
+from raftkv.consensus.types import ChangeBlocker, NodeId
 from raftkv.server.environment import NodeContext
 from raftkv.server.housekeeping import common_feature_level
 from raftkv.state_machine.commands.feature_levels import FEATURE_LEVEL
 
 
 class LevelGuard:
-    """The consensus node's admission check, which compares the members' releases with the feature level."""
+    """Compares the members' releases with the feature level, for the consensus node's admission check."""
 
     def __init__(self, context: NodeContext) -> None:
         self._context = context
         self._node = context.replica.node
-        self._node.set_member_admission_check(self.find_membership_change_blocker)
 
-    def find_membership_change_blocker(self, target: Membership) -> ChangeBlocker | None:
-        """Return why ``target`` can't have its new members or voters, or None if it can."""
-        current = self._node.membership
-        if any(node not in current.members for node in target.members) and self._is_rise_due():
-            return ChangeBlocker("the feature level is about to rise")
-        new_voters = (node for node in target.voters if node not in current.voters)
-        return next(filter(None, map(self.find_promotion_blocker, new_voters)), None)
+    def find_addition_blocker(self) -> ChangeBlocker | None:
+        """Return why no member can be added now, or None if one can."""
+        return ChangeBlocker("the feature level is about to rise") if self._is_rise_due() else None
 
     def find_promotion_blocker(self, learner: NodeId) -> ChangeBlocker | None:
         """Return why the release of ``learner`` keeps it from voting, or None if it doesn't."""

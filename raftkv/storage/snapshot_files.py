@@ -9,6 +9,7 @@ from itertools import count
 from pathlib import Path
 
 from raftkv.consensus.types import SnapshotMeta
+from raftkv.storage.custom_state_marker import mark_custom_state_missing
 from raftkv.storage.datadir import DiskSpaceReserve
 from raftkv.storage.discard_marker import LogDiscardMarker
 from raftkv.storage.files import DiskUsage, FileSystem
@@ -56,6 +57,10 @@ class SnapshotStore:
     def log_discard_marker(self) -> LogDiscardMarker:
         """The marker file that a node creates before it discards its log and snapshots on a full disk."""
         return LogDiscardMarker(self._files, self._directory)
+
+    def mark_custom_state_missing(self) -> None:
+        """Record durably that the snapshots lack the state of the cluster's custom state machine."""
+        mark_custom_state_missing(self._files, self._directory)
 
     def create_writer(self, meta: SnapshotMeta, extra: bytes) -> SnapshotWriter:
         """Start writing a snapshot that covers the log up to ``meta``.

@@ -54,7 +54,8 @@ class Member(ApiDocument):
 
     A learner doesn't replace its predecessor while the predecessor has history that would be lost. The reason
     is in `waiting` if the delay will end automatically, and in `blocked` if it won't. A learner is also
-    `blocked` if its release is too old for the cluster's feature level.
+    `blocked` if its release is too old for the cluster's feature level, or if it runs without the cluster's
+    custom state machine.
     """
 
     id: str

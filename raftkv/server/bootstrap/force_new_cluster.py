@@ -16,6 +16,7 @@ from raftkv.errors import FatalNodeError
 from raftkv.server.bootstrap.startup import load_snapshot_into_machine
 from raftkv.state_machine.engine.custom_machine import CustomStateUnsupported, KvOnlyMachine
 from raftkv.state_machine.engine.machine import KvMachine
+from raftkv.storage.custom_state_marker import is_custom_state_missing
 from raftkv.storage.files import FileSystem
 from raftkv.storage.identity import IDENTITY_NAME, read_identity
 from raftkv.storage.recovery import RecoveredLog, recover_wal
@@ -72,6 +73,8 @@ def _replay_data_dir(files: FileSystem, directory: Path, allow_shortened_log: bo
     if identity is None or not identity.cluster_id:
         problem = f"no member of a cluster has used it (there is no {IDENTITY_NAME} file with a cluster id)"
         raise FatalNodeError(f"{directory}: {problem}", EXIT_CORRUPT)
+    if is_custom_state_missing(files, directory):
+        raise CustomStateUnsupported
     owner = identity.file_header_ids
     if allow_shortened_log:
         recovery = recover_wal(files, directory, owner)

@@ -12,9 +12,18 @@ from raftkv.consensus.node import ConsensusNode
 from raftkv.consensus.progress import Progress
 from raftkv.consensus.ready import Ready
 from raftkv.consensus.roles import Leader
-from raftkv.consensus.types import EntryKind, Incarnation, Index, Membership, NodeId, RegisterIncarnation
+from raftkv.consensus.types import (
+    ChangeBlocker,
+    EntryKind,
+    Incarnation,
+    Index,
+    Membership,
+    NodeId,
+    RegisterIncarnation,
+)
 from raftkv.errors import RaftkvError
 from raftkv.replica.interfaces import PeerView
+from raftkv.server.custom_state_guard import CustomStateGuard
 from raftkv.server.environment import NodeContext
 from raftkv.server.level_guard import LevelGuard
 from raftkv.server.monitors.rejection import find_replaced_members
@@ -49,6 +58,8 @@ class MembershipMonitor:
         self._driver = context.driver
         self._network = context.network
         self._level_guard = LevelGuard(context)
+        self._custom_state_guard = CustomStateGuard(context)
+        self._node.set_member_admission_check(self._find_admission_blocker)
 
         # The address at which peers reach this node, or "" if unknown.
         self._peer_address = context.config.peer_address
@@ -207,11 +218,24 @@ class MembershipMonitor:
         registered_incarnation = membership.get_incarnation(node.node_id)
         if registered_address == address and registered_incarnation == incarnation:
             return
+        if registered_incarnation is None and not self._is_ready_to_register():
+            return
         is_registering = self._register_task is not None and not self._register_task.done()
         if node.leader is not None and not is_registering:
             self._register_task = asyncio.create_task(
                 self._try_commit_registration(RegisterIncarnation(node.node_id, address, incarnation))
             )
+
+    def _is_ready_to_register(self) -> bool:
+        """Return False for a learner that lacks the custom state, or may still find out that it does.
+
+        No leader promotes an unregistered learner, not even one whose release ignores the custom state.
+        """
+        node = self._node
+        if node.membership.get_learner(node.node_id) is None:
+            return True
+        has_applied_log = self._context.replica.last_applied >= node.membership_index
+        return has_applied_log and not self._custom_state_guard.is_state_missing
 
     def _log_node_id_conflict_once(self) -> None:
         """Log an error, once, if the members reject this node because its id belongs to another node.
@@ -245,6 +269,21 @@ class MembershipMonitor:
         else:
             self._last_logged_register_error = ""
             logger.info("Connected to the cluster", peer_address=registration.address)
+
+    # -- admission -----------------------------------------------------------------------------------------
+
+    def _find_admission_blocker(self, target: Membership) -> ChangeBlocker | None:
+        """Return why ``target`` can't have its new members or voters, or None if it can."""
+        current = self._node.membership
+        has_new_member = any(node not in current.members for node in target.members)
+        if has_new_member and (blocker := self._level_guard.find_addition_blocker()):
+            return blocker
+        new_voters = (node for node in target.voters if node not in current.voters)
+        return next(filter(None, map(self._find_promotion_blocker, new_voters)), None)
+
+    def _find_promotion_blocker(self, learner: NodeId) -> ChangeBlocker | None:
+        blocker = self._custom_state_guard.find_promotion_blocker(learner)
+        return blocker or self._level_guard.find_promotion_blocker(learner)
 
     # -- status --------------------------------------------------------------------------------------------
 
@@ -304,7 +343,7 @@ class MembershipMonitor:
         if learner is None:
             return {}
         fields = {"promote": learner.promote, "replaces": learner.replaces}
-        blocker = self._level_guard.find_promotion_blocker(member)
+        blocker = self._find_promotion_blocker(member)
         return {**fields, "blocked": blocker.reason} if blocker and blocker.is_permanent else fields
 
     def _is_peer_responsive(self, peer: PeerView | None, progress: Progress | None, now_ms: float) -> bool:

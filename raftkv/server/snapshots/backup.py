@@ -71,16 +71,10 @@ def create_backup_stream(
     """Start a backup of the current state of ``machine``, the state machine of ``replica``.
 
     Raises:
-        BadRequest: This node runs without the cluster's custom state machine.
         NoQuorum: Nothing has been applied yet.
         SnapshotFailed: The custom state machine failed to export its state.
         TooManyRequests: Too many exports are open.
     """
-    if machine.has_skipped_custom_command:
-        raise BadRequest(
-            "no backup was made: the cluster has a custom state machine, but this node runs without it. "
-            "Back up a member that has it"
-        )
     applied_index = replica.last_applied
     if not applied_index:
         raise NoQuorum(
@@ -111,7 +105,7 @@ def read_log_excerpt(
     locally. The entries up to ``hidden_through_index`` count as compacted. Raises the same errors as
     ``NodeInterface.read_log``.
     """
-    if isinstance(machine, CompositeMachine) or machine.has_skipped_custom_command:
+    if isinstance(machine, CompositeMachine):
         raise BadRequest(CUSTOM_STATE_UNSUPPORTED)
     log = replica.node.log
     applied_index = replica.last_applied

@@ -192,7 +192,9 @@ class SnapshotCoordinator:
 
     def create_writer(self, meta: SnapshotMeta, encoded_membership: bytes) -> AsyncSnapshotWriter:
         """Return a writer for a new snapshot file."""
-        return AsyncSnapshotWriter(self._io_thread, self.snapshot_store, meta, encoded_membership)
+        return AsyncSnapshotWriter(
+            self._context, self._io_thread, self.snapshot_store, meta, encoded_membership
+        )
 
     def record_disk_full_rejection(self) -> None:
         """Record that the leader's snapshot didn't fit on the disk."""

@@ -80,7 +80,7 @@ async def test_node_that_skipped_custom_commands_rejects_backup(tmp_path: Path) 
     (config.data_dir / CUSTOM_STATE_MARKER_NAME).unlink()  # as in a directory of 0.4.0
     async with Node(config) as node:
         await node.barrier()
-        with pytest.raises(BadRequest, match="this node runs without it"):
+        with pytest.raises(BadRequest, match="n1 runs without the cluster's custom state machine"):
             await node.database.backup()
 
 

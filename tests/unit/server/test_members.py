@@ -29,6 +29,7 @@ from raftkv.errors import ChangeRefused
 from raftkv.replica.interfaces import PeerView
 from raftkv.server.monitors.members import MembershipMonitor
 from raftkv.server.monitors.rejection import build_membership_report
+from raftkv.state_machine.engine.machine import KvMachine
 from raftkv.storage.identity import NodeIdentity
 from raftkv.transport.hello import CloseCode
 from tests.support.logs import capture_logs
@@ -87,6 +88,7 @@ class MonitorHarness:
             config=SimpleNamespace(peer_address=at, add_self=add_self),
             identity=NodeIdentity(N1, DISK, "0" * 16, listed(N2), {3: START}),
             replica=self.replica,
+            machine=KvMachine(),
             driver=self,
             network=self,
             memory_bytes=0,
