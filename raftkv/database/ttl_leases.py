@@ -8,9 +8,9 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 from raftkv.database.types import Quota
-from raftkv.state_machine.commands.commands import BatchCommand, RequestCommand
-from raftkv.state_machine.commands.feature_levels import COUNTER_TTL_LEVEL
-from raftkv.state_machine.commands.operations import BoundedIncrement, Put, Touch, Txn
+from raftkv.state_machine.commands.commands import RequestCommand
+from raftkv.state_machine.commands.nesting import LeafCommand, sum_leaves
+from raftkv.state_machine.commands.operations import Put
 from raftkv.state_machine.engine.machine import KvMachine
 from raftkv.state_machine.store.row import FIRST_CLIENT_KEY, unpack_lease_id
 
@@ -27,33 +27,19 @@ class TtlLeaseCounter:
 
     def count_new_ttl_leases(self, command: RequestCommand) -> int:
         """Return the maximum number of client keys that gain a TTL, and thus a lease, from ``command``."""
-        match command:
-            case Put():
-                # Keys below ``FIRST_CLIENT_KEY`` are internal, such as lock entries.
-                if command.ttl_ms and command.key >= FIRST_CLIENT_KEY and not self._has_ttl(command.key):
-                    return 1
-                return 0
-            case BoundedIncrement() if command.ttl_ms:
-                row = self._machine.store.get_row(command.key)
-                gives_ttl_to_permanent_key = self._machine.feature_level >= COUNTER_TTL_LEVEL
-                return int(row is None or (gives_ttl_to_permanent_key and not unpack_lease_id(row)))
-            case Touch() if command.ttl_ms:
-                row = self._machine.store.get_row(command.key)
-                return int(row is not None and not unpack_lease_id(row))
-            case Txn():
-                return max(
-                    sum(map(self.count_new_ttl_leases, command.then)),
-                    sum(map(self.count_new_ttl_leases, command.otherwise)),
-                )
-            case BatchCommand():
-                return sum(map(self.count_new_ttl_leases, command.commands))
-            case _:
-                return 0
+        return sum_leaves(command, self._gains_ttl)
 
-    def _has_ttl(self, key: bytes) -> bool:
-        row = self._machine.store.get_row(key)
-        lease = None if row is None else self._machine.leases.get(unpack_lease_id(row))
-        return lease is not None and lease.is_implicit
+    def _gains_ttl(self, operation: LeafCommand) -> bool:
+        if type(operation) is Put and not operation.ttl_ms:  # Fast path.
+            return False
+        footprint = operation.footprint
+        # Keys below ``FIRST_CLIENT_KEY`` are internal, such as lock entries.
+        if not footprint.sets_ttl or footprint.key < FIRST_CLIENT_KEY:
+            return False
+        if (row := self._machine.store.get_row(footprint.key)) is None:
+            return footprint.value is not None
+        lease = self._machine.leases.get(unpack_lease_id(row))
+        return lease is None or (footprint.frees_value and not lease.is_implicit)
 
     def estimate_quota_bytes(self, new_lease_count: int) -> int:
         """Return how much of the quota the new leases will use, together with those of in-flight writes."""

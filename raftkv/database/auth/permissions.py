@@ -203,14 +203,14 @@ ADMIN_REQUIRED = RequiredPermission(Action.ADMIN)
 def iter_required_permissions(command: RequestCommand) -> Iterator[RequiredPermission]:
     """Yield the permissions that ``command`` needs, or ``ADMIN_REQUIRED`` if it doesn't operate on keys."""
     try:
-        for start, end, reads, writes, lease in command.spans():
-            if lease:
-                yield RequiredPermission(Action.WRITE, lease=lease)
+        for span in command.spans():
+            if span.lease:
+                yield RequiredPermission(Action.WRITE, lease=span.lease)
                 continue
-            if reads:
-                yield RequiredPermission(Action.READ, start, end)
-            if writes:
-                yield RequiredPermission(Action.WRITE, start, end)
+            if span.reads:
+                yield RequiredPermission(Action.READ, span.start, span.end)
+            if span.writes:
+                yield RequiredPermission(Action.WRITE, span.start, span.end)
     except KeylessCommandError:
         yield ADMIN_REQUIRED
 

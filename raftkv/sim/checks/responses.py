@@ -259,8 +259,8 @@ def _collect_expected_changes(
                     _collect_expected_changes(expected, operation, operation_result)
         # The effect of any other operation depends on the previous state, so skip the keys it may write.
         case _ if isinstance(command, Operation):
-            written_spans = [span for span in command.spans() if span.writes]
-            for start, end, *_ in written_spans:
+            written_spans = [(span.start, span.end) for span in command.spans() if span.writes]
+            for start, end in written_spans:
                 affected_keys = [key for key in expected if start <= key and (end is None or key < end)]
                 for key in affected_keys:
                     del expected[key]

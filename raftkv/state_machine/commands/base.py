@@ -1,17 +1,19 @@
 """The base classes of all commands, and ``KeySpan``, which describes the keys that a command accesses."""
 
+from abc import abstractmethod
 from collections.abc import Iterator
 from enum import Enum
 from functools import cache
-from typing import Any, NamedTuple
+from typing import Any
 
 from msgspec import Struct
 from msgspec.structs import FieldInfo, astuple, fields
 
 from raftkv.state_machine.commands.feature_levels import COMMAND_LEVELS, FEATURE_LEVEL, STABLE_NAMES_BY_CLASS
+from raftkv.state_machine.commands.footprint import Footprint
 
 
-class KeySpan(NamedTuple):
+class KeySpan(Struct, frozen=True, gc=False):
     """A key range ``[start, end)`` that a command accesses. An ``end`` of None means no upper bound.
 
     A command's spans determine the permissions that it needs, and the shard that it runs on.
@@ -25,8 +27,8 @@ class KeySpan(NamedTuple):
     lease: int = 0
 
     @staticmethod
-    def for_key(key: bytes, *, reads: bool = False, writes: bool = False, lease: int = 0) -> KeySpan:
-        return KeySpan(key, key + b"\0", reads, writes, lease)
+    def for_key(key: bytes) -> KeySpan:
+        return KeySpan(key, key + b"\0")
 
 
 class KeylessCommandError(Exception):
@@ -95,6 +97,27 @@ class CommandStruct(Struct, array_like=True, forbid_unknown_fields=True, frozen=
             if value not in (None, field.default):
                 description[field.encode_name] = _describe_value(value)
         return description
+
+
+class KeyOperation:
+    """Mixin for the operations on one key or range, and for comparisons."""
+
+    __slots__ = ()
+
+    @property
+    @abstractmethod
+    def footprint(self) -> Footprint: ...
+
+    def spans(self) -> Iterator[KeySpan]:
+        footprint = self.footprint
+        if (key_range := footprint.key_range) is not None:
+            start, end = key_range.start, key_range.end
+        else:
+            start, end = footprint.key, footprint.key + b"\0"
+        yield KeySpan(start, end, footprint.reads, footprint.writes)
+        if footprint.lease:
+            # This second span stands for the use of the lease.
+            yield KeySpan(start, end, writes=True, lease=footprint.lease)
 
 
 class KeylessCommand(CommandStruct, frozen=True):

@@ -1,8 +1,8 @@
 """Key operations: put, delete, get, range reads and deletions, increment, claim and transactions.
 
-An operation can be a standalone command, or part of a transaction or ``BatchCommand``. Its ``spans`` are the
-keys that it reads and writes. Its ``cost`` is the fixed work that it needs regardless of the store's
-contents, in the unit *steps* (``cost.py``). A ``lease`` or ``ttl_ms`` of 0 means none.
+An operation can be a standalone command, or part of a transaction or ``BatchCommand``. Its ``footprint`` says
+what it reads and writes. Its ``cost`` is the fixed work that it needs regardless of the store's contents, in
+the unit *steps* (``cost.py``). A ``lease`` or ``ttl_ms`` of 0 means none.
 
 To add an operation, define it here, add it to ``Operation``, and assign it a level in ``feature_levels.py``.
 mypy then reports every place that must handle it.
@@ -13,8 +13,9 @@ from enum import IntEnum
 from typing import Annotated, Any, assert_never
 
 from msgspec import Meta
+from msgspec.structs import replace
 
-from raftkv.state_machine.commands.base import CommandStruct, KeySpan
+from raftkv.state_machine.commands.base import CommandStruct, KeyOperation, KeySpan
 from raftkv.state_machine.commands.cost import (
     CHANGE_COST,
     LEASE_GRANT_COST,
@@ -23,6 +24,7 @@ from raftkv.state_machine.commands.cost import (
     write_cost,
 )
 from raftkv.state_machine.commands.feature_levels import INTEGER_COMPARE_LEVEL
+from raftkv.state_machine.commands.footprint import Footprint, ScannedRange
 from raftkv.state_machine.store import row
 from raftkv.state_machine.store.lease import MAX_TTL_MS
 from raftkv.state_machine.store.store import prefix_end
@@ -31,6 +33,7 @@ from raftkv.state_machine.store.store import prefix_end
 MAX_DEPTH = 8
 # The largest absolute value that an increment may produce.
 MAX_INT64 = (1 << 63) - 1
+_MAX_COUNTER_BYTES = len(b"%d" % -MAX_INT64)
 # Maximum number of keys that one ``GetRange`` returns.
 MAX_RANGE_KEYS = 10_000
 # The key names and the size limit that ``Claim`` uses. Its docstring has an example.
@@ -91,7 +94,7 @@ class CompareOperator(IntEnum):
     GREATER_OR_EQUAL = 6
 
 
-class Compare(CommandStruct, frozen=True):
+class Compare(KeyOperation, CommandStruct, frozen=True):
     """A transaction condition that compares the ``target`` attribute of ``key`` with ``operand``.
 
     ``operand`` is a number, or bytes for the VALUE target. If a value is compared with a number, it is read
@@ -121,16 +124,16 @@ class Compare(CommandStruct, frozen=True):
         return INTEGER_COMPARE_LEVEL if or_equal or self.reads_value_as_integer else super().feature_level
 
     @property
-    def span(self) -> KeySpan:
+    def footprint(self) -> Footprint:
         if self.end is None:
-            return KeySpan.for_key(self.key, reads=True)
-        return KeySpan(self.key, self.end or None, reads=True)
+            return Footprint(self.key, reads=True)
+        return Footprint(key_range=ScannedRange(self.key, self.end or None), reads=True)
 
     def describe(self) -> dict[str, Any]:
         return {name: value for name, value in super().describe().items() if name != "op"}
 
 
-class Put(CommandStruct, frozen=True, tag=1):
+class Put(KeyOperation, CommandStruct, frozen=True, tag=1):
     """Set a key, and attach it to ``lease`` if given.
 
     Alternatively, ``ttl_ms`` creates an implicit lease for this key alone.
@@ -143,11 +146,17 @@ class Put(CommandStruct, frozen=True, tag=1):
     lease: int = 0
     ttl_ms: Annotated[int, Meta(ge=0, le=MAX_TTL_MS)] = 0
 
-    def spans(self) -> Iterator[KeySpan]:
-        yield KeySpan.for_key(self.key, writes=True)
-        if self.lease:
-            # This second span stands for the use of the lease.
-            yield KeySpan.for_key(self.key, writes=True, lease=self.lease)
+    @property
+    def footprint(self) -> Footprint:
+        return Footprint(
+            self.key,
+            writes=True,
+            value=self.value,
+            content_type=self.content_type,
+            frees_value=True,
+            sets_ttl=self.ttl_ms != 0,
+            lease=self.lease,
+        )
 
     @property
     def cost(self) -> int:
@@ -161,6 +170,10 @@ class PutKeepingTtl(Put, frozen=True, tag=35):
         if self.lease or self.ttl_ms:
             raise ValueError("a put that keeps the key's TTL can't have a lease or TTL")
 
+    @property
+    def footprint(self) -> Footprint:
+        return replace(super().footprint, keeps_lease=True)
+
 
 class PutWithRemainingTtl(Put, frozen=True, tag=37):
     """Set a key that ends after ``remaining_ms``, unless a touch restarts its full TTL."""
@@ -172,7 +185,7 @@ class PutWithRemainingTtl(Put, frozen=True, tag=37):
             raise ValueError("the remaining time must be a part of the key's own TTL")
 
 
-class Touch(CommandStruct, frozen=True, tag=36):
+class Touch(KeyOperation, CommandStruct, frozen=True, tag=36):
     """Restart a key's own TTL, and read the key. A key whose lease is overdue is missing.
 
     ``ttl_ms`` replaces the TTL. That makes no revision either, unless the key had no TTL.
@@ -181,42 +194,45 @@ class Touch(CommandStruct, frozen=True, tag=36):
     key: bytes
     ttl_ms: Annotated[int, Meta(ge=0, le=MAX_TTL_MS)] = 0
 
-    def spans(self) -> Iterator[KeySpan]:
-        yield KeySpan.for_key(self.key, reads=True, writes=True)
+    @property
+    def footprint(self) -> Footprint:
+        return Footprint(self.key, reads=True, writes=True, returns_values=True, sets_ttl=self.ttl_ms != 0)
 
     @property
     def cost(self) -> int:
         return OPERATION_COST + LEASE_GRANT_COST
 
 
-class Delete(CommandStruct, frozen=True, tag=2):
+class Delete(KeyOperation, CommandStruct, frozen=True, tag=2):
     """Delete a key, if it exists."""
 
     key: bytes
     condition: Condition | None = None
 
-    def spans(self) -> Iterator[KeySpan]:
-        yield KeySpan.for_key(self.key, writes=True)
+    @property
+    def footprint(self) -> Footprint:
+        return Footprint(self.key, writes=True, frees_value=True)
 
     @property
     def cost(self) -> int:
         return OPERATION_COST + CHANGE_COST
 
 
-class Get(CommandStruct, frozen=True, tag=5):
+class Get(KeyOperation, CommandStruct, frozen=True, tag=5):
     """Read a key."""
 
     key: bytes
 
-    def spans(self) -> Iterator[KeySpan]:
-        yield KeySpan.for_key(self.key, reads=True)
+    @property
+    def footprint(self) -> Footprint:
+        return Footprint(self.key, reads=True, returns_values=True)
 
     @property
     def cost(self) -> int:
         return OPERATION_COST
 
 
-class GetRange(CommandStruct, frozen=True, tag=6):
+class GetRange(KeyOperation, CommandStruct, frozen=True, tag=6):
     """Read up to ``limit`` keys in ``[start, end)``. An ``end`` of None means no upper bound."""
 
     start: bytes
@@ -225,15 +241,17 @@ class GetRange(CommandStruct, frozen=True, tag=6):
     reverse: bool = False
     keys_only: bool = False
 
-    def spans(self) -> Iterator[KeySpan]:
-        yield KeySpan(self.start, self.end, reads=True)
+    @property
+    def footprint(self) -> Footprint:
+        key_range = ScannedRange(self.start, self.end, self.limit, self.reverse)
+        return Footprint(key_range=key_range, reads=True, returns_values=True)
 
     @property
     def cost(self) -> int:
         return OPERATION_COST + RANGE_COST
 
 
-class DeleteRange(CommandStruct, frozen=True, tag=7):
+class DeleteRange(KeyOperation, CommandStruct, frozen=True, tag=7):
     """Delete the first ``limit`` keys in ``[start, end)``. An ``end`` of None means no upper bound.
 
     A ``limit`` of 0 deletes the whole range, or nothing if that would exceed the work budget. With a limit,
@@ -244,23 +262,25 @@ class DeleteRange(CommandStruct, frozen=True, tag=7):
     end: bytes | None
     limit: Annotated[int, Meta(ge=0)] = 0
 
-    def spans(self) -> Iterator[KeySpan]:
-        yield KeySpan(self.start, self.end, writes=True)
+    @property
+    def footprint(self) -> Footprint:
+        return Footprint(key_range=ScannedRange(self.start, self.end, self.limit), writes=True)
 
     @property
     def cost(self) -> int:
         return OPERATION_COST + RANGE_COST
 
 
-class Increment(CommandStruct, frozen=True, tag=8):
+class Increment(KeyOperation, CommandStruct, frozen=True, tag=8):
     """Add ``by`` to a value that is stored as an ASCII decimal number. A missing key counts as 0."""
 
     key: bytes
     by: int
 
-    def spans(self) -> Iterator[KeySpan]:
+    @property
+    def footprint(self) -> Footprint:
         # An increment also reads the key, because it returns the new value.
-        yield KeySpan.for_key(self.key, reads=True, writes=True)
+        return Footprint(self.key, reads=True, writes=True, value=b"", computed_bytes=_MAX_COUNTER_BYTES)
 
     @property
     def cost(self) -> int:
@@ -279,11 +299,15 @@ class BoundedIncrement(Increment, frozen=True, tag=30):
     ttl_ms: Annotated[int, Meta(ge=0, le=MAX_TTL_MS)] = 0
 
     @property
+    def footprint(self) -> Footprint:
+        return replace(super().footprint, sets_ttl=self.ttl_ms != 0)
+
+    @property
     def cost(self) -> int:
         return OPERATION_COST + CHANGE_COST + (LEASE_GRANT_COST if self.ttl_ms else 0)
 
 
-class Claim(CommandStruct, frozen=True, tag=20):
+class Claim(KeyOperation, CommandStruct, frozen=True, tag=20):
     """Claim the first unclaimed key in ``[start, end)``, such as the next job in a queue.
 
     An ``end`` of None means no upper bound. There are three cases, shown for a ``start`` of ``q/``, a job
@@ -330,10 +354,17 @@ class Claim(CommandStruct, frozen=True, tag=20):
         """The prefix of the receipt keys, which are never claimed themselves."""
         return self.start + RECEIPT_PREFIX
 
+    @property
+    def footprint(self) -> Footprint:
+        # Without a lease, a claim returns no value.
+        key_range = ScannedRange(self.start, self.end, limit=1)
+        return Footprint(
+            key_range=key_range, reads=True, writes=True, returns_values=self.lease != 0, lease=self.lease
+        )
+
     def spans(self) -> Iterator[KeySpan]:
-        yield KeySpan(self.start, self.end, reads=True, writes=True)
-        if self.lease:
-            yield KeySpan(self.start, self.end, writes=True, lease=self.lease)
+        """Also yield the keys of waiters and receipts, which may lie beyond ``end``."""
+        yield from super().spans()
         if self.uses_waiters:
             yield KeySpan(self.waiter_prefix, prefix_end(self.waiter_prefix), reads=True, writes=True)
         if not self.lease:
@@ -370,8 +401,7 @@ class Txn(CommandStruct, frozen=True, tag=9):
 
     def spans(self) -> Iterator[KeySpan]:
         """Yield the spans of the comparisons and of both branches."""
-        yield from (compare.span for compare in self.compares)
-        for operation in (*self.then, *self.otherwise):
+        for operation in (*self.compares, *self.then, *self.otherwise):
             yield from operation.spans()
 
     @property

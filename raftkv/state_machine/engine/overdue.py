@@ -7,27 +7,20 @@ The search follows a range as far as its command may visit it, in either branch 
 on a command that meets many overdue keys, because deleting them all would hold up the log. That command is
 postponed, and comes a little further with each attempt.
 
-NB: What the search finds decides the order of revisions. So it must be the same on every node.
+NB: What the search finds decides the order of revisions. So it must be the same on every node, and in
+every release of a feature level. That is why it doesn't follow ``Footprint``, whose estimates may be refined.
 """
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from itertools import groupby
 from math import inf
+from typing import assert_never
 
-from raftkv.state_machine.commands.base import CommandStruct
-from raftkv.state_machine.commands.commands import (
-    BatchCommand,
-    Command,
-    EtcdEnvelope,
-    ExpireKeys,
-    IdempotentCommand,
-    KeepAlive,
-    RevokeLease,
-    SequencedCommand,
-    UserCommand,
-)
+from raftkv.state_machine.commands import commands, etcd
+from raftkv.state_machine.commands.commands import Command, ExpireKeys, KeepAlive, RevokeLease
 from raftkv.state_machine.commands.cost import KEY_TTL_EXPIRY_COST, MIN_RANGE_DELETE_COST, expiry_budget_steps
-from raftkv.state_machine.commands.etcd import EtcdDelete, EtcdPut, EtcdRange, EtcdTxn
+from raftkv.state_machine.commands.etcd import EtcdDelete, EtcdPut, EtcdRange
+from raftkv.state_machine.commands.nesting import LeafCommand, iter_leaves
 from raftkv.state_machine.commands.operations import (
     CLAIM_SUFFIX,
     Claim,
@@ -40,7 +33,6 @@ from raftkv.state_machine.commands.operations import (
     Increment,
     Put,
     Touch,
-    Txn,
 )
 from raftkv.state_machine.engine.state import MachineState
 from raftkv.state_machine.store.row import unpack_lease_id
@@ -73,7 +65,7 @@ class OverdueKeySearch:
         self._live_row_count = self._overdue_row_count = 0
         try:
             # To take several jobs, a transaction repeats one claim.
-            for count, (operation, repeats) in enumerate(groupby(_iter_operations(command)), 1):
+            for count, (operation, repeats) in enumerate(groupby(iter_leaves(command)), 1):
                 yield from self._search_operation(operation, len(list(repeats)))
                 if count % self._store.rows_per_slice == 0:
                     yield
@@ -81,7 +73,7 @@ class OverdueKeySearch:
             return list(self._lease_ids), False
         return list(self._lease_ids), True
 
-    def _search_operation(self, operation: CommandStruct, repeat_count: int) -> Sliced[None]:
+    def _search_operation(self, operation: LeafCommand, repeat_count: int) -> Sliced[None]:
         match operation:
             case Get() | Touch() | Compare(end=None):
                 self._is_live(operation.key)
@@ -118,6 +110,20 @@ class OverdueKeySearch:
             case ExpireKeys():
                 for lease_id in operation.leases:
                     self._note_if_overdue(lease_id)
+            # These read no current key.
+            case EtcdRange() | commands.Compact() | commands.TrimHistory() | commands.PurgeKeyHistory():
+                pass
+            case (
+                commands.Tick() | commands.CountOutage() | commands.SetWallOffset() | commands.CustomCommand()
+            ):
+                pass
+            case commands.RaiseFeatureLevel() | etcd.EtcdStart() | etcd.EtcdAlarm() | etcd.EtcdLogin():
+                pass
+            # An overdue key TTL's id isn't free yet. Imports and shard moves copy overdue keys too.
+            case commands.GrantLease() | etcd.EtcdGrant() | etcd.EtcdImport() | commands.ShardingCommand():
+                pass
+            case _:
+                assert_never(operation)
 
     def _search_claim(self, claim: Claim, job_count: int) -> Sliced[None]:
         def is_unclaimed_job(key: bytes) -> bool:
@@ -175,19 +181,3 @@ class OverdueKeySearch:
             self._lease_ids[lease_id] = None
             return True
         return False
-
-
-def _iter_operations(command: CommandStruct) -> Iterator[CommandStruct]:
-    """Yield the comparisons and operations inside wrappers, batches and transactions, in order."""
-    match command:
-        case UserCommand() | IdempotentCommand() | SequencedCommand() | EtcdEnvelope():
-            yield from _iter_operations(command.command)
-        case BatchCommand():
-            for inner in command.commands:
-                yield from _iter_operations(inner)
-        case Txn() | EtcdTxn():
-            yield from command.compares
-            for operation in (*command.then, *command.otherwise):
-                yield from _iter_operations(operation)
-        case _:
-            yield command
