@@ -2,13 +2,14 @@
 
 from enum import Enum
 from pathlib import Path
-from typing import Any
+from typing import Annotated, Any
 
 import pytest
-from pydantic import AliasChoices, BaseModel, Field
+from pydantic import AliasChoices, BaseModel, BeforeValidator, Field
 from pydantic_settings import BaseSettings
 
 from raftkv import AsyncClient, Item
+from raftkv.base.setting_types import LITERAL_CONTENT_TYPE
 from raftkv.cli.data.sync_sources.reading import read_sync_source
 from raftkv.settings import LiveSettings, RaftkvSettingsSource
 from tests.support.api.node import RestNode
@@ -125,4 +126,119 @@ async def test_live_settings_name_invalid_variable_without_its_value(
             await settings.view.wait_for((await client.put(f"c/{name}", "hunter2")).revision)
             assert settings.current.debug is False
     assert problem in caplog.text
+    assert "hunter2" not in caplog.text
+
+
+def test_key_without_the_prefix_must_be_spelled_like_its_field(caplog: pytest.LogCaptureFixture) -> None:
+    class Shop(Settings):
+        pass
+
+    values = {
+        "DEBUG": "false",
+        "Db_Name": "hunter2",
+        "tags": '["a"]',
+        "DB/Port": "1",
+        "n_threads": "2",
+        "X": "1",
+    }
+    for _ in range(2):
+        settings = load(Shop, values)
+    assert (settings.debug, settings.db_name) == (True, "shop")
+    assert (settings.tags, settings.db.port, settings.threads) == (["a"], 1, 2)
+    assert caplog.messages == [
+        f"Shop ignores the key 'c/{key}', which lacks its env_prefix 'SHOP_'. If the key is meant for it, "
+        f"rename it to 'c/{key.lower()}'"
+        for key in ("DEBUG", "Db_Name")
+    ]
+    assert load(Shop, {"DEBUG": "true", "debug": "false"}).debug is False
+
+
+def test_case_is_still_ignored_without_a_prefix_and_for_typed_keys(caplog: pytest.LogCaptureFixture) -> None:
+    class Unprefixed(Settings, env_prefix=""):
+        pass
+
+    assert load(Unprefixed, {"DEBUG": "false"}).debug is False
+    typed = {"c/DEBUG": Item("c/DEBUG", b"false", 1, 1, 1, content_type=LITERAL_CONTENT_TYPE)}
+    assert RaftkvSettingsSource(Settings, typed, "c/")() == {"debug": False}
+    assert not caplog.messages
+
+
+def test_variable_of_one_field_does_not_set_another(caplog: pytest.LogCaptureFixture) -> None:
+    class Overlapping(Settings, env_prefix="DB_"):
+        name: str = ""
+
+    settings = load(Overlapping, {"DB_NAME": "a"}).model_dump()
+    assert (settings["name"], settings["db_name"], caplog.messages) == ("a", "shop", [])
+
+
+def test_alias_is_still_an_ordinary_key_for_what_no_variable_could_hold() -> None:
+    class Aliased(Settings):
+        hosts: Annotated[list[str], BeforeValidator(str.split)] = Field([], validation_alias="HOSTS")
+        secret: bytes = Field(b"", validation_alias="SECRET")
+
+    keys = {key: Item(key, value, 1, 1, 1) for key, value in (("c/HOSTS", b"a b"), ("c/SECRET", b"\xff"))}
+    settings = Aliased(**RaftkvSettingsSource(Aliased, keys, "c/")())
+    assert (settings.hosts, settings.secret) == (["a", "b"], b"\xff")
+
+
+def test_variable_sets_no_option_of_the_class() -> None:
+    keys = {key: Item(key, b"a", 1, 1, 1) for key in ("c/SHOP__ENV_FILE", "c/_ENV_FILE", "c/SHOP_OTHER")}
+    assert RaftkvSettingsSource(Settings, keys, "c/")() == {"other": "a"}
+
+
+class Postgres(BaseSettings, env_prefix="PG_"):
+    host: str = "localhost"
+    port: int = 5432
+
+
+class Shop(Settings):
+    postgres: Postgres = Field(default_factory=Postgres)
+
+
+def test_variable_of_nested_class_is_between_ordinary_key_and_variable_of_outer_class() -> None:
+    values = {"postgres/host": "plain", "postgres/port": "1"}
+    for name, host in (("OTHER", "plain"), ("PG_HOST", "own"), ("SHOP_POSTGRES__HOST", "outer")):
+        values[name] = host
+        assert load(Shop, values).model_dump()["postgres"] == {"host": host, "port": 1}
+
+
+def test_environment_overrides_nested_class_only_as_an_earlier_source(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    values = {"PG_HOST": "key", "PG_PORT": "1"}
+    keys = {f"c/{name}": Item(f"c/{name}", value.encode(), 1, 1, 1) for name, value in values.items()}
+
+    class Layered(Shop):
+        @classmethod
+        def settings_customise_sources(cls, settings_cls: Any, env_settings: Any, **_: Any) -> Any:
+            return env_settings, RaftkvSettingsSource(settings_cls, keys, "c/")
+
+    monkeypatch.setenv("PG_HOST", "environment")
+    assert Layered().postgres == Postgres(host="environment", port=1)
+    assert load(Shop, values).model_dump()["postgres"] == {"host": "key", "port": 1}
+
+
+def test_defaults_that_may_have_other_prefixes_get_no_variables() -> None:
+    class Replicated(Shop):
+        replica: Postgres = Postgres(_env_prefix="REPLICA_")
+
+    settings = load(Replicated, {"PG_HOST": "primary"}).model_dump()
+    assert (settings["postgres"]["host"], settings["replica"]["host"]) == ("primary", "localhost")
+
+
+async def test_nested_class_of_plain_model_is_reloaded_and_its_invalid_variable_is_named(
+    loop: MemoryLoop, caplog: pytest.LogCaptureFixture
+) -> None:
+    class Plain(BaseModel):
+        postgres: Postgres = Postgres()
+
+    async with (
+        RestNode(loop) as node,
+        AsyncClient(node.url) as client,
+        LiveSettings(Plain, client, "c/") as live,
+    ):
+        for port in ("1", "hunter2"):
+            await live.view.wait_for((await client.put("c/PG_PORT", port)).revision)
+            assert live.current.postgres.port == 1
+    assert "postgres/port (int_parsing)" in caplog.text
     assert "hunter2" not in caplog.text

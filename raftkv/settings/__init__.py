@@ -15,26 +15,23 @@ three levels, from the outside in, and the first level that accepts them keeps t
 3. One key's value, or a number in a list: ``_decode_setting``. Only this level performs the fallback.
 
 Keys that are named with the class's ``env_prefix`` or ``env_nested_delimiter`` take another way:
-pydantic-settings decodes them, as it would the lines of a .env file. See ``_read_variables``.
+pydantic-settings decodes them, as it would the lines of a .env file. See ``variables.py``.
 """
 
 import json
 import logging
 import os
-from collections import Counter
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager, suppress
 from copy import deepcopy
 from dataclasses import dataclass, is_dataclass, replace
 from decimal import Decimal
+from functools import lru_cache, reduce
 from itertools import chain, repeat
-from types import NoneType, UnionType
 from typing import (
-    Annotated,
     Any,
     Literal,
     Self,
-    Union,
     cast,
     get_args,
     get_origin,
@@ -42,10 +39,9 @@ from typing import (
     overload,
 )
 
-from pydantic import AliasChoices, AliasPath, BaseModel, Json, RootModel, TypeAdapter, ValidationError
+from pydantic import BaseModel, Json, RootModel, TypeAdapter, ValidationError
 from pydantic.fields import FieldInfo
-from pydantic_settings import BaseSettings, EnvSettingsSource, PydanticBaseSettingsSource, SettingsError
-from pydantic_settings.sources.utils import parse_env_vars
+from pydantic_settings import BaseSettings, PydanticBaseSettingsSource, SettingsError
 
 from raftkv.base.setting_types import LITERAL_CONTENT_TYPE, StoredSetting, parse_boolean
 from raftkv.client.async_client import AsyncClient
@@ -55,6 +51,9 @@ from raftkv.client.recipes.view import AsyncView
 from raftkv.client.results import Item
 from raftkv.client.sync.client import Client
 from raftkv.client.sync.view import View
+from raftkv.settings.fields import iter_alias_paths, iter_union_members, list_input_names, merge_dicts
+from raftkv.settings.nested_classes import NestedVariables
+from raftkv.settings.variables import AmbiguousKeysError, Variables, may_be_from_env_file
 
 __all__ = ["LiveSettings", "RaftkvSettingsSource"]
 
@@ -196,7 +195,7 @@ class LiveSettings[M: BaseModel, V: View | AsyncView = View]:
         source = RaftkvSettingsSource(cast("type[BaseSettings]", self._model), items, self._prefix)
         try:
             self._last_valid_settings = self._create_model(source, items)
-        except (_AmbiguousKeysError, SettingsError) as error:
+        except (AmbiguousKeysError, SettingsError) as error:
             self._invalid_settings_text = f"the keys ({error})"
         except ValidationError as error:
             self._invalid_settings_text = _format_redacted_errors(
@@ -228,7 +227,9 @@ class RaftkvSettingsSource(PydanticBaseSettingsSource):
     have ``extra="forbid"``. A nested model always receives its unknown names, and may reject them.
 
     Keys can also be named like the variables of a .env file, with the class's ``env_prefix`` and
-    ``env_nested_delimiter``, as in ``config/SHOP_DB__PORT``. Such a key wins over ``config/db/port``.
+    ``env_nested_delimiter``, as in ``config/SHOP_DB__PORT``. Such a key wins over ``config/db/port``. With an
+    ``env_prefix``, an untyped top-level key without it must be spelled exactly like its field. A nested
+    settings class also reads the keys with its own ``env_prefix``.
 
     A value from ``raftkv sync`` keeps the type that it had in the file. If its field only accepts it as text,
     the field gets the original text. Detecting this may run validators more than once.
@@ -294,82 +295,66 @@ class _ModelInputBuilder:
 
     def build(self, items: Mapping[str, Item]) -> dict[str, Any]:
         settings = dict(sorted(_extract_stored_settings(items, self.prefix).items()))
-        tree: dict[str, Any] = {}
-        for name, setting in settings.items():
-            # Only a top-level, untyped key can be from a .env file, to which these two options apply.
-            if "/" not in name and setting.content_type is None:
-                if not setting.value and self.source.config.get("env_ignore_empty"):
-                    continue
-                if os.fsdecode(setting.value) == self.source.config.get("env_parse_none_str"):
-                    tree[name] = _to_literal("null")
-                    continue
-            _insert_into_tree(tree, name.split("/"), setting)
-        model = self.source.settings_cls
+        model, config = self.source.settings_cls, self.source.config
+        variables = Variables(model, settings, self.prefix)
+        tree = self._build_tree(settings, variables)
         values, matched_names = self._convert_model_fields(model, tree, self.source.current_state)
-        for name, field in model.model_fields.items():
-            variables = self._find_variables(settings, name, field)
-            if variables and (field_input := self._read_variables(variables, name, field)):
-                matched_names.update(variables)
-                values = _merge_dicts(values, field_input)
+        variable_values, extras = variables.read()
+        values = self._add_variables(values, variable_values, settings)
+        if config.get("extra") == "forbid":
+            return values
 
         # Also pass the names that match no field. The model may keep them as extras, or read them in a
         # validator.
-        if self.source.config.get("extra") != "forbid":
-            for name, node in tree.items():
-                # Keys must not be able to set the options of ``BaseSettings``, such as ``_env_file``.
-                is_reserved = name.startswith("_") and issubclass(model, BaseSettings)
-                if name not in matched_names and not is_reserved:
-                    with suppress(_AmbiguousKeysError):
-                        values[name] = self._convert_tree_node(
-                            Any, node, overrides=None, name=name, field=FieldInfo()
-                        )
-        return values
-
-    def _find_variables(
-        self, settings: Mapping[str, StoredSetting], name: str, field: FieldInfo
-    ) -> dict[str, StoredSetting]:
-        """Return the keys that are variables of a top-level field, unless all of them are ordinary keys."""
-        config: Mapping[str, Any] = self.source.config
-        # With the delimiter "_", the key of ``tags_url`` must not become an entry of the list ``tags``.
-        delimiter = _has_named_parts(field.annotation) and config.get("env_nested_delimiter")
-        fold: Callable[[str], str] = str if config.get("case_sensitive") else str.lower
-        variables: dict[str, StoredSetting] = {}
-        uses_prefix_or_delimiter = False
-        for path in _iter_alias_paths(self.source.settings_cls, name, field):
-            is_alias = path != [name] or field.validation_alias == name
-            targets = ("all", "alias" if is_alias else "variable")
-            prefix = (
-                config.get("env_prefix", "") if config.get("env_prefix_target", "variable") in targets else ""
+        for name, node in tree.items():
+            # Keys must not be able to set the options of ``BaseSettings``, such as ``_env_file``.
+            is_reserved = name.startswith("_") and issubclass(model, BaseSettings)
+            is_renamed = (
+                config.get("env_prefix")
+                and name in settings
+                and may_be_from_env_file(name, settings[name])
+                and extras.get(name) != settings[name].value.decode()
             )
-            variable = fold(prefix + path[0])
-            for key, setting in settings.items():
-                is_nested = bool(delimiter and fold(key).startswith(variable + delimiter))
-                if is_nested or fold(key) == variable:
-                    variables[key] = setting
-                    uses_prefix_or_delimiter |= is_nested or bool(prefix)
-        if not uses_prefix_or_delimiter:
-            return {}
-        for spelling, count in Counter(map(fold, variables)).items():
-            if count > 1:
-                self._find_child_name(variables, spelling, ignore_case=True)  # raises
-        return variables
+            if not (name in matched_names or name in variables.keys or is_reserved or is_renamed):
+                with suppress(AmbiguousKeysError):
+                    extras[name] = self._convert_tree_node(
+                        Any, node, overrides=None, name=name, field=FieldInfo()
+                    )
+        return extras | values
 
-    def _read_variables(
-        self, variables: Mapping[str, StoredSetting], name: str, field: FieldInfo
+    def _build_tree(self, settings: Mapping[str, StoredSetting], variables: Variables) -> dict[str, Any]:
+        foreign_keys = variables.find_foreign_keys()
+        tree: dict[str, Any] = {}
+        for name, setting in settings.items():
+            # Only a top-level, untyped key can be from a .env file, to which these two options apply.
+            is_variable = "/" not in name and setting.content_type is None
+            if is_variable and not setting.value and self.source.config.get("env_ignore_empty"):
+                continue
+            if name in foreign_keys:
+                if not variables.sets_a_field(name):
+                    _warn_once_about_foreign_key(
+                        self.source.settings_cls, self.prefix, name, foreign_keys[name]
+                    )
+            elif is_variable and os.fsdecode(setting.value) == self.source.config.get("env_parse_none_str"):
+                tree[name] = _to_literal("null")
+            else:
+                _insert_into_tree(tree, name.split("/"), setting)
+        return tree
+
+    def _add_variables(
+        self, values: dict[str, Any], variable_values: dict[str, Any], settings: Mapping[str, StoredSetting]
     ) -> dict[str, Any]:
-        """Return the model's input for a field, which pydantic-settings reads from ``variables`` alone."""
+        """Return ``values``, overridden by the nested classes' variables, and then by the outer ones."""
         model, overrides = self.source.settings_cls, self.source.current_state
-        reader = EnvSettingsSource(model)
-        reader.env_vars = parse_env_vars(
-            {key: os.fsdecode(setting.value) for key, setting in variables.items()},
-            bool(reader.case_sensitive),
-            bool(reader.env_ignore_empty),
-            reader.env_parse_none_str,
+        outer = self._convert_model_fields(model, variable_values, overrides)[0]
+        nested_variables = NestedVariables(
+            settings,
+            self.prefix,
+            self.source.settings_sources_data,
+            lambda cls, data: self._convert_model_fields(cls, data, {})[0],
         )
-        # With the delimiter "_", DB_HOST is a variable of ``db``, but the ordinary key of ``db_host``.
-        own_names = {path[0] for path in _iter_alias_paths(model, name, field)}
-        values = {alias: value for alias, value in reader().items() if alias in own_names}
-        return self._convert_model_fields(model, values, overrides)[0]
+        nested = nested_variables.read(model, reduce(merge_dicts, (values, outer, overrides)))
+        return reduce(merge_dicts, (values, self._convert_model_fields(model, nested, overrides)[0], outer))
 
     def _convert_model_fields(
         self, model: type[BaseModel], children: Mapping[str, Any], overrides: Mapping[str, Any]
@@ -383,7 +368,7 @@ class _ModelInputBuilder:
         values: dict[str, Any] = {}
         matched_names: set[str] = set()
         for name, field in model.model_fields.items():
-            alias_paths = list(_iter_alias_paths(model, name, field))
+            alias_paths = list(iter_alias_paths(model, name))
             matches = []
             for path in alias_paths:
                 child_name = self._find_child_name(children, path[0], ignore_case=not match_case)
@@ -422,15 +407,12 @@ class _ModelInputBuilder:
                 )
 
     def _find_child_name(self, children: Collection[str], alias: str, *, ignore_case: bool) -> str | None:
-        """Return the name that matches ``alias``, if any. Raises ``_AmbiguousKeysError`` if several do."""
+        """Return the name that matches ``alias``, if any. Raises ``AmbiguousKeysError`` if several do."""
         if not ignore_case:
             return alias if alias in children else None
         spellings = [name for name in children if name.lower() == alias.lower()]
         if len(spellings) > 1:
-            names = " and ".join(map(repr, spellings))
-            raise _AmbiguousKeysError(
-                f"{names} under {self.prefix!r} are the same setting: keep only one of them"
-            )
+            raise AmbiguousKeysError.for_spellings(spellings, self.prefix)
         return spellings[0] if spellings else None
 
     def _convert_tree_node(
@@ -442,7 +424,7 @@ class _ModelInputBuilder:
         value.
         """
         if isinstance(node, _ValueAndSubkeysConflict):
-            raise _AmbiguousKeysError(
+            raise AmbiguousKeysError(
                 f"the setting {name!r} under {self.prefix!r} has both a value and keys below it"
             )
         if isinstance(node, StoredSetting):
@@ -466,7 +448,7 @@ class _ModelInputBuilder:
         It is validated as a whole, because a nested model's validators may accept a value that the
         field's type alone would reject.
         """
-        allowed_types = list(_iter_union_members(annotation))
+        allowed_types = list(iter_union_members(annotation))
         is_single_type = len(allowed_types) == 1
         expected_type = allowed_types[0] if is_single_type else Any
         builder_without_fallback = replace(self, untyped_fallback=False)
@@ -478,7 +460,7 @@ class _ModelInputBuilder:
         for allowed_type in allowed_types:
             try:
                 with_fallback = self._convert_children(allowed_type, children, overrides, field)
-            except _AmbiguousKeysError:
+            except AmbiguousKeysError:
                 continue
             if with_fallback == as_stored:
                 continue
@@ -500,7 +482,7 @@ class _ModelInputBuilder:
         # Parse a ``Decimal`` from the original text, because going through a float would lose digits.
         if (
             isinstance(typed, float)
-            and list(_iter_union_members(annotation)) == [Decimal]
+            and list(iter_union_members(annotation)) == [Decimal]
             and not _is_json_field(field)
         ):
             return Decimal(setting.value.decode())
@@ -527,7 +509,7 @@ class _ModelInputBuilder:
         boolean = parse_boolean(value)
         if boolean is not None and _needs_parsed_boolean(annotation, boolean) and not _is_json_field(field):
             return boolean
-        origins = (get_origin(member) or member for member in _iter_union_members(annotation))
+        origins = (get_origin(member) or member for member in iter_union_members(annotation))
         classes = [origin for origin in origins if isinstance(origin, type)]
         if bytes in classes and str not in classes:
             return value
@@ -585,14 +567,10 @@ class _ModelInputBuilder:
         return {name: convert_child(name, type_hints.get(name, Any)) for name in children}
 
 
-class _AmbiguousKeysError(ValueError):
-    """Several keys set the same field. The message contains no setting values."""
-
-
 class _ValueAndSubkeysConflict:
     """Tree node for a name with both a value and keys below it.
 
-    Converting it raises ``_AmbiguousKeysError``, even if the name is unknown to a nested model. Only at or
+    Converting it raises ``AmbiguousKeysError``, even if the name is unknown to a nested model. Only at or
     below a top-level name that matches no field is it harmless: that whole name is skipped.
     """
 
@@ -610,23 +588,19 @@ def _extract_stored_settings(items: Mapping[str, Item], prefix: str) -> dict[str
     }
 
 
-def _to_literal(text: str) -> StoredSetting:
-    return StoredSetting(text.encode(), LITERAL_CONTENT_TYPE)
-
-
-def _has_named_parts(annotation: Any) -> bool:
-    classes = (get_origin(member) or member for member in _iter_union_members(annotation))
-    return any(
-        isinstance(cls, type) and (issubclass(cls, BaseModel | Mapping) or is_dataclass(cls))
-        for cls in classes
+@lru_cache(maxsize=1024)
+def _warn_once_about_foreign_key(model: type[BaseSettings], prefix: str, key: str, spelling: str) -> None:
+    _logger.warning(
+        "%s ignores the key %r, which lacks its env_prefix %r. If the key is meant for it, rename it to %r",
+        model.__name__,
+        prefix + key,
+        model.model_config["env_prefix"],
+        prefix + spelling,
     )
 
 
-def _merge_dicts(base: Any, update: Any) -> Any:
-    """Return ``update``. Where both are dicts, at any depth, it also gets the other entries of ``base``."""
-    if not (isinstance(base, dict) and isinstance(update, dict)):
-        return update
-    return base | {name: _merge_dicts(base.get(name), value) for name, value in update.items()}
+def _to_literal(text: str) -> StoredSetting:
+    return StoredSetting(text.encode(), LITERAL_CONTENT_TYPE)
 
 
 def _iter_item_types(cls: type, arguments: tuple[Any, ...]) -> Iterator[Any]:
@@ -665,6 +639,8 @@ def _format_redacted_errors(error: ValidationError, keys: Collection[str], delim
     Its error locations can quote names from inside a JSON value, so unrecognized parts are masked with ``*``.
     """
     key_segments = {name.lower() for key in keys for name in (*key.split("/"), *key.split(delimiter))}
+    # What follows an ``env_prefix``.
+    key_segments |= {name[i + 1 :] for name in key_segments for i, char in enumerate(name) if char == "_"}
     problems = []
     for details in error.errors():
         path = [str(part) for part in details["loc"]]
@@ -691,25 +667,8 @@ def _insert_into_tree(tree: dict[str, Any], path: list[str], value: StoredSettin
         tree[name] = _ValueAndSubkeysConflict()
 
 
-def _iter_alias_paths(model: type[BaseModel], name: str, field: FieldInfo) -> Iterator[list[Any]]:
-    """Yield the paths at which pydantic looks for a field, in lookup order."""
-    config = model.model_config
-    alias = field.validation_alias
-    has_alias = alias is not None and config.get("validate_by_alias", True)
-    if has_alias:
-        choices = alias.choices if isinstance(alias, AliasChoices) else [alias]
-        for choice in choices:
-            yield choice.path if isinstance(choice, AliasPath) else [choice]
-    if not has_alias or config.get("validate_by_name") or config.get("populate_by_name"):
-        yield [name]
-
-
 def _has_names_differing_only_in_case(model: type[BaseModel]) -> bool:
-    accepted_names = {
-        path[0]
-        for name, field in model.model_fields.items()
-        for path in _iter_alias_paths(model, name, field)
-    }
+    accepted_names = {alias for name in model.model_fields for alias in list_input_names(model, name)}
     lowercase_names = set(map(str.lower, accepted_names))
     return len(lowercase_names) < len(accepted_names)
 
@@ -726,23 +685,9 @@ def _choose_alias_preserving_priority(alias_paths: list[list[Any]], overrides: M
     return next((alias for alias in aliases if alias in overrides), aliases[0])
 
 
-def _iter_union_members(annotation: Any) -> Iterator[Any]:
-    """Yield the types that an annotation allows, other than None."""
-    if get_origin(annotation) is Annotated:
-        yield from _iter_union_members(get_args(annotation)[0])
-    elif get_origin(annotation) in (Union, UnionType):
-        for member in get_args(annotation):
-            yield from _iter_union_members(member)
-    elif hasattr(annotation, "__value__"):
-        # A type alias created by a ``type`` statement.
-        yield from _iter_union_members(annotation.__value__)
-    elif annotation is not NoneType:
-        yield annotation
-
-
 def _needs_parsed_boolean(annotation: Any, boolean: bool) -> bool:
     """Return whether the annotation allows ``boolean``, but pydantic may not convert its text to it."""
-    members = list(_iter_union_members(annotation))
+    members = list(iter_union_members(annotation))
     has_boolean_member = any(
         member in (Any, object, bool)
         or (get_origin(member) is Literal and any(choice is boolean for choice in get_args(member)))
