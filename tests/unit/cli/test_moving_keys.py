@@ -13,7 +13,7 @@ import pytest
 from raftkv import Client
 from raftkv.cli.admin import export_file
 from raftkv.cli.backup import export
-from raftkv.cli.coordination import environment
+from raftkv.cli.coordination.variables import build_variables
 from raftkv.cli.output import CliError
 from raftkv.cli.text_input import MAX_REQUEST_BYTES
 from raftkv.config import MAX_KEY_BYTES
@@ -209,10 +209,7 @@ def test_consuls_folders_are_no_settings_unless_they_have_value(shell: CliShell)
     assert len(shell.run("export --prefix shop/").stdout.splitlines()) == 4
     with shell.client() as client:
         items = {item.key: item for item in client.scan("shop/")}
-        assert environment._keys_to_env_vars(items, "shop/") == {
-            "DB_HOST": {"DB_HOST": b"a"},
-            "EMPTY": {"EMPTY": b"", "empty": b""},
-        }
+        assert build_variables([("shop/", items)], ["work"], ()) == {"DB_HOST": "a", "EMPTY": "", "empty": ""}
         client.put("shop/db/", "data")
     assert "can't read the name db/" in shell.run("export --prefix shop/ --format yaml", code=1).stderr
 
