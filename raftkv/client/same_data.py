@@ -11,7 +11,7 @@ have the same data if they are equal, or if:
 
 import json
 from collections import deque
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from datetime import UTC, date, datetime, time, timedelta
@@ -38,6 +38,13 @@ _SCALAR_TYPES = frozenset({str, int, float, bool, type(None)})
 _JSON_TYPES = _SCALAR_TYPES | {dict, list}
 # What equals a value of one of these types has the same data.
 _LEAF_TYPES = _SCALAR_TYPES | {bytes, date, datetime, timedelta, Decimal, UUID}
+# The usual text for a value, which has all of its data. Checking for it saves reading it.
+_SPELLINGS: dict[type, Callable[[Any], str]] = {
+    UUID: str,
+    Decimal: str,
+    date: str,
+    datetime: lambda at: at.isoformat().replace("+00:00", "Z"),
+}
 _COLLECTIONS = (list, tuple, deque, set, frozenset)
 # From this length on, it is faster to compare a collection's parts in bulk.
 _MIN_BULK_PARTS = 8
@@ -150,7 +157,7 @@ def _compare(written: Any, read: Any, field: _Field) -> None:
                 except Difference as difference:
                     difference.path = (*inner_field.path, *difference.path)
                     raise
-    elif written is read:
+    elif written is read or (field.is_untyped and kind in _SPELLINGS and _SPELLINGS[kind](written) == read):
         return
     elif isinstance(written, _COLLECTIONS) and isinstance(read, _COLLECTIONS) and len(written) == len(read):
         if isinstance(read, (set, frozenset)):
