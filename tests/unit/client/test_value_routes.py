@@ -1,10 +1,11 @@
 """Tests that every call that takes a value refuses a model that isn't read back, and writes nothing."""
 
+import asyncio
 import inspect
 import re
 from annotationlib import Format
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import AbstractAsyncContextManager
+from contextlib import AbstractAsyncContextManager, suppress
 from typing import Any
 
 import pytest
@@ -40,9 +41,11 @@ def transact(write: Callable[[AsyncTransaction, Any], object]) -> Route:
 
 async def run_as_leader(client: AsyncClient, _: int, value: Any) -> None:
     async def lead(_: object) -> None:
-        pass
+        running.cancel()
 
-    await client.run_as_leader("e", lead, value=value)
+    running = asyncio.create_task(client.run_as_leader("e", lead, value=value))
+    with suppress(asyncio.CancelledError):
+        await running
 
 
 async def proclaim(client: AsyncClient, _: int, value: Any) -> None:
@@ -56,7 +59,7 @@ ROUTES: dict[str, Route] = {
     "Client.update": lambda client, _, value: client.update("k", lambda _: value),
     "Client.lock": lambda client, _, value: hold(client.lock("l", value=value)),
     "Client.semaphore": lambda client, _, value: hold(client.semaphore("l", 2, value=value)),
-    "Client.read_write_lock": lambda client, _, value: hold(client.read_write_lock("l", value=value).write),
+    "Client.read_write_lock": lambda client, _, value: hold(client.read_write_lock("l", value=value).write()),
     "Client.campaign": lambda client, _, value: hold(client.campaign("e", value)),
     "Client.partitions": lambda client, _, value: hold(client.partitions("p", 1, value=value)),
     "Client.run_as_leader": run_as_leader,
