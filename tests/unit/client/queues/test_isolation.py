@@ -179,16 +179,19 @@ async def test_only_queue_is_not_prefetched_from_while_it_is_avoided(
 async def test_isolation_ends_with_a_long_suspect_although_its_queue_has_more_jobs(
     client: AsyncClient,
 ) -> None:
-    queue = client.queue("q")
-    await put_suspect(queue, "second", delay_s=EXCLUSIVE_S + 1)
-    await put_suspect(queue, "first")
+    acme, bolt = client.queue("acme"), client.queue("bolt")
+    await put_suspect(acme, "first")
+    await put_suspect(bolt, "second", delay_s=EXCLUSIVE_S + 4)
+    await acme.put("", id="next")
     jobs = Jobs()
-    task = asyncio.create_task(queue.work(jobs.run, max_jobs=2))
-    await asyncio.sleep(EXCLUSIVE_S + 2)
+    workers = asyncio.gather(acme.work(jobs.run, max_jobs=2), bolt.work(jobs.run, max_jobs=1))
+    await asyncio.sleep(EXCLUSIVE_S + 1)
     await jobs.finish("first")
-    assert (set(jobs.running), queue._source.worker_lock.allows_new_holders) == ({"second"}, False)
+    # The second suspect is kept for its turn. It would be released if the first still held the lock.
+    assert (await jobs.get_running_after(4), (await bolt.job("second")).state) == ({"next"}, "running")
+    await jobs.finish("next")
     await jobs.finish("second")
-    await task
+    await workers
 
 
 @pytest.mark.parametrize(("max_attempts", "state"), [(3, "waiting"), (4, "running")])
