@@ -32,7 +32,6 @@ class MissedTime:
         self._node = context.replica.node
         self._get_suspended_s = get_suspended_s
         self._min_outage_ms = OUTAGE_MARGIN_MS + self._node.timing.heartbeat_ms
-        # The event loop's time, plus the time for which the host was suspended.
         self.real_time_ms = 0.0
         self._cluster_time_ms = 0
         # A node that has just started knows no bound.
@@ -49,9 +48,13 @@ class MissedTime:
         overdue_ms = self._cluster_time_ms - max(state.time_ms, state.leases.next_key_ttl_expiry_at_ms)
         return self.missed_ms + max(0.0, overdue_ms) <= self._min_outage_ms
 
+    def to_real_time_ms(self, loop_time_ms: float) -> float:
+        """Add the time for which the host was suspended to the event loop's current time."""
+        return loop_time_ms + self._get_suspended_s() * 1000
+
     def update(self, loop_time_ms: float) -> None:
         """Add the real time since the last call, and subtract the cluster time."""
-        real_time_ms = loop_time_ms + self._get_suspended_s() * 1000
+        real_time_ms = self.to_real_time_ms(loop_time_ms)
         cluster_time_ms = self._node.cluster_time_ms or self._node.latest_cluster_time_ms
         change_ms = (real_time_ms - self.real_time_ms) - (cluster_time_ms - self._cluster_time_ms)
         self.missed_ms = max(0.0, self.missed_ms + change_ms)

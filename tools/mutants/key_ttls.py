@@ -1,5 +1,7 @@
 """Mutants of the rules that end a key's TTL on time, for ``table.py``."""
 
+from collections.abc import Callable
+
 from raftkv.consensus.node import ConsensusNode
 from raftkv.database.database import NodeDatabase
 from raftkv.server.missed_time import MissedTime
@@ -17,10 +19,13 @@ def _simulate_ttls(seed: int) -> SimulationReport:
     return run_and_report(TtlSimulation(seed))
 
 
-def _wake_five_nodes(seed: int) -> SimulationReport:
-    """Only in a cluster of five can a leader and a follower be awake without being a majority."""
-    return run_and_report(TtlSimulation(seed, fault_kind="wake_one_by_one", node_count=5))
+def _simulate_faults(node_count: int, *kinds: str) -> Callable[[int], SimulationReport]:
+    """Return a scenario with only the faults that a mutant needs, which random runs seldom combine."""
+    return lambda seed: run_and_report(TtlSimulation(seed, fault_kinds=kinds, node_count=node_count))
 
+
+# Only in a cluster of five can a leader and a follower be awake without being a majority.
+_wake_five_nodes = _simulate_faults(5, *["wake_one_by_one"] * 2)
 
 _count_outage_if_over = _Leadership._count_outage_if_over
 
@@ -49,7 +54,9 @@ _PATCHES: dict[str, Patch] = {
     "TTLs: offset not recorded during a stall": edit(
         OffsetRecorder, "check", "last_offset_ms = self._appended_offset_ms", "return"
     ),
-    "TTLs: a suspended host isn't noticed": edit(MissedTime, "update", "self._get_suspended_s()", "0"),
+    "TTLs: a suspended host isn't noticed": edit(
+        MissedTime, "to_real_time_ms", "self._get_suspended_s()", "0"
+    ),
     "TTLs: commands find overdue keys": edit(
         KvMachine, "apply_in_slices", "if self.may_have_overdue_keys:", "if False:"
     ),
@@ -65,9 +72,6 @@ _PATCHES: dict[str, Patch] = {
         "spare_key_ttls=do_key_ttls_run",
         "spare_key_ttls=False",
     ),
-}
-
-_WAKING_PATCHES: dict[str, Patch] = {
     "TTLs: in touch at the first heartbeat": edit(MissedTime, "run", _BARRIER, "pass"),
     "TTLs: in touch after 2 s of heartbeats": edit(
         MissedTime,
@@ -82,7 +86,20 @@ _WAKING_PATCHES: dict[str, Patch] = {
     ),
 }
 
-ALL = (
-    *(Mutant(name, (patch,), scenario=_simulate_ttls) for name, patch in _PATCHES.items()),
-    *(Mutant(name, (patch,), scenario=_wake_five_nodes) for name, patch in _WAKING_PATCHES.items()),
+_SCENARIOS = {
+    "TTLs: outage counted without a margin": _simulate_faults(1, *["stall_disks", "stop_all"] * 2),
+    "TTLs: a minority's clock trusted": _simulate_faults(3, *["wrong_clocks"] * 2),
+    "TTLs: an old clock report trusted": _simulate_faults(3, "paused_clocks"),
+    "TTLs: offset not recorded after a jump": _simulate_faults(1, *["jump_all_clocks", "stop_all"] * 2),
+    "TTLs: offset not recorded during a stall": _simulate_faults(1, *["stall_disks"] * 3),
+    "TTLs: a suspended host isn't noticed": _simulate_faults(1, *["suspend_hosts"] * 2),
+    "TTLs: outage during a shard's copy ignored": _simulate_faults(1, *["move_shard"] * 3),
+    "TTLs: a restored group pauses them": _simulate_faults(1, *["move_shard", "restore"] * 2),
+    "TTLs: in touch at the first heartbeat": _wake_five_nodes,
+    "TTLs: in touch after 2 s of heartbeats": _wake_five_nodes,
+    "TTLs: hold ends without a majority": _simulate_faults(3, *["wake_one_by_one"] * 2),
+}
+
+ALL = tuple(
+    Mutant(name, (patch,), scenario=_SCENARIOS.get(name, _simulate_ttls)) for name, patch in _PATCHES.items()
 )

@@ -1,6 +1,7 @@
 """Runs one seed of the simulation in which keys with TTLs live through outages, restores and wrong clocks."""
 
 import asyncio
+from collections.abc import Sequence
 from random import Random
 
 from raftkv.consensus.types import RaftTiming
@@ -73,12 +74,12 @@ class TtlSimulation:
         only: frozenset[int] | None = None,
         consensus: str = "raft",
         *,
-        fault_kind: str | None = None,
+        fault_kinds: Sequence[str] = (),
         node_count: int | None = None,
     ) -> None:
         """Build the store. If ``only`` is given, only the faults with these numbers are injected.
 
-        ``fault_kind`` and ``node_count`` replace what the seed would draw.
+        ``fault_kinds``, in their order, and ``node_count`` replace what the seed would draw.
         """
         self.seed = seed
         self._only = only
@@ -89,7 +90,7 @@ class TtlSimulation:
         self._faults = TtlFaults(registry, self.clients)
 
         random = Random(f"TTLs of {seed}")
-        is_sharded = random.random() < 0.3 and fault_kind in (None, "move_shard")
+        is_sharded = "move_shard" in fault_kinds if fault_kinds else random.random() < 0.3
         registry.node_count = node_count or random.choice((1, 1, 3) if is_sharded else (1, 3, 3, 5, 5))
         registry.timing = RaftTiming(_HEARTBEAT_MS, *random.choice(_ELECTION_TIMEOUTS_MS), lease_ms=_LEASE_MS)
         for name in [HOME_GROUP_NAME, _SECOND_GROUP] if is_sharded else [HOME_GROUP_NAME]:
@@ -100,8 +101,8 @@ class TtlSimulation:
             weights["move_shard"] = sum(weights.values())
         # (seconds of calm before it, kind, seed)
         self._schedule = [
-            (random.uniform(*_CALM_RANGE_S), fault_kind or kind, random.getrandbits(32))
-            for kind in random.choices(TTL_FAULTS, list(weights.values()), k=_FAULT_COUNT)
+            (random.uniform(*_CALM_RANGE_S), kind, random.getrandbits(32))
+            for kind in fault_kinds or random.choices(TTL_FAULTS, list(weights.values()), k=_FAULT_COUNT)
         ]
 
     def _on_state_machine_change(self) -> None:
