@@ -188,22 +188,6 @@ async def test_key_ttl_counts_an_outage_if_a_follower_has_heard_only_a_leader_wi
         assert 0 <= await measure_lateness_s(cluster, survivors, due_s) < MAX_LATE_S
 
 
-async def test_first_read_finds_no_key_that_was_due_while_cluster_time_ran_without_a_majority(
-    tmp_path: Path,
-) -> None:
-    """A pause that is shorter than the election timeout doesn't stop cluster time."""
-    timeouts = ["--election-timeout-min", "30s", "--election-timeout-max", "40s", "--disk-timeout", "60s"]
-    async with launch_cluster(tmp_path, 1, options=timeouts) as cluster:
-        [node] = cluster.nodes
-        due_s = await put_keys(cluster, await cluster.leader())
-        send(signal.SIGSTOP, node)
-        asking = asyncio.create_task(ask_for_code(cluster, [node]))
-        await asyncio.sleep(9)
-        send(signal.SIGCONT, node)
-        await asking
-        assert 0 <= await measure_lateness_s(cluster, [node], due_s) < MAX_LATE_S
-
-
 @pytest.mark.parametrize("is_suspended", [False, True])
 async def test_key_ttl_counts_a_suspended_host_but_no_jump_of_the_clocks(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, clock_errors_s: dict[str, float], is_suspended: bool

@@ -1,11 +1,13 @@
 """Tests for what ends a leader's hold after an outage, and for what puts it in touch."""
 
+from math import inf
 from types import SimpleNamespace
 from typing import cast
 
 import pytest
 
 from raftkv.consensus.messages import AppendEntriesReply, HeartbeatReply
+from raftkv.consensus.types import RaftTiming
 from raftkv.server.environment import NodeContext
 from raftkv.server.missed_time import MissedTime
 from raftkv.server.outages import OutageCounter
@@ -79,3 +81,19 @@ def test_former_leader_is_in_touch_only_if_its_count_was_committed(is_committed:
     leader.node.step_down()
     leader.cluster.settle()
     assert leader.missed_time.is_in_touch == is_committed
+
+
+@pytest.mark.parametrize(("key_due_at_ms", "is_in_touch"), [(inf, True), (8_000, True), (5_000, False)])
+def test_cluster_time_keeps_a_node_in_touch_only_if_due_keys_have_ended(
+    key_due_at_ms: float, is_in_touch: bool
+) -> None:
+    """With long election timeouts, a leader without a majority keeps cluster time running."""
+    node = SimpleNamespace(timing=RaftTiming(), cluster_time_ms=None, latest_cluster_time_ms=0)
+    machine = SimpleNamespace(time_ms=0, leases=SimpleNamespace(next_key_ttl_expiry_at_ms=key_due_at_ms))
+    context = cast(NodeContext, SimpleNamespace(replica=SimpleNamespace(node=node), machine=machine))
+    missed_time = MissedTime(context, lambda: 0.0)
+    missed_time.update(0)
+    missed_time.record_evidence(at_ms=0)
+    node.latest_cluster_time_ms = 9_000
+    missed_time.update(9_000)
+    assert missed_time.is_in_touch == is_in_touch
