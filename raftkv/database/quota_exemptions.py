@@ -8,40 +8,15 @@ docs/reference/limits.md#storage-quota.
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager
 from enum import IntEnum
-from typing import NamedTuple, assert_never
+from typing import NamedTuple
 
 from raftkv.base.text import format_size
 from raftkv.database.types import Quota
 from raftkv.errors import QuotaExceeded
 from raftkv.protocol.quota import KEY_OVERHEAD_BYTES, LEASE_ID_BYTES, LEASE_OVERHEAD_BYTES, count_row_bytes
-from raftkv.state_machine.commands.commands import (
-    BatchCommand,
-    Compact,
-    CustomCommand,
-    EtcdEnvelope,
-    GrantLease,
-    KeepAlive,
-    PurgeKeyHistory,
-    RequestCommand,
-    RevokeLease,
-    Tick,
-)
-from raftkv.state_machine.commands.etcd import EtcdGrant
-from raftkv.state_machine.commands.operations import (
-    CLAIM_SUFFIX,
-    MAX_RECEIPT_BYTES,
-    BoundedIncrement,
-    Claim,
-    Delete,
-    DeleteRange,
-    Get,
-    GetRange,
-    Increment,
-    Put,
-    PutKeepingTtl,
-    Touch,
-    Txn,
-)
+from raftkv.state_machine.commands.commands import BatchCommand, RequestCommand
+from raftkv.state_machine.commands.nesting import LeafCommand, count_added_bytes, iter_leaves
+from raftkv.state_machine.commands.operations import CLAIM_SUFFIX, MAX_RECEIPT_BYTES, Claim, Delete, Put, Txn
 from raftkv.state_machine.engine.etcd.state import ACCOUNTS_CHANGED_MARKER
 from raftkv.state_machine.engine.state import MachineState
 from raftkv.state_machine.store.fair_share import NO_USER
@@ -50,7 +25,6 @@ from raftkv.state_machine.store.row import unpack_lease_id
 
 # Exemption limits are computed as if the quota were at least this large.
 _MIN_QUOTA_BYTES = 16 << 20
-_LONGEST_INCREMENT_VALUE = b"%d" % -(1 << 63)
 
 
 class QuotaExemptionKind(IntEnum):
@@ -248,16 +222,15 @@ class QuotaExemptionPolicy:
 
     def _estimate_growth_bytes(self, command: RequestCommand, freed_keys: Collection[bytes] = ()) -> int:
         """Estimate how much ``command`` grows the store at most, if it deletes or replaces ``freed_keys``."""
-        parts = list(command.walk())
-        ttl_keys = {
-            part.key for part in parts if isinstance(part, Put | BoundedIncrement | Touch) and part.ttl_ms
-        }
+        operations = list(iter_leaves(command))
+        footprints = [operation.footprint for operation in operations]
+        ttl_keys = {footprint.key for footprint in footprints if footprint.sets_ttl}
         key_overhead = self._overhead_charged_to_quota(KEY_OVERHEAD_BYTES)
         freed_bytes = sum(size + key_overhead for size in map(self._existing_row_bytes, freed_keys) if size)
 
         # A key's TTL is freed or reused, unless the key keeps it, or the command attaches a key to its lease.
-        kept_keys = {part.key for part in parts if isinstance(part, PutKeepingTtl)}
-        attached_leases = {part.lease for part in parts if isinstance(part, Put | Claim)}
+        kept_keys = {footprint.key for footprint in footprints if footprint.keeps_lease}
+        attached_leases = {footprint.lease for footprint in footprints}
         ending_keys = ttl_keys.union(key for key in freed_keys if key not in kept_keys)
         ended_count = sum(
             self._has_unshared_key_ttl(key) and self._get_lease_id(key) not in attached_leases
@@ -266,51 +239,37 @@ class QuotaExemptionPolicy:
         old_count = self._machine.leases.key_ttl_count
         new_count = old_count + len(ttl_keys) - ended_count
         ttl_bytes = self._quota.key_ttl_bytes(new_count) - self._quota.key_ttl_bytes(old_count)
-        return self._estimate_stored_bytes(command, ttl_keys) + ttl_bytes - freed_bytes
+        stored_bytes = sum(self._estimate_stored_bytes(operation, ttl_keys) for operation in operations)
+        return stored_bytes + ttl_bytes - freed_bytes
 
-    def _estimate_stored_bytes(self, command: RequestCommand, ttl_keys: Collection[bytes]) -> int:
-        """Estimate the bytes that all branches of ``command`` store, ignoring any data that they replace.
+    def _estimate_stored_bytes(self, operation: LeafCommand, ttl_keys: Collection[bytes]) -> int:
+        """Estimate the bytes that ``operation`` stores, ignoring any data that it replaces.
 
         ``ttl_keys`` are the keys that may get a TTL. Their leases aren't included.
         """
         key_overhead = self._overhead_charged_to_quota(KEY_OVERHEAD_BYTES)
-        match command:
-            case Put(key=key):
-                lease = self._get_lease_id(key) if isinstance(command, PutKeepingTtl) else command.lease
-                is_leased = bool(lease) or key in ttl_keys
-                row_bytes = count_row_bytes(key, command.value, command.content_type, is_leased=is_leased)
-                return row_bytes + key_overhead
-            case Increment(key=key):
-                row_bytes = count_row_bytes(key, _LONGEST_INCREMENT_VALUE, is_leased=key in ttl_keys)
-                return row_bytes + key_overhead
-            case Touch():
-                gets_lease = command.ttl_ms and not self._get_lease_id(command.key)
-                return LEASE_ID_BYTES if gets_lease else 0
-            case Claim():
-                # A claim stores one key: a marker next to the job or, if there is no job, an entry for the
-                # waiting worker. The job isn't known yet, so estimate with the first key in the range.
-                first_key = next((key for key, _ in self._store.iter_rows(command.start, command.end)), b"")
-                claim_key = first_key + CLAIM_SUFFIX
-                waiter_key = command.waiter_prefix + command.waiter
-                claim_bytes = count_row_bytes(max(claim_key, waiter_key, key=len), is_leased=True)
+        if isinstance(operation, Claim):
+            return self._estimate_claim_bytes(operation) + key_overhead
+        footprint = operation.footprint
+        key = footprint.key
+        if footprint.grants_lease:
+            return self._overhead_charged_to_quota(LEASE_OVERHEAD_BYTES)
+        if footprint.value is None:
+            return LEASE_ID_BYTES if footprint.sets_ttl and not self._get_lease_id(key) else 0
+        lease = self._get_lease_id(key) if footprint.keeps_lease else footprint.lease
+        is_leased = bool(lease) or key in ttl_keys
+        row_bytes = count_row_bytes(key, footprint.value, footprint.content_type, is_leased=is_leased)
+        return row_bytes + footprint.computed_bytes + key_overhead
 
-                # A command that has no lease hands the job to a waiting worker. The *receipt*, a copy of the
-                # job, takes the place of that worker's key, so only its value counts.
-                job_copy_bytes = 0 if command.lease else MAX_RECEIPT_BYTES
-                return claim_bytes + key_overhead + job_copy_bytes
-            case Txn():
-                operations = (*command.then, *command.otherwise)
-                return sum(self._estimate_stored_bytes(operation, ttl_keys) for operation in operations)
-            case BatchCommand():
-                return sum(self._estimate_stored_bytes(part, ttl_keys) for part in command.commands)
-            case GrantLease() | EtcdEnvelope(EtcdGrant()):
-                return self._overhead_charged_to_quota(LEASE_OVERHEAD_BYTES)
-            case Get() | GetRange() | Delete() | DeleteRange() | PurgeKeyHistory() | Compact():
-                return 0
-            case KeepAlive() | RevokeLease() | Tick() | CustomCommand() | EtcdEnvelope():
-                return 0
-            case _:
-                assert_never(command)
+    def _estimate_claim_bytes(self, claim: Claim) -> int:
+        # A claim stores one key: a marker next to the job or, if there is no job, an entry for the
+        # waiting worker. The job isn't known yet, so estimate with the first key in the range.
+        first_key = next((key for key, _ in self._store.iter_rows(claim.start, claim.end)), b"")
+        longest_key = max(first_key + CLAIM_SUFFIX, claim.waiter_prefix + claim.waiter, key=len)
+
+        # A command that has no lease hands the job to a waiting worker. The *receipt*, a copy of the
+        # job, takes the place of that worker's key, so only its value counts.
+        return count_row_bytes(longest_key, is_leased=True) + (0 if claim.lease else MAX_RECEIPT_BYTES)
 
     def _get_lease_id(self, key: bytes) -> int:
         return 0 if (row := self._store.get_row(key)) is None else unpack_lease_id(row)
@@ -342,14 +301,9 @@ def _unwrap_single_txn(command: RequestCommand, adds_bytes: int) -> Txn | None:
         case Txn():
             return command
         case BatchCommand([Txn() as txn]):
-            txn_bytes = sum(
-                len(operation.key) + len(operation.value)
-                for operation in txn.then
-                if isinstance(operation, Put)
-            )
             # This may be only the first part of a large batch that was split. If so, ``adds_bytes`` also
             # covers the other parts.
-            is_whole_batch = adds_bytes <= txn_bytes
+            is_whole_batch = adds_bytes <= count_added_bytes(txn)
             return txn if is_whole_batch else None
         case _:
             return None
@@ -357,14 +311,8 @@ def _unwrap_single_txn(command: RequestCommand, adds_bytes: int) -> Txn | None:
 
 def _iter_claim_and_lease_exemptions(command: RequestCommand) -> Iterator[QuotaExemptionKind]:
     """Yield the kind of exemption for each job claim and lease grant in ``command``, even nested ones."""
-    match command:
-        case Claim() if not command.waiter:
+    for operation in iter_leaves(command):
+        if isinstance(operation, Claim) and not operation.waiter:
             yield QuotaExemptionKind.CLAIMS_AND_MOVED_VALUES
-        case Claim() | GrantLease() | EtcdEnvelope(EtcdGrant()):
+        elif isinstance(operation, Claim) or operation.footprint.grants_lease:
             yield QuotaExemptionKind.LEASES_AND_WAITERS
-        case Txn():
-            for operation in (*command.then, *command.otherwise):
-                yield from _iter_claim_and_lease_exemptions(operation)
-        case BatchCommand():
-            for subcommand in command.commands:
-                yield from _iter_claim_and_lease_exemptions(subcommand)

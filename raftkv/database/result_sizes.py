@@ -10,10 +10,10 @@ large. So keys that the client may not read count as missing.
 from collections.abc import Callable
 from itertools import islice
 
-from raftkv.state_machine.commands.commands import BatchCommand, EtcdEnvelope
+from raftkv.state_machine.commands.commands import RequestCommand
 from raftkv.state_machine.commands.cost import MAX_READ_BYTES
-from raftkv.state_machine.commands.etcd import EtcdDelete, EtcdPut, EtcdRange, EtcdTxn
-from raftkv.state_machine.commands.operations import Claim, Get, GetRange, Put, Touch, Txn
+from raftkv.state_machine.commands.nesting import LeafCommand, sum_leaves
+from raftkv.state_machine.commands.operations import Claim, Put
 from raftkv.state_machine.store.store import Store
 
 # The budget of rows (stored values with their metadata) to sample per command. A range's further rows are
@@ -28,12 +28,12 @@ RangePredicate = Callable[[bytes, bytes | None], bool]
 """A test of the keys in ``[start, end)``. An ``end`` of None means no upper bound."""
 
 
-def estimate_result_bytes(store: Store, command: object, may_read: RangePredicate | None) -> int:
+def estimate_result_bytes(store: Store, command: RequestCommand, may_read: RangePredicate | None) -> int:
     """Estimate the size of the data that ``command`` reads. For a transaction, use the larger branch.
 
     ``may_read`` is None if the client may read all keys.
     """
-    return min(MAX_READ_BYTES, _ResultSizeEstimator(store, may_read).estimate(command))
+    return min(MAX_READ_BYTES, sum_leaves(command, _ResultSizeEstimator(store, may_read).estimate))
 
 
 class _ResultSizeEstimator:
@@ -42,35 +42,15 @@ class _ResultSizeEstimator:
         self._may_read = may_read
         self._remaining_samples = _MAX_SAMPLED_ROWS
 
-    def estimate(self, command: object) -> int:
-        match command:
-            case Put():
-                return 0
-            case Get() | Touch():
-                return len(self._get_row(command.key) or b"")
-            case EtcdEnvelope():
-                return self.estimate(command.command)
-            case Txn() | EtcdTxn():
-                return max(sum(map(self.estimate, command.then)), sum(map(self.estimate, command.otherwise)))
-            case EtcdPut():
-                return len(self._get_row(command.key) or b"") if command.with_previous else 0
-            case EtcdRange():
-                if command.count_only:
-                    return 0
-                return self._estimate_range_bytes(command.start, command.end, max(0, command.limit))
-            case BatchCommand():
-                return sum(map(self.estimate, command.commands))
-            case GetRange():
-                return self._estimate_range_bytes(
-                    command.start, command.end, command.limit, reverse=command.reverse
-                )
-            # Without a lease, a claim returns no value.
-            case Claim(lease=lease) if lease:
-                return max(self._sample_row_sizes(command.start, command.end, _CLAIM_CANDIDATES), default=0)
-            case EtcdDelete(with_previous=True):
-                return self._estimate_range_bytes(command.start, command.end, limit=0)
-            case _:
-                return 0
+    def estimate(self, operation: LeafCommand) -> int:
+        # The first test is a fast path.
+        if type(operation) is Put or not (footprint := operation.footprint).returns_values:
+            return 0
+        if (keys := footprint.key_range) is None:
+            return len(self._get_row(footprint.key) or b"")
+        if isinstance(operation, Claim):
+            return max(self._sample_row_sizes(keys.start, keys.end, _CLAIM_CANDIDATES), default=0)
+        return self._estimate_range_bytes(keys.start, keys.end, keys.limit, reverse=keys.reverse)
 
     def _estimate_range_bytes(
         self, start: bytes, end: bytes | None, limit: int, *, reverse: bool = False

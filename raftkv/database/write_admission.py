@@ -22,8 +22,9 @@ from raftkv.database.types import LEASE_OVERHEAD_BYTES, Quota
 from raftkv.errors import DiskFull, Overloaded, QuotaExceeded, WorkBudgetExceeded
 from raftkv.state_machine.commands import cost
 from raftkv.state_machine.commands.commands import EtcdEnvelope, RequestCommand
-from raftkv.state_machine.commands.etcd import EtcdPut, EtcdRange, EtcdTxn
-from raftkv.state_machine.commands.operations import DeleteRange, Get, GetRange, Put, Txn
+from raftkv.state_machine.commands.etcd import EtcdTxn
+from raftkv.state_machine.commands.nesting import iter_leaves
+from raftkv.state_machine.commands.operations import DeleteRange, Put, Txn
 from raftkv.state_machine.engine.machine import KvMachine
 from raftkv.state_machine.store.fair_share import NO_USER
 from raftkv.state_machine.store.row import FIRST_CLIENT_KEY
@@ -340,26 +341,15 @@ class WriteAdmission:
         return total_cost <= self._machine.work_limit
 
 
-def _may_be_lock_request(command: object, adds_bytes: int) -> bool:
+def _may_be_lock_request(command: RequestCommand, adds_bytes: int) -> bool:
     """Return whether ``command`` could be that of a lock or an election, which never waits for the archive.
 
     Ours have internal keys, which aren't archived. etcd's are small leased keys that a transaction writes.
     """
-    match command:
-        case Put():
-            return command.key < FIRST_CLIENT_KEY
-        case Txn():
-            operations = [*command.then, *command.otherwise]
-            return all(
-                isinstance(operation, Get | GetRange) or _may_be_lock_request(operation, adds_bytes)
-                for operation in operations
-            )
-        case EtcdEnvelope(EtcdTxn() as txn):
-            return adds_bytes <= _MAX_ETCD_LOCK_BYTES and all(
-                isinstance(operation, EtcdRange) or (isinstance(operation, EtcdPut) and operation.lease != 0)
-                for operation in (*txn.then, *txn.otherwise)
-            )
-    return False
+    writes = (footprint for leaf in iter_leaves(command) if (footprint := leaf.footprint).writes)
+    if isinstance(command, EtcdEnvelope) and isinstance(command.command, EtcdTxn):
+        return adds_bytes <= _MAX_ETCD_LOCK_BYTES and all(put.lease or put.keeps_lease for put in writes)
+    return isinstance(command, Put | Txn) and all(b"" < put.key < FIRST_CLIENT_KEY for put in writes)
 
 
 def find_unconditional_range_deletes(command: RequestCommand) -> list[tuple[bytes, bytes | None]]:

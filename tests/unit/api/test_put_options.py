@@ -171,3 +171,22 @@ def test_full_store_rejects_writes_over_quota_but_allows_reads_and_deletes(full:
         assert client.request("POST", "/v1/batch", body=deletion).status == 200
         assert client.request("DELETE", "/v1/kv/k").status == 200
         assert client.request("PUT", "/v1/kv/a", body=value).status == 201, "there is room again"
+
+
+@pytest.mark.parametrize(
+    "extra",
+    [{"increment": {"key": "n"}}, {"txn": {"then": [{"put": {"key": "b", "value": ""}}]}}],
+    ids=["increment", "nested put"],
+)
+def test_full_store_credits_what_a_transaction_frees_if_it_is_a_whole_batch(
+    full: RestNode, extra: dict[str, object]
+) -> None:
+    txn = {"txn": {"then": [{"delete": {"key": "k"}}, {"put": {"key": "a", "value": "v" * 200}}, extra]}}
+    with Connection(full) as client:
+        # An expensive transaction is a part of its own, even in a larger batch.
+        expensive = {"txn": {"then": [*txn["txn"]["then"], {"get": {"prefix": "z", "limit": 1000}}]}}
+        for operations in ([txn, extra], [expensive, extra]):
+            body = json.dumps({"ops": operations}).encode()
+            assert client.request("POST", "/v1/batch", body=body).status == 507
+        assert client.request("POST", "/v1/batch", body=json.dumps({"ops": [txn]}).encode()).status == 200
+        assert [client.request("GET", f"/v1/kv/{key}").status for key in "ak"] == [200, 404]
