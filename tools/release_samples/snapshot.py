@@ -13,7 +13,7 @@ from raftkv.state_machine.idempotency.numbered_keys import ClientSessionRecord
 from raftkv.state_machine.idempotency.revealed_keys import hash_key
 from raftkv.state_machine.idempotency.stored_result import FINGERPRINT_BYTES, StoredResult
 from raftkv.state_machine.store.history import ChangeHistory
-from raftkv.state_machine.store.lease import Lease
+from raftkv.state_machine.store.lease import Lease, LeaseKind
 from raftkv.state_machine.store.row import pack_row
 from tools.release_samples.commands import RESULTS
 
@@ -58,7 +58,12 @@ CONTENTS: dict[str, Any] = {
     # The sections have different lengths, because the header stores these by position too.
     "node_sessions": [[f"n{number}", 2, 8, (9).to_bytes(8, "little")] for number in range(6)],
     "leases": {
-        11 + number: Lease(ttl_ms=6_000, expires_at_ms=6_500, is_implicit=not number, user=user)
+        11 + number: Lease(
+            ttl_ms=6_000,
+            expires_at_ms=6_500,
+            kind=LeaseKind.EXPLICIT if number else LeaseKind.OTHER_TTL,
+            user=user,
+        )
         for number, user in enumerate(["ada", "", "bob", "eve", "joe"])
     },
     "idempotency_keys": {
@@ -87,7 +92,7 @@ LEVEL_2_CONTENTS: dict[str, Any] = {
     **CONTENTS,
     "feature_level": 2,
     "leases": {
-        11 + number: Lease(ttl_ms=6_000, expires_at_ms=6_500, is_implicit=True, user=user, is_key_ttl=True)
+        11 + number: Lease(ttl_ms=6_000, expires_at_ms=6_500, kind=LeaseKind.KEY_TTL, user=user)
         for number, user in enumerate(["ada", ""])
     },
     "idempotency_keys": {
@@ -109,7 +114,7 @@ LEVEL_3_CONTENTS: dict[str, Any] = {
     "last_outage_at_ms": 950,
     # A long outage moves the end of a key's TTL to before the cluster's first entry.
     "leases": {
-        11 + number: Lease(ttl_ms=6_000, expires_at_ms=at_ms, is_implicit=True, user="ada", is_key_ttl=True)
+        11 + number: Lease(ttl_ms=6_000, expires_at_ms=at_ms, kind=LeaseKind.KEY_TTL, user="ada")
         for number, at_ms in enumerate([6_500, -30_000])
     },
 }

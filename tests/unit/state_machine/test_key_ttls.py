@@ -7,7 +7,7 @@ from raftkv.state_machine.commands.commands import ShardingCommand, encode
 from raftkv.state_machine.commands.results import LeaseResult, PutResult, RejectedResult
 from raftkv.state_machine.commands.steps import ImportShardChunk
 from raftkv.state_machine.engine import txn
-from raftkv.state_machine.store.lease import Lease
+from raftkv.state_machine.store.lease import Lease, LeaseKind
 from raftkv.state_machine.store.locks import LOCK
 from tests.support.state_machine.harness import StateMachineHarness, copy_via_snapshot
 from tools.harness.encoded import encode_batch_command, encode_grant, encode_level, encode_put, encode_tick
@@ -82,12 +82,12 @@ def test_keys_count_towards_the_lease_limit_only_until_level_2(monkeypatch: pyte
 
 
 def test_group_at_level_1_imports_no_key_ttl() -> None:
-    def encode_import(*, is_key_ttl: bool) -> bytes:
-        metadata = Lease(1_000, 1_000, is_implicit=True, is_key_ttl=is_key_ttl).packed_metadata
+    def encode_import(kind: LeaseKind) -> bytes:
+        metadata = Lease(1_000, 1_000, kind).packed_metadata
         return encode(ShardingCommand("home", ImportShardChunk(0, 1, 1, 1, [], [(256, 1, 1, metadata)])))
 
-    StateMachineHarness(level=2).machine.check_command_supported(encode_import(is_key_ttl=True))
+    StateMachineHarness(level=2).machine.check_command_supported(encode_import(LeaseKind.KEY_TTL))
     machine = StateMachineHarness(level=1).machine
-    machine.check_command_supported(encode_import(is_key_ttl=False))
+    machine.check_command_supported(encode_import(LeaseKind.OTHER_TTL))
     with pytest.raises(UpgradeUnfinished):
-        machine.check_command_supported(encode_import(is_key_ttl=True))
+        machine.check_command_supported(encode_import(LeaseKind.KEY_TTL))

@@ -11,14 +11,19 @@ from raftkv.state_machine.store.lease import (
     PAUSE_OFFSET_MS,
     PAUSED_UNSHARDED_EXPIRY_MS,
     Lease,
+    LeaseKind,
     LeaseTable,
 )
 from raftkv.state_machine.store.slices import run_to_completion
 
 FIRST_SHARDED = 256
 SHARD_OF = {MIN_ID: NO_SHARD, -1: NO_SHARD, 1: NO_SHARD, 256: 0, 257: 1, 513: 1, 769: 1, MAX_ID: 255}
-IMPLICIT_IDS = {1, 256, 257, 769}  # implicit leases, each created for one key
 KEY_TTL_IDS = {1, 257, 769}
+KIND_OF = {
+    **dict.fromkeys(SHARD_OF, LeaseKind.EXPLICIT),
+    256: LeaseKind.OTHER_TTL,
+    **dict.fromkeys(KEY_TTL_IDS, LeaseKind.KEY_TTL),
+}
 _STEPS = [*["grant", "resume"] * 2, "renew", "remove", "remove own", "hold", "restart", "restore", "wait"]
 
 
@@ -33,7 +38,7 @@ def _restarted(rows: dict[int, Lease]) -> LeaseTable:
 def _paused_lease(lease: int, ttl_ms: int) -> Lease:
     """Return a paused lease with its full TTL remaining."""
     expires_ms = PAUSED_UNSHARDED_EXPIRY_MS if SHARD_OF[lease] == NO_SHARD else PAUSE_OFFSET_MS + ttl_ms
-    return Lease(ttl_ms, expires_ms, lease in IMPLICIT_IDS, is_key_ttl=lease in KEY_TTL_IDS)
+    return Lease(ttl_ms, expires_ms, KIND_OF[lease])
 
 
 def _shift_expiry(row: Lease, by_ms: int) -> Lease:
@@ -64,9 +69,8 @@ def test_lease_expiry_matches_model_across_pause_resume_and_restart(
             leases.add(lease, _paused_lease(lease, ttl_ms))
             expected[lease] = _paused_lease(lease, ttl_ms)
         elif step == "grant" and lease not in expected:
-            is_implicit, is_key_ttl = lease in IMPLICIT_IDS, lease in KEY_TTL_IDS
-            leases.grant(ttl_ms, now_ms, is_implicit=is_implicit, is_key_ttl=is_key_ttl, lease_id=lease)
-            expected[lease] = Lease(ttl_ms, now_ms + ttl_ms, is_implicit, is_key_ttl=is_key_ttl)
+            leases.grant(ttl_ms, now_ms, kind=KIND_OF[lease], lease_id=lease)
+            expected[lease] = Lease(ttl_ms, now_ms + ttl_ms, KIND_OF[lease])
         elif step == "renew" and shard not in paused and leases.keep_alive(lease, now_ms):
             expected[lease] = expected[lease]._replace(expires_at_ms=now_ms + expected[lease].ttl_ms)
         elif step == "remove":
@@ -123,7 +127,7 @@ def test_lease_snapshot_iterator_ignores_later_changes() -> None:
     leases.remove(first)
     leases.keep_alive(second, 50)
     leases.reset_and_pause_all()
-    assert dict(rows) == dict.fromkeys([first, second], Lease(100, 100, is_implicit=False))
+    assert dict(rows) == dict.fromkeys([first, second], Lease(100, 100, LeaseKind.EXPLICIT))
 
 
 def test_lookup_of_lease_id_beyond_64_bits_returns_nothing_instead_of_raising() -> None:
