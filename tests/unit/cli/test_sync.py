@@ -12,7 +12,7 @@ import pytest
 from click.testing import Result
 
 from raftkv import Client, Item, Put, Txn
-from raftkv.cli.coordination import environment
+from raftkv.cli.coordination.variables import build_variables
 from raftkv.client.errors import InvalidResponse, ResultsNotKept
 from raftkv.errors import NoQuorum, Outcome, QuotaExceeded, RaftkvError, TimedOut
 from tests.support.api.history import HistoryStore
@@ -448,7 +448,7 @@ def test_lost_response_exits_3_and_rerun_succeeds(
 
 def test_sync_message_is_excluded_from_environment_variables(shell: CliShell) -> None:
     sync(shell, {"host": "a"}, "--yes --message why", prefix="c/db/")
-    assert environment._keys_to_env_vars(items(shell, ""), "c/") == {"DB_HOST": {"DB_HOST": b"a"}}
+    assert build_variables([("c/", items(shell, ""))], ["work"], ()) == {"DB_HOST": "a"}
 
 
 @pytest.mark.slow
@@ -550,9 +550,11 @@ def test_content_type_marking_non_string_values_is_diffed_exported_and_restored_
     sync(shell, {"a": "false"})
     assert "type: text/x-sync-text -> text/x-sync-literal" in sync(shell, {"a": False}, "--check", 1).stdout
     sync(shell, {"a": False, "b": None})
-    assert environment._keys_to_env_vars(items(shell, ""), P) == {
-        "A": {"A": b"false", "a": b"false"},
-        "B": {"B": b"null", "b": b"null"},
+    assert build_variables([(P, items(shell, ""))], ["work"], ()) == {
+        "A": "false",
+        "a": "false",
+        "B": "null",
+        "b": "null",
     }
     undo = extract_suggested_command(sync(shell, {"a": "false"}))
     assert items(shell)["a"].content_type == "text/x-sync-text"
