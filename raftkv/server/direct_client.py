@@ -1,7 +1,7 @@
 """The client with which a node calls the REST API of other nodes."""
 
 from raftkv.client.async_client import AsyncClient
-from raftkv.client.http.loop_transport import PerLoopTransport
+from raftkv.client.http.transports.loop_transport import PerLoopTransport
 from raftkv.client.runtime.event_loop import EventLoopRuntime
 
 

@@ -20,7 +20,7 @@ from raftkv.database.sharding.locator import GroupTransport
 from raftkv.replica.interfaces import PeerView, Storage, Transport
 from raftkv.replica.replica import Replica
 from raftkv.server.driver import Driver
-from raftkv.server.secrets import NodeSecrets
+from raftkv.server.host.secrets import NodeSecrets
 from raftkv.state_machine.engine.machine import KvMachine
 from raftkv.storage.disk import WalWriterStatistics
 from raftkv.storage.files import FileLock
@@ -123,7 +123,7 @@ class PeerTransport(Transport, Protocol):
 
 
 class IoThread(Protocol):
-    """A worker thread for blocking disk I/O. Implemented by ``server.worker.OsIoThread``."""
+    """A worker thread for blocking disk I/O. Implemented by ``server.host.worker.OsIoThread``."""
 
     async def run[T](self, call: Callable[[], T]) -> T: ...
 

@@ -15,10 +15,10 @@ from raftkv.base.metrics import Histogram
 from raftkv.config import Config
 from raftkv.server.bootstrap import restoring, startup
 from raftkv.server.bootstrap.discovery import open_http_discovery
+from raftkv.server.host.secrets import NodeSecrets
 from raftkv.server.monitors.reachability import warn_if_unreachable
 from raftkv.server.os_environment import OsEnvironment, raise_open_file_limit
 from raftkv.server.runtime import NodeRuntime
-from raftkv.server.secrets import NodeSecrets
 from raftkv.server.systemd import SystemdNotifier
 from raftkv.storage.datadir import lock_data_dir
 from raftkv.storage.disk import OsFileSystem
@@ -51,7 +51,7 @@ _SIGNAL_DEBOUNCE_S = 0.5
 _GIL_SWITCH_INTERVAL_S = 0.0005
 
 # The whole stack of each thread counts against `ulimit -d`. With Linux's default of 8 MiB, a node's threads
-# take more than ``server.memory`` reserves for them.
+# take more than ``server.host.memory`` reserves for them.
 _THREAD_STACK_BYTES = 2 << 20
 
 

@@ -11,7 +11,7 @@ from raftkv import AsyncClient, Node, node_config
 from raftkv.client.requests import JSON_HEADERS, Request, build_json_request, encode_json
 from raftkv.config import Config
 from raftkv.launcher import reserve_ports
-from raftkv.server.secrets import NodeSecrets
+from raftkv.server.host.secrets import NodeSecrets
 from tools.harness.certificates import node_files
 from tools.harness.waiting import DEADLINE_S, until
 

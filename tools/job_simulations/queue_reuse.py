@@ -12,7 +12,7 @@ from unittest.mock import AsyncMock, patch
 
 from raftkv import AsyncJob
 from raftkv.consensus.types import InvariantViolation
-from raftkv.features.queues import producer as node_producer
+from raftkv.features.queues.operations import producer as node_producer
 from raftkv.sim.report import SimulationReport, run_and_report
 from raftkv.state_machine.store.history import Change
 from raftkv.state_machine.store.row import unpack_item

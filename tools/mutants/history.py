@@ -18,7 +18,7 @@ from raftkv.archive.writer import ArchiveWriter
 from raftkv.database.history import merging, reading
 from raftkv.database.history.merging import attach_history_positions
 from raftkv.database.history.point_in_time import HistoryPosition, PointInTime
-from raftkv.server import history_guard
+from raftkv.server.membership import history_guard
 from raftkv.server.snapshots.erasure import PurgeEraser
 from raftkv.state_machine.engine.timeline import Timeline
 from tools.mutants import history_scenarios as scenarios

@@ -4,9 +4,9 @@ from collections.abc import Callable
 
 from raftkv.consensus.node import ConsensusNode
 from raftkv.database.database import NodeDatabase
-from raftkv.server.missed_time import MissedTime
-from raftkv.server.outages import _Holding, _Leadership
-from raftkv.server.wall_offset import OffsetMeter, OffsetRecorder, WallOffset
+from raftkv.server.outages.counter import _Holding, _Leadership
+from raftkv.server.outages.missed_time import MissedTime
+from raftkv.server.outages.wall_offset import OffsetMeter, OffsetRecorder, WallOffset
 from raftkv.sim.report import SimulationReport, run_and_report
 from raftkv.sim.ttls.run import TtlSimulation
 from raftkv.state_machine.engine import outages

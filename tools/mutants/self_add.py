@@ -10,8 +10,8 @@ from functools import partial
 from raftkv.config import Address, Config
 from raftkv.consensus.types import NodeId
 from raftkv.database import NodeDatabase
-from raftkv.server import self_add
 from raftkv.server.environment import FrontEnd
+from raftkv.server.membership import self_add
 from raftkv.server.runtime import NodeRuntime
 from raftkv.sim.node.rest import RestFrontEnd
 from raftkv.sim.node.server import SimServer

@@ -6,8 +6,8 @@ from http import HTTPStatus
 from typing import Any
 
 from raftkv.client.async_client import AsyncClient
-from raftkv.client.http.loop_transport import PerLoopTransport
 from raftkv.client.http.transport import NoResponse, RequestNotSent
+from raftkv.client.http.transports.loop_transport import PerLoopTransport
 from raftkv.client.http.websocket.dispatcher import (
     HandshakeParams,
     RestFallbackRequired,

@@ -21,7 +21,7 @@ SSE = "text/event-stream"
 
 _MAX_CACHED_EVENTS = 4_096
 _MAX_CACHED_BYTES = 8 << 20
-# The share of ``--max-buffer-bytes`` that each API's cache may add. ``server/memory.py`` allows for it.
+# The share of ``--max-buffer-bytes`` that each API's cache may add. ``server/host/memory.py`` allows for it.
 _BUFFER_SHARE = 1 / 8
 
 

@@ -16,9 +16,9 @@ from typing import Any, Literal, NamedTuple, TypeForm, overload
 from raftkv.base.durations import Duration
 from raftkv.client.encoding import build_path, decode_bytes_field, decode_key, encode_bytes_field, encode_key
 from raftkv.client.http.executor import RequestExecutor
-from raftkv.client.json_values import decode_json
 from raftkv.client.requests import BufferedResponse, Request, build_json_request, build_query
 from raftkv.client.results import parse_dataclass, parse_times
+from raftkv.client.values.json_values import decode_json
 from raftkv.errors import Outcome, RaftkvError
 
 JobState = Literal["waiting", "delayed", "running", "dead"]

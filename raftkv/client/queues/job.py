@@ -5,10 +5,10 @@ from typing import Any, Self, TypeForm, overload
 
 from raftkv.base.durations import Duration
 from raftkv.client.http.executor import RequestExecutor
-from raftkv.client.json_values import decode_json
 from raftkv.client.operations import Compare, CreateRevision, Operation
 from raftkv.client.queues.claimed_job import ClaimedJob, format_error_and_traceback
 from raftkv.client.results import OpResult
+from raftkv.client.values.json_values import decode_json
 
 
 class AsyncJob:

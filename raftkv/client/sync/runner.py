@@ -4,7 +4,7 @@ import weakref
 from collections.abc import AsyncGenerator, AsyncIterator, Coroutine, Generator
 from typing import Any
 
-from raftkv.client.http.urllib3_transport import Urllib3Transport
+from raftkv.client.http.transports.urllib3_transport import Urllib3Transport
 from raftkv.client.recipes.lifecycle import ClientLifecycle
 from raftkv.client.runtime.threads import ThreadRuntime
 

@@ -9,15 +9,8 @@ Each of these modules imports only those in later rows:
 | module | what it decides |
 |---|---|
 | ``queue`` | how the parts are connected |
-| ``producer``, ``acks``, ``admin`` | put and replace; acknowledge; cancel, retry, clear and pause |
-| ``further_jobs`` | how jobs for other queues join a put or an acknowledgement |
-| ``finished`` | which jobs have ended, according to the archive |
-| ``claims`` | when a worker waits, and when it claims |
-| ``nacks`` | retry, dead letter or successor, and how much of an error fits |
-| ``ordering`` | a job's place, and when it is promoted |
-| ``reused_ids`` | when a dead letter moves to an id of its own |
+| ``operations/``, ``stories/`` | how jobs change; what became of a job |
 | ``executor``, ``requests`` | permissions, commits and idempotency keys |
-| ``story_reader`` | which past changes belong to a job, and whether any are missing |
-| ``transitions``, ``story`` | which keys change, under which conditions; what past changes mean |
+| ``transitions`` | which keys change, under which conditions |
 | ``view``, ``keys`` | how keys are read and named |
 """

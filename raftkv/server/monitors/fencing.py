@@ -18,7 +18,7 @@ from raftkv.consensus.node import ConsensusNode
 from raftkv.consensus.types import NodeId
 from raftkv.errors import RaftkvError
 from raftkv.protocol.diagnosis import format_fencing_advice
-from raftkv.server.self_add import create_join_client
+from raftkv.server.membership.self_add import create_join_client
 
 logger = get_logger(__name__)
 

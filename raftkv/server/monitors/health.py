@@ -6,9 +6,9 @@ from functools import partial
 from raftkv.base.logs import get_logger
 from raftkv.database.status import DashboardStatus
 from raftkv.server.bootstrap import startup
-from raftkv.server.custom_state_guard import SkippedCustomCommandMonitor
 from raftkv.server.environment import NodeContext, NodeEnvironment, TaskIntervals
 from raftkv.server.housekeeping import LeaderHousekeeper
+from raftkv.server.membership.custom_state_guard import SkippedCustomCommandMonitor
 from raftkv.server.monitors.alarms import AlarmMonitor
 from raftkv.server.monitors.catch_up import CatchUpMonitor
 from raftkv.server.monitors.cluster_conflict import ClusterConflictMonitor

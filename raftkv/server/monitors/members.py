@@ -23,9 +23,9 @@ from raftkv.consensus.types import (
 )
 from raftkv.errors import RaftkvError
 from raftkv.replica.interfaces import PeerView
-from raftkv.server.custom_state_guard import CustomStateGuard
 from raftkv.server.environment import NodeContext
-from raftkv.server.level_guard import LevelGuard
+from raftkv.server.membership.custom_state_guard import CustomStateGuard
+from raftkv.server.membership.level_guard import LevelGuard
 from raftkv.server.monitors.rejection import find_replaced_members
 from raftkv.transport.hello import CloseCode
 

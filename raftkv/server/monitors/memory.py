@@ -20,8 +20,8 @@ from raftkv.database.status import LogMemoryReport, MemoryStatus
 from raftkv.database.types import Quota
 from raftkv.replica.interfaces import PeerView
 from raftkv.server.environment import NodeContext
+from raftkv.server.host.memory import MemoryBudget
 from raftkv.server.housekeeping import LeaderHousekeeper
-from raftkv.server.memory import MemoryBudget
 from raftkv.server.snapshots.coordinator import SnapshotCoordinator
 
 logger = get_logger(__name__)

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, NamedTuple
 
-from raftkv.server.worker import resolve_future
+from raftkv.server.host.worker import resolve_future
 from raftkv.sim.node.host import THREAD_WAKEUP_MS, SimServerProtocol
 from raftkv.sim.world.world import Callback
 

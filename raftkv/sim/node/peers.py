@@ -24,7 +24,7 @@ from raftkv.consensus.messages import Envelope
 from raftkv.consensus.node import ConsensusNode
 from raftkv.consensus.types import Incarnation, InvariantViolation, NodeId
 from raftkv.replica.interfaces import PeerView
-from raftkv.server.worker import resolve_future
+from raftkv.server.host.worker import resolve_future
 from raftkv.sim.node.host import SimServerProtocol
 from raftkv.state_machine.commands.feature_levels import OLDEST_LEVEL
 from raftkv.transport.events import IncomingSnapshot, PeerCallbacks

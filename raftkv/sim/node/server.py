@@ -27,7 +27,7 @@ from raftkv.server.bootstrap.initial_members import BootstrapParticipant
 from raftkv.server.bootstrap.joining import join_or_bootstrap
 from raftkv.server.bootstrap.startup import StartupState, load_startup_state
 from raftkv.server.environment import FrontEnd
-from raftkv.server.secrets import NodeSecrets
+from raftkv.server.host.secrets import NodeSecrets
 from raftkv.server.service import NodeService
 from raftkv.sim.node.archive import SimArchiveStorage
 from raftkv.sim.node.bootstrap import DATA_DIRECTORY, build_node_config

@@ -11,7 +11,7 @@ from functools import partial
 from typing import Any
 
 from raftkv.errors import Outcome, RaftkvError
-from raftkv.server.worker import resolve_future
+from raftkv.server.host.worker import resolve_future
 from raftkv.sim.programs.formatting import format_call, format_error_suffix, short_repr
 from raftkv.sim.programs.host import ProgramLoop
 from raftkv.sim.programs.run import get_program_run

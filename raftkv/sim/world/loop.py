@@ -19,7 +19,7 @@ from contextvars import Context, copy_context
 from functools import partial
 from typing import Any
 
-from raftkv.server.worker import resolve_future
+from raftkv.server.host.worker import resolve_future
 from raftkv.sim.world.internals import get_running_loop_or_none, suppress_pending_task_warning, switch_loop
 from raftkv.sim.world.world import SimWorld
 

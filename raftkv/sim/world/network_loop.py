@@ -5,7 +5,7 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from raftkv.base.resolver import prefetch_all_addresses, resolve_host
-from raftkv.client.http.loop_transport import create_transport
+from raftkv.client.http.transports.loop_transport import create_transport
 from raftkv.client.runtime.event_loop import receives_signals
 from raftkv.sim.world.loop import VirtualLoop
 from raftkv.sim.world.sockets import SocketNetwork

@@ -17,7 +17,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, Literal, NamedTuple
 
-from raftkv.server.worker import resolve_future
+from raftkv.server.host.worker import resolve_future
 from raftkv.sim.world.loop import VirtualLoop
 from raftkv.sim.world.world import Callback, SimWorld
 

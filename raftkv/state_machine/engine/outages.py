@@ -2,7 +2,7 @@
 
 Cluster time stands still in an outage, while wall time goes on. So the *wall offset*, which is wall time
 minus cluster time, grows by the length of the outage. The state keeps the last known offset. A leader that
-returns from an outage reports the new one (``server/outages.py``), and the growth shortens all key TTLs.
+returns from an outage reports the new one (``server/outages/``), and the growth shortens all key TTLs.
 
 A leader may append these commands before it has applied enough of its log to know the feature level. Below
 ``OUTAGE_LEVEL``, they have no effect, just as on a release that can't decode them.

@@ -19,7 +19,7 @@ import pytest
 from raftkv import AsyncClient, Client, Run
 from raftkv.base import threads
 from raftkv.cli.coordination.child import SIGKILL_TTL_FRACTION, SIGTERM_TTL_FRACTION
-from raftkv.client.http.loop_transport import PerLoopTransport
+from raftkv.client.http.transports.loop_transport import PerLoopTransport
 from raftkv.client.runtime.event_loop import EventLoopRuntime
 from raftkv.client.sync import buffers
 from raftkv.client.sync.runner import CoroutineRunner

@@ -6,9 +6,9 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager, closing
 
-from raftkv.client.http.aiohttp_transport import AiohttpTransport
 from raftkv.client.http.session import HttpSession
 from raftkv.client.http.tls import TlsContextProvider
+from raftkv.client.http.transports.aiohttp_transport import AiohttpTransport
 from raftkv.client.requests import Request
 from raftkv.client.runtime.event_loop import EventLoopRuntime
 from raftkv.client.sync.runner import CoroutineRunner

@@ -14,8 +14,8 @@ from typing import Any
 import pytest
 
 from raftkv.consensus.types import Index, StorageWrite
+from raftkv.server.host.worker import resolve_future
 from raftkv.server.os_environment import OsEnvironment
-from raftkv.server.worker import resolve_future
 from raftkv.storage.disk import WalWriterStatistics
 from raftkv.storage.wal import Wal
 from raftkv.transport.acceptor import TcpAcceptor

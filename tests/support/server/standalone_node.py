@@ -23,7 +23,7 @@ from raftkv.replica.replica import Replica
 from raftkv.server.bootstrap import startup
 from raftkv.server.driver import Driver
 from raftkv.server.environment import NodeContext
-from raftkv.server.secrets import NodeSecrets
+from raftkv.server.host.secrets import NodeSecrets
 from raftkv.server.snapshots.coordinator import SnapshotCoordinator
 from raftkv.state_machine.commands.results import PutResult
 from raftkv.storage.bootstrap import InitialClusterState, initialize_log, load_or_create_identity

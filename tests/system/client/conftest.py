@@ -6,7 +6,7 @@ from contextlib import closing
 import pytest
 
 from raftkv import Client
-from raftkv.client.http import aiohttp_transport, loop_transport, urllib3_transport
+from raftkv.client.http.transports import aiohttp_transport, loop_transport, urllib3_transport
 from raftkv.client.http.websocket import blocking_websockets, dispatcher, loop_websockets
 from raftkv.client.runtime import threads
 from tests.support.api.node import RestNode

@@ -683,7 +683,7 @@ def test_socket_close_is_deferred_while_thread_waits_to_read(url: str) -> None:
     run(
         url,
         """
-        from raftkv.client.http import urllib3_transport
+        from raftkv.client.http.transports import urllib3_transport
 
         client, sockets = raftkv.Client(URL, timeout=600), []
         view = client.view("closed/")
@@ -732,7 +732,7 @@ def test_signal_handler_exception_interrupts_lock_wait(url: str, error: str) -> 
         url,
         f"""
         import signal
-        from raftkv.client.http import urllib3_transport
+        from raftkv.client.http.transports import urllib3_transport
         client, other = raftkv.Client(URL, timeout=600, websocket=False), raftkv.Client(URL, timeout=600)
         error = {error}("from the handler")
         main, wait = threading.current_thread(), urllib3_transport.wait_for_read

@@ -11,9 +11,10 @@ from typing import Any
 
 import pytest
 
-from raftkv.client.http import aiohttp_transport, pending_connections, urllib3_transport
-from raftkv.client.http.pending_connections import MAX_CONCURRENT_CONNECTS
+from raftkv.client.http.connections import pending_connections
+from raftkv.client.http.connections.pending_connections import MAX_CONCURRENT_CONNECTS
 from raftkv.client.http.transport import NoResponse, RequestNotSent
+from raftkv.client.http.transports import aiohttp_transport, urllib3_transport
 from raftkv.client.requests import Request
 from tests.support.client.raw_server import serve_raw_bytes
 from tests.support.client.transports import FetchFunction, open_transport

@@ -11,7 +11,7 @@ import pytest
 
 from raftkv import AsyncClient, Client, Unreachable
 from raftkv.cli.admin.certificates import CertificateAuthority
-from raftkv.client.http.proxies import find_proxy
+from raftkv.client.http.connections.proxies import find_proxy
 from raftkv.client.http.transport import RequestNotSent
 from raftkv.client.requests import Request
 from tests.support.client.raw_server import serve_raw_bytes

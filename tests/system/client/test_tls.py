@@ -18,7 +18,7 @@ from raftkv.base.certificate_names import get_common_name
 from raftkv.cli import main
 from raftkv.client.http.tls import describe_tls_error
 from raftkv.client.http.transport import BadEndpoint
-from raftkv.client.http.urllib3_transport import Urllib3Transport
+from raftkv.client.http.transports.urllib3_transport import Urllib3Transport
 from raftkv.client.requests import Request
 from tests.support.api.node import RestNode
 from tests.support.loop_thread import LoopThread

@@ -10,11 +10,11 @@ from contextlib import closing, suppress
 
 import pytest
 
-from raftkv.client.http import urllib3_transport
-from raftkv.client.http.aiohttp_transport import AiohttpTransport
+from raftkv.client.http.connections.sockets import InterruptibleSocket
 from raftkv.client.http.session import HttpSession
-from raftkv.client.http.sockets import InterruptibleSocket
 from raftkv.client.http.transport import BadEndpoint, IdleConnectionClosed, NoResponse, RequestNotSent
+from raftkv.client.http.transports import urllib3_transport
+from raftkv.client.http.transports.aiohttp_transport import AiohttpTransport
 from raftkv.client.requests import Request
 from raftkv.client.runtime.event_loop import EventLoopRuntime
 from raftkv.client.runtime.threads import ThreadRuntime

@@ -368,7 +368,7 @@ def test_forked_child_opens_own_websocket_and_leaves_parent_connected(node: Rest
 
 def test_calls_in_signal_handler_and_after_ctrl_c_get_their_own_responses(node: RestNode) -> None:
     program = """
-        from raftkv.client.http import sockets
+        from raftkv.client.http.connections import sockets
 
         def signal_during_wait(number):
             def wait_and_signal(*arguments):

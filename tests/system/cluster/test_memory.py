@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from raftkv.server.memory import MemoryBudget
+from raftkv.server.host.memory import MemoryBudget
 from tools.harness.cluster import HarnessNode, NodeResponse, ProcessCluster, launch_cluster
 
 MIB = 1 << 20

@@ -18,7 +18,7 @@ from raftkv import AsyncClient, Node
 from raftkv.base.certificate_names import get_common_name
 from raftkv.config import Config
 from raftkv.errors import ChangeRefused, FatalNodeError
-from raftkv.server.secrets import NodeSecrets
+from raftkv.server.host.secrets import NodeSecrets
 from raftkv.transport.tls.certificates import TlsFiles
 from tests.support.logs import capture_logs
 from tools.harness.certificates import DAY_S, HOST, MinimalCertificate, install_certificates
@@ -280,6 +280,6 @@ async def test_loading_node_certificate_waits_only_briefly_for_it_to_become_vali
     )
     assert (await NodeSecrets.load(config)).certificates is not None
     install_certificates(tmp_path / "node", [MinimalCertificate("node", ca, (DAY_S, 2 * DAY_S))], [ca])
-    monkeypatch.setattr("raftkv.server.secrets._CERTIFICATE_RETRY_DELAY_S", 0)
+    monkeypatch.setattr("raftkv.server.host.secrets._CERTIFICATE_RETRY_DELAY_S", 0)
     with pytest.raises(FatalNodeError, match=r"not yet valid.*\. Check this machine's clock"):
         await NodeSecrets.load(config)

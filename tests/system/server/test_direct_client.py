@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from raftkv.server.self_add import create_join_client
+from raftkv.server.membership.self_add import create_join_client
 from tools.harness.embedded import make_configs, running_node
 
 
@@ -14,7 +14,7 @@ async def test_clients_with_a_nodes_credentials_ignore_http_proxy(
     # Nothing listens on port 1. Loopback addresses would bypass a proxy anyway.
     monkeypatch.setenv("http_proxy", "http://127.0.0.1:1")
     monkeypatch.setenv("no_proxy", "")
-    monkeypatch.setattr("raftkv.client.http.proxies._is_local", lambda host: False)
+    monkeypatch.setattr("raftkv.client.http.connections.proxies._is_local", lambda host: False)
     (config,) = make_configs(tmp_path, 1)
     async with running_node(config) as node:
         for client in (create_join_client(config, [node.url]), node.client()):

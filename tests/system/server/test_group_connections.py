@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from raftkv.cli.admin.certificates import CertificateAuthority
-from raftkv.client.http.proxies import Proxy
+from raftkv.client.http.connections.proxies import Proxy
 from raftkv.client.http.transport import NoResponse, RequestNotSent
 from raftkv.database.sharding.locator import ForwardedRequest
 from raftkv.errors import NoQuorum
@@ -100,7 +100,9 @@ async def test_pool_ignores_environment_proxy_settings(
 ) -> None:
     """Local addresses never have a proxy, so the test must replace the function that finds it."""
     async with FakeGroupNode().listening() as proxy:
-        monkeypatch.setattr("raftkv.client.http.aiohttp_transport.find_proxy", lambda _: Proxy(proxy.url, {}))
+        monkeypatch.setattr(
+            "raftkv.client.http.transports.aiohttp_transport.find_proxy", lambda _: Proxy(proxy.url, {})
+        )
         await fetch_body(connections, node, GET)
     assert (len(node.received_requests), proxy.received_requests) == (1, [])
 

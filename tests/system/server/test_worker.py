@@ -6,7 +6,7 @@ from contextlib import closing
 
 import pytest
 
-from raftkv.server.worker import OsIoThread
+from raftkv.server.host.worker import OsIoThread
 from tools.harness.waiting import DEADLINE_S, until
 
 

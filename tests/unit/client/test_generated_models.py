@@ -9,7 +9,7 @@ import pytest
 from pydantic import BaseModel, TypeAdapter
 
 from raftkv.client.encoding import encode_value
-from raftkv.client.json_values import decode_json, encode_unchecked
+from raftkv.client.values.json_values import decode_json, encode_unchecked
 from tests.support.client.healthy_models import Signed
 from tests.support.client.model_generator import LIBRARIES, ModelGenerator, Shape
 from tests.support.scale import scaled

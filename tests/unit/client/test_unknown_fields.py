@@ -21,8 +21,8 @@ from pydantic import (
     model_validator,
 )
 
-from raftkv.client.json_values import decode_json
 from raftkv.client.transact.merge.key_readings import KeyReadings
+from raftkv.client.values.json_values import decode_json
 
 
 @dataclass

@@ -12,7 +12,7 @@ import pytest
 from raftkv import AsyncClient, Get, Increment, RaftkvError, Txn, Unauthenticated, Unreachable
 from raftkv.api.http import call_socket
 from raftkv.client.http import allowed_endpoints
-from raftkv.client.http.pending_connections import CONNECT_TIMEOUT_S
+from raftkv.client.http.connections.pending_connections import CONNECT_TIMEOUT_S
 from raftkv.client.http.websocket.dispatcher import MAX_CALL_BYTES, OPEN_FAILURE_BACKOFF_S
 from raftkv.client.http.websocket.loop_websockets import MAX_SOCKETS, STALL_TIMEOUT_S
 from raftkv.errors import NoQuorum, Outcome

@@ -11,7 +11,7 @@ import pytest
 
 from raftkv.archive import backfill
 from raftkv.consensus.types import NodeId
-from raftkv.server.history_guard import MemberArchiveCoverage, find_removal_blocker
+from raftkv.server.membership.history_guard import MemberArchiveCoverage, find_removal_blocker
 from tests.support.cluster.members import (
     add_member,
     fetch_member_roles,

@@ -15,7 +15,7 @@ from raftkv.config import Config
 from raftkv.errors import BadRequest, ChangeRefused, FatalNodeError, RaftkvError
 from raftkv.launcher import reserve_ports
 from raftkv.server.bootstrap.force_new_cluster import load_surviving_node_state
-from raftkv.server.custom_state_guard import CustomStateGuard
+from raftkv.server.membership.custom_state_guard import CustomStateGuard
 from raftkv.storage.custom_state_marker import CUSTOM_STATE_MARKER_NAME, MISSING_STATE_MARKER_NAME
 from raftkv.storage.disk import OsFileSystem
 from tools.harness.embedded import make_configs

@@ -7,7 +7,7 @@ import pytest
 
 from raftkv.consensus.types import NodeId
 from raftkv.replica.interfaces import PeerView
-from raftkv.server.level_guard import LevelGuard
+from raftkv.server.membership.level_guard import LevelGuard
 from raftkv.state_machine.commands.feature_levels import FEATURE_LEVEL
 
 N2 = NodeId("n2")

@@ -17,7 +17,7 @@ from raftkv.database.types import Quota
 from raftkv.errors import Overloaded, QuotaExceeded
 from raftkv.protocol.quota import KEY_OVERHEAD_BYTES, LEASE_OVERHEAD_BYTES
 from raftkv.replica.interfaces import PeerView
-from raftkv.server import memory
+from raftkv.server.host import memory
 from raftkv.server.housekeeping import LeaderHousekeeper
 from raftkv.server.monitors.memory import (
     MemoryMonitor,

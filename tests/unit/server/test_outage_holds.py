@@ -9,9 +9,9 @@ import pytest
 from raftkv.consensus.messages import AppendEntriesReply, HeartbeatReply
 from raftkv.consensus.types import RaftTiming
 from raftkv.server.environment import NodeContext
-from raftkv.server.missed_time import MissedTime
-from raftkv.server.outages import OutageCounter
-from raftkv.server.wall_offset import OffsetMeter, WallOffset
+from raftkv.server.outages.counter import OutageCounter
+from raftkv.server.outages.missed_time import MissedTime
+from raftkv.server.outages.wall_offset import OffsetMeter, WallOffset
 from tests.support.replica.harness import ReplicaCluster
 
 AGREEING_CLOCKS = WallOffset(own_ms=5_000, min_ms=5_000, max_ms=5_000)

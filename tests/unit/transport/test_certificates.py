@@ -12,7 +12,7 @@ import pytest
 from raftkv import node_config
 from raftkv.base.certificate_names import get_common_name, is_node_certificate
 from raftkv.cli.admin.certificates import CertificateAuthority, CertificatePaths
-from raftkv.server.secrets import NodeSecrets
+from raftkv.server.host.secrets import NodeSecrets
 from raftkv.transport.tls.certificates import CertificateError, TlsFiles, load_tls_contexts
 from raftkv.transport.tls.reloading import CertificateReloader
 from tests.support.logs import capture_logs

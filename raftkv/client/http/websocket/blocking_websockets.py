@@ -13,9 +13,9 @@ from math import inf
 from weakref import WeakSet, finalize
 
 from raftkv.client.forks import register_fork_listener
+from raftkv.client.http.connections.pending_connections import CONNECT_TIMEOUT_S
+from raftkv.client.http.connections.sockets import InterruptibleSocket
 from raftkv.client.http.limits import MAX_HTTP_CALLS
-from raftkv.client.http.pending_connections import CONNECT_TIMEOUT_S
-from raftkv.client.http.sockets import InterruptibleSocket
 from raftkv.client.http.transport import (
     CLOSED_MESSAGE,
     MAX_IDLE_S,

@@ -24,8 +24,8 @@ from math import inf
 from typing import NamedTuple, Protocol
 
 from raftkv.client.http import allowed_endpoints
+from raftkv.client.http.connections.proxies import find_proxy
 from raftkv.client.http.credentials import Credentials
-from raftkv.client.http.proxies import find_proxy
 from raftkv.client.http.tls import TlsContextProvider
 from raftkv.client.http.transport import (
     MAX_IDLE_S,

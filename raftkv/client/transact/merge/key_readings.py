@@ -8,10 +8,6 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from raftkv.client.json_values import encode_json, encode_unchecked
-from raftkv.client.models import is_model, refuse
-from raftkv.client.read_back import check_read_back
-from raftkv.client.same_data import get_origin_class, has_same_data
 from raftkv.client.transact.merge.matching import match_parts
 from raftkv.client.transact.merge.origins import Origin, trace_origin
 from raftkv.client.transact.merge.parts import (
@@ -22,6 +18,10 @@ from raftkv.client.transact.merge.parts import (
     list_slots,
     pair_with_json,
 )
+from raftkv.client.values.json_values import encode_json, encode_unchecked
+from raftkv.client.values.models import is_model, refuse
+from raftkv.client.values.read_back import check_read_back
+from raftkv.client.values.same_data import get_origin_class, has_same_data
 
 
 class _Reading(NamedTuple):

@@ -8,9 +8,9 @@ because elements move.
 from collections import defaultdict
 from collections.abc import Callable, Iterable
 
-from raftkv.client.models import refuse
 from raftkv.client.transact.merge.origins import Origin
 from raftkv.client.transact.merge.parts import Part, encode_document
+from raftkv.client.values.models import refuse
 
 
 def match_parts(written: Part, root: Origin) -> dict[Part, Origin]:

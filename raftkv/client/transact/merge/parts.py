@@ -9,9 +9,9 @@ from typing import Any
 
 import msgspec
 
-from raftkv.client.models import CACHED_TYPES, FieldPath, is_pydantic
-from raftkv.client.same_data import get_origin_class
-from raftkv.client.type_hints import has_fields, list_fields
+from raftkv.client.values.models import CACHED_TYPES, FieldPath, is_pydantic
+from raftkv.client.values.same_data import get_origin_class
+from raftkv.client.values.type_hints import has_fields, list_fields
 
 # A name in a JSON object, or an index in an array.
 type Slot = Any

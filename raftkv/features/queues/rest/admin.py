@@ -28,12 +28,12 @@ from raftkv.api.sharding.scatter_gather import gather_from_groups
 from raftkv.base.base64url import encode_base64url
 from raftkv.database.large_requests import TimeSlicer
 from raftkv.errors import BadRequest, DiskFull, NoSuchJob, QuotaExceeded, RaftkvError
-from raftkv.features.queues.admin import CountCursor
 from raftkv.features.queues.authorized import QUEUES
 from raftkv.features.queues.dead_letter_groups import DeadLetterCursor, DeadLetterFilter
 from raftkv.features.queues.executor import format_iso_time
 from raftkv.features.queues.failures import FailureRecord
 from raftkv.features.queues.keys import CLOCK_SKEW_ALLOWANCE_US, QUEUES_PREFIX
+from raftkv.features.queues.operations.admin import CountCursor
 from raftkv.features.queues.queue import JobQueue
 from raftkv.features.queues.rest.common import (
     JOB_ID,

@@ -42,7 +42,7 @@ from raftkv.errors import (
     TooManyLeases,
 )
 from raftkv.features.queues.failures import FailureRecord
-from raftkv.features.queues.nacks import compute_backoff_s
+from raftkv.features.queues.operations.nacks import compute_backoff_s
 from raftkv.features.queues.queue import JobQueue
 from raftkv.features.queues.requests import ClientWritesResult, NewJob, TakeJobOptions
 from raftkv.features.queues.rest.common import (

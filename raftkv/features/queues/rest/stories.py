@@ -21,11 +21,11 @@ from raftkv.api.http.routes import RouteTable, response_spec
 from raftkv.archive.records import ChangeId
 from raftkv.base.timestamps import format_rfc3339
 from raftkv.errors import BadRequest, GroupNotInStore, RevisionCompacted
-from raftkv.features.queues import story
 from raftkv.features.queues.authorized import QUEUES
-from raftkv.features.queues.key_history import StoreKeyHistory
 from raftkv.features.queues.rest.common import JOB_ID, QUEUE_NAME
-from raftkv.features.queues.story_reader import StoryReader
+from raftkv.features.queues.stories import story
+from raftkv.features.queues.stories.key_history import StoreKeyHistory
+from raftkv.features.queues.stories.story_reader import StoryReader
 from raftkv.protocol.queues import MAX_STORIES_PER_REQUEST, AttemptResult, JobOutcome
 
 routes = RouteTable("queues", is_memory_intensive=True)

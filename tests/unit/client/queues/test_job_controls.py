@@ -9,7 +9,7 @@ import pytest
 
 from raftkv import AsyncClient, AsyncJob, AsyncQueue, BadRequest, JobLost
 from raftkv.client.requests import Request
-from raftkv.features.queues.admin import QueueAdmin
+from raftkv.features.queues.operations.admin import QueueAdmin
 from raftkv.features.queues.requests import QueueRequestContext
 from raftkv.features.queues.view import StoredJob
 from raftkv.state_machine.commands.results import TxnResult

@@ -21,8 +21,8 @@ from raftkv import (
     exists,
 )
 from raftkv.features.queues.executor import QueueExecutor
-from raftkv.features.queues.nacks import NackHandler
-from raftkv.features.queues.producer import JobProducer
+from raftkv.features.queues.operations.nacks import NackHandler
+from raftkv.features.queues.operations.producer import JobProducer
 from raftkv.features.queues.queue import JobQueue
 from raftkv.features.queues.requests import NewJob, QueueRequestContext
 from raftkv.features.queues.wait_queue import WorkerWaitQueue

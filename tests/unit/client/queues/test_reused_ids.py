@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable
 import pytest
 
 from raftkv import AsyncClient, AsyncQueue
-from raftkv.features.queues import producer
+from raftkv.features.queues.operations import producer
 from raftkv.protocol.queues import MAX_JOB_ID_CHARACTERS
 from tests.support.api.node import RestNode
 

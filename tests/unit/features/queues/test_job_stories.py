@@ -12,7 +12,7 @@ from raftkv.archive import file, queries, steps
 from raftkv.archive.file import ArchiveFile
 from raftkv.archive.records import ChangeRecord
 from raftkv.features.queues.rest import stories as job_stories
-from raftkv.features.queues.story_reader import MAX_STORY_ATTEMPTS, StoryReader
+from raftkv.features.queues.stories.story_reader import MAX_STORY_ATTEMPTS, StoryReader
 from tests.support.api.accounts import ROOT_TOKEN, bearer
 from tests.support.api.history import HistoryStore
 from tests.support.api.paused_call import PausedCall

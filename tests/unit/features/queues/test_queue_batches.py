@@ -5,7 +5,7 @@ from datetime import datetime, timedelta
 import pytest
 
 from raftkv.errors import DiskFull
-from raftkv.features.queues.nacks import NackHandler
+from raftkv.features.queues.operations.nacks import NackHandler
 from tests.support.api.node import RestNode
 from tests.support.api.queues import RestQueueClient
 

@@ -81,7 +81,7 @@ def slow_promotion(node: RestNode, monkeypatch: pytest.MonkeyPatch) -> None:
         await advance(10)
         return await propose(*args, **options)
 
-    monkeypatch.setattr("raftkv.features.queues.ordering.MAX_TXN_JOBS", 1)
+    monkeypatch.setattr("raftkv.features.queues.operations.ordering.MAX_TXN_JOBS", 1)
     monkeypatch.setattr(node.service, "propose", propose_slowly)
 
 

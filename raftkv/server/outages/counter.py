@@ -21,8 +21,8 @@ from math import inf
 from raftkv.consensus.roles import Leader
 from raftkv.consensus.types import Index
 from raftkv.server.environment import NodeContext
-from raftkv.server.missed_time import MissedTime
-from raftkv.server.wall_offset import OffsetMeter, OffsetRecorder, WallOffset
+from raftkv.server.outages.missed_time import MissedTime
+from raftkv.server.outages.wall_offset import OffsetMeter, OffsetRecorder, WallOffset
 from raftkv.state_machine.commands.commands import MAX_WALL_MS, CountOutage
 
 # How long a leader with a majority waits for the clocks to agree with its own. They normally do at once.

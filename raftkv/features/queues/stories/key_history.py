@@ -8,7 +8,7 @@ from raftkv.api.sharding.history import gather_key_changes
 from raftkv.archive.records import ChangeRecord
 from raftkv.database.history.merging import merge_change_records
 from raftkv.database.history.reading import KeyChanges, KeyChangesQuery
-from raftkv.features.queues.story_reader import LATEST, LastChange
+from raftkv.features.queues.stories.story_reader import LATEST, LastChange
 from raftkv.protocol.ring import shard_of_key
 from raftkv.state_machine.store.row import Item, unpack_item
 

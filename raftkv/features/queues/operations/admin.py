@@ -15,14 +15,14 @@ from raftkv.features.queues.dead_letter_groups import (
     extract_task_name,
 )
 from raftkv.features.queues.executor import MAX_TXN_BYTES, MAX_TXN_JOBS, QueueExecutor
-from raftkv.features.queues.ordering import JobOrdering
+from raftkv.features.queues.operations.ordering import JobOrdering
+from raftkv.features.queues.operations.reused_ids import try_rename_dead_letter
 from raftkv.features.queues.requests import (
     CancelJobResult,
     QueueRequestContext,
     is_successful_txn,
     unconditional_txn,
 )
-from raftkv.features.queues.reused_ids import try_rename_dead_letter
 from raftkv.features.queues.transitions import total_put_bytes
 from raftkv.features.queues.view import JobState, StoredDeadLetter, StoredJob
 from raftkv.state_machine.commands.operations import Delete, Put, Txn

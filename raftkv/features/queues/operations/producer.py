@@ -5,7 +5,8 @@ from collections.abc import Sequence
 from raftkv.database.auth.permissions import Action
 from raftkv.errors import ConditionFailed
 from raftkv.features.queues.executor import QueueExecutor
-from raftkv.features.queues.ordering import JobOrdering
+from raftkv.features.queues.operations.ordering import JobOrdering
+from raftkv.features.queues.operations.reused_ids import rename_dead_letter, try_rename_dead_letters
 from raftkv.features.queues.requests import (
     REPEAT_LABEL,
     ClientWritesResult,
@@ -17,7 +18,6 @@ from raftkv.features.queues.requests import (
     join_further_jobs,
     unconditional_txn,
 )
-from raftkv.features.queues.reused_ids import rename_dead_letter, try_rename_dead_letters
 from raftkv.features.queues.transitions import merge, total_put_bytes
 from raftkv.features.queues.view import StoredJob
 from raftkv.state_machine.commands.operations import Txn

@@ -10,9 +10,9 @@ from raftkv.errors import DiskFull, JobLost, QuotaExceeded, RaftkvError
 from raftkv.features.queues.executor import QueueExecutor
 from raftkv.features.queues.failures import FailureRecord
 from raftkv.features.queues.keys import JobKey
-from raftkv.features.queues.ordering import JobOrdering
+from raftkv.features.queues.operations.ordering import JobOrdering
+from raftkv.features.queues.operations.reused_ids import rename_dead_letter
 from raftkv.features.queues.requests import SUCCESSOR_LABEL, QueueRequestContext, is_successful_txn
-from raftkv.features.queues.reused_ids import rename_dead_letter
 from raftkv.features.queues.successors import StoredSuccessor
 from raftkv.features.queues.transitions import DeliveryEnding, DeliveryReceipt, total_put_bytes
 from raftkv.features.queues.view import StoredJob

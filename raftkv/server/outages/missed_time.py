@@ -1,4 +1,4 @@
-"""Bounds how much real time the key TTLs have missed, by one node's monotonic clock (``outages.py``).
+"""Bounds how much real time the key TTLs have missed, by one node's monotonic clock (``counter.py``).
 
 All real time counts as missed, until one of two things accounts for it:
 

@@ -13,10 +13,10 @@ from raftkv.errors import (
     TooLarge,
     WorkBudgetExceeded,
 )
-from raftkv.features.queues.claims import ClaimHandler
 from raftkv.features.queues.executor import QueueExecutor
 from raftkv.features.queues.keys import JobKey
-from raftkv.features.queues.nacks import NackHandler, make_job_lost_error
+from raftkv.features.queues.operations.claims import ClaimHandler
+from raftkv.features.queues.operations.nacks import NackHandler, make_job_lost_error
 from raftkv.features.queues.requests import (
     REPEAT_LABEL,
     SUCCESSOR_LABEL,

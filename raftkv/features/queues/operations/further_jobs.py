@@ -10,9 +10,9 @@ from contextlib import asynccontextmanager
 from raftkv.database.auth.permissions import Action
 from raftkv.errors import ConditionFailed, CrossShard
 from raftkv.features.queues.executor import QueueExecutor
-from raftkv.features.queues.ordering import JobOrdering
+from raftkv.features.queues.operations.ordering import JobOrdering
+from raftkv.features.queues.operations.reused_ids import try_rename_dead_letters
 from raftkv.features.queues.requests import NewJob, QueueRequestContext, check_only_txn
-from raftkv.features.queues.reused_ids import try_rename_dead_letters
 from raftkv.features.queues.transitions import absent_condition, merge
 from raftkv.state_machine.commands.operations import Txn
 

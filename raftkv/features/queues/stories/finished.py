@@ -9,8 +9,8 @@ from raftkv.archive.records import ChangeId, ChangeRecord
 from raftkv.database.auth.permissions import Action
 from raftkv.database.history.reading import require_archive
 from raftkv.features.queues.executor import QueueExecutor
-from raftkv.features.queues.story import ReconstructedStory
-from raftkv.features.queues.story_reader import LastChange, StoryReader
+from raftkv.features.queues.stories.story import ReconstructedStory
+from raftkv.features.queues.stories.story_reader import LastChange, StoryReader
 from raftkv.features.recipes import prefix_range_end
 from raftkv.state_machine.store.row import Item, unpack_item
 from raftkv.state_machine.store.store import Store

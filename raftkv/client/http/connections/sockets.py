@@ -21,7 +21,7 @@ from typing import Any
 from urllib3.util import wait_for_read, wait_for_write
 
 from raftkv.client.forks import call_allowing_forks
-from raftkv.client.http.pending_connections import HAPPY_EYEBALLS_DELAY_S, rotate_addresses
+from raftkv.client.http.connections.pending_connections import HAPPY_EYEBALLS_DELAY_S, rotate_addresses
 from raftkv.client.native import get_unpatched
 from raftkv.client.runtime.threads import current_waiter
 

@@ -39,16 +39,16 @@ from urllib3.exceptions import HTTPError
 from urllib3.util import SKIP_HEADER, parse_url, wait_for_read, wait_for_write
 
 from raftkv.client.forks import detach_inherited_sockets, is_uwsgi_master, register_fork_listener
-from raftkv.client.http import sockets
-from raftkv.client.http.endpoints import split_origin_and_prefix
-from raftkv.client.http.limits import RequestKind, classify_request
-from raftkv.client.http.pending_connections import CONNECT_TIMEOUT_S, ConnectionAttemptPool
-from raftkv.client.http.proxies import find_proxy, translate_proxy_connect_error
-from raftkv.client.http.sockets import (
+from raftkv.client.http.connections import sockets
+from raftkv.client.http.connections.pending_connections import CONNECT_TIMEOUT_S, ConnectionAttemptPool
+from raftkv.client.http.connections.proxies import find_proxy, translate_proxy_connect_error
+from raftkv.client.http.connections.sockets import (
     INTERRUPT_CHECK_INTERVAL_S,
     WOULD_BLOCK_ERRORS,
     InterruptibleSocket,
 )
+from raftkv.client.http.endpoints import split_origin_and_prefix
+from raftkv.client.http.limits import RequestKind, classify_request
 from raftkv.client.http.transport import (
     CLOSED_MESSAGE,
     MAX_IDLE_S,

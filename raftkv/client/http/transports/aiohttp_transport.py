@@ -28,14 +28,14 @@ from yarl import URL
 
 from raftkv.base.resolver import SharedDnsResolver
 from raftkv.client.forks import detach_inherited_sockets, register_fork_listener, reset_if_forked
-from raftkv.client.http.limits import classify_request
-from raftkv.client.http.pending_connections import (
+from raftkv.client.http.connections.pending_connections import (
     CONNECT_TIMEOUT_S,
     HAPPY_EYEBALLS_DELAY_S,
     ConnectionAttemptPool,
     rotate_addresses,
 )
-from raftkv.client.http.proxies import Proxy, find_proxy, translate_proxy_connect_error
+from raftkv.client.http.connections.proxies import Proxy, find_proxy, translate_proxy_connect_error
+from raftkv.client.http.limits import classify_request
 from raftkv.client.http.transport import (
     MAX_IDLE_S,
     NOT_HTTP_MESSAGE,

@@ -19,7 +19,7 @@ from typing import (
     is_typeddict,
 )
 
-from raftkv.client.models import CACHED_TYPES, FieldPath, is_pydantic
+from raftkv.client.values.models import CACHED_TYPES, FieldPath, is_pydantic
 
 _MISSING = object()
 

@@ -24,8 +24,8 @@ from raftkv.features.queues.executor import (
     deadline_after,
 )
 from raftkv.features.queues.failures import FailureRecord
-from raftkv.features.queues.nacks import NackHandler
-from raftkv.features.queues.ordering import JobOrdering
+from raftkv.features.queues.operations.nacks import NackHandler
+from raftkv.features.queues.operations.ordering import JobOrdering
 from raftkv.features.queues.requests import QueueRequestContext, TakeJobOptions, TakeResult
 from raftkv.features.queues.transitions import ClaimScope, absent_condition, total_put_bytes
 from raftkv.features.queues.view import QueueView, StoredJob

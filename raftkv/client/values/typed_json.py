@@ -19,7 +19,7 @@ lazy from pathlib import PurePath
 lazy import msgspec
 lazy from pydantic import TypeAdapter
 
-from raftkv.client.models import (
+from raftkv.client.values.models import (
     CACHED_TYPES,
     FieldPath,
     dump_any,
@@ -28,7 +28,7 @@ from raftkv.client.models import (
     list_schemas,
     name_field,
 )
-from raftkv.client.type_hints import has_fields, list_fields, list_parts, pair_with_types
+from raftkv.client.values.type_hints import has_fields, list_fields, list_parts, pair_with_types
 
 type Reader = Callable[[bytes], Any]
 # pydantic takes no configuration for a dataclass, but does for an alias of it.

@@ -11,7 +11,7 @@ from typing import NamedTuple, Protocol
 from raftkv.archive.records import ChangeRecord
 from raftkv.features.queues.failures import FailureRecord
 from raftkv.features.queues.keys import JobKey, QueueKeyLayout
-from raftkv.features.queues.story import (
+from raftkv.features.queues.stories.story import (
     PastClaim,
     ReconstructedStory,
     Removal,

@@ -1,4 +1,4 @@
-"""Measures the wall offset on a leader, and keeps the stored one current (``outages.py``).
+"""Measures the wall offset on a leader, and keeps the stored one current (``counter.py``).
 
 While a leader is in touch, a change of the offset means that the clocks were set, or that cluster time has
 stalled. It then only records the new offset with ``SetWallOffset``, which ends no key.

@@ -7,13 +7,13 @@ from functools import singledispatch
 from importlib import import_module
 
 from raftkv.client.forks import reset_if_forked
-from raftkv.client.http.aiohttp_transport import AiohttpTransport
 from raftkv.client.http.transport import (
     MAX_IDLE_S,
     SendProgress,
     StreamingResponse,
     Transport,
 )
+from raftkv.client.http.transports.aiohttp_transport import AiohttpTransport
 from raftkv.client.http.websocket.dispatcher import HandshakeParams, WebSocketPool
 from raftkv.client.requests import Request
 lazy from raftkv.client.http.websocket.loop_websockets import AsyncWebSocketPool

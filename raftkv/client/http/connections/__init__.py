@@ -1,0 +1,1 @@
+"""Opening connections to nodes, for both transports and the WebSockets."""

@@ -1,0 +1,1 @@
+"""The implementations of ``Transport``, on aiohttp and urllib3."""

@@ -1,0 +1,1 @@
+"""Makes key TTLs count the time of an outage. Start reading at ``counter``."""
