@@ -227,13 +227,25 @@ def test_rollback_names_the_commands_that_bring_back_keys_with_a_ttl(
     client.delete_prefix("{k}/")
     assert "export" not in shell.run(f"rollback {{k}}/permanent --to {revision} --dry-run").stderr
     for option in ("--dry-run", "--yes"):
-        advice = shell.run(f"rollback --prefix {{k}}/ --to {revision} {option}").stderr.splitlines()[-1]
-        export_command, import_command = (part.partition("raftkv ")[2] for part in advice.split(" | "))
+        advice = shell.run(f"rollback --prefix {{k}}/ --to {revision} {option}").stderr.splitlines()
+        export_command, import_command = (line.partition("raftkv ")[2] for line in advice[-3::2])
     clock.now_s += 20
+    export_command, file_name = export_command.split(" >")
     exported = shell.run(export_command.replace("BACKUP", str(tmp_path / "all.snap")))
-    shell.run(import_command, exported.stdout)
+    (tmp_path / file_name).write_text(exported.stdout)
+    shell.run(import_command.replace(file_name, str(tmp_path / file_name)))
     items = [(item.text, item.remaining_s and round(item.remaining_s)) for item in client.scan("{k}/")]
     assert items == [("books", 70), ("new", None)]
+
+
+def test_rollback_of_one_key_advises_no_import_of_all_keys_that_begin_like_it(
+    shell: CliShell, client: Client
+) -> None:
+    revision = client.put("{k}/login/1", "", ttl=60).revision
+    client.delete("{k}/login/1")
+    advice = shell.run(f"rollback {{k}}/login/1 --to {revision} --dry-run").stderr
+    assert "| raftkv import" not in advice
+    assert "all keys with this prefix. Remove the lines" in advice
 
 
 def test_rollback_fails_if_the_deleted_keys_had_a_ttl(shell: CliShell, client: Client) -> None:
