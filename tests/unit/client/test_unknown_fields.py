@@ -3,16 +3,21 @@
 import json
 import pickle
 import random
+from collections.abc import Iterable
 from copy import deepcopy
 from dataclasses import dataclass, field, replace
-from typing import Literal, TypedDict
+from datetime import datetime
+from decimal import Decimal
+from typing import Annotated, Any, Literal, TypedDict
 
 import msgspec
 import pytest
 from pydantic import (
+    AfterValidator,
     AliasChoices,
     AliasPath,
     BaseModel,
+    BeforeValidator,
     ConfigDict,
     Field,
     RootModel,
@@ -20,6 +25,7 @@ from pydantic import (
     field_validator,
     model_validator,
 )
+from pydantic.alias_generators import to_camel
 
 from raftkv.client.transact.merge.key_readings import KeyReadings
 from raftkv.client.values.json_values import decode_json
@@ -130,6 +136,45 @@ class Lines(RootModel[list[Line]]):
     pass
 
 
+@dataclass
+class Visit:
+    at: datetime
+
+
+@dataclass
+class Step:
+    n: int
+    name: str
+
+
+@dataclass
+class Box:
+    spare_rows: list[Row]
+
+
+class Shipment(BaseModel):
+    model_config = ConfigDict(alias_generator=to_camel)
+    box: Box
+
+
+class Price(BaseModel):
+    net: Decimal
+    tax: Decimal
+
+
+class Stream(BaseModel):
+    numbers: Iterable[int]
+
+
+def validated(kind, function):
+    return Annotated[kind, AfterValidator(function)]
+
+
+def edit_spare_row(shipment):
+    shipment.box.spare_rows[0].n = 5
+    return shipment
+
+
 async def change(client, stored, kind, function):
     """Update a key through a class, and return its JSON. Both have single quotes, for brevity."""
     await client.put("k", stored.replace("'", '"'))
@@ -202,6 +247,56 @@ KEPT = {
         lambda old: old,
         "{'rows':[{'id':2,'n':5,'x':2},{'id':1,'n':9,'x':1}]}",
     ),
+    "sorted and respelled": (
+        "[{'at':'2020-01-02T00:00:00+00:00','x':2},{'at':'2020-01-01T00:00:00+00:00','x':1}]",
+        validated(list[Visit], lambda visits: sorted(visits, key=lambda visit: visit.at)),
+        list,
+        "[{'at':'2020-01-01T00:00:00Z','x':1},{'at':'2020-01-02T00:00:00Z','x':2}]",
+    ),
+    "sorted by a nested value": (
+        "[{'a':{'n':2,'x':2}},{'a':{'n':1,'x':1}}]",
+        validated(list[dict[str, Line]], lambda carts: sorted(carts, key=lambda cart: cart["a"].n)),
+        list,
+        "[{'a':{'n':1,'x':1}},{'a':{'n':2,'x':2}}]",
+    ),
+    "numbered by a validator": (
+        "[{'n':1,'name':'a','x':1},{'n':0,'name':'b','x':2}]",
+        validated(list[Step], lambda steps: [Step(n, step.name) for n, step in enumerate(steps)]),
+        list,
+        "[{'n':0,'name':'a','x':1},{'n':1,'name':'b','x':2}]",
+    ),
+    "added by a validator": (
+        "[{'n':1,'x':1}]",
+        validated(list[Line], lambda lines: lines if Line(0) in lines else [Line(0), *lines]),
+        list,
+        "[{'n':0},{'n':1,'x':1}]",
+    ),
+    "wrapped by a validator": (
+        "{'n':1,'x':1}",
+        Annotated[list[Line], BeforeValidator(lambda data: [data] if isinstance(data, dict) else data)],
+        list,
+        "[{'n':1,'x':1}]",
+    ),
+    "made of a dict by a validator": (
+        "{'a':1}",
+        Annotated[list[Line], BeforeValidator(lambda data: [{"n": data["a"]}] if "a" in data else data)],
+        list,
+        "[{'n':1}]",
+    ),
+    "converted and sorted keys": (
+        "{'B':{'n':2,'x':2},'A':{'n':1,'x':1}}",
+        validated(dict[str, Line], lambda lines: {name.lower(): lines[name] for name in sorted(lines)}),
+        dict,
+        "{'a':{'n':1,'x':1},'b':{'n':2,'x':2}}",
+    ),
+    "dataclass with a model's aliases": (
+        "{'box':{'spareRows':[{'id':1,'x':1}]}}",
+        Shipment,
+        edit_spare_row,
+        "{'box':{'spareRows':[{'id':1,'n':5,'x':1}]}}",
+    ),
+    "decimals": ("{'net':1.10,'tax':0.10}", Price, copy_with(tax=Decimal(1)), "{'net':1.10,'tax':'1'}"),
+    "iterator": ("{'numbers':[1,2]}", Stream, lambda old: {"sum": sum(old.numbers)}, "{'sum':3}"),
     "nothing to lose": ("[{'n': 1}]", list[Line], lambda _: [Line(2)], "[{'n':2}]"),
     "another class": ("{'n':1,'x':1}", Line, lambda _: Row(1), "{'id':1,'n':0}"),
     "a dict": ("{'n':1,'x':1}", Line, vars, "{'n':1}"),
@@ -298,6 +393,25 @@ async def test_other_readings_of_the_key_change_nothing(client):
     await client.put("k", LINES.replace("'", '"'))
     await client.update("k", edit)
     assert (await client.get("k")).json() == [{"n": 5, "x": 1}, {"n": 2, "x": 2}, {"n": 3}]
+
+
+@pytest.mark.parametrize("kind", [None, dict[str, Any]])
+async def test_dict_drops_a_field_although_the_key_was_also_read_as_a_typed_dict(client, kind):
+    def migrate(item):
+        document = item.json(kind)
+        if item.json(Limits)["rate"]:
+            del document["old"]
+        return document
+
+    await client.put("k", {"rate": 1, "old": 1, "x": 1})
+    await client.update("k", migrate)
+    assert (await client.get("k")).json() == {"rate": 1, "x": 1}
+
+
+async def test_typed_dict_keeps_a_field_although_the_key_was_also_read_as_a_dict(client):
+    await client.put("k", {"rate": 1, "x": 1})
+    await client.update("k", lambda item: item.json(Limits) | {"rate": len(item.json())})
+    assert (await client.get("k")).json() == {"rate": 2, "x": 1}
 
 
 async def test_item_of_a_transaction_is_an_ordinary_item(client):

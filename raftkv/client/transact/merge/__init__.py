@@ -5,5 +5,6 @@ was stored, but that the class didn't write again, is unknown, and stays in the 
 
 JSON alone doesn't show whether a name is an old alias, or whether an object has moved or changed its class.
 So ``parts.py`` pairs each JSON object with its Python object. ``origins.py`` notes what a read has skipped,
-``matching.py`` finds the origin of each object that is put, and ``key_readings.py`` adds the fields.
+with ``alignment.py`` for lists. ``matching.py`` finds the origin of each object that is put, and
+``key_readings.py`` adds the fields.
 """

@@ -1,10 +1,11 @@
 """The types that a transaction has read a key as, and the encoding of a value that it puts there."""
 
 from collections import defaultdict
-from collections.abc import Mapping
+from collections.abc import Generator, Iterable, Mapping
 from contextlib import suppress
 from decimal import Decimal
-from typing import Any, NamedTuple
+from functools import lru_cache
+from typing import Any, NamedTuple, get_origin
 
 import msgspec
 
@@ -16,12 +17,14 @@ from raftkv.client.transact.merge.parts import (
     decode_document,
     encode_document,
     list_slots,
+    map_values,
     pair_with_json,
 )
 from raftkv.client.values.json_values import encode_json, encode_unchecked
-from raftkv.client.values.models import is_model, refuse
+from raftkv.client.values.models import CACHED_TYPES, is_model, refuse
 from raftkv.client.values.read_back import check_read_back
 from raftkv.client.values.same_data import get_origin_class, has_same_data
+from raftkv.client.values.type_hints import list_parts
 
 
 class _Reading(NamedTuple):
@@ -44,18 +47,23 @@ class KeyReadings:
     def __init__(self) -> None:
         self._readings: list[_Reading] = []
 
-    def add(self, data: bytes, kind: Any, value: object) -> None:
-        """Note a read. This can't wait for a put, because the function may change ``value`` in place."""
+    def add(self, data: bytes, kind: Any, value: object) -> bool:
+        """Note a read, and return whether a put must be merged with it.
+
+        This can't wait for a put, because the function may change ``value`` in place.
+        """
         if not (isinstance(value, dict | list | tuple) or is_model(value)):
-            return
+            return False
         origin = None
         # A class's own serializer may raise anything, which must not fail a read.
         with suppress(Exception):
-            written = encode_unchecked(value)
-            if written == data or not written.startswith((b"{", b"[")):
-                return
-            origin = trace_origin(pair_with_json(value, decode_document(written)), decode_document(data))
+            if not _has_iterators(kind):
+                written = encode_unchecked(value)
+                if written == data or not written.startswith((b"{", b"[")):
+                    return False
+                origin = trace_origin(pair_with_json(value, decode_document(written)), decode_document(data))
         self._readings.append(_Reading(kind, value, origin))
+        return True
 
     def encode(self, value: object) -> bytes | None:
         """Encode a value with the fields that its class has skipped. Raises like ``encode_json``.
@@ -71,10 +79,10 @@ class KeyReadings:
             data, refusal = encode_json(value), None
         except ValueError as error:
             # The cause may be an excluded field, which the merge adds.
-            data, refusal = None, error
+            data, refusal = b"", error
             with suppress(ValueError, RecursionError):
                 data = encode_unchecked(value)
-            if data is None:
+            if not data:
                 raise
         if not data.startswith((b"{", b"[")):
             return encode_json(value)
@@ -101,6 +109,21 @@ class KeyReadings:
         return _encode_with_unknown(value, None if is_model(value) else kind, written, unknown_fields)
 
 
+def _has_iterators(kind: Any) -> bool:
+    """pydantic reads an ``Iterable`` as an iterator, which writing it would use up."""
+    try:
+        return _find_iterators(kind)
+    except TypeError:  # ``Annotated`` takes unhashable objects.
+        return _find_iterators.__wrapped__(kind)
+
+
+@lru_cache(maxsize=CACHED_TYPES)
+def _find_iterators(kind: Any) -> bool:
+    return any(
+        (get_origin(part) or part) in (Iterable, Generator) for part in list_parts(kind, lambda _: True)
+    )
+
+
 def _get_class(value: object) -> type:
     if isinstance(value, Mapping):
         return dict
@@ -116,21 +139,32 @@ def _find_closest(readings: list[_Reading], written: Part) -> _Reading:
         parts = list(reading.origin.base.walk()) if reading.origin else []
         return sum(id(part.value) in identities for part in parts), len(kinds & {part.kind for part in parts})
 
-    return max(reversed(readings), key=count_shared)
+    return max(readings[::-1], key=count_shared)
 
 
 def _restore_spellings(part: Part, origin: Origin) -> None:
     """Write each unchanged number as it was stored, such as 1.10, or with more digits than a float has."""
     written, base = list_slots(part.document), list_slots(origin.base.document)
+    values = None
     for slot, stored_slot in origin.stored_slots.items():
         stored, number = origin.stored[stored_slot], written.get(slot)
-        is_respelled = type(stored) is type(number) is msgspec.Raw and stored != number == base[slot]
-        if is_respelled and _is_same_number(bytes(stored).decode(), bytes(base[slot]).decode()):
+        if type(stored) is not msgspec.Raw or not stored != number == base[slot]:
+            continue
+        if type(number) is msgspec.Raw:
+            number = bytes(number).decode()
+        else:
+            # A ``Decimal`` is written as text.
+            values = values or map_values(part.value, part.document)
+            if type(number) is not str or type(values.get(slot)) is not Decimal:
+                continue
+        if _is_same_number(bytes(stored).decode(), number):
             part.document[slot] = stored
 
 
 def _is_same_number(stored: str, written: str) -> bool:
-    return Decimal(stored) == Decimal(written) or repr(float(stored)) == written
+    with suppress(ArithmeticError):  # A serializer may write any text.
+        return Decimal(written) in (Decimal(stored), Decimal(repr(float(stored))))
+    return False
 
 
 def _restore_excluded(part: Part, origin: Origin) -> bool:

@@ -1,15 +1,14 @@
 """What was stored for each object that a class has read, and what the class has skipped there."""
 
-from collections import Counter, defaultdict, deque
 from collections.abc import Iterator
 from copy import deepcopy
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
+from raftkv.client.transact.merge.alignment import align_elements
 from raftkv.client.transact.merge.parts import (
     Part,
     Slot,
-    encode_document,
     list_array_slots,
     list_computed_names,
     list_input_names,
@@ -56,12 +55,14 @@ class Origin:
 
 def trace_origin(base: Part, stored: Any, *, is_element: bool = False) -> Origin:
     """Compare what was stored with what the class has made of it."""
-    if type(stored) is not type(base.document):
+    if _is_wrapped_in_list(base, stored):
+        stored = [stored]
+    elif type(stored) is not type(base.document):
         # A default or a validator has made this part, so nothing in it was skipped.
         stored = base.document
     origin = Origin(base, stored, is_element)
     if base.kind is list:
-        origin.stored_slots = _align_elements(base.document, stored)
+        origin.stored_slots = align_elements(base.document, stored)
     elif type(stored) is list:
         origin.stored_slots = {index: index for index in range(min(len(base.document), len(stored)))}
         origin.unknown = dict(list(enumerate(stored))[len(list_array_slots(base.kind)) :])
@@ -76,11 +77,21 @@ def trace_origin(base: Part, stored: Any, *, is_element: bool = False) -> Origin
     return origin
 
 
+def _is_wrapped_in_list(base: Part, stored: Any) -> bool:
+    """Return whether a validator has accepted one object in place of a list."""
+    if base.kind is not list or len(base.document) != 1:
+        return False
+    (element,) = base.document
+    return type(stored) is type(element) is dict and not stored.keys().isdisjoint(element)
+
+
 def _trace_mapping(origin: Origin) -> None:
     written, stored = origin.base.document, origin.stored
-    if len(written) == len(stored) and written.keys() != stored.keys():
+    if origin.base.value is not None and len(written) == len(stored) and written.keys() != stored.keys():
         # The keys were converted, as from "01" to 1.
-        origin.stored_slots = dict(zip(written, stored, strict=True))
+        names, stored_names = list(written), list(stored)
+        indexes = align_elements(names, stored_names)
+        origin.stored_slots = {names[index]: stored_names[other] for index, other in indexes.items()}
         return
     origin.stored_slots = {name: name for name in written if name in stored}
     # A ``TypedDict`` skips the names that it doesn't have.
@@ -104,24 +115,3 @@ def _trace_model(origin: Origin) -> None:
             value = deepcopy(getattr(base.value, attribute, None))
             origin.excluded[stored_name] = ExcludedField(attribute, value, stored[stored_name])
     origin.unknown = {name: part for name, part in stored.items() if name not in known}
-
-
-def _align_elements(written: list[Any], stored: list[Any]) -> dict[int, int]:
-    """Return the stored index of each element. A validator or a set may have sorted or dropped some.
-
-    Elements are told apart by those fields whose values the class has only rearranged, not converted.
-    """
-    written_objects = [each if type(each) is dict else {} for each in written]
-    stored_objects = [each if type(each) is dict else {} for each in stored]
-    columns = []
-    for name in written_objects[0] if written_objects else ():
-        written_column = [encode_document(each.get(name)) for each in written_objects]
-        stored_column = [encode_document(each.get(name)) for each in stored_objects]
-        if Counter(written_column) <= Counter(stored_column):
-            columns.append((written_column, stored_column))
-
-    indexes = defaultdict[tuple[bytes, ...], deque[int]](deque)
-    for index in range(len(stored)):
-        indexes[tuple(column[index] for _, column in columns)].append(index)
-    candidates = (indexes[tuple(column[index] for column, _ in columns)] for index in range(len(written)))
-    return {index: each.popleft() for index, each in enumerate(candidates) if each}

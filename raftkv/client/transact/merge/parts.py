@@ -3,7 +3,7 @@
 import json
 from collections import deque
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, is_dataclass
 from functools import lru_cache
 from typing import Any
 
@@ -70,7 +70,7 @@ def pair_with_json(value: Any, document: Any, path: FieldPath = ()) -> Part:
     is_record = has_fields(type(value)) or (isinstance(value, tuple) and hasattr(value, "_fields"))
     kind = get_origin_class(type(value)) if is_record else type(document)
     inner = {slot: each for slot, each in list_slots(document).items() if type(each) in (dict, list)}
-    values = _map_values(value, document) if inner else {}
+    values = map_values(value, document) if inner else {}
     parts = {slot: pair_with_json(values.get(slot), each, (*path, slot)) for slot, each in inner.items()}
     return Part(value, document, kind, path, parts)
 
@@ -78,6 +78,10 @@ def pair_with_json(value: Any, document: Any, path: FieldPath = ()) -> Part:
 def map_output_names(kind: Any, document: dict[str, Any]) -> dict[str, str]:
     """Return the name that each of a class's attributes has in ``document``, or would have there."""
     aliases, attributes = _list_output_names(kind)
+    if is_dataclass(kind) and not is_pydantic(kind) and len(document) == len(attributes):
+        # Within a pydantic model, a dataclass gets aliases that it doesn't know itself.
+        is_renamed = document.keys() != attributes.keys()
+        return dict(zip(attributes, document, strict=True)) if is_renamed else attributes
     if aliases == attributes:
         return aliases
     # pydantic writes a class either with its aliases, or without all of them.
@@ -114,7 +118,7 @@ def _list_output_names(kind: Any) -> tuple[dict[str, str], dict[str, str]]:
     return names, names
 
 
-def _map_values(value: Any, document: Any) -> dict[Slot, Any]:
+def map_values(value: Any, document: Any) -> dict[Slot, Any]:
     """Return the Python object for each slot of ``document`` whose object is known."""
     kind: Any = type(value)
     if has_fields(kind) and type(document) is dict:
