@@ -3,9 +3,11 @@
 import asyncio
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
+from raftkv.consensus.roles import Leader
 from raftkv.consensus.types import Membership, NodeId
 from raftkv.errors import NoQuorum
 from raftkv.replica.interfaces import PeerView
@@ -23,12 +25,11 @@ CONFIG = SimpleNamespace(history_changes=10, history_ms=1000)
 
 def housekeeping(table: FakeLockNode, *peers: PeerView, leads: bool = True) -> LeaderHousekeeper:
     """Return the housekeeper of n1, in a cluster of n1 and n2. It proposes to ``table``."""
-    now_ms = round(asyncio.get_running_loop().time() * 1000) if leads else None
-    node = SimpleNamespace(
-        node_id=NodeId("n1"), cluster_time_ms=now_ms, membership=Membership.from_voters("n1", "n2")
-    )
+    role = Mock(spec=Leader, cluster_time_at=round) if leads else None
+    node = SimpleNamespace(node_id=NodeId("n1"), role=role, membership=Membership.from_voters("n1", "n2"))
     core: Any = SimpleNamespace(
         config=CONFIG,
+        clock=asyncio.get_running_loop().time,
         replica=SimpleNamespace(node=node),
         machine=table.machine,
         driver=table,
@@ -55,6 +56,15 @@ async def test_expired_lease_triggers_clock_tick_command_during_rolling_upgrade(
     await advance(1001)
     with next_release():
         assert housekeeping(table)._next_command() == Tick()
+
+
+async def test_idle_leader_ticks_without_waiting_for_its_next_heartbeat() -> None:
+    table = FakeLockNode()
+    table.grant(1000)
+    housekeeper = housekeeping(table)
+    assert housekeeper._next_command() is None
+    await advance(1001)
+    assert housekeeper._next_command() == Tick()
 
 
 async def test_restored_history_gets_start_time_before_first_write(monkeypatch: pytest.MonkeyPatch) -> None:
