@@ -10,6 +10,7 @@ from typing import Required, TypedDict, Unpack
 from raftkv.database.consistency import LINEARIZABLE, Consistency
 from raftkv.database.database import NodeDatabase
 from raftkv.database.node_interface import StreamingBackup
+from raftkv.database.reads import read_key
 from raftkv.errors import BadRequest
 from raftkv.state_machine.commands.commands import GrantLease, KeepAlive, RevokeLease
 from raftkv.state_machine.commands.operations import Condition, ConditionKind, Delete, Put
@@ -31,7 +32,7 @@ class WriteOptions(TypedDict, total=False):
 class EmbeddedDatabase:
     """Reads and writes single keys and leases for a program that embeds a node.
 
-    Writes raise the errors of ``CommandExecutor.execute``, and reads those of ``Database.get``.
+    Writes raise the errors of ``CommandExecutor.execute``, and reads those of ``read_key``.
     """
 
     def __init__(self, database: NodeDatabase) -> None:
@@ -46,8 +47,8 @@ class EmbeddedDatabase:
         self, key: bytes, *, deadline: float, consistency: Consistency = LINEARIZABLE, revision: int = 0
     ) -> Item | None:
         """Return the key's value and revisions as of ``revision`` (0: now), or None if it doesn't exist."""
-        return await self._database.get(
-            _to_stored_key(key), deadline=deadline, consistency=consistency, revision=revision
+        return await read_key(
+            self._database, _to_stored_key(key), deadline=deadline, consistency=consistency, revision=revision
         )
 
     def put(

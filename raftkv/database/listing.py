@@ -5,31 +5,22 @@ longer in memory are reconstructed from the on-disk archive.
 """
 
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 from dataclasses import replace
 from itertools import islice
 from operator import itemgetter
-from typing import Any, Protocol
+from typing import Any
 
 from raftkv.archive.archive import Archive
 from raftkv.archive.reader import make_versions_removed_error
 from raftkv.archive.records import HistoricalRangePage
 from raftkv.database.consistency import make_compacted_error
-from raftkv.database.large_requests import ARCHIVE_READ_BYTES, yield_to_event_loop
-from raftkv.errors import RevisionCompacted
+from raftkv.database.large_requests import yield_to_event_loop
 from raftkv.state_machine.store.history import CompactedError
 from raftkv.state_machine.store.range_reader import ListingPage, RangeReader, extract_folder_prefix
 from raftkv.state_machine.store.row import FIRST_CLIENT_KEY, Item, has_lease
 from raftkv.state_machine.store.store import Store, prefix_end
 
-__all__ = [
-    "ListingPage",
-    "RangeView",
-    "extract_folder_prefix",
-    "get_item_at_revision",
-    "merge_listings",
-    "oldest_readable_revision",
-]
+__all__ = ["ListingPage", "RangeView", "extract_folder_prefix", "merge_listings", "oldest_readable_revision"]
 
 # Kept low because the store sorts its keys lazily, so seeking to each folder may trigger a sort.
 _FOLDERS_PER_STEP = 40
@@ -286,32 +277,6 @@ def _raise_if_archive_gap_affects_range(
         is_harmless = gap.is_leased_only and is_unleased_key
         if overlaps_range and not is_harmless:
             raise make_versions_removed_error(overlap_start)
-
-
-class ReadableDatabase(Protocol):
-    """The part of ``Database`` that ``get_item_at_revision`` needs."""
-
-    def get_local(self, key: bytes, revision: int = 0) -> Item | None: ...
-
-    def open_range(self, start: bytes, end: bytes | None, revision: int = 0) -> RangeView: ...
-
-
-async def get_item_at_revision(
-    database: ReadableDatabase,
-    key: bytes,
-    revision: int,
-    reserve_memory: Callable[[int], None] = lambda _: None,
-) -> Item | None:
-    """Return an item like ``database.get_local``, but fall back to the archive for older revisions.
-
-    Before the archive is read, ``reserve_memory`` is called with the number of bytes that the read may need.
-    """
-    with suppress(RevisionCompacted):
-        return database.get_local(key, revision)
-    view = database.open_range(key, key + _NEXT_KEY_SUFFIX, revision)
-    reserve_memory(ARCHIVE_READ_BYTES)
-    page = await view.read_page(limit=1)
-    return next((item for _, item in page.items), None)
 
 
 def oldest_readable_revision(store: Store, archive: Archive | None) -> int:

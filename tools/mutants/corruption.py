@@ -7,6 +7,7 @@ from pathlib import Path
 from raftkv.consensus.core import RaftState
 from raftkv.consensus.election import RaftElection
 from raftkv.consensus.types import MAX_NUMBER, NOTHING_LOST, AddLearner, RemoveMember, Term
+from raftkv.database.reads import read_key
 from raftkv.server.bootstrap import startup
 from raftkv.server.monitors.corruption import CorruptionMonitor
 from raftkv.server.monitors.data_dir import DataDirMonitor
@@ -74,7 +75,7 @@ def expect_all_data(cluster: ScriptedCluster, servers: Sequence[SimServer], last
     cluster.heal_servers(servers)
     cluster.wait_until(lambda: cluster.has_converged(servers), "the nodes don't agree")
     for server in servers:
-        item = cluster.call(server, lambda db, deadline: db.get(b"k", deadline=deadline))
+        item = cluster.call(server, lambda db, deadline: read_key(db, b"k", deadline=deadline))
         assert item is not None
         assert item.value == make_value(last), f"{server.name} has {item.value!r}"
         assert not is_repairing(server)

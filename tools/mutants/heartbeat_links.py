@@ -1,6 +1,7 @@
 """Scenarios in which heartbeats, reads or lease grants must not wait behind entries."""
 
 from raftkv.consensus.types import RaftLimits, RaftTiming
+from raftkv.database.reads import read_key
 from tools.mutants.cluster import ScriptedCluster, checked_scenario
 from tools.mutants.races import SETTLE_MS
 
@@ -36,7 +37,7 @@ def follower_read_behind_a_large_entry(cluster: ScriptedCluster) -> None:
     cluster.network.limit_bandwidth(cluster.network.links, bytes_per_ms=10.0)
     cluster.leader.put(b"k", bytes(10_000), 5_000)
     cluster.wait(10)
-    read = cluster.send(cluster.follower, lambda db, until: db.get(b"k", deadline=until))
+    read = cluster.send(cluster.follower, lambda db, until: read_key(db, b"k", deadline=until))
     cluster.wait(200)
     assert read.done(), "a read waits behind a large entry"
     assert read.result() is None

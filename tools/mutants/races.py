@@ -7,6 +7,7 @@ from raftkv.consensus.messages import AppendEntries, Envelope
 from raftkv.consensus.types import AddLearner, NodeId, RaftLimits, RaftTiming, RemoveMember
 from raftkv.database import NodeDatabase
 from raftkv.database.consistency import Consistency, wait_until_fresh
+from raftkv.database.reads import read_key
 from raftkv.sim.node.server import SimServer
 from raftkv.state_machine.commands.operations import Put
 from tools.mutants.cluster import ScriptedCluster, bootstrap_scenario, checked_scenario, scenario
@@ -65,7 +66,7 @@ def target_takes_over_late(cluster: ScriptedCluster) -> None:
     cluster.put(target, b"new")
     assert leader.is_leader, f"{leader.name} already knows that it was replaced"
     read = cluster.send(
-        leader, lambda db, until: db.get(b"k", deadline=until, consistency=Consistency("lease"))
+        leader, lambda db, until: read_key(db, b"k", deadline=until, consistency=Consistency("lease"))
     )
     cluster.wait(10)
     network.heal_all()
@@ -126,10 +127,10 @@ def read_during_an_earlier_round(cluster: ScriptedCluster) -> None:
     put = cluster.send(leader, lambda db, until: db.execute(Put(b"k", b"new"), deadline=until))
     cluster.wait(140)
     network.clog_links(replies, started_ms + 200)
-    earlier_read = cluster.send(leader, lambda db, until: db.get(b"k", deadline=until))
+    earlier_read = cluster.send(leader, lambda db, until: read_key(db, b"k", deadline=until))
     cluster.wait_until(put.done, "the write isn't acknowledged")
     put.result()
-    read = cluster.send(lagging, lambda db, until: db.get(b"k", deadline=until))
+    read = cluster.send(lagging, lambda db, until: read_key(db, b"k", deadline=until))
     cluster.wait(started_ms + 199 - cluster.world.now_ms)
     assert not earlier_read.done(), "the round has ended too early to show anything"
     network.heal_links(cut_links)

@@ -8,6 +8,7 @@ from unittest.mock import patch
 
 from raftkv.consensus.types import RaftLimits, RaftTiming
 from raftkv.database.consistency import Consistency
+from raftkv.database.reads import read_key
 from raftkv.errors import NoSuccessor, RevisionCompacted, TooManyIdempotencyKeys, WorkBudgetExceeded
 from raftkv.server.environment import TaskIntervals
 from raftkv.sim.node.bootstrap import DATA_DIRECTORY
@@ -286,6 +287,6 @@ def revision_from_before_a_restore(cluster: ScriptedCluster) -> None:
     cluster.start()
     with suppress(RevisionCompacted):
         item = cluster.call(
-            cluster.follower, lambda db, until: db.get(b"k", deadline=until, consistency=consistency)
+            cluster.follower, lambda db, until: read_key(db, b"k", deadline=until, consistency=consistency)
         )
         raise AssertionError(f"a client that has seen revision {consistency.min_revision} reads {item}")

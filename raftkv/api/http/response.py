@@ -84,7 +84,7 @@ def build_store_headers(
 
 
 def build_key_not_found_error(
-    node: UnprivilegedNode, key: bytes, revision: int, freshness: ReadFreshness
+    node: UnprivilegedNode, key: bytes, revision: int, freshness: ReadFreshness | None
 ) -> KeyNotFound:
     """Return the error for a missing key, which is given in its stored form.
 

@@ -155,7 +155,7 @@ async def list_queues(request: Request) -> Response:
     limit = request[_QUEUE_LIMIT]
     request.reserve_memory_per_group(limit * (request.limits.max_key_bytes + _QUEUE_STATS_BYTES))
     pages = await gather_from_groups(
-        request, partial(QUEUES.open(request.database).list_page, start, limit), _parse_remote_queue_page
+        request, lambda _: QUEUES.open(request.database).list_page(start, limit), _parse_remote_queue_page
     )
     queues, next_start = merge_recipe_pages(QUEUES_PREFIX, pages, limit)
     stats = [QueueStats(name, *metrics) for name, metrics in queues.items()]

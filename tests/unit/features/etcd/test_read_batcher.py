@@ -9,6 +9,7 @@ import ngh2
 import pytest
 
 from raftkv.api.http.memory_reservation import MAX_UNRESERVED_BYTES
+from raftkv.database import reads
 from raftkv.errors import NoQuorum, ShuttingDown
 from raftkv.features.etcd.api import read_batcher
 from raftkv.features.etcd.api.status import GrpcError, StatusCode
@@ -33,7 +34,7 @@ class Reader:
         self._bodies: dict[int, bytes] = defaultdict(bytes)
         pytest.MonkeyPatch().setattr(node.service, "read_barrier", self._barrier)
 
-    def _barrier(self, deadline: float) -> asyncio.Future[None]:
+    def _barrier(self, deadline: float, *, by_lease: bool = False) -> asyncio.Future[None]:
         self.barriers.append(asyncio.get_running_loop().create_future())
         return self.barriers[-1]
 
@@ -136,7 +137,7 @@ def test_barrier_without_quorum_fails_each_batched_read_as_unavailable(reader: R
 def test_shutdown_fails_each_batched_read_as_unavailable(
     reader: Reader, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def reject(deadline: float) -> None:
+    def reject(deadline: float, *, by_lease: bool = False) -> None:
         raise ShuttingDown("this node is stopping")
 
     monkeypatch.setattr(reader.node.service, "read_barrier", reject)
@@ -185,18 +186,17 @@ def test_large_read_stalled_by_flow_control_does_not_block_batch(
 def test_read_aborted_during_execution_does_not_cancel_rest_of_batch(
     reader: Reader, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    database = reader.node.service.database
     reader.node.store.put(b"large", value := bytes(2 * MAX_UNRESERVED_BYTES), None)
     first, second = reader.send(A, {"key": b"large"})
-    get_local = database.get_local
+    get = reads.Reader.get
     call = reader.node.connections[0].calls[first]
 
-    def abort_first(key: bytes, revision: int) -> Any:
+    def abort_first(self: reads.Reader, key: bytes, *arguments: Any) -> Any:
         if key == b"a":
             call.abort(GrpcError(StatusCode.UNAVAILABLE, "aborted"))
-        return get_local(key, revision)
+        return get(self, key, *arguments)
 
-    monkeypatch.setattr(database, "get_local", abort_first)
+    monkeypatch.setattr(reads.Reader, "get", abort_first)
     reader.barriers[0].set_result(None)
     assert reader.values(second) == [value]
 
