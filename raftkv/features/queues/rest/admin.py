@@ -24,6 +24,7 @@ from raftkv.api.http.parameters import (
 from raftkv.api.http.request import Request
 from raftkv.api.http.response import AnyResponse, Response
 from raftkv.api.http.routes import RouteTable, body_spec, response_spec
+from raftkv.api.http.waiting import restart_timeout_after_wait, run_wait
 from raftkv.api.sharding.scatter_gather import gather_from_groups
 from raftkv.base.base64url import encode_base64url
 from raftkv.database.large_requests import TimeSlicer
@@ -189,8 +190,8 @@ async def get_queue(request: Request) -> Response:
     """
     queue = get_requested_queue(request)
     if request.wait_deadline is not None:
-        await request.run_wait(partial(queue.claims.wait_for_job, request.wait_deadline))
-        request.restart_timeout_after_wait()
+        await run_wait(request, partial(queue.claims.wait_for_job, request.wait_deadline))
+        restart_timeout_after_wait(request)
     await request.wait_for_fresh_state()
     view = queue.open_view()
     cursor = _format_count_cursor(CountCursor(request.database.revision, view.now_us))

@@ -21,6 +21,7 @@ from raftkv.api.http.parameters import IDEMPOTENCY_KEY, WRITE_PARAMS, parse_dura
 from raftkv.api.http.request import Request
 from raftkv.api.http.response import Response
 from raftkv.api.http.routes import RouteTable, body_spec, response_spec
+from raftkv.api.http.waiting import run_wait
 from raftkv.api.rest.increment_errors import name_failed_increment
 from raftkv.api.rest.operations import Comparison, OperationParser, OperationRequest, TxnRequest
 from raftkv.api.rest.txn_results import OperationResponse, serialize_operation_results
@@ -262,7 +263,7 @@ async def take_job(request: Request) -> Response:
     queue = get_requested_queue(request)
     wait_deadline = request.wait_deadline or _EXPIRED_DEADLINE
     context = await build_queue_request_context(request)
-    take_result = await request.run_wait(partial(queue.claims.take, worker, wait_deadline, context))
+    take_result = await run_wait(request, partial(queue.claims.take, worker, wait_deadline, context))
     job = _build_delivery(queue, take_result.jobs[0]) if take_result.jobs else None
     return request.respond(TakeJobResponse(job, take_result.should_retry))
 
