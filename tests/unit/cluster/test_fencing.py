@@ -10,7 +10,6 @@ import raftkv
 from raftkv.config import Address, Config
 from raftkv.consensus.types import NodeId
 from raftkv.database.consistency import Consistency
-from raftkv.database.reads import read_key
 from raftkv.protocol.diagnosis import Verdict
 from raftkv.protocol.ring import shard_of_key
 from tests.support.cluster.operator import Operator, StartCluster
@@ -142,9 +141,7 @@ def test_fenced_embedded_node_refuses_stale_reads(start_cluster: StartCluster) -
     operator.settle()
     assert loop.call(node.status)["role"] == "fenced"
     with pytest.raises(raftkv.ShuttingDown, match="was replaced"):
-        loop.run(
-            read_key(node.database, b"first", deadline=loop.time() + 1, consistency=Consistency("stale"))
-        )
+        loop.run(node.database.get(b"first", deadline=loop.time() + 1, consistency=Consistency("stale")))
     with pytest.raises(raftkv.ShuttingDown, match="was replaced"):
         loop.run(node.database.put(b"a", b"", deadline=loop.time() + 1))
     loop.run(node.stop())
