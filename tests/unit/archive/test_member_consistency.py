@@ -74,7 +74,7 @@ async def page_at(member: ArchivedMachine, moment: PointInTime) -> GroupKeyState
 def values_in(page: GroupKeyStatesPage) -> dict[bytes, bytes | None]:
     """Return the page's values by key; None if that version is no longer retained."""
     states, _ = merge_key_states([page], b"a", None, reverse=False)
-    return {key: state.item and state.item.value for key, _, (state,) in states}
+    return {key: state.item and state.item.value for key, _, (state,), _ in states}
 
 
 async def test_point_in_time_from_member_with_evictions_reads_full_state_on_other_member(
