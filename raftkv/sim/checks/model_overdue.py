@@ -83,8 +83,10 @@ class ModelOverdueSearch:
                 limit = min(affordable_count, limit * repeat_count) if limit else affordable_count
                 deleted_count = min(limit, self._scan(start, end, limit + 1))
                 self._changed_count += deleted_count
-            case Claim(start, end, lease):
+            case Claim(start, end, lease, waiter):
                 self._met_leases.append(lease)
+                if waiter:
+                    self._meet(start + b"waiting/" + waiter)
                 if not lease:
                     self._scan(start + b"waiting/", start + b"waiting0", repeat_count)
                 self._scan(
