@@ -44,6 +44,7 @@ class ReadFreshness(NamedTuple):
 
 
 LINEARIZABLE = Consistency()
+CURRENT = ReadFreshness("linearizable", None)
 
 
 async def wait_until_fresh(
@@ -65,7 +66,7 @@ async def wait_until_fresh(
         await node.wait_for_revision(min_revision, deadline)
         reject_pre_restore_revision(store, min_revision)
     if level != "stale":
-        return ReadFreshness(level, None)
+        return CURRENT if level == "linearizable" else ReadFreshness(level, None)
     if max_staleness_ms is None:
         # With no limit to enforce, an estimate of the age is enough.
         staleness_ms = node.staleness_ms()

@@ -14,6 +14,7 @@ from contextlib import nullcontext, suppress
 from raftkv.database.auth.permissions import Action
 from raftkv.database.authorized import AuthorizedDatabase, Database
 from raftkv.database.consistency import (
+    CURRENT,
     LINEARIZABLE,
     Consistency,
     ReadFreshness,
@@ -49,7 +50,6 @@ from raftkv.state_machine.store.row import Item, unpack_lease_id
 
 # A sweep that isn't behind deletes a key within this time after the end of its TTL.
 _SWEEP_GRACE_S = 0.25
-_CURRENT = ReadFreshness("linearizable", None)
 
 
 async def begin_read(
@@ -67,7 +67,7 @@ async def begin_read(
         reader.freshness = await reader._node.wait_until_fresh(consistency, deadline)
     else:
         await barrier
-        reader.freshness = _CURRENT
+        reader.freshness = CURRENT
     return reader
 
 
