@@ -1,7 +1,8 @@
 """Walks all routes and etcd's methods, to show that none finds an overdue key or reveals a forbidden one.
 
-The key ``k`` has a TTL, whose lease also holds a lock, an election and a service instance named ``k``, and
-etcd's election ``e``. Each request is sent to nodes on which that TTL is running, overdue and gone.
+The key ``k`` has a TTL, whose lease also holds a lock, an election, a service instance and a job of a queue,
+all named ``k``, and etcd's election ``e``. Each request is sent to nodes on which that TTL is running,
+overdue and gone.
 """
 
 import re
@@ -32,8 +33,10 @@ KEY = {"key": b"k"}
 RANGE = {"key": b"k", "range_end": b"l"}
 # The candidate's key is written at revision 2.
 LEADER = {"leader": {"name": b"e", "key": b"e/1", "rev": 2}}
-# Revisions, and the random ids of requests.
-_VARYING_PARTS = re.compile(r"(revision|fencing_token)\W{1,3}\d+|[0-9a-f]{32}")
+# Revisions, the times in a queue's answers, and the random ids of requests.
+_VARYING_PARTS = re.compile(
+    r'(revision|fencing_token)\W{1,3}\d+|"(time|oldest_age_s|cursor)":"?\d[^,}]*|[0-9a-f]{32}'
+)
 
 # Requests whose answers depend on the key. For a route, each is a query and a body.
 REQUESTS: dict[str, list[Any]] = {
@@ -64,6 +67,9 @@ REQUESTS: dict[str, list[Any]] = {
     "DELETE /v1/services/{name}/{id}": [("", None)],
     "GET /v1/prometheus/services": [("", None)],
     "GET /v1/prometheus/services/{name}": [("", None)],
+    "GET /v1/queues/{name}": [("", None)],
+    "GET /v1/queues/{name}/jobs": [("state=running", None), (f"lease={LEASE}", None)],
+    "GET /v1/queues/{name}/jobs/{id}": [("", None)],
     "Range": [KEY, RANGE],
     "RangeStream": [KEY, RANGE],
     "Put": [KEY | {"prev_kv": True}],
@@ -102,13 +108,15 @@ EXEMPT = {
     "It reads the records of a queue or schedule, which the feature's own tests cover": """
         POST /v1/queues/{name}/jobs, POST /v1/queues/{name}/workers, POST /v1/queues/{name}/take,
         POST /v1/queues/{name}/ack, POST /v1/queues/{name}/fail, POST /v1/queues/{name}/release,
-        GET /v1/queues, GET /v1/queues/{name}, GET /v1/queues/{name}/jobs, GET /v1/queues/{name}/jobs/{id},
         DELETE /v1/queues/{name}/jobs/{id}, POST /v1/queues/{name}/jobs/{id}/retry,
         DELETE /v1/queues/{name}/jobs, PUT /v1/queues/{name}/paused, DELETE /v1/queues/{name}/paused,
         GET /v1/queues/{name}/dead/groups, POST /v1/queues/{name}/dead/retry,
         POST /v1/queues/{name}/dead/delete, GET /v1/queues/{name}/jobs/{id}/stories,
         GET /v1/queues/{name}/finished, GET /v1/schedules, PUT /v1/schedules/{name}/paused,
         DELETE /v1/schedules/{name}/paused, POST /v1/schedules/{name}/trigger
+    """,
+    "It counts a job as running until the sweep deletes its overdue claim, so that it waits for no queue": """
+        GET /v1/queues
     """,
     "It is about accounts, not keys": """
         GET /v1/users, GET /v1/users/{name}, PUT /v1/users/{name}, DELETE /v1/users/{name},
@@ -191,6 +199,9 @@ def create_keys(node: RestNode) -> None:
     node.run(node.service.propose(encode(Put(b"e/next", b"second"))))
     for route, fields in ("locks", {}), ("elections", {}), ("services", {"id": "1", "address": "a:1"}):
         answer = call_rest(node, ROOT_TOKEN, f"POST /v1/{route}/k", "", {"lease": LEASE, **fields})
+        assert answer.startswith("20"), answer
+    for route, body in ("jobs", {"jobs": [{"id": "1", "value": "v"}]}), ("take", {"lease": LEASE}):
+        answer = call_rest(node, ROOT_TOKEN, f"POST /v1/queues/k/{route}", "", body)
         assert answer.startswith("20"), answer
 
 

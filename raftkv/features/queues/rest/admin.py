@@ -192,8 +192,7 @@ async def get_queue(request: Request) -> Response:
     if request.wait_deadline is not None:
         await run_wait(request, partial(queue.claims.wait_for_job, request.wait_deadline))
         restart_timeout_after_wait(request)
-    await request.wait_for_fresh_state()
-    view = queue.open_view()
+    view = await _open_fresh_view(request, queue)
     cursor = _format_count_cursor(CountCursor(request.database.revision, view.now_us))
     return request.respond(QueueStats(request[QUEUE_NAME], *view.compute_metrics(), cursor))
 
@@ -219,8 +218,7 @@ async def list_jobs(request: Request) -> AnyResponse:
     if (lease := request[_WORKER_LEASE]) is not None:
         return await _list_jobs_for_lease(request, queue, lease)
     after = parse_base64url("cursor", request[_CURSOR])
-    await request.wait_for_fresh_state()
-    view = queue.open_view()
+    view = await _open_fresh_view(request, queue)
     jobs, cursor = view.list_jobs(
         request[_STATE_TO_LIST], after, limit=request[_JOB_LIMIT], max_bytes=_PAGE_BYTES
     )
@@ -229,12 +227,18 @@ async def list_jobs(request: Request) -> AnyResponse:
     return request.respond(ListJobsResponse(job_infos, None if cursor is None else encode_base64url(cursor)))
 
 
+async def _open_fresh_view(request: Request, queue: JobQueue) -> QueueView:
+    reader = await request.wait_for_fresh_state()
+    # A claim can be overdue, because a client may take a job with the lease of a key's TTL.
+    await reader.admit_range(queue.keys.prefix, queue.keys.end)
+    return queue.open_view()
+
+
 async def _list_jobs_for_lease(request: Request, queue: JobQueue, lease: int) -> AnyResponse:
     """Respond with all jobs that run with ``lease``, and their receipts."""
     # Include jobs that this node is still claiming, possibly for a request that the worker has cancelled.
     await queue.claims.wait_for_pending_claims()
-    await request.wait_for_fresh_state()
-    view = queue.open_view()
+    view = await _open_fresh_view(request, queue)
     claimed_jobs = await TimeSlicer().collect(
         replace(
             _build_job_info(queue, view, job),
@@ -264,8 +268,7 @@ async def _list_jobs_for_lease(request: Request, queue: JobQueue, lease: int) ->
 async def get_job(request: Request) -> Response:
     """Show a job, without taking it."""
     queue = get_requested_queue(request)
-    await request.wait_for_fresh_state()
-    view = queue.open_view()
+    view = await _open_fresh_view(request, queue)
     if (job := view.get_job_by_id(request[JOB_ID]) or view.get_dead_letter(request[JOB_ID])) is None:
         raise NoSuchJob("there is no such job. It may be done or cancelled")
     request.reserve_memory(view.estimate_job_bytes(job))
