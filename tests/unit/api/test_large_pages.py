@@ -126,9 +126,9 @@ async def test_scan_and_view_use_larger_pages_after_the_first(loop: MemoryLoop) 
         assert [call.kwargs["limit"] for call in page.mock_calls] == [1000, 5000] * 2
 
 
-async def test_scan_raises_any_other_refusal_of_a_later_page(loop: MemoryLoop) -> None:
+async def test_scan_raises_the_refusal_of_a_later_page(loop: MemoryLoop) -> None:
     async with RestNode(loop) as node, AsyncClient(node.url, learn=False) as client:
         fill(node, 1001)
-        pages = [await client.page(limit=1000), BadRequest("first"), BadRequest("second")]
+        pages = [await client.page(limit=1000), BadRequest("second")]
         with mock.patch.object(client, "page", side_effect=pages), pytest.raises(BadRequest, match="second"):
             [item async for item in client.scan()]

@@ -290,10 +290,13 @@ async def test_random_concurrent_transactions_match_a_serial_order(client: Async
         except (AlreadyApplied, ValueError) as error:
             errors.add(type(error))
 
+    # Every key expires at first, so that some put without a choice meets a TTL, in whatever order they run.
+    state = dict.fromkeys(KEYS, Stored("0", expires=True))
+    states = [dict(state)]
+    for key in KEYS:
+        await client.put(key, "0", ttl=600)
     repeated = range(0, len(programs), 3)
     await asyncio.gather(*map(run, [*range(len(programs)), *repeated]))
-    state: dict[str, Stored] = {}
-    states = [{}]
     commits = sorted([item async for item in client.scan("commits/")], key=lambda item: item.mod_revision)
     for item in commits:
         number = int(item.key.removeprefix("commits/"))

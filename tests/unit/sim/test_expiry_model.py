@@ -8,6 +8,7 @@ from raftkv.sim.checks.model import StoreModel
 from raftkv.state_machine.commands.commands import Command, GrantLease, RaiseFeatureLevel, Tick, encode
 from raftkv.state_machine.commands.operations import Put
 from tests.support.state_machine.harness import StateMachineHarness
+from tests.support.state_machine.model_leases import list_model_leases
 
 
 @pytest.mark.slow
@@ -40,7 +41,7 @@ def test_model_predicts_each_entry_of_a_mass_expiry(upgrade_step: int | None, wo
     while len(machine.leases):
         execute(Tick())
         expected = model.summarize()
-        assert (machine.checksum, dict(machine.leases.iter_snapshot())) == (
+        assert (machine.checksum, list_model_leases(machine)) == (
             expected.checksum,
             expected.leases,
         )

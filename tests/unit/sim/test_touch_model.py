@@ -11,6 +11,7 @@ from raftkv.state_machine.commands.commands import Command, GrantLease, RaiseFea
 from raftkv.state_machine.commands.operations import Delete, Operation, Put, PutKeepingTtl, Touch, Txn
 from raftkv.state_machine.commands.results import RejectedResult
 from tests.support.state_machine.harness import StateMachineHarness
+from tests.support.state_machine.model_leases import list_model_leases
 
 
 @pytest.mark.slow
@@ -31,7 +32,7 @@ def test_model_predicts_random_transactions(work_limit: int) -> None:
         )
         expected = model.summarize()
         assert machine.checksum == expected.checksum
-        assert dict(machine.leases.iter_snapshot()) == expected.leases
+        assert list_model_leases(machine) == expected.leases
 
     def draw_operation() -> Operation:
         key = b"%d" % random.randrange(6)

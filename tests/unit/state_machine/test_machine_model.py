@@ -119,7 +119,8 @@ def compare(machine: KvMachine, model: StoreModel, random: Random) -> None:
     store = machine.store
     assert store.revision == model.revision
     assert {key: _row(item) for key, item in store.read_page(b"", None, 100).items} == model.rows
-    assert {lease: row[:3] for lease, row in machine.leases.iter_snapshot()} == model.leases
+    leases = machine.leases.iter_snapshot()
+    assert {lease: (row.ttl_ms, row.expires_at_ms, row.is_implicit) for lease, row in leases} == model.leases
     assert store.history is not None
     oldest = store.history.compacted_revision
     after = random.randint(oldest, model.revision)
