@@ -5,7 +5,6 @@ from contextlib import AbstractAsyncContextManager
 from functools import partial
 from typing import Any, Self
 
-from raftkv.client.callbacks import check_listener
 from raftkv.client.http.availability import ConnectionState
 from raftkv.client.http.executor import RequestExecutor
 from raftkv.client.recipes.lifecycle import ClientLifecycle
@@ -13,6 +12,7 @@ from raftkv.client.requests import Request
 from raftkv.client.retry_state import RetryState
 from raftkv.errors import RaftkvError
 from raftkv.protocol.cluster_id import ClusterIdPin
+lazy from raftkv.client.callbacks import check_listener
 
 
 class BaseClient:

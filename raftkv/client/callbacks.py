@@ -63,8 +63,8 @@ def reject_unrun(result: object) -> None:
     if isinstance(result, CoroutineType):
         result.close()
         raise TypeError(
-            f"the function has returned a coroutine, {result.__qualname__}, which hasn't run. Await it in a "
-            "coroutine function of an AsyncClient"
+            f"the function has returned a coroutine, {result.__qualname__}, which hasn't run. Await it, "
+            "and use AsyncClient"
         )
     if isinstance(result, GeneratorType | AsyncGeneratorType):
         raise TypeError(

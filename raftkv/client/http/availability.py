@@ -4,11 +4,11 @@ import threading
 from collections.abc import Callable
 from enum import StrEnum
 
-from raftkv.client.callbacks import reject_unrun
 from raftkv.client.forks import register_fork_listener
 from raftkv.client.logs import logger
 from raftkv.client.retry_state import RetryState
 from raftkv.errors import RaftkvError, Unauthenticated
+lazy from raftkv.client.callbacks import reject_unrun
 
 
 class ConnectionState(StrEnum):

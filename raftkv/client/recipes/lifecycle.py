@@ -27,11 +27,11 @@ from math import inf
 
 from raftkv.base.durations import Duration, to_timeout_s
 from raftkv.client.atomic import AtomicCounter
-from raftkv.client.callbacks import reject_unrun
 from raftkv.client.forks import register_fork_listener
 from raftkv.client.runtime.interface import Notifier, Runtime, Task, Timeout, expire_now
 from raftkv.client.runtime.release_timeout import ShutdownTimeoutPolicy
 from raftkv.client.runtime.sigterm import stop_on_sigterm
+lazy from raftkv.client.callbacks import reject_unrun
 
 # The default grace period ends before Kubernetes kills the process, 30 seconds after SIGTERM.
 DEFAULT_GRACE_S = 25.0

@@ -522,7 +522,7 @@ def test_line_break_in_credentials_is_named_without_their_value(
 
 @pytest.mark.parametrize("name", ["x#1", "x?1", "x?1#2"])
 def test_continuous_backup_rejects_path_whose_end_would_be_ignored(server: Server, name: str) -> None:
-    with pytest.raises(BackupError, match=f"can't contain.* is at {BUCKET}/x$"):
+    with pytest.raises(BackupError, match=f"can't contain '[{name[1]}]'"):
         BackupBucket.from_url(f"{BUCKET}/{name}")
 
     # A single backup's name is taken literally.

@@ -25,7 +25,7 @@ def test_mock_of_the_async_client_has_async_methods():
 
 
 def test_blocking_methods_keep_their_signatures_and_docs():
-    assert inspect.signature(raftkv.Client.put) == inspect.signature(raftkv.AsyncClient.put)
+    assert inspect.signature(raftkv.Client.put) == get_signature(raftkv.AsyncClient.put)
     assert typing.get_type_hints(raftkv.Client.get) == typing.get_type_hints(raftkv.AsyncClient.get)
     assert raftkv.Client.put.__doc__ == raftkv.AsyncClient.put.__doc__
     assert get_signature(raftkv.Client.lock).return_annotation == "Lock"
