@@ -1,4 +1,4 @@
-"""The checks of ``upgrade.py`` for what the checkout's feature level has added."""
+"""The checks of ``upgrade.py`` for what the newest feature level has added. The last release has it too."""
 
 from dataclasses import dataclass
 from typing import Any
@@ -12,22 +12,9 @@ _IMPORTED = "level/imported"
 _NEW_REQUEST = {"then": [{"put": {"key": _IMPORTED, "value": "7", "ttl": "2h", "remaining": "1h"}}]}
 
 
-async def check_new_operations_rejected(
-    group: Cluster, *, new_node: HarnessNode, old_node: HarnessNode
-) -> None:
-    """Check that the nodes of a mixed cluster reject the new operation, and all apply the old rules."""
-    for node, expected in ((new_node, "upgrade_unfinished"), (old_node, "bad_request")):
-        reply = await group.request("POST", node, "/v1/txn", json=_NEW_REQUEST)
-        assert (reply.body.get("code"), reply.body.get("outcome")) == (expected, "not_applied"), (
-            f"{node.title} should reject {_NEW_REQUEST} with {expected}: {reply.body}"
-        )
-    assert not await group.items(new_node, _IMPORTED), "a rejected request was applied"
-    await group.put(new_node, _COUNTER, "5")
-    assert not any(await _increment_with_ttl(group, new_node)), "a permanent counter has got a TTL"
-
-
-async def check_new_operations_work(group: Cluster, node: HarnessNode) -> None:
-    """Send the same requests, on a counter from before the upgrade."""
+async def check_newest_operations_work(group: Cluster, node: HarnessNode) -> None:
+    """Check that ``node`` accepts the newest operations, and that all nodes apply the newest rules."""
+    await group.put(node, _COUNTER, "5")
     reply = await group.request("POST", node, "/v1/txn", json=_NEW_REQUEST)
     assert reply.status == 200, f"{_NEW_REQUEST} has failed: {reply.body}"
     item = (await group.items(node, _IMPORTED))[_IMPORTED]
