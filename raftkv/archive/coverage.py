@@ -104,17 +104,33 @@ class BackfillTracker:
             await self._writer.run_in_thread(filling.resume_backfill, self._file)
 
     async def find_last_gap_revision(
-        self, until_revision: int = MAX_REVISION, ignored_gaps: Sequence[KeyGap] = ()
+        self,
+        until_revision: int = MAX_REVISION,
+        ignored_gaps: Sequence[KeyGap] = (),
+        is_deferred: filling.GapFilter = filling.defer_none,
     ) -> int:
         """Return where the last gap ends, or 0. See ``filling.find_last_gap_revision``."""
         return await self._writer.run_in_thread(
-            filling.find_last_gap_revision, self._file, until_revision, ignored_gaps
+            filling.find_last_gap_revision, self._file, until_revision, ignored_gaps, is_deferred
         )
 
-    async def fill_gaps(self, page: BackfillPage, until_revision: int) -> bool:
+    def list_passes(self) -> list[filling.GapFilter]:
+        """Return the gaps that each pass defers. Low-priority changes must not take the others' space."""
+        is_low_priority = self._writer.evictor.is_low_priority_gap
+        has_low_priority_gap = any(map(is_low_priority, self._file.state.range_gaps))
+        return [is_low_priority, filling.defer_none] if has_low_priority_gap else [filling.defer_none]
+
+    async def fill_gaps(
+        self, page: BackfillPage, until_revision: int, is_deferred: filling.GapFilter
+    ) -> bool:
         """Fill gaps from ``page``, or return False for lack of space. See ``filling.fill_gaps``."""
         return await self._writer.run_in_thread(
-            filling.fill_gaps, self._file, page, until_revision, self._pruner.backfill_capacity_bytes
+            filling.fill_gaps,
+            self._file,
+            page,
+            until_revision,
+            self._pruner.backfill_capacity_bytes,
+            is_deferred,
         )
 
     async def update_loss_status(

@@ -5,7 +5,7 @@ These functions run in the archive thread. ``backfill.py`` exchanges the pages w
 
 # ruff: noqa: S608 - queries are put together from constants
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 
 from raftkv.archive import queries, range_gaps, steps
 from raftkv.archive.file import ArchiveFile
@@ -24,6 +24,13 @@ from raftkv.archive.schema import COLUMNS, INFINITY, ROW_OVERHEAD_BYTES
 
 # Loss causes for which the node doesn't know the age of the missing changes.
 _UNKNOWN_AGE_LOSS_CAUSES = (LossCause.NEVER_RECEIVED, LossCause.CORRUPTION)
+
+# Selects the range gaps that a pass of the backfill leaves for a later one.
+type GapFilter = Callable[[RangeGap], bool]
+
+
+def defer_none(gap: RangeGap) -> bool:
+    return False
 
 
 def read_backfill_page(
@@ -148,10 +155,12 @@ def resume_backfill(file: ArchiveFile) -> None:
             file.state = file.state.with_current_span(resumed_span)
 
 
-def find_last_gap_revision(file: ArchiveFile, until: int, unfillable: Iterable[KeyGap] = ()) -> int:
+def find_last_gap_revision(
+    file: ArchiveFile, until: int, unfillable: Iterable[KeyGap] = (), is_deferred: GapFilter = defer_none
+) -> int:
     """Return the highest revision up to ``until`` at which a gap within the current span ends, or 0.
 
-    Key gaps that are covered by a gap in ``unfillable`` are ignored.
+    Key gaps that are covered by a gap in ``unfillable`` are ignored, and so are deferred range gaps.
     """
     unfillable_until = {gap.key: gap.until_revision for gap in unfillable}
     after_revision = file.state.current_span.after_revision
@@ -160,16 +169,22 @@ def find_last_gap_revision(file: ArchiveFile, until: int, unfillable: Iterable[K
         for gap in file.query_key_gaps("revision > ?", after_revision)
         if gap.until_revision > unfillable_until.get(gap.key, 0)
     ]
-    gap_ends += [gap.until_revision for gap in file.state.range_gaps]
+    gap_ends += [gap.until_revision for gap in file.state.range_gaps if not is_deferred(gap)]
     return max((revision for revision in gap_ends if after_revision < revision <= until), default=0)
 
 
-def fill_gaps(file: ArchiveFile, page: BackfillPage, until: int, available_bytes: float) -> bool:
+def fill_gaps(
+    file: ArchiveFile,
+    page: BackfillPage,
+    until: int,
+    available_bytes: float,
+    is_deferred: GapFilter = defer_none,
+) -> bool:
     """Fill the gaps that end within ``page``, another member's page of whole revisions up to ``until``.
 
     Gaps are filled from newest to oldest. For example, a page of revisions 51 to 80 shortens a gap that
     ends at 80 to end at 50. Keys for which the other member has its own gap up to 60 keep a gap up
-    to 60.
+    to 60. Deferred range gaps stay as they are.
 
     Returns False without changing anything if the changes need more than ``available_bytes``.
     """
@@ -179,7 +194,7 @@ def fill_gaps(file: ArchiveFile, page: BackfillPage, until: int, available_bytes
     shortened_gaps = _shorten_key_gaps(local_gaps, page, after_revision, until)
     remaining_gaps: list[RangeGap] = []
     for gap in file.state.range_gaps:
-        if not after_revision < gap.until_revision <= until:
+        if is_deferred(gap) or not after_revision < gap.until_revision <= until:
             remaining_gaps.append(gap)
             continue
         remaining_gaps += _shorten_range_gap(gap, page, after_revision)

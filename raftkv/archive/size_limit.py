@@ -10,7 +10,7 @@ from raftkv.archive import eviction
 from raftkv.archive.eviction import LowPriorityRange
 from raftkv.archive.file import ArchiveFile
 from raftkv.archive.range_gaps import prefix_range
-from raftkv.archive.records import ArchiveEvent, ChangeEvent, ChangeId, DroppedChangesEvent
+from raftkv.archive.records import ArchiveEvent, ChangeEvent, ChangeId, DroppedChangesEvent, RangeGap
 
 # Eviction shrinks the archive to this fraction of its size limit.
 EVICTION_TARGET_RATIO = 0.9
@@ -35,6 +35,12 @@ class Evictor:
         self._due_bytes: float | None = None
         # None while hot keys are evicted.
         self._oldest: eviction.OldestChangesRound | None = None
+
+    def is_low_priority_gap(self, gap: RangeGap) -> bool:
+        """Return whether a gap only hides changes of leased keys, or of a low-priority prefix."""
+        return gap.is_leased_only or any(
+            each.start <= gap.start and gap.end <= each.end for each in self._prefix_ranges
+        )
 
     def set_oversized_deletions(self, deletions: Sequence[LowPriorityRange]) -> None:
         """Set the deletions whose changes are low-priority (``large_deletions.py``)."""

@@ -50,7 +50,7 @@ async def _async_noop(*_: object, **__: object) -> None:
     pass
 
 
-async def _find_no_gap(*_: object) -> int:
+async def _find_no_gap(*_: object, **__: object) -> int:
     return 0
 
 

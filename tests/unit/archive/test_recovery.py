@@ -27,6 +27,7 @@ from tests.support.archive.archived_machine import (
     DAY_MS,
     NEVER,
     ArchivedMachine,
+    evict_hot_keys,
     evict_prefix,
     start_backfill,
 )
@@ -409,6 +410,29 @@ async def test_backfill_resumes_if_space_is_freed_while_backfill_is_being_aborte
     assert warnings(new) == {}
     assert contents(new) == contents(node)
     new.file.close()
+
+
+@pytest.mark.parametrize("page_bytes", [7_000, 1 << 20])
+async def test_history_of_queues_that_does_not_fit_leaves_room_to_refetch_other_history(
+    node: ArchivedMachine, member: MemberFactory, monkeypatch: pytest.MonkeyPatch, page_bytes: int
+) -> None:
+    monkeypatch.setattr(steps, "PAGE_BYTES", page_bytes)
+    node.run(*[Put(b"config", b"%d" % number) for number in range(30)])
+    node.run(*[Put(b"queues/{mail}/%d" % (number % 10), bytes(3000)) for number in range(150)])
+    small = member(max_bytes=200_000)
+    await node.archive.flush()
+    await small.archive.flush()
+    evict_prefix(small.file, b"queues/")
+    evict_hot_keys(small.file, 2)
+
+    def list_config_changes(archived: ArchivedMachine) -> list[Any]:
+        return [row for row in contents(archived)[3] if row[1] == b"config"]
+
+    assert list_config_changes(small) != list_config_changes(node)
+    task = start_backfill(small, node)
+    await advance(3000)
+    task.cancel()
+    assert list_config_changes(small) == list_config_changes(node)
 
 
 async def test_history_over_size_limit_is_not_refetched(node: ArchivedMachine, member: MemberFactory) -> None:
