@@ -8,6 +8,7 @@
 - ``limits`` and ``queues`` have the limits that both sides check.
 - ``diagnosis`` turns status reports into advice, for ``raftkv status`` and for a node's log.
 - ``schedules`` declares the keys of a cron schedule.
+- ``tenants`` says which keys belong to a name prefix.
 
 This package is below both sides, so that the clients import nothing of a node. A change here affects the
 clients and nodes of other releases.
