@@ -23,6 +23,7 @@ from tools.harness.quick_start import STEPS
 from tools.harness.waiting import DEADLINE_S, block_until
 
 README = read_doc_page("README.md")
+OVERVIEW = read_doc_page("docs/index.md")
 ACTIVATE = ". .venv/bin/activate\n"
 DJANGO = extract_section(read_doc_page("docs/guide/django.md"), "Try the example project")
 pytestmark = pytest.mark.skipif(shutil.which("curl") is None, reason="curl isn't installed")
@@ -154,28 +155,30 @@ def test_quick_start_has_plain_commands_that_end_after_a_failed_start() -> None:
 
 
 def test_first_program_without_a_cluster_shows_one_frame_of_raftkv() -> None:
-    program, _ = find_code_blocks(README, "python")
+    (program,) = find_code_blocks(README, "python")
     environment = os.environ | {"RAFTKV_ENDPOINTS": f"http://127.0.0.1:{reserve_ports(1)[0]}"}
     result = subprocess.run(
         [sys.executable, "-c", program], env=environment, capture_output=True, text=True, check=False
     )
-    assert re.findall(r'File ".*, in (.*)', result.stderr) == ["<module>", "__enter__"]
+    assert re.findall(r'File ".*, in (.*)', result.stderr) == ["<module>", "blocking_method"]
     assert "whether the cluster is running" in result.stderr.splitlines()[-1]
 
 
-def test_other_readme_commands_succeed_in_order_in_single_shell(tmp_path: Path) -> None:
-    for name, program in zip(("hello.py", "jobs.py"), find_code_blocks(README, "python"), strict=True):
+def test_other_commands_of_readme_and_overview_succeed_in_order_in_single_shell(tmp_path: Path) -> None:
+    programs = find_code_blocks(README + OVERVIEW, "python")
+    for name, program in zip(("bank.py", "hello.py", "jobs.py"), programs, strict=True):
         (tmp_path / name).write_text(program.replace("Client()", f"Client(timeout={DEADLINE_S})"))
-    commands = re.findall(r"`((?:(?:\.venv/bin/)?python|raftkv) [^`]+)`", README)
+    (balances,) = find_code_blocks(extract_section(README, "Use it from Python"), "text")
+    commands = re.findall(r"`((?:(?:\.venv/bin/)?python|raftkv) [^`]+)`", README + OVERVIEW)
 
-    # These run until Ctrl-C. Each replaces its shell, so that the test can interrupt it.
-    commands.remove(".venv/bin/python jobs.py")
+    # The playground and the jobs run until Ctrl-C. Each replaces its shell, so that it gets the signal.
     commands.remove("raftkv playground")
     playground = f"exec raftkv playground --no-open --port {reserve_ports(10)[0]}"
-    assert f"`{ACTIVATE.strip()}`" in README
+    assert f"`{ACTIVATE.strip()}`" in OVERVIEW
     with checkout_in(tmp_path) as checkout:
         checkout.start_cluster()
-        assert "hello from Python\n" in checkout.paste(ACTIVATE, "\n".join(commands))
+        assert checkout.paste(ACTIVATE, "\n".join(commands)).startswith(balances)
+        assert checkout.paste(ACTIVATE, "python hello.py") == "Only one process at a time gets here.\n"
         jobs = checkout.start(ACTIVATE, "exec .venv/bin/python jobs.py")
         block_until(lambda: jobs.poll() is not None or "+00:00\n" in checkout.output())
         jobs.send_signal(signal.SIGINT)

@@ -69,7 +69,7 @@ def test_comparison_marks_winners_counts_rows_of_both_stores_and_names_tables_th
     ]
     assert " ".join(summary.split()) == (
         "Of the 4 [benchmarks](docs/reference/benchmarks.md) that measure both stores, raftkv wins 1, "
-        "loses 2 and ties 1 (within 5 %); etcd leads in failover with equal timeouts. "
+        "loses 2 and ties 1 (within 5 %). etcd leads in failover with equal timeouts. "
         "If etcd has several ways to do a task, only its fastest counts."
     )
 
@@ -81,6 +81,18 @@ def test_task_counts_once_against_fastest_way_of_etcd() -> None:
         Comparison("bookings/s, 1 task, against etcd's STM", "200", "100"),
     ]
     assert count_wins(rows) == {"etcd": 1, "raftkv": 1}
+
+
+def test_comparison_says_how_far_raftkv_leads_the_ways_that_it_beats_under_contention() -> None:
+    counters = """<!-- scripts/bench workloads counters: begin -->
+| workload | raftkv | etcd |
+| bookings/s, 50 tasks, against etcd's STM | 1,000 | 50 |
+| bookings/s, 50 tasks, against etcd's lock | 1,000 | 125 |
+| bookings/s, 50 tasks, against etcd's version | 1,000 | 1,010 |
+| bookings/s, 1 task, against etcd's lock | 200 | 100 |
+<!-- scripts/bench workloads counters: end -->"""
+    summary = " ".join(format_comparison(counters).split())
+    assert summary.endswith("raftkv is 8 to 20 times as fast as 2 of etcd's 3 ways.")
 
 
 def test_comparison_refuses_table_that_lacks_row_of_readme() -> None:

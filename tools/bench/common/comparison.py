@@ -20,15 +20,17 @@ SUBJECTS = {
     "failover": "failover",
     "failover --equal-timeouts": "failover with equal timeouts",
     "workloads client": "calls from Python",
-    "workloads counters": "buying from one stock",
-    "workloads everyday": "CPU time for everyday tasks",
-    "workloads rest": "plain REST",
-    "workloads etcd": "its own gRPC API",
-    "workloads small": "a small cluster's idle CPU time and restarts",
-    "workloads catch-up": "a follower's catch-up",
+    "workloads counters": "transactions one at a time",
+    "workloads everyday": "CPU time",
+    "workloads rest": "plain HTTP",
+    "workloads etcd": "gRPC",
+    "workloads small": "restarts",
+    "workloads catch-up": "catching up after downtime",
     "workloads growth": "loading gigabytes",
-    "workloads busy": "updates once raftkv's history is full",
+    "workloads busy": "bulk updates",
 }
+# The rows in which many tasks do the same, and etcd has several ways to do it.
+CONTENDED_ROWS = "bookings/s, 50 tasks, against etcd's "
 
 
 class Headline(NamedTuple):
@@ -41,24 +43,16 @@ class Headline(NamedTuple):
 
 
 HEADLINES = (
-    Headline("Failover after `kill -9` of the leader", "failover", "kill -9", " ms"),
+    Headline("Writes resume after the leader is killed", "failover", "kill -9", " ms"),
     Headline(
-        "The same between emulated sites, 30 ms round trip", "failover", "kill -9, 30 ms between sites", " ms"
+        "After it hangs (default timeouts: 0.3 to 0.6 s, and 1 to 2 s in etcd)", "failover", "SIGSTOP", " ms"
     ),
+    Headline("After it hangs, with equal timeouts", "failover --equal-timeouts", "SIGSTOP", " ms"),
+    Headline("Writes per second over plain HTTP", "workloads rest", "bare PUTs/s"),
     Headline(
-        "Failover after the leader hangs, with default election timeouts: 0.3 to 0.6 s, and etcd's 1 to 2 s",
-        "failover",
-        "SIGSTOP",
-        " ms",
+        "Writes per second from 50 Python tasks", "workloads client", "puts/s, 50 tasks (`AsyncClient`)"
     ),
-    Headline("The same with raftkv's timeouts for both", "failover --equal-timeouts", "SIGSTOP", " ms"),
-    Headline("Writes per second over plain REST, with `wrk` for both", "workloads rest", "bare PUTs/s"),
-    Headline(
-        "Writes per second to a new store, 50 asyncio tasks: `raftkv.AsyncClient`, and grpcio for etcd",
-        "workloads client",
-        "puts/s, 50 tasks (`AsyncClient`)",
-    ),
-    Headline("Follower restart with 100 keys", "workloads small", "follower restart with 100 keys, s", " s"),
+    Headline("Restarting a node with 100 keys", "workloads small", "follower restart with 100 keys, s", " s"),
 )
 
 
@@ -100,7 +94,7 @@ def read_comparisons(page: str) -> dict[str, list[Comparison]]:
 def format_comparison(page: str) -> str:
     """Return the README's table and summary. The rows of a table that is still empty are left out."""
     tables = read_comparisons(page)
-    lines = ["| Three nodes of each store | raftkv | etcd |", "|---|---:|---:|"]
+    lines = ["| Benchmark | raftkv | etcd |", "|---|---:|---:|"]
     lines += [
         _format_row(headline, tables[headline.table]) for headline in HEADLINES if headline.table in tables
     ]
@@ -140,9 +134,22 @@ def _summarize(tables: dict[str, list[Comparison]]) -> str:
         leads[-1] = f"and {leads[-1]}"
     return (
         f"Of the {total.total()} [benchmarks](docs/reference/benchmarks.md) that measure both stores, raftkv "
-        f"wins {total['raftkv']}, loses {total['etcd']} and ties {total[None]} (within {TIE_PERCENT} %); "
+        f"wins {total['raftkv']}, loses {total['etcd']} and ties {total[None]} (within {TIE_PERCENT} %). "
         f"etcd leads in {', '.join(leads)}. "
         "If etcd has several ways to do a task, only its fastest counts."
+        + _summarize_contention(tables.get("workloads counters", []))
+    )
+
+
+def _summarize_contention(rows: Iterable[Comparison]) -> str:
+    """Return a sentence on the rows that the count leaves out, or nothing if raftkv wins none of them."""
+    ways = [row for row in rows if row.name.startswith(CONTENDED_ROWS)]
+    ratios = [_parse_figure(row.raftkv) / _parse_figure(row.etcd) for row in ways if row.winner == "raftkv"]
+    if not ratios:
+        return ""
+    return (
+        f" When 50 tasks update one counter in transactions, raftkv is {min(ratios):.0f} to "
+        f"{max(ratios):.0f} times as fast as {len(ratios)} of etcd's {len(ways)} ways."
     )
 
 
