@@ -136,7 +136,11 @@ def _submit_request_from_file(
             try:
                 json.loads(body, parse_int=str)
             except json.JSONDecodeError as error:
-                rejection.detail += explain_syntax_error(error)
+                # The node only names the byte, which is hard to find in an editor.
+                rejection.detail = (
+                    f"the file isn't JSON (line {error.lineno}, column {error.colno}: {error.msg})"
+                    f"{explain_syntax_error(error)}"
+                )
         raise
     except ResultsNotKept as error:
         return {**error.extra, "results": None, "detail": error.detail}

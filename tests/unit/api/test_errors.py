@@ -14,6 +14,7 @@ from raftkv.errors import (
 from tests.support.api.client import Connection, Reply
 from tests.support.api.error_codes import STATUS
 from tests.support.api.node import RestNode
+from tests.support.api.routes import ROUTES
 
 
 def send_kv_requests(client: Connection, *, writes: bool) -> list[Reply]:
@@ -115,6 +116,33 @@ def test_unknown_path_gets_404_problem_document(client: Connection, target: str)
         reply = client.request(method, target)
         assert (reply.status, reply.json["code"]) == (404, "not_found")
         assert reply.headers["content-type"] == "application/problem+json"
+
+
+def test_slash_in_a_name_gets_advice_on_every_route(client: Connection) -> None:
+    routes = [route for route in ROUTES if "{name}" in route.path]
+    assert routes
+    for route in routes:
+        reply = client.request(route.method, route.path.format(name="team/web", id="7"))
+        assert (reply.status in (400, 405), "%2F" in reply.json["detail"]) == (True, True), route.name
+
+
+@pytest.mark.parametrize("path", ["/v1/kv/a/b", "/v1/services/web", "/v1/queues/mail/take"])
+def test_wrong_method_gets_no_advice_about_slashes(client: Connection, path: str) -> None:
+    reply = client.request("PATCH", path)
+    assert (reply.status, "%2F" in reply.json["detail"]) == (405, False)
+
+
+@pytest.mark.parametrize("target", ["/v1/kv?prefix=größe", "/v1/kv/größe", "/v1/kv?prefix=a b", "/v1/kv/a b"])
+def test_unencoded_url_gets_advice_to_percent_encode(client: Connection, target: str) -> None:
+    reply = client.request("GET", target.encode())
+    assert (reply.status, b"percent-encode" in reply.body) == (400, True)
+
+
+@pytest.mark.parametrize("data", [b"\x16\x03\x01\x02\x00\x01", b"GET /v1/kv HTTP/1.1\r\nno colon\r\n\r\n"])
+def test_other_invalid_http_gets_no_advice_about_urls(client: Connection, data: bytes) -> None:
+    client.send(data)
+    reply = client.read_response()
+    assert (reply.status, b"percent-encode" in reply.body) == (400, False)
 
 
 @pytest.mark.parametrize("method", ["PUT", "POST", "PATCH", "DELETE"])

@@ -84,6 +84,12 @@ def test_counter_with_line_break_fails_with_likely_cause_but_not_its_value(node:
     assert run(node, "increment", "stock").stdout == "4712\n"
 
 
+@pytest.mark.parametrize("command", ["txn", "batch"])
+def test_syntax_error_names_its_line_and_column(node: RestNode, command: str) -> None:
+    failed = run(node, command, "-", stdin='{\n  "then": [\n    {"get" {"key": "k"}}]}')
+    assert (failed.exit_code, "isn't JSON (line 3, column 12: Expecting ':'" in failed.stderr) == (2, True)
+
+
 @pytest.mark.parametrize(("text", "is_comment"), [('{"then": [] // none\n}', True), ('{"//": []}', False)])
 def test_comment_in_file_is_named_as_the_cause(node: RestNode, text: str, is_comment: bool) -> None:
     failed = run(node, "txn", "-", stdin=text)
