@@ -279,8 +279,8 @@ def apply_change(current: Membership, change: MembershipChange, *, force: bool =
     """Return the membership that results from ``change``, or raise ``ChangeRejectedError``.
 
     ``current`` must not be joint. The result equals ``current`` if the change has no effect. ``force`` only
-    affects an ``AddLearner`` that replaces a voter: the learner gets the mode ``force`` instead of
-    ``promote``.
+    affects an ``AddLearner``: the learner may have another member's address, and if it replaces a voter, it
+    gets the mode ``force`` instead of ``promote``.
     """
     match change:
         case AddLearner():
@@ -340,6 +340,13 @@ def _add_learner(current: Membership, change: AddLearner, *, force: bool) -> Mem
         raise ChangeRejectedError(f"{replaces} can't be replaced: it is not a voter")
     if node not in current.members and len(current.members) >= MAX_MEMBERS:
         raise ChangeRejectedError(f"a cluster has at most {MAX_MEMBERS} members")
+    if node not in current.members and not force:
+        for other, address in current.addresses:
+            if other != replaces and address.lower() == change.address.lower():
+                raise ChangeRejectedError(
+                    f"{node} can't be added: {address} is the peer address of {other}. Give the new node's "
+                    f"own address. If it takes the place of {other}, replace or remove {other}"
+                )
     learners = [learner for learner in current.learners if learner.node != node]
     learners.append(Learner(node, change.promote, replaces, is_forced=force and change.promote))
     return _replace_fields(

@@ -118,9 +118,13 @@ class SelfRegistrar:
             )
             self._on_cluster_changed()
         elif not self._has_added_self and await self._try_reclaim_node_id(client, members):
-            await client.add_member(
-                self._config.node_id, self._config.peer_address, promote=self._should_promote
+            node_id, address = self._config.node_id, self._config.peer_address
+            # A container may have got the IP address of a member that is down. That entry is out of date.
+            is_address_reused = any(
+                member.id != node_id and member.address == address and not member.healthy
+                for member in members.members
             )
+            await client.add_member(node_id, address, promote=self._should_promote, force=is_address_reused)
             self._has_added_self = True
             logger.info("Added this node to the cluster", role=self._intended_role)
 

@@ -242,6 +242,21 @@ async def test_node_replaces_never_started_member_added_at_another_address(tmp_p
 
 
 @pytest.mark.slow
+async def test_node_adds_itself_at_the_former_address_of_a_dead_member(tmp_path: Path) -> None:
+    async with launch_cluster(tmp_path, size=3) as cluster:
+        n1, _, n3 = cluster.nodes
+        n3.kill()
+        await cluster.leader(among=cluster.nodes[:2])
+        n4 = HarnessNode("n4", n3.port, n3.peer_port, tmp_path / "n4", options=("--add-self",), join=n1.url)
+        refusal = await add_member(cluster, n4, n1)
+        assert refusal.status == 409
+        assert "is the peer address of n3" in refusal.body["detail"]
+        cluster.nodes[2] = n4
+        n4.start()
+        await until_voters(cluster, n1, "n1", "n2", "n3", "n4")
+
+
+@pytest.mark.slow
 async def test_responsive_or_briefly_down_member_is_not_replaced(tmp_path: Path) -> None:
     async with launch_cluster(tmp_path, size=3) as cluster:
         n1, _, n3 = cluster.nodes

@@ -169,6 +169,7 @@ WITH_LEARNER = Membership(THREE.voters, (), (Learner(N4, True, N3),), (*THREE.ad
     [
         (THREE, AddLearner(N4, "d:1", False), "{n1 n2 n3 +n4}"),
         (THREE, AddLearner(N4, "d:1", True, N3), "{n1 n2 n3 +n4!n3}"),
+        (THREE, AddLearner(N4, "c:1", True, N3), "{n1 n2 n3 +n4!n3}"),  # on its predecessor's machine
         (THREE, AddLearner(N3, "c:1"), "{n1 n2 n3}"),
         (THREE, AddLearner(N3, "c:1", True, N5), "{n1 n2 n3}"),  # it was replaced already
         (WITH_LEARNER, AddLearner(N4, "d:1", True, N3), "{n1 n2 n3 +n4!n3}"),
@@ -205,6 +206,8 @@ def test_update_address_changes_only_address_of_given_member() -> None:
         (AddLearner(N3, "c:1", True, N2), "n3 can't replace n2"),
         (AddLearner(N4, "d:1", True, N4), "n4 can't replace n4"),
         (AddLearner(N4, "d:1", True, N5), "n5 can't be replaced: it is not a voter"),
+        (AddLearner(N4, "C:1"), "n4 can't be added: c:1 is the peer address of n3"),
+        (AddLearner(N4, "c:1", True, N2), "n4 can't be added: c:1 is the peer address of n3"),
         (PromoteLearner(N4), "n4 is not a member; add it first"),
         (UpdateAddress(N4, "d:1"), "n4 is not a member"),
     ],
