@@ -6,8 +6,10 @@ from raftkv import Client
 from raftkv.base.text import format_count, format_duration, format_exact_duration
 from raftkv.cli.options import parse_duration_for_api, parse_raw_bytes, pass_read_client, pass_write_client
 from raftkv.cli.output import escape_text, print_json_or_table, print_result
-from raftkv.client.results import LeaseInfo
+from raftkv.client.encoding import decode_bytes_field, decode_key
+from raftkv.client.results import Document, LeaseInfo
 
+_USE_VERBS = {"lock": "holds", "election": "leads", "service": "is an instance of"}
 lease_argument = click.argument("lease_id", metavar="LEASE", type=click.IntRange(min=1))
 
 
@@ -62,11 +64,12 @@ def revoke(lease_id: int, client: Client, output: str) -> None:
 @lease_argument
 @pass_read_client
 def get(lease_id: int, client: Client, output: str) -> None:
-    """Show the remaining time of LEASE, and its keys."""
+    """Show the remaining time of LEASE, its locks, elections and services, and its keys."""
     info = client.lease(lease_id)
     keys = (escape_text(key) for key in info.keys)
-    lines = (f"lease {lease_id}: {_format_remaining_time(info)} of {_format_ttl(info.ttl_s)} left", *keys)
-    print_result(info.document, output, "\n".join(lines))
+    remaining = f"lease {lease_id}: {_format_remaining_time(info)} of {_format_ttl(info.ttl_s)} left"
+    summary = ", ".join((remaining, *map(_describe_use, info.document.get("uses", ()))))
+    print_result(info.document, output, "\n".join((summary, *keys)))
 
 
 @lease.command("list")
@@ -78,6 +81,11 @@ def list_leases(client: Client, output: str) -> None:
     print_json_or_table(
         [info.document for info in leases], output, ("lease", "ttl", "remaining"), rows, empty="no leases"
     )
+
+
+def _describe_use(use: Document) -> str:
+    verb = "waits for" if use["waiting"] else _USE_VERBS[use["kind"]]
+    return f"{verb} the {use['kind']} {escape_text(decode_key(decode_bytes_field(use, 'name')))}"
 
 
 def _format_remaining_time(lease: LeaseInfo) -> str:

@@ -362,3 +362,19 @@ def test_registered_service_instance_is_listed_and_can_be_deregistered(client: C
 
 def test_leadership_transfer_returns_new_leader(client: Client) -> None:
     assert client.transfer("n2").leader == "n2"
+
+
+def test_lease_shows_what_it_holds_and_waits_for(shell: Shell, client: Client) -> None:
+    holder, waiter = (client.grant("1h").lease for _ in range(2))
+    client.put("color", "red", lease=holder)
+    client.locks.acquire("deploy", lease=holder)
+    client.elections.acquire("boss", lease=holder)
+    client.locks.acquire("backup", lease=waiter)
+    with pytest.raises(LockHeld):
+        client.locks.acquire("deploy", lease=waiter, wait=0.1)
+    assert shell.output(f"lease get {holder}").endswith(
+        "left, leads the election boss, holds the lock deploy\ncolor\n"
+    )
+    assert shell.output(f"lease get {waiter}").endswith(
+        "left, holds the lock backup, waits for the lock deploy\n"
+    )
