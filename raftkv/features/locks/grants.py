@@ -15,14 +15,16 @@ from functools import partial
 from itertools import islice
 
 from raftkv.state_machine.store.locks import LockId, LockQueue
+from raftkv.state_machine.store.store import Store
 from raftkv.state_machine.store.watch import Watcher, WatchHub
 
 
 class GrantNotifier:
     """Watches the locks for which requests wait on this node."""
 
-    def __init__(self, hub: WatchHub) -> None:
+    def __init__(self, hub: WatchHub, unguarded_store: Store) -> None:
         self._hub = hub
+        self._unguarded_store = unguarded_store
         self._fronts: dict[LockId, _QueueFront] = {}
 
     @contextmanager
@@ -32,7 +34,7 @@ class GrantNotifier:
         The entry must exist. If it is deleted and created again, the caller must subscribe again.
         """
         if lock not in self._fronts:
-            self._fronts[lock] = _QueueFront(self._hub, lock)
+            self._fronts[lock] = _QueueFront(self._hub, LockQueue(self._unguarded_store, lock))
         front = self._fronts[lock]
         callbacks = front.callbacks_by_key.setdefault(key, [])
         callbacks.append(on_grant)
@@ -51,11 +53,11 @@ class GrantNotifier:
 class _QueueFront:
     """Watches a lock's holders and its first waiting entry, and calls the holders' callbacks."""
 
-    def __init__(self, hub: WatchHub, lock: LockId) -> None:
+    def __init__(self, hub: WatchHub, queue: LockQueue) -> None:
         # The subscribers of each entry. Several requests may share an entry.
         self.callbacks_by_key: dict[bytes, list[Callable[[], None]]] = {}
         self._hub = hub
-        self._queue = LockQueue(hub.store, lock)
+        self._queue = queue
         self._watchers: dict[bytes, Watcher] = {}
         # The hub's revision and heartbeat count at the last refresh.
         self._refreshed_at: tuple[int, int] | None = None

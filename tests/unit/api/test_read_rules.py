@@ -1,8 +1,8 @@
 """Walks all routes and etcd's methods, to show that none finds an overdue key or reveals a forbidden one.
 
-The key ``k`` has a TTL, whose lease also holds a lock, an election, a service instance and a job of a queue,
-all named ``k``, and etcd's election ``e``. Each request is sent to nodes on which that TTL is running,
-overdue and gone.
+The key ``k`` has a TTL, whose lease also holds a lock, an election, a service instance, a schedule, and a job
+and a dead letter of a queue, all named ``k``, etcd's election ``e``, and the scheduler of the schedule ``s``.
+Each request is sent to nodes on which that TTL is running, overdue and gone.
 """
 
 import re
@@ -16,6 +16,7 @@ from raftkv.api.http.memory_reservation import MAX_UNRESERVED_BYTES
 from raftkv.errors import NoQuorum
 from raftkv.state_machine.commands.commands import BatchCommand, RevokeLease, Tick, encode
 from raftkv.state_machine.commands.operations import Put
+from raftkv.state_machine.store.locks import ELECTION, EXCLUSIVE, LockId
 from tests.support.api.accounts import ROOT_TOKEN, bearer, create_accounts
 from tests.support.api.client import Connection, open_streaming_response
 from tests.support.api.node import RestNode
@@ -33,9 +34,14 @@ KEY = {"key": b"k"}
 RANGE = {"key": b"k", "range_end": b"l"}
 # The candidate's key is written at revision 2.
 LEADER = {"leader": {"name": b"e", "key": b"e/1", "rev": 2}}
+# ``ask`` puts the running job's receipt here.
+RECEIPT = {"receipt": "RECEIPT"}
+SCHEDULE = b'{"cron": "* * * * *", "timezone": "UTC", "last": 0, "runs": 0}'
+# These leave out what the user may not read, instead of refusing.
+FILTERED_LISTS = ("GET /v1/queues", "GET /v1/schedules")
 # Revisions, the times in a queue's answers, and the random ids of requests.
 _VARYING_PARTS = re.compile(
-    r'(revision|fencing_token)\W{1,3}\d+|"(time|oldest_age_s|cursor)":"?\d[^,}]*|[0-9a-f]{32}'
+    r'(revision|fencing_token)\W{1,3}\d+|"(time|oldest_age_s|cursor|receipt)":"?\d[^,}]*|[0-9a-f]{32}|\d{15}'
 )
 
 # Requests whose answers depend on the key. For a route, each is a query and a body.
@@ -67,9 +73,28 @@ REQUESTS: dict[str, list[Any]] = {
     "DELETE /v1/services/{name}/{id}": [("", None)],
     "GET /v1/prometheus/services": [("", None)],
     "GET /v1/prometheus/services/{name}": [("", None)],
+    "GET /v1/queues": [("", None)],
     "GET /v1/queues/{name}": [("", None)],
     "GET /v1/queues/{name}/jobs": [("state=running", None), (f"lease={LEASE}", None)],
     "GET /v1/queues/{name}/jobs/{id}": [("", None)],
+    "POST /v1/queues/{name}/jobs": [
+        ("", {"id": "3", "value": "v", "if": [{"key": "k", "target": "exists"}]})
+    ],
+    "POST /v1/queues/{name}/workers": [("", {"lease": LEASE, "worker": "w"})],
+    "POST /v1/queues/{name}/take": [("", TTL)],
+    "POST /v1/queues/{name}/ack": [("", RECEIPT)],
+    "POST /v1/queues/{name}/fail": [("", RECEIPT)],
+    "POST /v1/queues/{name}/release": [("", RECEIPT)],
+    "DELETE /v1/queues/{name}/jobs": [("", None)],
+    "DELETE /v1/queues/{name}/jobs/{id}": [("letter=2", None)],
+    "POST /v1/queues/{name}/jobs/{id}/retry": [("", None)],
+    "GET /v1/queues/{name}/dead/groups": [("", None)],
+    "POST /v1/queues/{name}/dead/retry": [("", {"task": ""})],
+    "POST /v1/queues/{name}/dead/delete": [("", {"task": ""})],
+    "GET /v1/schedules": [("", None)],
+    "PUT /v1/schedules/{name}/paused": [("", None)],
+    "DELETE /v1/schedules/{name}/paused": [("", None)],
+    "POST /v1/schedules/{name}/trigger": [("", None), ("due=2100-01-01T00:00:00Z", None)],
     "Range": [KEY, RANGE],
     "RangeStream": [KEY, RANGE],
     "Put": [KEY | {"prev_kv": True}],
@@ -93,7 +118,7 @@ REQUESTS: dict[str, list[Any]] = {
 EXEMPT = {
     "It returns changes or past revisions, in which an expiry is a change like any other": """
         GET /v1/watch, GET /v1/history, GET /v1/history/deleted, GET /v1/diff, POST /v1/rollback,
-        POST /v1/history/part, Watch
+        POST /v1/history/part, GET /v1/queues/{name}/jobs/{id}/stories, GET /v1/queues/{name}/finished, Watch
     """,
     "It returns the node's state as it is stored, and only to administrators": """
         POST /v1/snapshot, GET /v1/log, GET /v1/snapshot, Hash, HashKV, Snapshot
@@ -103,20 +128,7 @@ EXEMPT = {
     """,
     "Its answer is the same whether or not a key exists": """
         POST /v1/compact, POST /v1/purge, POST /v1/leases, POST /v1/import, Compact, LeaseGrant, Unlock,
-        Resign
-    """,
-    "It reads the records of a queue or schedule, which the feature's own tests cover": """
-        POST /v1/queues/{name}/jobs, POST /v1/queues/{name}/workers, POST /v1/queues/{name}/take,
-        POST /v1/queues/{name}/ack, POST /v1/queues/{name}/fail, POST /v1/queues/{name}/release,
-        DELETE /v1/queues/{name}/jobs/{id}, POST /v1/queues/{name}/jobs/{id}/retry,
-        DELETE /v1/queues/{name}/jobs, PUT /v1/queues/{name}/paused, DELETE /v1/queues/{name}/paused,
-        GET /v1/queues/{name}/dead/groups, POST /v1/queues/{name}/dead/retry,
-        POST /v1/queues/{name}/dead/delete, GET /v1/queues/{name}/jobs/{id}/stories,
-        GET /v1/queues/{name}/finished, GET /v1/schedules, PUT /v1/schedules/{name}/paused,
-        DELETE /v1/schedules/{name}/paused, POST /v1/schedules/{name}/trigger
-    """,
-    "It counts a job as running until the sweep deletes its overdue claim, so that it waits for no queue": """
-        GET /v1/queues
+        Resign, PUT /v1/queues/{name}/paused, DELETE /v1/queues/{name}/paused
     """,
     "It is about accounts, not keys": """
         GET /v1/users, GET /v1/users/{name}, PUT /v1/users/{name}, DELETE /v1/users/{name},
@@ -167,13 +179,15 @@ def test_forbidden_key_looks_missing(loop: MemoryLoop, name: str, request_: Any)
         ask(loop, state, "elsewhere", name, request_) for state in ("running", "overdue", "gone")
     )
     assert running == overdue == gone
-    assert "permission" in gone
+    assert "permission" in gone or name in FILTERED_LISTS
 
 
 def ask(loop: MemoryLoop, state: TtlState, user: str, name: str, request: Any) -> str:
     """Return a new node's answer, without what differs between equal answers."""
     with closing(RestNode(loop, root_token=ROOT_TOKEN)) as node:
-        create_keys(node)
+        receipt = create_keys(node)
+        if request == ("", RECEIPT):
+            request = "", {"receipt": receipt}
         token = (
             ROOT_TOKEN
             if user == "root"
@@ -193,16 +207,25 @@ def ask(loop: MemoryLoop, state: TtlState, user: str, name: str, request: Any) -
     return _VARYING_PARTS.sub("", answer)
 
 
-def create_keys(node: RestNode) -> None:
+def create_keys(node: RestNode) -> str:
+    """Return the receipt of the running job."""
     node.run(node.service.propose(encode(Put(b"k", b"v" * 2 * MAX_UNRESERVED_BYTES, ttl_ms=500))))
     node.run(node.service.propose(encode(Put(b"e/1", b"first", lease=LEASE))))
     node.run(node.service.propose(encode(Put(b"e/next", b"second"))))
+    for put in (
+        Put(b"queues/{k}/dead/2", b"v", lease=LEASE),
+        Put(b"schedules/{k}/state", SCHEDULE, lease=LEASE),
+        Put(b"schedules/{s}/state", SCHEDULE),
+        Put(LockId(ELECTION, b"schedules/{s}/leader").entry_key(b"1", EXCLUSIVE), b"", lease=LEASE),
+    ):
+        node.run(node.service.propose(encode(put)))
     for route, fields in ("locks", {}), ("elections", {}), ("services", {"id": "1", "address": "a:1"}):
         answer = call_rest(node, ROOT_TOKEN, f"POST /v1/{route}/k", "", {"lease": LEASE, **fields})
         assert answer.startswith("20"), answer
     for route, body in ("jobs", {"jobs": [{"id": "1", "value": "v"}]}), ("take", {"lease": LEASE}):
         answer = call_rest(node, ROOT_TOKEN, f"POST /v1/queues/k/{route}", "", body)
         assert answer.startswith("20"), answer
+    return str(msgspec.json.decode(answer.partition(" ")[2])["job"]["receipt"])
 
 
 async def fall_behind(node: RestNode, state: TtlState) -> None:

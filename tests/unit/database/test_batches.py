@@ -60,4 +60,4 @@ async def test_overlapping_batch_attempts_apply_once_and_first_gets_all_results(
     await database.execute(Put(b"large", bytes(2 * MAX_STORED_RESULT_BYTES)), deadline=inf)
     nodes = [cast(Database, DelayedDatabase(database, delay_s)) for delay_s in (0.02, 0.01)]
     assert await asyncio.gather(*map(has_results, nodes)) == [True, False]
-    assert getattr(database.machine.store.get(b"n"), "value", None) == b"5"
+    assert getattr(database.unguarded_machine.store.get(b"n"), "value", None) == b"5"

@@ -79,7 +79,7 @@ class AckHandler:
                     )
         except QuotaExceeded:
             # A job that is gone frees nothing, and more space wouldn't help its worker.
-            await self._executor.node_interface.read_barrier(request.deadline)
+            await self._executor.catch_up(request)
             self._require_claims_held(receipts)
             raise
         return extract_client_write_results(result, writes), next_delivery
@@ -121,7 +121,7 @@ class AckHandler:
 
     def _get_claim(self, receipt: DeliveryReceipt) -> Item | None:
         key = self._executor.keys.jobs_prefix + receipt.key_suffix + CLAIM_SUFFIX
-        return self._executor.node_state.store.get(key)
+        return self._executor.node_state.unguarded_store.get(key)
 
     async def _repeat_ack(
         self, receipts: Sequence[DeliveryReceipt], writes: Txn, adds_bytes: int, request: QueueRequestContext

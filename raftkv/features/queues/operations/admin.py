@@ -73,10 +73,10 @@ class QueueAdmin:
         """
         self._executor.require_permissions(Action.WRITE)
         while True:
-            await self._executor.node_interface.read_barrier(request.deadline)
+            await self._executor.catch_up(request)
             # Otherwise, a dead letter would get this id back, and a repeated call would remove it.
             await try_rename_dead_letter(self._executor, job_id, request)
-            view = self._executor.make_view()
+            view = self._executor.unguarded_view()
             id_entry = view.get_id_entry(job_id) if own_id is None else None
             letter = view.get_dead_letter(own_id or job_id)
             if id_entry is None and letter is None and request.idempotency_key is None:
@@ -100,8 +100,8 @@ class QueueAdmin:
         changes concurrently.
         """
         self._executor.require_permissions(Action.WRITE)
-        await self._executor.node_interface.read_barrier(request.deadline)
-        view = self._executor.make_view()
+        await self._executor.catch_up(request)
+        view = self._executor.unguarded_view()
         dead_letter = view.get_dead_letter(own_id or job_id)
         job = view.get_job_by_id(job_id) if own_id is None else None
         if dead_letter is not None:
@@ -147,8 +147,8 @@ class QueueAdmin:
         Return the number of removed jobs, and whether more may remain.
         """
         self._executor.require_permissions(Action.WRITE)
-        await self._executor.node_interface.read_barrier(request.deadline)
-        jobs = islice(self._executor.make_view().iter_removable_jobs(state), MAX_TXN_JOBS)
+        await self._executor.catch_up(request)
+        jobs = islice(self._executor.unguarded_view().iter_removable_jobs(state), MAX_TXN_JOBS)
         return await self._remove_jobs(list(jobs), request)
 
     async def remove_counted_job_batch(
@@ -159,8 +159,8 @@ class QueueAdmin:
         Return the number of removed jobs, and the next cursor (None at the end).
         """
         self._executor.require_permissions(Action.WRITE)
-        await self._executor.node_interface.read_barrier(request.deadline)
-        jobs, after = self._executor.make_view(cursor.now_us).find_unchanged_jobs(
+        await self._executor.catch_up(request)
+        jobs, after = self._executor.unguarded_view(cursor.now_us).find_unchanged_jobs(
             state, cursor.after, max_revision=cursor.revision, limit=MAX_TXN_JOBS
         )
         removed_count, _ = await self._remove_jobs(jobs, request)
@@ -192,7 +192,9 @@ class QueueAdmin:
         change = Put(keys.paused_key, b"") if is_paused else Delete(keys.paused_key)
 
         # A full store is a good reason to pause, so the quota only applies if the queue doesn't exist yet.
-        creates_queue = is_paused and not self._executor.node_state.store.count(keys.prefix, keys.end)
+        creates_queue = is_paused and not self._executor.node_state.unguarded_store.count(
+            keys.prefix, keys.end
+        )
         adds_bytes = len(keys.paused_key) if creates_queue else 0
         result = await self._executor.commit(unconditional_txn([change]), request, adds_bytes)
         return result.revision
@@ -210,7 +212,7 @@ class QueueAdmin:
             nonlocal size_bytes
             group_key = (extract_task_name(job), extract_error_type(job))
             if group_key not in groups:
-                own_id = self._executor.make_view().get_own_id(job)
+                own_id = self._executor.unguarded_view().get_own_id(job)
                 groups[group_key] = DeadLetterGroupSummary(
                     *group_key,
                     example_id=job.id,
@@ -237,8 +239,8 @@ class QueueAdmin:
         Return the number of deleted or requeued dead letters, and the next cursor (None at the end).
         """
         self._executor.require_permissions(Action.READ, Action.WRITE)
-        await self._executor.node_interface.read_barrier(request.deadline)
-        store = self._executor.node_state.store
+        await self._executor.catch_up(request)
+        store = self._executor.node_state.unguarded_store
         max_revision, start_id = cursor or DeadLetterCursor(store.revision, b"")
         batch: list[StoredDeadLetter] = []
 
@@ -273,7 +275,7 @@ class QueueAdmin:
 
         Other tasks may run during the scan. Return the first id that wasn't visited, or None at the end.
         """
-        view = self._executor.make_view()
+        view = self._executor.unguarded_view()
         slicer = TimeSlicer()
         size_bytes = 0
         for job_id in view.list_dead_letter_ids(start_id, _MAX_SCAN_JOBS):
@@ -285,4 +287,4 @@ class QueueAdmin:
                     break
 
         # The new view raises if the shard has moved during the scan.
-        return next(iter(self._executor.make_view().list_dead_letter_ids(start_id, 1)), None)
+        return next(iter(self._executor.unguarded_view().list_dead_letter_ids(start_id, 1)), None)

@@ -126,7 +126,7 @@ class ClaimHandler:
         """
         return (
             self._executor.has_stored_result(request)
-            or self._executor.make_view().peek_next_job(
+            or self._executor.unguarded_view().peek_next_job(
                 self._executor.wait_queue.pending_claim_count + jobs_ahead
             )
             is not None
@@ -143,7 +143,7 @@ class ClaimHandler:
 
         # Create the view first. Otherwise, a job that becomes due right after the check below would be seen
         # neither as available nor as delayed.
-        view = self._executor.make_view()
+        view = self._executor.unguarded_view()
         if self._can_respond_without_waiting(request, jobs_ahead):
             return 0.0
         due_at_us = None if view.is_paused else view.next_due_at_us()
@@ -156,8 +156,10 @@ class ClaimHandler:
         # Catch up with the leader before reporting an empty queue. Negative priorities require that too,
         # because ``claim_next`` then picks the next priority from this node's state.
         seems_empty = incoming_job_bytes is None and not self._can_respond_without_waiting(request)
-        if seems_empty or self._executor.make_view().has_keys_in(self._executor.keys.negative_priority_range):
-            await self._executor.node_interface.read_barrier(request.deadline)
+        if seems_empty or self._executor.unguarded_view().has_keys_in(
+            self._executor.keys.negative_priority_range
+        ):
+            await self._executor.catch_up(request)
             if not self._can_respond_without_waiting(request):
                 await self._executor.wait_queue.wait_for_pending_claims()
         self._executor.authorize_worker(worker)
@@ -167,11 +169,11 @@ class ClaimHandler:
 
         # Leave jobs that become due after this time to later requests, or this request might never finish.
         now_us = self._executor.node_state.next_timestamp_us()
-        if not self._executor.make_view(now_us).is_paused:
+        if not self._executor.unguarded_view(now_us).is_paused:
             has_time_left = await self._ordering.promote_due_jobs(now_us, request.without_idempotency_key)
             if not has_time_left:
                 return TakeResult(should_retry=True)
-        view = self._executor.make_view(now_us)
+        view = self._executor.unguarded_view(now_us)
         if (size_bytes := self._estimate_next_job_bytes(view, incoming_job_bytes)) is None:
             return TakeResult()
         if view.has_unpromoted_jobs and not view.is_paused:
@@ -205,7 +207,7 @@ class ClaimHandler:
         if not worker.name:
             return []
         key = self._executor.keys.worker_name_key(lease)
-        if self._executor.node_state.store.get_row(key) is not None:
+        if self._executor.node_state.unguarded_store.get_row(key) is not None:
             return []
         return [Put(key, worker.name.encode(), lease=lease)]
 
@@ -264,9 +266,9 @@ class ClaimHandler:
 
     def _find_claimed_jobs(self, result: TxnResult, max_jobs: int = 1) -> list[StoredJob]:
         """Return the jobs claimed by a transaction's last operations, if their deliveries still run."""
-        # Bypass ``make_view``, so that the job is delivered even if its shard has since started to move.
+        # Bypass ``unguarded_view``, so that the job is delivered even if its shard has since started to move.
         view = QueueView(
-            self._executor.node_state.store,
+            self._executor.node_state.unguarded_store,
             self._executor.keys,
             self._executor.node_state.next_timestamp_us(),
         )
@@ -304,13 +306,13 @@ class ClaimHandler:
         self, worker: TakeJobOptions, max_jobs: int, request: QueueRequestContext
     ) -> Txn | None:
         """Return the transaction that claims the next jobs, or None to leave that to a later ``take``."""
-        view = self._executor.make_view()
+        view = self._executor.unguarded_view()
         if not view.can_claim_immediately:
             return None
         job_count, size_bytes = self._estimate_next_jobs(view, max_jobs)
         if not job_count:
             incoming_job_bytes = await self._wait_briefly_for_job(request)
-            view = self._executor.make_view()
+            view = self._executor.unguarded_view()
             if not view.can_claim_immediately:
                 return None
             job_count, size_bytes = self._estimate_next_jobs(view, max_jobs)

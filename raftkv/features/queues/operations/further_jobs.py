@@ -42,7 +42,10 @@ async def plan_further_jobs(
     except ConditionFailed as error:
         for name, queue in queues.items():
             for job in jobs_by_queue[name]:
-                if executor.node_state.store.get_row(queue.keys.id_index_prefix + job.id) is not None:
+                if (
+                    executor.node_state.unguarded_store.get_row(queue.keys.id_index_prefix + job.id)
+                    is not None
+                ):
                     error.extra["duplicate"] = {"queue": name, "id": job.id.decode()}
         raise
     for name, queue in queues.items():

@@ -52,11 +52,11 @@ class NackHandler:
         if (job := await self._find_job_by_receipt(receipt, request)) is None:
             return _is_dead_letter(await self._replay_result_or_raise_job_lost(receipt, request))
         failure = failure._replace(
-            worker=self._executor.make_view().get_worker_name(job),
+            worker=self._executor.unguarded_view().get_worker_name(job),
             started=self._executor.format_claim_time(job),
         )
         if not self._executor.node_state.admission.can_store_traceback(
-            len(bytes(failure)), self._executor.make_view().count_failure_records()
+            len(bytes(failure)), self._executor.unguarded_view().count_failure_records()
         ):
             failure = failure._replace(error=failure.truncated(_SHORT_ERROR_BYTES).error, traceback="")
         if job.attempts >= max_attempts:
@@ -111,11 +111,11 @@ class NackHandler:
         """Return the job that ``receipt`` refers to, or None if that delivery has ended."""
         self._executor.require_permissions(Action.WRITE)
         key = self._executor.keys.jobs_prefix + receipt.key_suffix
-        job = self._executor.make_view().get_job_by_store_key(key)
+        job = self._executor.unguarded_view().get_job_by_store_key(key)
         if job is None or job.fencing_token != receipt.fencing_token:
             # This node may not have applied the claim yet.
-            await self._executor.node_interface.read_barrier(request.deadline)
-            job = self._executor.make_view().get_job_by_store_key(key)
+            await self._executor.catch_up(request)
+            job = self._executor.unguarded_view().get_job_by_store_key(key)
         return job if job is not None and job.fencing_token == receipt.fencing_token else None
 
     async def _replay_result_or_raise_job_lost(
@@ -197,7 +197,7 @@ class NackHandler:
     async def try_start_successor(self, job_id: bytes, request: QueueRequestContext) -> None:
         """Start the successor of a delivery that has just ended. If this fails, the job's next claim does."""
         with suppress(RaftkvError):
-            job = self._executor.make_view().get_job_by_id(job_id)
+            job = self._executor.unguarded_view().get_job_by_id(job_id)
             if job is not None and job.claim is None and job.successor is not None:
                 await self.start_successor(job, job.successor, request)
 

@@ -65,7 +65,7 @@ class JobOrdering:
         """Allocate a position behind all jobs of ``priority``, for a job that is due at ``due_at_us``."""
         priority_range = priority_position_range(priority)
         last_allocated = self._executor.wait_queue.last_position_by_priority
-        last_stored = self._executor.make_view(due_at_us).last_job_position_in(priority_range)
+        last_stored = self._executor.unguarded_view(due_at_us).last_job_position_in(priority_range)
         first_free = max(last_stored, last_allocated.get(priority, 0)) + 1
         position_by_time = encode_priority_position(priority, (due_at_us - CLOCK_SKEW_ALLOWANCE_US) // 1000)
         position = min(max(position_by_time, first_free), priority_range[-1])
@@ -74,7 +74,7 @@ class JobOrdering:
 
     async def catch_up_and_promote_jobs(self, request: QueueRequestContext) -> None:
         """Catch up with the leader and promote due jobs, so that a new job is queued behind them."""
-        await self._executor.node_interface.read_barrier(request.deadline)
+        await self._executor.catch_up(request)
         await self.promote_due_jobs(
             self._executor.node_state.next_timestamp_us(), request.without_idempotency_key
         )
@@ -92,7 +92,7 @@ class JobOrdering:
 
         def should_promote() -> bool:
             is_within_limit = wait_queue.promotion_write_count < max_write_count
-            return is_within_limit and self._executor.make_view(now_us).has_unpromoted_jobs
+            return is_within_limit and self._executor.unguarded_view(now_us).has_unpromoted_jobs
 
         while should_promote():
             async with wait_queue.lock_promotion(request.deadline):
@@ -102,7 +102,7 @@ class JobOrdering:
                     return False
 
                 # A promotion frees as much as it adds, so a full store accepts it.
-                promotions = self._plan_promotions(self._executor.make_view(now_us))
+                promotions = self._plan_promotions(self._executor.unguarded_view(now_us))
                 await self._executor.commit(unconditional_txn(promotions), request)
                 wait_queue.promotion_write_count += 1
         return True
@@ -113,7 +113,7 @@ class JobOrdering:
         async def promote() -> None:
             # If this fails, the next request for a job starts it again.
             with suppress(RaftkvError):
-                while self._executor.make_view(now_us).has_unpromoted_jobs:
+                while self._executor.unguarded_view(now_us).has_unpromoted_jobs:
                     self._executor.require_permissions(Action.WRITE)
                     request = QueueRequestContext(deadline_after(BACKGROUND_TIMEOUT_S))
                     await self.promote_due_jobs(now_us, request)

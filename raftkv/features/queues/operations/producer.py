@@ -110,7 +110,7 @@ class JobProducer:
 
     def _claimable_job_sizes(self, jobs: Sequence[NewJob]) -> list[int]:
         """Return the sizes of the new jobs that could be claimed immediately after their put."""
-        view = self._executor.make_view()
+        view = self._executor.unguarded_view()
         if not view.can_claim_immediately:
             return []
         due_jobs = (job for job in jobs if not job.delay_ms and (job.due_at_ms or 0) * 1000 <= view.now_us)
@@ -157,7 +157,7 @@ class JobProducer:
 
     def _plan_replacement(self, job: NewJob) -> Txn:
         """Return the transaction that implements ``replace``, if the job with this id hasn't changed."""
-        view = self._executor.make_view()
+        view = self._executor.unguarded_view()
         old_job = view.get_job_by_id(job.id)
         delay_us = self._ordering.compute_delay_us(job)
         position = None if old_job is None or delay_us > 0 else _find_place_to_keep(old_job, job, view.now_us)

@@ -16,11 +16,11 @@ from raftkv.features.queues.requests import QueueRequestContext
 
 async def rename_dead_letter(executor: QueueExecutor, job_id: bytes, request: QueueRequestContext) -> None:
     """If a job and a dead letter are both stored under ``job_id``, move the dead letter to its own id."""
-    store = executor.node_state.store
+    store = executor.node_state.unguarded_store
     payload_key = executor.keys.dead_letter_prefix + job_id
     record_key = executor.keys.dead_failure_prefix + job_id
     while store.get_row(payload_key) is not None:
-        letter = executor.make_view().get_stored_dead_letter(job_id)
+        letter = executor.unguarded_view().get_stored_dead_letter(job_id)
         if letter is None or letter.id == job_id:
             return
         record = store.get(record_key)
@@ -44,6 +44,6 @@ async def try_rename_dead_letters(
     executor: QueueExecutor, job_ids: Iterable[bytes], request: QueueRequestContext
 ) -> None:
     """Call ``try_rename_dead_letter`` for those of these new jobs whose id a dead letter has."""
-    store, prefix = executor.node_state.store, executor.keys.dead_letter_prefix
+    store, prefix = executor.node_state.unguarded_store, executor.keys.dead_letter_prefix
     if dead_ids := [job_id for job_id in job_ids if store.get_row(prefix + job_id) is not None]:
         await asyncio.gather(*(try_rename_dead_letter(executor, job_id, request) for job_id in dead_ids))

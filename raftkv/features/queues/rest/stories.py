@@ -143,11 +143,11 @@ async def get_job_stories(request: Request) -> AnyResponse:
 async def list_finished_jobs(request: Request) -> AnyResponse:
     """List the jobs that have ended, whatever their outcome, according to the key history."""
     before = _parse_cursor(request[_CURSOR])
-    await request.wait_for_fresh_state()
+    reader = await request.wait_for_fresh_state()
     request.reserve_memory(PAGE_BYTES)
     queue = QUEUES.open(request.database).get(request[QUEUE_NAME])
     stories, cursor, since_ms = await queue.finished.list_page(
-        before, limit=request[_FINISHED_LIMIT], max_bytes=_MAX_STORIES_BYTES, deadline=request.deadline
+        reader, before, limit=request[_FINISHED_LIMIT], max_bytes=_MAX_STORIES_BYTES
     )
     document = FinishedJobsResponse(
         list(map(_build_story, stories)),

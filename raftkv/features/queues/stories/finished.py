@@ -6,8 +6,8 @@ from raftkv.archive import queries
 from raftkv.archive.archive import Archive
 from raftkv.archive.file import ArchiveFile
 from raftkv.archive.records import ChangeId, ChangeRecord
-from raftkv.database.auth.permissions import Action
 from raftkv.database.history.reading import require_archive
+from raftkv.database.reads import Reader
 from raftkv.features.queues.executor import QueueExecutor
 from raftkv.features.queues.stories.story import ReconstructedStory
 from raftkv.features.queues.stories.story_reader import LastChange, StoryReader
@@ -36,18 +36,17 @@ class FinishedJobLister:
         self._executor = executor
 
     async def list_page(
-        self, before: ChangeId | None, *, limit: int, max_bytes: int, deadline: float
+        self, reader: Reader, before: ChangeId | None, *, limit: int, max_bytes: int
     ) -> FinishedJobsPage:
         """Return a page, which may be empty due to the scan limit. It may exceed ``max_bytes`` by a job.
 
         Raises ``ShardMoved``, and the errors of ``Archive``, or ``RevisionCompacted`` if there is none.
         """
-        self._executor.require_permissions(Action.READ)
-        store = self._executor.node_state.store
+        store = await reader.open_store(self._executor.keys.prefix, self._executor.keys.end)
         archive = require_archive(self._executor.node_state.archive)
         arrival_revision = self._get_arrival_revision()
         newest = ChangeId(store.revision + 1, position=0)
-        await archive.reader.prepare_lookups(deadline)
+        await archive.reader.prepare_lookups(reader.deadline)
 
         start = self._executor.keys.id_index_prefix
         end = prefix_range_end(start)
@@ -60,14 +59,14 @@ class FinishedJobLister:
                 file, start, end, after_revision, min(before or newest, newest), limit=_MAX_INDEX_CHANGES
             )
         )
-        reader = StoryReader(
+        story_reader = StoryReader(
             _LocalKeyHistory(archive, store, arrival_revision), self._executor.keys, max_bytes
         )
         stories = []
         for change in changes:
-            if (story := await reader.read_story_ended_by(_with_wall_time(archive, change))) is not None:
+            if story := await story_reader.read_story_ended_by(_with_wall_time(archive, change)):
                 stories.append(story)
-            if len(stories) == limit or reader.is_exhausted:
+            if len(stories) == limit or story_reader.is_exhausted:
                 cursor = ChangeId(change.revision, change.position)
                 break
         # The shard may have left meanwhile, and its keys with it.

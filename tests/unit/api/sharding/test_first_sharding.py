@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from raftkv.database.batches import MAX_PART_OPERATIONS
-from raftkv.database.reads import Reader
+from raftkv.database.reads import open_stale_reader
 from raftkv.errors import ShardMoved
 from raftkv.state_machine.commands.commands import BatchCommand
 from raftkv.state_machine.commands.operations import Increment
@@ -70,7 +70,7 @@ def test_lagging_node_lists_keys_and_queues_of_all_groups(groups: GroupPair, pat
 
 def test_range_reader_opened_before_sharding_raises_shard_moved(groups: GroupPair) -> None:
     post(groups, groups.home, "/v1/batch", {"ops": INCREMENTS})
-    view = groups.home.run(Reader(groups.home.service.database, inf).open_range(b"a", None))
+    view = groups.home.run(open_stale_reader(groups.home.service.database, inf).open_range(b"a", None))
     shard(groups)
     with pytest.raises(ShardMoved):
         groups.home.run(view.read_rows(10, None, reverse=False))

@@ -206,7 +206,7 @@ async def test_stale_release_does_not_delete_recreated_entry(monkeypatch: pytest
     lease = table.grant(10**6)
     old_entry = await table.acquire(lease=lease)
 
-    async def barrier(timeout_ms: float) -> None:
+    async def barrier(timeout_ms: float, *, by_lease: bool = False) -> None:
         table.unapplied_commands = [encode_delete(old_entry.key), encode_put(old_entry.key, b"", lease=lease)]
 
     monkeypatch.setattr(table, "read_barrier", barrier)

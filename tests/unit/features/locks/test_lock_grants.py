@@ -134,7 +134,11 @@ class LockSimulation:
     def choose_entry(self) -> LockEntry | None:
         """Choose a holder or one of the first waiters, or None if there are none."""
         keys = self.list_queue()[: len(self.list_holders()) + 2]
-        return LOCKS.open(self.owner.database).get_entries(self.lock).get(self.random.choice(keys or [b""]))
+        return (
+            LOCKS.open(self.owner.database)
+            .get_stale_entries(self.lock)
+            .get(self.random.choice(keys or [b""]))
+        )
 
     async def acquire(self, lease: int, mode: int, key: bytes) -> None:
         request = AcquireRequest(lease=lease, mode=mode)
@@ -382,7 +386,7 @@ async def test_waiter_is_granted_if_its_entry_was_queued_again_before_it_noticed
     writer_put = encode(Put(JOB.entry_key(b"writer"), b"", lease=writer_lease))
     node.apply(writer_put)
     (reader,) = await enqueue(node, 1, mode=SHARED)
-    _, writer_entry, reader_entry = node.locks.get_entries(JOB)
+    _, writer_entry, reader_entry = node.locks.get_stale_entries(JOB)
     node.apply(encode_delete(reader_entry.key))
     node.apply(encode_delete(writer_entry.key))
     # The notifier finds no waiting entry to watch. The reader's task hasn't run yet.

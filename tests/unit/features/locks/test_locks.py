@@ -145,7 +145,7 @@ async def test_lagging_node_does_not_grant_lock_to_waiter_whose_entry_was_queued
     await assert_waiting(waiter)
     other = table.acquire(lease=table.grant(10**6))
     await assert_waiting(other)
-    _, entry, _ = table.locks.get_entries(JOB)
+    _, entry, _ = table.locks.get_stale_entries(JOB)
     table.unapplied_commands = [encode_delete(entry.key), encode(Put(entry.key, b"", lease=entry.lease))]
     table.apply(encode_delete(held.key))
     await assert_waiting(waiter)
@@ -197,7 +197,7 @@ async def test_proclaim_racing_with_entry_deletion_raises_not_holder(monkeypatch
     table = FakeLockNode()
     leader = await table.acquire(lease=table.grant(10**6), value=b"one")
 
-    async def barrier(timeout_ms: float) -> None:
+    async def barrier(timeout_ms: float, *, by_lease: bool = False) -> None:
         table.unapplied_commands = [encode_delete(leader.key)]
 
     monkeypatch.setattr(table, "read_barrier", barrier)
