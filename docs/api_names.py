@@ -1,4 +1,4 @@
-"""Hooks for MkDocs: the site has the dashboard's icon, and the complete docstrings of the Python API.
+"""An extension of Markdown that gives the site the complete docstrings of the Python API.
 
 In the repository, the API's reference has tables of names and their signatures instead, each between
 ``<!-- names of PACKAGE: begin -->`` and ``<!-- names of PACKAGE: end -->``.
@@ -8,26 +8,26 @@ import json
 import pkgutil
 import re
 from collections.abc import Iterator
-from pathlib import Path
 
-from mkdocs.config.defaults import MkDocsConfig
-from mkdocs.structure.files import File, Files
+from markdown import Extension, Markdown
+from markdown.preprocessors import Preprocessor
 
 from raftkv import RaftkvError
 
-_ICON = Path(__file__).parents[1] / "raftkv/dashboard/static/icon.svg"
 _NAMES = re.compile(r"<!-- names of (\S+): begin -->(.*?)<!-- names of \1: end -->", re.DOTALL)
+_PRIORITY = 40  # before Markdown's own preprocessors, which hide comments and code blocks
 
 
-def on_files(files: Files, config: MkDocsConfig) -> Files:
-    """Add the dashboard's icon, which ``mkdocs.yml`` names as the logo."""
-    files.append(File.generated(config, "images/icon.svg", abs_src_path=str(_ICON)))
-    return files
+class ApiNames(Extension):
+    def extendMarkdown(self, md: Markdown) -> None:
+        md.preprocessors.register(_TableReplacer(md), "api_names", _PRIORITY)
 
 
-def on_page_markdown(markdown: str, **_: object) -> str:
-    """Replace each table and its signatures with instructions for mkdocstrings to describe these names."""
-    return _NAMES.sub(lambda table: "\n".join(_instructions(table[1], table[2])), markdown)
+class _TableReplacer(Preprocessor):
+    def run(self, lines: list[str]) -> list[str]:
+        """Replace each table and its signatures with instructions for mkdocstrings to describe the names."""
+        page = "\n".join(lines)
+        return _NAMES.sub(lambda table: "\n".join(_instructions(table[1], table[2])), page).split("\n")
 
 
 def _instructions(package: str, table: str) -> Iterator[str]:
