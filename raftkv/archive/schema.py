@@ -24,13 +24,13 @@ from functools import cache
 from typing import Any, NamedTuple
 
 import apsw
-import google_crc32c
 import msgspec
 
 from raftkv.archive import key_index, range_gaps, sqlite
 from raftkv.archive.range_gaps import LAST_KEY
 from raftkv.archive.records import ChangeRecord, RangeGap, RevisionSpan
 from raftkv.archive.sqlite import CorruptArchiveError
+from raftkv.base.checksums import crc32c
 from raftkv.base.logs import get_logger
 
 logger = get_logger(__name__)
@@ -203,8 +203,7 @@ def _get_required_schema_names() -> set[tuple[Any, ...]]:
 
 def compute_checksum(key: bytes, old: bytes | None) -> int:
     """Return a CRC-32C. ``zlib.crc32`` would have to reacquire the GIL after each value over 5 KiB."""
-    checksum: int = google_crc32c.value(key + old if old else key)
-    return checksum
+    return crc32c(key + old if old else key)
 
 
 def verify_and_decode_record(columns: Sequence[Any]) -> ChangeRecord:

@@ -16,8 +16,7 @@ from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
-import google_crc32c
-
+from raftkv.base.checksums import crc32c
 from raftkv.base.exit_codes import EXIT_CORRUPT, EXIT_UNUSABLE
 from raftkv.consensus.incarnations import prune_incarnations
 from raftkv.consensus.types import Incarnation, NodeId, SnapshotMeta
@@ -136,7 +135,7 @@ def read_identity(files: FileSystem, directory: Path) -> NodeIdentity | None:
         raise FatalNodeError(f"{path}: can't be read: {error.strerror or error}", EXIT_UNUSABLE) from error
     except ValueError, KeyError, TypeError:
         raise make_corruption_error(path, offset=0, problem="not a node identity file") from None
-    if checksum != google_crc32c.value(_canonical_json(fields)):
+    if checksum != crc32c(_canonical_json(fields)):
         raise make_corruption_error(path, offset=0, problem="the file doesn't match its checksum")
     if fields.get("version") != _VERSION:
         raise make_newer_format_error(path, 0, f"a node identity file of version {fields.get('version')}")
@@ -155,7 +154,7 @@ def write_identity(files: FileSystem, directory: Path, identity: NodeIdentity) -
         del fields["recovered_from"]
     # Round-trip through JSON, so that the checksum covers the fields as they will be read.
     fields = json.loads(json.dumps(fields))
-    document = {"identity": fields, "crc32c": google_crc32c.value(_canonical_json(fields))}
+    document = {"identity": fields, "crc32c": crc32c(_canonical_json(fields))}
     path = directory / IDENTITY_NAME
     temp_path = path.with_name(IDENTITY_NAME + TEMPORARY_SUFFIX)
     try:

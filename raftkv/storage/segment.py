@@ -18,8 +18,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
-import google_crc32c
-
+from raftkv.base.checksums import crc32c
 from raftkv.base.exit_codes import EXIT_CONFIG, EXIT_CORRUPT, EXIT_DISK, EXIT_UNUSABLE
 from raftkv.consensus.types import NodeId
 from raftkv.errors import FatalNodeError
@@ -106,7 +105,7 @@ def encode_file_header(
     header_without_crc = layout.pack(
         magic, FORMAT_VERSION, cluster_id, *specific_fields, len(node_id), node_id
     ).ljust(CRC_OFFSET, b"\0")
-    return header_without_crc + struct.pack("<I", google_crc32c.value(header_without_crc))
+    return header_without_crc + struct.pack("<I", crc32c(header_without_crc))
 
 
 def decode_file_header(
@@ -123,7 +122,7 @@ def decode_file_header(
     """
     if len(data) < FILE_HEADER_BYTES:
         raise make_error(path, len(data), "the file ends within its header")
-    if google_crc32c.value(data[:CRC_OFFSET]) != struct.unpack_from("<I", data, CRC_OFFSET)[0]:
+    if crc32c(data[:CRC_OFFSET]) != struct.unpack_from("<I", data, CRC_OFFSET)[0]:
         raise make_error(path, 0, "the file's header doesn't match its checksum")
     actual_magic, version, cluster_id, *specific_fields, node_id_length, node_id = layout.unpack_from(data)
     if actual_magic != magic:

@@ -15,10 +15,10 @@ import struct
 from collections.abc import Iterable
 from enum import IntEnum
 
-import google_crc32c
 from msgspec import Struct
 from msgspec.msgpack import Decoder
 
+from raftkv.base.checksums import crc32c
 from raftkv.consensus.types import NonNegativeInt, SnapshotMeta, Term, WireStruct
 from raftkv.transport.wire.control_frames import MAX_HELLO_BYTES, Hello, decode_hello, encode_hello
 from raftkv.transport.wire.frames import WireError, decode, encode
@@ -30,8 +30,6 @@ _HEADER = struct.Struct("<IB3x")
 _HEADER_WITH_CRC = struct.Struct("<IB3sI")
 _U32 = struct.Struct("<I")
 _END_PAYLOAD = struct.Struct("<Q")
-
-_extend_crc = google_crc32c.extend
 
 
 class _RecordType(IntEnum):
@@ -111,7 +109,7 @@ class SnapshotStreamEncoder:
                 f"a record of {len(payload)} bytes exceeds the limit of {_MAX_PAYLOAD_BYTES[record_type]}"
             )
         header = _HEADER.pack(len(payload), record_type)
-        self._crc = _extend_crc(_extend_crc(self._crc, header), payload)
+        self._crc = crc32c(payload, crc32c(header, self._crc))
         return b"".join((header, _U32.pack(self._crc), payload))
 
 
@@ -167,7 +165,7 @@ class SnapshotStreamDecoder:
         if len(buffer) < end:
             return None
         payload = bytes(buffer[_HEADER_WITH_CRC.size : end])
-        self._crc = _extend_crc(_extend_crc(self._crc, bytes(buffer[: _HEADER.size])), payload)
+        self._crc = crc32c(payload, crc32c(buffer[: _HEADER.size], self._crc))
         if self._crc != checksum:
             raise WireError("a record doesn't match its checksum")
         del buffer[:end]

@@ -1,4 +1,4 @@
-"""Tests for the CLI on a Windows-like Python, and without the CRC32C extension.
+"""Tests for the CLI on a Windows-like Python.
 
 The commands run in one process, from which the modules, functions and signals of Unix are removed.
 """
@@ -31,7 +31,6 @@ for name in list(vars(signal)):
     if (name.startswith("SIG") and not kept) or name in ("alarm", "pthread_sigmask", "setitimer"):
         delattr(signal, name)
 """
-WITHOUT_COMPILED_CRC = "import sys; sys.modules['google_crc32c._crc32c'] = None"
 RUN = """
 import json
 from click.testing import CliRunner
@@ -108,12 +107,7 @@ def test_unix_only_commands_report_that_linux_or_macos_is_required(tmp_path: Pat
     assert sorted(path.name for path in tmp_path.iterdir()) == ["batch.json", "txn.json"]
 
 
-def test_backup_succeeds_without_unix_apis_and_crc32c_extension(thread: LoopThread, tmp_path: Path) -> None:
+def test_backup_succeeds_without_unix_apis(thread: LoopThread, tmp_path: Path) -> None:
     with closing(GroupPair(thread, None)) as groups:
         lines = ("put k v", "backup all.snap", "snapshot verify all.snap")
-        assert failures(run(WITHOUT_UNIX + WITHOUT_COMPILED_CRC, lines, tmp_path, groups.home.url)) == {}
-
-
-def test_serve_exits_1_without_crc32c_extension(tmp_path: Path) -> None:
-    code, output = run(WITHOUT_COMPILED_CRC, [SERVE], tmp_path)[SERVE]
-    assert (code, "needs the C extension of google-crc32c" in output) == (1, True)
+        assert failures(run(WITHOUT_UNIX, lines, tmp_path, groups.home.url)) == {}
