@@ -158,6 +158,7 @@ def check_accounts(shell: Shell) -> None:
     shell.run(f"token delete {token_id}")
     shell.run("user delete ada")
     shell.run("role delete reader")
+    shell.run("tenant create acme/ --max-bytes 1MiB")
 
 
 def check_backups(shell: Shell, endpoints: str) -> None:

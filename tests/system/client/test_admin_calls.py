@@ -36,7 +36,9 @@ def test_client_creates_reads_and_deletes_users_roles_and_tokens(client: Client)
     assert client.roles.set("app", permissions) == client.roles.get("app") == Role("app", permissions)
     assert Role("app", permissions) in client.roles.list()
     user = client.users.set("shop", roles=["app"], password="long enough", limits={"watches": 3})
-    assert user == User("shop", ("app",), True, {"requests_per_s": 0, "connections": 0, "watches": 3})
+    assert user == User(
+        "shop", ("app",), True, {"requests_per_s": 0, "connections": 0, "watches": 3, "bytes": 0}
+    )
     assert (client.users.get("shop"), user.unconfirmed_groups) == (user, ())
     assert client.users.set("shop", remove_password=True) == User("shop", ("app",), False, user.limits)
     token = client.tokens.create("shop", ttl=60, description="for a test")

@@ -80,9 +80,13 @@ class NackHandler:
                 await self.end_delivery(job, self._executor.transitions.retry(job, position, record), request)
                 return
         # The complete record doesn't fit. Store a short one, or else just delete any outdated record.
-        short = bytes(failure.truncated(_SHORT_ERROR_BYTES)) if admission.can_store_short_error else None
-        ending = self._executor.transitions.retry(job, position, short, is_record_exempt=True)
-        await self.end_delivery(job, ending, request)
+        with suppress(QuotaExceeded):
+            if admission.can_store_short_error:
+                short = bytes(failure.truncated(_SHORT_ERROR_BYTES))
+                ending = self._executor.transitions.retry(job, position, short, is_record_exempt=True)
+                await self.end_delivery(job, ending, request)
+                return
+        await self.end_delivery(job, self._executor.transitions.retry(job, position, None), request)
 
     async def release(
         self,
