@@ -25,7 +25,7 @@ from tools.bench.common.harness import (
     run_main,
     running_cluster,
 )
-from tools.harness.cluster import HarnessNode
+from tools.harness.cluster import HarnessNode, send_once
 
 PREFIX = "life/"
 VALUE_BYTES = 64
@@ -76,15 +76,22 @@ class OverwriteLoad:
                 key = f"{PREFIX}{key_numbers[number % len(key_numbers)]:05}"
                 number += 1
                 value = f"{self.written}".ljust(VALUE_BYTES, ".")
-                node = nodes[writer % len(nodes)]
-                async with session.put(f"{node.url}/v1/kv/{key}", data=value.encode()) as response:
-                    if response.status in (200, 201):
-                        self.last[key] = value
-                    else:
-                        text = (await response.text())[:200]
-                        self.failures.append(f"{node.name} failed a request: {response.status} {text}")
+                await self.put(session, nodes[writer % len(nodes)], key, value)
 
         await asyncio.gather(*(write(writer) for writer in range(self.writers)))
+
+    async def put(self, session: aiohttp.ClientSession, node: HarnessNode, key: str, value: str) -> None:
+        """Send one PUT. A repetition would hide a failure, and the first could overwrite a later value."""
+        url = f"{node.url}/v1/kv/{key}"
+        try:
+            async with session.put(url, data=value.encode(), middlewares=[send_once]) as response:
+                if response.status in (200, 201):
+                    self.last[key] = value
+                    return
+                failure = f"{response.status} {(await response.text())[:200]}"
+        except aiohttp.ClientError as error:
+            failure = repr(error)
+        self.failures.append(f"{node.name} failed a request: {failure}")
 
 
 def check_disk_usage(cluster: Cluster) -> list[str]:

@@ -11,7 +11,6 @@ import argparse
 import asyncio
 import os
 import re
-import signal
 import ssl
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -180,10 +179,8 @@ async def check_abandoned_writes(cluster: Cluster, client: ProxyClient) -> None:
     # The proxy needs spare connections, because a health check may take one. While Traefik and Caddy open
     # another, they may miss a disconnect, and send the write once the node has resumed.
     await asyncio.gather(*(client.put("k") for _ in range(WARM_UP_WRITES)))
-    os.kill(follower.pid, signal.SIGSTOP)
+    follower.pause()
     try:
-        # Until the signal takes effect, the node could still notice a write, which has then begun.
-        await asyncio.to_thread(os.waitid, os.P_PID, follower.pid, os.WSTOPPED | os.WEXITED | os.WNOWAIT)
         # One write after the other, until the proxy picks the paused node.
         for number in range(100):
             if await client.put(f"key{number}", timeout_s=0.5) is None:
@@ -194,7 +191,7 @@ async def check_abandoned_writes(cluster: Cluster, client: ProxyClient) -> None:
         # Nothing shows when the proxy has closed its connection to the node.
         await asyncio.sleep(0.5)
     finally:
-        os.kill(follower.pid, signal.SIGCONT)
+        follower.resume()
     await client.until_served_by(cluster.nodes)
     value = (await cluster.get(leader, f"key{number}")).raw
     assert value == b"newer", "the paused node has applied a write whose client had given up"

@@ -53,7 +53,13 @@ class HarnessNode(NodeProcess):
         if wrapper or not self.is_forked or self.program != PROGRAM or isinstance(output, int):
             super()._spawn(wrapper, output)
         else:
+            self._is_paused = False
             self.process = ForkedNode(self.arguments, self.log_path)
+
+    def _has_stopped(self) -> bool:
+        # A forked or simulated process isn't a child of this one, and has its own check.
+        has_stopped: Callable[[], bool] = getattr(self.process, "has_stopped", super()._has_stopped)
+        return has_stopped()
 
     async def wait_for_exit(self, deadline_s: float = DEADLINE_S) -> int:
         """Wait until the process exits. A negative code is the signal that killed it."""

@@ -9,6 +9,7 @@ import os
 import subprocess
 import sys
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
@@ -49,6 +50,19 @@ class ForkedNode(subprocess.Popen[bytes]):
     def send_signal(self, sig: int) -> None:
         if self.poll() is None:
             os.kill(self.pid, sig)
+
+    def has_stopped(self) -> bool:
+        """Whether no thread runs. Only the fork server, which is the parent, could ask ``waitid``."""
+        return read_thread_states(self.pid) <= {"T", "t", "Z", "X"}
+
+
+def read_thread_states(pid: int) -> set[str]:
+    """Return the states of a process's threads, such as "T" for stopped. Without /proc, there are none."""
+    states = set()
+    for path in Path(f"/proc/{pid}/task").glob("*/stat"):
+        with suppress(FileNotFoundError, ProcessLookupError):  # the thread has ended
+            states.add(path.read_text().rpartition(")")[2].split()[0])
+    return states
 
 
 def fork_command(arguments: Sequence[str], log_path: Path) -> ForkedNode:

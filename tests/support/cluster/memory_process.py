@@ -67,6 +67,9 @@ class MemoryProcess(VirtualLoop):
         else:
             self.call_soon(self._signal_handlers[number])
 
+    def has_stopped(self) -> bool:
+        return True  # SIGSTOP takes effect at once
+
     def _crash(self) -> None:
         """Simulate SIGKILL: disconnect the node, and undo whatever it writes while closing its files."""
         self.returncode = -signal.SIGKILL

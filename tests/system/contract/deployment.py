@@ -70,6 +70,9 @@ class Node(NodeProcess):
             main = partial(program.main, self.program_port, settings | self.settings, self.machine)
         self.process = ForkedNode([*self.arguments, *options], self.log_path, main)
 
+    def _has_stopped(self) -> bool:
+        return self.process.has_stopped()
+
 
 class Deployment:
     """The nodes, users and clients of one configuration. Built by ``origins.deployed``."""
