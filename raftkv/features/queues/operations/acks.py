@@ -64,7 +64,7 @@ class AckHandler:
         else:
             self._executor.authorize_worker(worker)
         if writes.then or writes.compares:
-            self._executor.authorizer.authorize(writes)
+            self._executor.authorize(writes)
         try:
             if further_jobs is None:
                 result, next_delivery = await self._commit_ack(receipts, writes, adds_bytes, request, worker)
