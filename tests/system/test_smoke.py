@@ -96,6 +96,7 @@ def test_passing_simulated_test_prints_no_tracebacks(tmp_path: Path) -> None:
     assert "1 passed" in output
 
 
+@pytest.mark.slow
 def test_local_cluster_starts_with_security_variables_of_another_cluster(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

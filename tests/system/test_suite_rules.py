@@ -46,6 +46,15 @@ def test_a_child_dies(name):
     assert subprocess.run(["sh", "-c", f"kill -{name} $$"]).returncode == -signal.Signals[f"SIG{name}"]
 """
 
+MANY_CASES = """
+import pytest
+
+@pytest.mark.mostly_slow
+@pytest.mark.parametrize("number", range(9))
+def test_case(number):
+    pass
+"""
+
 HANGS = """
 import threading
 
@@ -100,3 +109,11 @@ def test_no_skips_option_fails_skipped_tests_unless_not_applicable(
     tmp_path: Path, source: str, summary: str
 ) -> None:
     assert summary in run_pytest(tmp_path, "system", f"import pytest\n{source}", "--no-skips")
+
+
+@pytest.mark.parametrize(("selection", "numbers"), [("not slow", {0, 7}), ("slow", {1, 2, 3, 4, 5, 6, 8})])
+def test_each_case_of_a_mostly_slow_test_is_fast_or_slow(
+    tmp_path: Path, selection: str, numbers: set[int]
+) -> None:
+    output = run_pytest(tmp_path, "unit", MANY_CASES, "--collect-only", "-m", selection)
+    assert {number for number in range(9) if f"test_case[{number}]" in output} == numbers

@@ -6,7 +6,6 @@ import threading
 from collections.abc import Callable, Generator, Iterator
 from functools import cache, partial
 from itertools import count
-from unittest.mock import patch
 
 import pytest
 
@@ -75,11 +74,10 @@ def _deterministic_cpu_time() -> Iterator[None]:
     They normally measure their work with the real clock, and their yield points determine the task order.
     """
     clock = count(0.0, _STEP_S).__next__
-    with (
-        patch.object(large_requests, "perf_counter", clock),
-        patch.object(listener, "perf_counter", clock),
-        patch.object(backup, "EventLoopThrottle", partial(EventLoopThrottle, clock=clock)),
-    ):
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(large_requests, "perf_counter", clock)
+        patch.setattr(listener, "perf_counter", clock)
+        patch.setattr(backup, "EventLoopThrottle", partial(EventLoopThrottle, clock=clock))
         yield
 
 

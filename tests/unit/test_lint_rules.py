@@ -137,7 +137,7 @@ def prints(source: Source) -> Iterator[str]:
 
 def lossy_decodings(source: Source) -> Iterator[str]:
     """Report ``decode`` calls that replace or drop invalid bytes, so that different bytes look the same."""
-    if source.path in LOSSY_DECODING_ALLOWLIST:
+    if source.path in LOSSY_DECODING_ALLOWLIST or not re.search("(replace|ignore)['\"]", source.text):
         return
     for node in source.nodes:
         if isinstance(node, ast.Call) and isinstance(node.func, ast.Attribute) and node.func.attr == "decode":

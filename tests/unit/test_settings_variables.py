@@ -42,6 +42,7 @@ def load(model: type[Settings], values: dict[str, str]) -> Settings:
     return model(**RaftkvSettingsSource(model, keys, "c/")())
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize(
     ("config", "text"),
     [

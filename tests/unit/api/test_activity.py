@@ -73,6 +73,7 @@ PUT = {"put": {"key": "a/b/k", "value": "v"}}
 ETCD_PUT = {"key": "YS9iL2s=", "value": "dg=="}
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize(
     ("method", "path", "body", "prefixes"),
     [
@@ -162,6 +163,7 @@ def test_key_and_user_names_appear_in_activity_but_not_in_metrics_or_status(node
         assert (b"hidden" in reply.body) == (b"everywhere" in reply.body) == is_shown
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("token", [None, ROOT_TOKEN])
 @pytest.mark.usefixtures("zero_slow_threshold")
 def test_request_forwarded_to_another_group_is_counted_only_on_node_client_contacted(

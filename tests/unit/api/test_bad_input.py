@@ -186,6 +186,7 @@ MALFORMED_REQUESTS = {
 }
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("name", MALFORMED_REQUESTS)
 def test_malformed_http_gets_400_and_closes_connection(node: RestNode, name: str) -> None:
     with Connection(node) as client:
@@ -241,6 +242,7 @@ TRUNCATED_REQUESTS = {
 }
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("name", TRUNCATED_REQUESTS)
 @pytest.mark.parametrize("half", [True, False], ids=["half-closed", "closed"])
 def test_truncated_request_leaves_store_unchanged(node: RestNode, name: str, half: bool) -> None:

@@ -58,6 +58,7 @@ def _keys(client: Connection) -> None:
         client.request("PUT", f"/v1/kv/{key}", body=b"old")
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize(("headers", "query", "if_present", "if_absent"), WRITES)
 def test_conditional_put_applies_if_condition_holds_and_otherwise_gets_412(
     client: Connection, headers: Headers, query: str, if_present: bool, if_absent: bool
@@ -70,6 +71,7 @@ def test_conditional_put_applies_if_condition_holds_and_otherwise_gets_412(
     assert client.request("GET", ABSENT).status == (200 if if_absent else 404)
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize(("headers", "query", "if_present", "if_absent"), WRITES)
 def test_conditional_delete_applies_if_condition_holds_and_otherwise_gets_412(
     client: Connection, headers: Headers, query: str, if_present: bool, if_absent: bool
@@ -116,6 +118,7 @@ def test_failed_condition_on_absent_key_reports_mod_revision_zero(client: Connec
     assert reply.json["mod_revision"] == 0
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize(
     ("headers", "status"),
     [
@@ -146,6 +149,7 @@ def test_conditional_read_returns_200_304_or_412_according_to_etag(
     assert client.request("GET", PRESENT).body == b"old", "the connection is still in step"
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize(
     ("headers", "query"),
     [

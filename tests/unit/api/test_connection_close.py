@@ -117,6 +117,7 @@ def test_long_poll_is_cancelled_when_client_half_closes(
     assert client.is_closed()
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("how", ["closes", "closes its side", "closes its side and reads nothing"])
 def test_lock_is_not_granted_to_disconnected_waiter(loop: MemoryLoop, how: str) -> None:
     """A connection with unread data isn't lost immediately when the node closes it."""
@@ -164,6 +165,7 @@ def test_shutdown_rejects_partially_received_body_with_503_not_applied(
     assert node.store.revision == 0
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("target", ["/v1/kv/a?timeout=4s", "/v1/leases"])
 @pytest.mark.parametrize(("fails_after_s", "outcome"), [(0.05, "not_applied"), (60, "unknown")])
 def test_shutdown_reports_write_outcome_as_unknown_unless_proposal_fails_quickly(
@@ -184,6 +186,7 @@ def test_shutdown_reports_write_outcome_as_unknown_unless_proposal_fails_quickly
         assert (reply.status, reply.json["outcome"]) == (503, outcome)
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("target", ["/v1/kv/a", "/v1/leases/1", "/v1/services/a/b"])
 def test_delete_is_not_proposed_while_its_unused_body_is_incomplete(
     node: RestNode, client: Connection, loop: MemoryLoop, monkeypatch: pytest.MonkeyPatch, target: str

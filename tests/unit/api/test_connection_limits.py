@@ -239,6 +239,7 @@ def test_partial_body_counts_against_memory_budget_until_request_finishes(
     node.wait(lambda: node.budget.used_bytes == 0)
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize(
     ("method", "path", "outcome"),
     [

@@ -32,6 +32,7 @@ REJECTED_REQUESTS = {
 }
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("name", REJECTED_REQUESTS)
 def test_connection_is_reusable_after_error_response(client: Connection, name: str) -> None:
     request, status = REJECTED_REQUESTS[name]
@@ -42,6 +43,7 @@ def test_connection_is_reusable_after_error_response(client: Connection, name: s
     assert client.request("GET", "/v1/kv/b").body == b"v"
 
 
+@pytest.mark.mostly_slow
 def test_pipelined_requests_get_responses_in_order(client: Connection) -> None:
     requests = [encode_http_request("PUT", f"/v1/kv/{i}", body=b"%d" % i) for i in range(50)]
     requests += [encode_http_request("GET", f"/v1/kv/{i}") for i in range(50)]

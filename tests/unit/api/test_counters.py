@@ -90,6 +90,7 @@ def test_bounds_and_comparisons_reveal_nothing_without_read_permission(
             assert reply.status == (200 if user in allowed else 403)
 
 
+@pytest.mark.slow
 def test_quota_limits_new_counters_with_ttl(node: RestNode) -> None:
     quota = node.service.database.quota
     quota.limit_bytes = 2_000

@@ -31,6 +31,7 @@ def test_http_status_test_cases_cover_all_error_classes_except_lease_lost() -> N
     assert set(STATUS) == error_classes - {errors.LeaseLost}
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("kind", STATUS, ids=lambda kind: kind.code)
 @pytest.mark.parametrize("outcome", Outcome)
 def test_service_error_becomes_problem_document_with_matching_status(
@@ -169,6 +170,7 @@ def test_other_missing_key_gets_no_suggestion(client: Connection) -> None:
     assert client.request("GET", "/v1/kv/users/1").json["detail"] == "there is no such key"
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize(
     ("method", "target"),
     [

@@ -44,6 +44,7 @@ def summarize(changes: list[Any]) -> list[tuple[str, str]]:
     return [(change["key"], change["change"]) for change in changes]
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("limit", [1, 2, 3, 4])
 def test_prefix_that_is_evicted_between_pages_is_reported_as_a_whole(store: HistoryStore, limit: int) -> None:
     good = change_keys(store)
@@ -58,6 +59,7 @@ def test_prefix_that_is_evicted_between_pages_is_reported_as_a_whole(store: Hist
     assert (rollback["skipped"], rollback["restored"]) == ([{"key": "app/", "reason": "gone"}], 1)
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize(
     ("query", "reported"),
     [
@@ -92,6 +94,7 @@ def test_gap_that_only_begins_among_bookkeeping_keys_is_gone(store: HistoryStore
     assert [each["reason"] for each in skipped] == ["gone"]
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize(("end", "status"), [(b"app/{k}/4", 200), (b"zz", 410)])
 def test_folder_stands_only_for_a_gap_within_it(store: HistoryStore, end: bytes, status: int) -> None:
     good = change_keys(store)

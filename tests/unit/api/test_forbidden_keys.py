@@ -88,6 +88,7 @@ def secured(loop: MemoryLoop) -> Iterator[SecuredNode]:
         yield SecuredNode(node)
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("name", [*WRITES, *INVALID, *READS])
 def test_lack_of_memory_does_not_reveal_a_large_value(
     secured: SecuredNode, monkeypatch: pytest.MonkeyPatch, name: str
@@ -104,6 +105,7 @@ def test_lack_of_memory_does_not_reveal_a_large_value(
         assert secured.call("everywhere", call)[0] == 503
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("name", READS)
 def test_sweep_does_not_reveal_an_overdue_key(secured: SecuredNode, name: str) -> None:
     secured.add_overdue_key(b"j")

@@ -50,6 +50,7 @@ def test_random_rest_request_gets_no_5xx_and_kept_alive_connection_stays_usable(
             assert client.request("GET", "/livez").status == 200, "out of step"
 
 
+@pytest.mark.slow
 @given(
     st.binary(max_size=100)
     | st.binary(max_size=60).map(lambda junk: encode_http_request("PUT", "/v1/kv/k") + junk)

@@ -50,6 +50,7 @@ def test_raising_named_option_admits_request(loop: MemoryLoop, route: str, body:
     assert send(loop, raised_limits, route, body).status in (200, 201)
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize(
     ("route", "body"),
     [

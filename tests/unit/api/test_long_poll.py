@@ -79,6 +79,7 @@ def test_long_poll_with_invalid_query_is_rejected(client: Connection, query: str
     assert (reply.status, reply.json["code"]) == (400, "bad_request")
 
 
+@pytest.mark.slow
 def test_expiring_long_poll_finds_deletion_behind_many_unrelated_changes(
     client: Connection, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -80,6 +80,7 @@ INVALID_BODIES = [
 ]
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("body", INVALID_BODIES)
 def test_add_member_with_invalid_body_is_rejected(node: RestNode, client: Connection, body: bytes) -> None:
     reply = client.request("POST", PATH, body=body)

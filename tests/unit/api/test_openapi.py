@@ -83,6 +83,7 @@ def test_different_parameters_with_same_name_raise_value_error() -> None:
         build_openapi_document(routes.routes, tags=())
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("path", PATHS)
 def test_allow_header_of_405_lists_exactly_the_documented_methods(client: Connection, path: str) -> None:
     reply = client.request("PATCH", fill_path_template(path))
@@ -90,6 +91,7 @@ def test_allow_header_of_405_lists_exactly_the_documented_methods(client: Connec
     assert set(reply.headers["allow"].split(", ")) == {method.upper() for method in PATHS[path]}
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize(("method", "path"), OPERATIONS)
 def test_documented_query_parameters_match_accepted_parameters(
     client: Connection, method: str, path: str

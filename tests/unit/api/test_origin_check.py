@@ -70,6 +70,7 @@ def send_request(
         return client.read_response(method)
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize(("method", "target", "body"), REQUESTS)
 @pytest.mark.parametrize("headers", CROSS_SITE_SENDERS.values(), ids=CROSS_SITE_SENDERS)
 def test_cross_site_request_gets_403_without_cors_headers(

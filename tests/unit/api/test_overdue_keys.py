@@ -56,6 +56,7 @@ async def call(node: RestNode, method: str, path: str, body: Any = None) -> tupl
         return reply.status, await reply.text()
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("consistency", ["linearizable", "lease"])
 async def test_get_has_only_its_own_key_deleted(
     behind: RestNode, client: AsyncClient, consistency: Any
@@ -70,6 +71,7 @@ async def test_get_has_only_its_own_key_deleted(
     assert behind.service.machine.may_have_overdue_keys
 
 
+@pytest.mark.slow
 async def test_no_page_of_a_listing_has_an_overdue_key(behind: RestNode, client: AsyncClient) -> None:
     assert not (await client.page(prefix="other/")).items
     assert not behind.service.commands
@@ -77,6 +79,7 @@ async def test_no_page_of_a_listing_has_an_overdue_key(behind: RestNode, client:
     assert ([item.key for item in first.items], first.cursor) == (["k/live"], None)
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize(
     ("path", "body"),
     [
@@ -98,6 +101,7 @@ async def test_read_in_a_batch_does_not_wait_for_overdue_keys_beyond_its_limit(b
     assert (status, "k/more" in text, behind.service.commands) == (200, True, [])
 
 
+@pytest.mark.slow
 async def test_search_of_a_large_range_ends_at_the_deadline(behind: RestNode) -> None:
     puts = [operations.Put(b"docs/%d" % number, b"", ttl_ms=60_000) for number in range(1_500)]
     await behind.service.propose(encode(BatchCommand(puts)))
@@ -107,6 +111,7 @@ async def test_search_of_a_large_range_ends_at_the_deadline(behind: RestNode) ->
     await database.expire_overdue_keys(spans, deadline=inf)
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("is_serializable", [False, True])
 @pytest.mark.parametrize("is_txn", [False, True])
 async def test_only_serializable_etcd_read_finds_an_overdue_key(
@@ -133,6 +138,7 @@ async def test_listing_of_leases_skips_overdue_keys(behind: RestNode) -> None:
         await behind.service.database.list_leases(0, 1, deadline=0)
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("kind", ["locks", "elections"])
 @pytest.mark.parametrize("suffix", ["?", "?name=job&", "/job?"])
 async def test_lock_ends_with_the_key_ttl_that_holds_it(behind: RestNode, kind: str, suffix: str) -> None:
@@ -155,6 +161,7 @@ async def test_read_that_cannot_delete_a_key_fails_as_a_read(behind: RestNode) -
     assert (status, "not_applied" in text, "still being deleted" in text) == (503, True, True)
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("is_batch", [False, True])
 @pytest.mark.parametrize(
     ("later", "remaining_s"),

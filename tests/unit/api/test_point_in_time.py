@@ -54,6 +54,7 @@ def add_second_group(store: HistoryStore) -> None:
     groups.settle()
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("seconds", [3, 20])
 def test_rollback_to_relative_time_does_not_go_too_far_back_after_clock_is_set_back(
     store: HistoryStore, seconds: int
@@ -70,6 +71,7 @@ def test_rollback_to_relative_time_does_not_go_too_far_back_after_clock_is_set_b
     assert store.values() == {"k": "2"}
 
 
+@pytest.mark.mostly_slow
 def test_time_made_ambiguous_by_clock_jump_is_rejected_only_for_affected_keys(store: HistoryStore) -> None:
     store.move("g2")
     store.set("quiet", "1")
@@ -174,6 +176,7 @@ def test_rollback_to_before_group_removal_gets_410_even_if_clock_is_set_back(
     assert unjoined.values() == {"k": "2"}
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("is_rewind_recorded", [True, False])
 def test_former_owners_deletion_is_not_listed_after_group_removal_even_if_clock_is_set_back(
     unjoined: HistoryStore, is_rewind_recorded: bool

@@ -101,6 +101,7 @@ def test_rollback_over_quota_is_partially_applied_and_fails_with_unknown_outcome
 # -- the keys of queues, schedules and the like --------------------------------------------------------------
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize(
     "kind",
     [
@@ -131,6 +132,7 @@ def test_rollback_of_all_keys_skips_bookkeeping_as_its_preview_says(store: Histo
     assert store.values(prefix="") == {plain: "good", waiting: "Bob"}
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize(
     ("keys", "is_named"),
     [

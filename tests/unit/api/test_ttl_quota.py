@@ -75,6 +75,7 @@ def repeat_until_full(curl: RestQueueClient, request: str, **body: Any) -> int:
     raise AssertionError("there is no limit")
 
 
+@pytest.mark.mostly_slow
 def test_one_users_keys_with_a_ttl_fill_the_quota(node: RestNode, curl: RestQueueClient) -> None:
     first = curl.with_idempotency_key("key").request_ok("PUT /v1/kv/gone?ttl=1h")
     curl.request_ok("DELETE /v1/kv/gone")
@@ -101,6 +102,7 @@ def test_leases_of_a_whole_request_and_of_in_flight_writes_count(
     curl.request_ok("POST /v1/txn", then=ttl_puts("a"))
 
 
+@pytest.mark.mostly_slow
 def test_full_store_serves_locks_and_workers(node: RestNode, curl: RestQueueClient) -> None:
     curl.put("a")
     repeat_until_full(curl, "PUT /v1/kv/{}?ttl=1h")
@@ -112,6 +114,7 @@ def test_full_store_serves_locks_and_workers(node: RestNode, curl: RestQueueClie
     assert curl.request_error_code("PUT /v1/kv/a-key-that-is-no-lock-and-does-not-fit-any-more") == FULL
 
 
+@pytest.mark.mostly_slow
 def test_one_user_cannot_use_up_a_full_stores_reserve(curl: RestQueueClient) -> None:
     repeat_until_full(curl, "PUT /v1/kv/{}?ttl=1h")
     repeat_until_full(curl, "PUT /v1/kv/plain{}")

@@ -155,6 +155,7 @@ for _ in range(9):
     DEEP = {"then": [{"txn": DEEP}]}
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize(
     "document",
     [

@@ -61,6 +61,7 @@ def test_every_such_call_on_a_websocket_refuses_one(node: RestNode) -> None:
     assert not node.store.get(KEY.encode())
 
 
+@pytest.mark.slow
 def test_every_such_route_refuses_one_through_another_group(groups: GroupPair) -> None:
     groups.move("g2")
     groups.request(groups.home, "PUT", KEY_PATH, b"")

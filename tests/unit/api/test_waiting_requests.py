@@ -56,6 +56,7 @@ def start(node: RestNode, call: Call) -> Connection:
 # -- the connection limit ----------------------------------------------------------------------------------
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize(
     ("call", "limit", "status"),
     [
@@ -228,6 +229,7 @@ def test_long_poll_returns_a_change_that_its_node_only_learns_of_at_the_end(
         assert client.read_response().body == b"missed"
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("failure", ["cut off", "killed"])
 @pytest.mark.parametrize("has_since", [True, False])
 def test_forwarded_long_poll_only_moves_to_another_node_if_it_misses_no_change(

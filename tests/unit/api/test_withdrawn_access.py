@@ -84,6 +84,7 @@ def call(node: RestNode, line: str, body: Any = None, token: str = ROOT_TOKEN) -
         return client.read_response()
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize(("what", "status"), [("token", 401), ("role", 403)])
 @pytest.mark.parametrize(
     ("line", "body"),
@@ -198,6 +199,7 @@ def archived(loop: MemoryLoop, tmp_path: Path) -> Iterator[RestNode]:
         yield node
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize(("what", "status"), [("token", 401), ("role", 403)])
 @pytest.mark.parametrize(
     ("path", "wait"),

@@ -169,6 +169,7 @@ async def test_key_history_expires_by_cluster_time_not_wall_clock(node: Archived
         await node.archive.reader.revision_at(START_MS + 1999, NEVER)
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("is_disk_full", [False, True])
 async def test_hot_key_history_is_evicted_before_history_of_quiet_keys(
     tmp_path: Path, is_disk_full: bool
@@ -250,6 +251,7 @@ async def test_log_replay_after_restart_neither_duplicates_nor_loses_changes(nod
     restarted.file.close()
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.usefixtures("small_steps")
 @pytest.mark.parametrize("has_earlier_part", [False, True])
 async def test_member_backfills_missed_history_without_purged_values(

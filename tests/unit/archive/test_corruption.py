@@ -123,6 +123,7 @@ async def test_random_bit_flip_never_yields_wrong_result_and_is_detected_outside
         assert await sample.is_noticed(flip_bit(sample.data, bit)) or bit // 8 // PAGE_BYTES == 1, bit
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("offsets", [(16, 20, 28), pytest.param(range(100), marks=pytest.mark.deep)])
 async def test_bit_flip_in_file_header_is_detected(tmp_path: Path, offsets: list[int]) -> None:
     """The page size is at offset 16, the byte that enables checksums at 20, and the file size at 28."""
@@ -131,6 +132,7 @@ async def test_bit_flip_in_file_header_is_detected(tmp_path: Path, offsets: list
         assert await sample.is_noticed(flip_bit(sample.data, bit)), bit
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("lost_bytes", [1, 100, PAGE_BYTES, 10 * PAGE_BYTES + 7])
 async def test_truncated_file_is_detected(tmp_path: Path, lost_bytes: int) -> None:
     sample = await create_sample(tmp_path)
@@ -146,6 +148,7 @@ async def test_zeroed_page_is_detected(tmp_path: Path, step: int) -> None:
         assert await sample.is_noticed(b"".join([*pages[:at], bytes(PAGE_BYTES), *pages[at + 1 :]])), at
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("is_merged", [False, True])
 @pytest.mark.parametrize("search", ["lookup", "skip scan", "scan"])
 @pytest.mark.parametrize(

@@ -113,6 +113,7 @@ class WatchedMachine:
             assert resumed.position == store.revision
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("seed", sample_cases(range(60), 20))
 async def test_resumed_watch_matches_plain_scan(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int
@@ -167,6 +168,7 @@ def read_step(archive: ArchiveFile, after: int) -> tuple[list[tuple[int, bytes]]
     return [(record.revision, record.key) for record, _ in records], until, len(instructions)
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("earlier_revisions", [1, 100])
 def test_cost_of_quiet_range_does_not_depend_on_other_keys(
     archive: ArchiveFile, earlier_revisions: int

@@ -76,6 +76,7 @@ def test_invalid_arguments_and_bad_files_raise_backup_error(file: Path, tmp_path
         backup.verify(file)
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("cluster", ["", "n1", "n1=a", "n2=a:1", "n1=a:1,n1=a:2", "n1=a:1,n2=a:1"])
 def test_invalid_cluster_error_names_argument_not_cli_option(
     file: Path, tmp_path: Path, cluster: str

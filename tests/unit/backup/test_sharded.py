@@ -73,6 +73,7 @@ class ShardInterval(NamedTuple):
     value: int | None
 
 
+@pytest.mark.slow
 async def test_group_snapshots_taken_during_shard_moves_have_all_earlier_writes_or_are_rejected() -> None:
     """The shard moves around, and its key is written whenever a group begins to serve it."""
     store = ShardedStore()
@@ -145,6 +146,7 @@ def test_verify_fails_if_group_or_shard_is_missing(groups: GroupPair, tmp_path: 
         assert (result.exit_code, problem in result.output) == (1, True), result.output
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize(("group", "other"), [("g1", "g2"), ("g2", "g1")])
 def test_verify_fails_for_download_of_one_group_unless_it_is_named(
     groups: GroupPair, tmp_path: Path, group: str, other: str

@@ -11,6 +11,7 @@ SIZES = pytest.mark.parametrize(
 )
 
 
+@pytest.mark.mostly_slow
 @SIZES
 @pytest.mark.parametrize(
     "text",

@@ -31,6 +31,7 @@ def is_set(command: str, option: str, *arguments: str) -> bool:
     return source in (ParameterSource.ENVIRONMENT, ParameterSource.DEFAULT_MAP)
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize(
     ("command", "option", "is_ambient"),
     [

@@ -55,6 +55,7 @@ def run(node: StubNode, line: str, discover: str | None) -> Result:
     return CliRunner().invoke(main, shlex.split(line), env=variables, catch_exceptions=False)
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("discover", [None, "", "true"])
 @pytest.mark.parametrize("line", LONG_RUNNING)
 def test_long_running_command_fails_over_with_its_token(
@@ -65,6 +66,7 @@ def test_long_running_command_fails_over_with_its_token(
     assert {request.headers["Authorization"] for request in unlisted.requests} == {"Bearer secret"}
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize(
     ("line", "discover"),
     [(line, "false") for line in LONG_RUNNING]

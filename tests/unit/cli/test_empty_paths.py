@@ -46,6 +46,7 @@ def give(parameter: click.Parameter, value: str) -> list[str]:
     return [parameter.opts[0], value] if isinstance(parameter, click.Option) else [value]
 
 
+@pytest.mark.slow
 def test_empty_path_is_refused_on_every_command_line_and_in_config_files() -> None:
     assert {"data_dir", "restore_from", "source", "config", "ca"} <= {path.name for _, path in PATHS}
     for context, parameter in PATHS:
@@ -55,6 +56,7 @@ def test_empty_path_is_refused_on_every_command_line_and_in_config_files() -> No
             parse(context, parameter, [], default_map={parameter.name: ""})
 
 
+@pytest.mark.slow
 def test_empty_variable_is_refused_unless_the_command_line_sets_its_option() -> None:
     Path("empty.toml").touch()
     for context, parameter in PATHS:

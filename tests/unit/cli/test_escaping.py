@@ -55,6 +55,7 @@ def check(shell: CliShell, *lines: str, stdin: str | None = None, shows: str = r
     assert not wrong
 
 
+@pytest.mark.mostly_slow
 def test_keys_and_values(shell: CliShell) -> None:
     check(shell, "put @/k @", "put @/t v --ttl 1h", "touch @/t", shows=ESCAPED)
     check(shell, "list", "list --delimiter /", "du", "watch --prefix @ --from 1 --limit 1", shows=ESCAPED)
@@ -66,6 +67,7 @@ def test_keys_and_values(shell: CliShell) -> None:
     check(shell, "txn -", "batch -", stdin=json.dumps({TEXT: 1}))
 
 
+@pytest.mark.slow
 def test_history(shell: CliShell, tmp_path: Path) -> None:
     source = tmp_path / "settings.json"
     one_line = TEXT.replace("\n", "")  # a diff shows each line of a value by itself
@@ -79,6 +81,7 @@ def test_history(shell: CliShell, tmp_path: Path) -> None:
     check(shell, "purge @/k", "purge @", f"sync a/ {tmp_path}/@.json")
 
 
+@pytest.mark.mostly_slow
 def test_leases_locks_and_services(shell: CliShell) -> None:
     with shell.client() as client:
         lease = client.grant(600).lease
@@ -100,6 +103,7 @@ def test_leases_locks_and_services(shell: CliShell) -> None:
     assert run(shell, "service list [/bold]").exit_code == 0
 
 
+@pytest.mark.mostly_slow
 def test_queues_and_schedules(shell: CliShell) -> None:
     with shell.client() as client:
         queue = client.queue(TEXT, max_attempts=1)

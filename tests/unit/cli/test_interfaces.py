@@ -246,6 +246,7 @@ def test_watch_replays_from_revision_with_optional_previous_value(client: Client
 # -- rules for all calls -------------------------------------------------------------------------------------
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize(
     "options",
     [

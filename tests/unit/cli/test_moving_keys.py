@@ -52,6 +52,7 @@ def to_lines(values: dict[str, str]) -> str:
     return "".join(json.dumps({"key": key, "value": value}) + "\n" for key, value in values.items())
 
 
+@pytest.mark.mostly_slow
 @single_and_sharded
 @pytest.mark.parametrize("option", ["", "--dry-run"])
 def test_import_checks_reported_size_limits_before_it_writes(shell: CliShell, option: str) -> None:
@@ -104,6 +105,7 @@ def test_import_checks_content_types_before_it_writes(shell: CliShell, content_t
     assert shell.store.values() == {}
 
 
+@pytest.mark.slow
 def test_import_stops_reading_at_endless_line() -> None:
     with (
         Path("/dev/zero").open("rb") as file,
@@ -116,6 +118,7 @@ def test_longest_line_fits_largest_value_with_every_byte_escaped() -> None:
     assert len(r"\u0001") * (MAX_REQUEST_BYTES + MAX_KEY_BYTES) + 4096 < export_file._MAX_LINE_CHARS
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-be", "utf-32"])
 def test_limit_applies_to_each_line_and_not_to_consuls_array(
     shell: CliShell, monkeypatch: pytest.MonkeyPatch, encoding: str
@@ -135,6 +138,7 @@ def test_repeated_key_is_reported_with_both_lines(shell: CliShell) -> None:
     assert "the key b in line 3 is also in line 2" in shell.run("import keys -", file, code=1).stderr
 
 
+@pytest.mark.mostly_slow
 @single_and_sharded
 @pytest.mark.usefixtures("unreported_limits")
 @pytest.mark.parametrize("option", ["", "--if-absent"])
@@ -214,6 +218,7 @@ def test_consuls_folders_are_no_settings_unless_they_have_value(shell: CliShell)
     assert "can't read the name db/" in shell.run("export --prefix shop/ --format yaml", code=1).stderr
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("is_windows", [False, True])
 @pytest.mark.parametrize("is_terminal", [False, True])
 def test_redirected_export_is_ascii_on_windows(

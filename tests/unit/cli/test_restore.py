@@ -82,6 +82,7 @@ def test_non_empty_data_directory_is_rejected_and_left_unchanged(file: Path, tmp
     assert {path: path.read_bytes() for path in directory.rglob("*") if path.is_file()} == before
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("command", ["restore", "verify"])
 @pytest.mark.parametrize(
     ("at", "what"),
@@ -244,6 +245,7 @@ def test_restore_takes_node_from_serve_table_and_refuses_to_overwrite_it(
     assert (result.exit_code, "empty" in result.stderr) == (1, True)
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("winner", ["top", "serve", "restore", "variable", "flag"])
 def test_precedence_of_restore_data_directory(
     winner: str, file: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

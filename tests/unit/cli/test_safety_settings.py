@@ -48,6 +48,7 @@ def test_every_command_is_classified() -> None:
     assert commands - HARMLESS_COMMANDS == STORE_CHANGING_COMMANDS
 
 
+@pytest.mark.mostly_slow
 @single
 @pytest.mark.parametrize(
     ("setting", "lines"),
@@ -110,6 +111,7 @@ def test_reads_previews_and_unrelated_settings_cause_no_refusal(
         shell.run(line)
 
 
+@pytest.mark.mostly_slow
 def test_dry_run_of_delete_only_counts(shell: CliShell) -> None:
     revision = json.loads(shell.run("get app/a --output json").stdout)["mod_revision"]
     counts = {"--prefix app/": 2, "app/a --end app/b": 1, f"app/a --if-revision {revision}": 1, "none": 0}
@@ -123,6 +125,7 @@ def test_dry_run_of_delete_only_counts(shell: CliShell) -> None:
     assert shell.store.values() == VALUES
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("new_count", [0, 2, 1_000])
 def test_import_with_if_absent_skips_existing_keys(shell: CliShell, new_count: int) -> None:
     new = {f"new/{number}": "2" for number in range(new_count)}

@@ -74,6 +74,7 @@ def test_data_directory_is_required_without_state_directory() -> None:
     assert "Missing option '--data-dir'" in result.output
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize(
     ("option", "in_file", "same", "different"),
     [

@@ -73,6 +73,7 @@ def test_usage_error_ends_with_hint(typed: str, hint: str) -> None:
     assert get_usage_error(typed).endswith(f"{hint}\n")
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("line", ["list", "du", "delete", "delete --prefix", "export --prefix"])
 def test_trailing_asterisk_is_not_expanded_and_suggests_prefix_option(node: RestNode, line: str) -> None:
     run(node, "put", "config/a", "1")

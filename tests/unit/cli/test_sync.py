@@ -98,6 +98,7 @@ def log_in(shell: CliShell, user: str, permission: str) -> None:
     shell.token = shell.run(f"token create {user}").stdout.strip()
 
 
+@pytest.mark.mostly_slow
 @single_and_sharded
 def test_sync_writes_only_differences_at_single_revision(shell: CliShell) -> None:
     sync(shell, OLD)
@@ -324,6 +325,7 @@ def test_non_atomic_sync_writes_many_keys_per_transaction_up_to_changed_key(
     assert len({item.mod_revision for item in items(shell).values()}) == 4
 
 
+@pytest.mark.slow
 @sharded
 def test_non_atomic_sync_stops_at_concurrently_changed_key(
     shell: CliShell, monkeypatch: pytest.MonkeyPatch
@@ -563,6 +565,7 @@ def test_content_type_marking_non_string_values_is_diffed_exported_and_restored_
     assert (exported.stdout, exported.stderr) == ("a: false\nb: null\n", "")
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("other", [{"db": None}, {"db": {}}, {"db": {"Port": 1}}, {"DB": {"host": "a"}}])
 @pytest.mark.parametrize("step", [1, -1])
 def test_sync_requires_prune_if_leftover_keys_conflict_with_new_structure(

@@ -174,6 +174,7 @@ def test_variable_of_the_environment_is_no_obstacle_if_a_shell_reads_the_same(
     assert read_sync_source(tmp_path / ".env")[b"A"].value.decode() == value
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize(("lines", "copies"), [(40, 2), (2, 100_000)])
 def test_size_limit_counts_expanded_text(tmp_path: Path, lines: int, copies: int) -> None:
     text = "".join(f"A{n + 1}={f'${{A{n}}}' * copies}\n" for n in range(lines))

@@ -152,6 +152,7 @@ def test_toml_that_would_exhaust_memory_does_not_reach_parser(
         read(tmp_path / "s.toml", text)
 
 
+@pytest.mark.slow
 def test_punctuation_in_strings_comments_and_numbers_is_no_nesting(tmp_path: Path) -> None:
     dots = "." * 4 * MAX_VALUES
     text = (

@@ -145,6 +145,7 @@ def test_sync_over_existing_keys_preserves_values_and_types_or_is_rejected(
     assert "!literal" not in export_yaml(keys)
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize(
     ("kind", "written", "expected"),
     [
@@ -296,6 +297,7 @@ def put_flag(value: bytes, content_type: str | None = None) -> Keys:
     return {b"c/a/flag": Item("c/a/flag", value, 1, 1, 1, content_type=content_type)}
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize(
     ("kind", "value", "expected"),
     [

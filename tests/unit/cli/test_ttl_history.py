@@ -41,6 +41,7 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
     return clock
 
 
+@pytest.mark.mostly_slow
 def test_import_restores_the_remaining_time_and_skips_expired_keys(
     shell: CliShell, client: Client, clock: SimpleNamespace, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -80,6 +81,7 @@ def test_import_restores_the_remaining_time_and_skips_expired_keys(
     assert client.get("{k}").remaining_s == 0.1
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("count", [1, 3])
 @pytest.mark.parametrize("option", ["", "--if-absent"])
 def test_imported_key_ends_on_time_and_a_touch_restarts_its_whole_ttl(
@@ -98,6 +100,7 @@ def test_imported_key_ends_on_time_and_a_touch_restarts_its_whole_ttl(
         assert client.touch(key).remaining_s == 90
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize(("fields", "level"), [({}, 3), ({"ttl": "90s"}, 2)])
 def test_remaining_time_becomes_the_ttl_with_an_old_export_or_cluster(
     shell: CliShell, client: Client, clock: SimpleNamespace, fields: dict[str, str], level: int
@@ -109,6 +112,7 @@ def test_remaining_time_becomes_the_ttl_with_an_old_export_or_cluster(
     assert client.get("k").ttl_s == 70
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize(
     "fields",
     [{"ttl": "90s"}, *({"ttl": ttl, "expires_at": "2999-01-01T00:00:00Z"} for ttl in ("soon", 0, None))],
@@ -118,6 +122,7 @@ def test_import_rejects_an_invalid_ttl(shell: CliShell, fields: dict[str, object
     assert "nothing was imported: line 1" in shell.run("import keys -", line, code=1).stderr
 
 
+@pytest.mark.mostly_slow
 def test_export_keeps_keys_that_are_written_meanwhile(
     shell: CliShell, client: Client, clock: SimpleNamespace, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -155,6 +160,7 @@ def test_export_fails_if_it_cannot_know_the_expiry(
     assert "the export is incomplete" in shell.run("export", code=1).stderr
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("expires_at", ["2027-01-05T09:20:00", "2027-01-05 09-10", "soon", 5, None])
 def test_import_rejects_an_invalid_expiry_time(shell: CliShell, expires_at: object) -> None:
     line = json.dumps({"key": "a", "value": "", "expires_at": expires_at})
@@ -173,6 +179,7 @@ def export_expiries(shell: CliShell, options: str) -> tuple[dict[str, tuple[floa
     return expiries, result.stderr
 
 
+@pytest.mark.mostly_slow
 def test_backup_and_store_export_the_same_keys_with_their_expiry(
     shell: CliShell, client: Client, clock: SimpleNamespace, tmp_path: Path
 ) -> None:
@@ -199,6 +206,7 @@ def test_backup_and_store_export_the_same_keys_with_their_expiry(
     assert export_expiries(shell, backup) == (expected, leases + ended)
 
 
+@pytest.mark.mostly_slow
 def test_yaml_and_the_history_say_why_they_omit_keys_with_a_ttl(
     shell: CliShell, client: Client, clock: SimpleNamespace, tmp_path: Path
 ) -> None:
@@ -216,6 +224,7 @@ def test_yaml_and_the_history_say_why_they_omit_keys_with_a_ttl(
         assert note in result.stderr
 
 
+@pytest.mark.mostly_slow
 def test_rollback_names_the_commands_that_bring_back_keys_with_a_ttl(
     shell: CliShell, client: Client, clock: SimpleNamespace, tmp_path: Path
 ) -> None:
@@ -248,6 +257,7 @@ def test_rollback_of_one_key_advises_no_import_of_all_keys_that_begin_like_it(
     assert "all keys with this prefix. Remove the lines" in advice
 
 
+@pytest.mark.mostly_slow
 def test_rollback_fails_if_the_deleted_keys_had_a_ttl(shell: CliShell, client: Client) -> None:
     revision = client.put("{k}/login", "", ttl=60).revision
     client.delete("{k}/login")
@@ -259,6 +269,7 @@ def test_rollback_fails_if_the_deleted_keys_had_a_ttl(shell: CliShell, client: C
     shell.run(f"{command} --dry-run")
 
 
+@pytest.mark.mostly_slow
 def test_rollback_that_restores_other_keys_succeeds(shell: CliShell, client: Client) -> None:
     client.put("{k}/login", "", ttl=60)
     revision = client.put("{k}/permanent", "").revision
@@ -266,6 +277,7 @@ def test_rollback_that_restores_other_keys_succeeds(shell: CliShell, client: Cli
     assert "restored 1 key" in shell.run(f"rollback --prefix {{k}}/ --to {revision} --yes").stdout
 
 
+@pytest.mark.mostly_slow
 def test_live_keys_granted_leases_and_bookkeeping_fail_no_rollback(shell: CliShell, client: Client) -> None:
     running, ended = (client.grant(60, key="{k}").lease for _ in range(2))
     for key, lease in (("{k}/running", running), ("{k}/ended/1", ended), ("{k}/ended/2", ended)):

@@ -20,6 +20,7 @@ from tests.support.cli.run_commands import run, run_at
 SWAP_TXN = {"if": [{"key": "k", "value": "old"}], "then": [{"put": {"key": "k", "value": "new"}}]}
 
 
+@pytest.mark.slow
 def test_txn_exits_0_for_then_branch_and_1_for_else_branch(node: RestNode, tmp_path: Path) -> None:
     file = tmp_path / "swap.json"
     file.write_text(json.dumps({**SWAP_TXN, "else": [{"get": {"key": "k"}}, {"get": {"prefix": "none"}}]}))
@@ -182,6 +183,7 @@ def test_prefix_delete_removes_matching_keys_and_rejects_empty_prefix(node: Rest
     assert run(node, "delete", "", "--prefix").exit_code == 2, "not all of them by an empty variable"
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize(
     ("steps", "options", "revision"),
     [(30, (), 6), (29, (), 8), (30, ("--ttl", "1h"), 8)],

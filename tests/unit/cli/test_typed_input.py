@@ -48,6 +48,7 @@ def test_time_is_read_as_meant(text: str, utc: str) -> None:
     assert format_rfc3339(int(parse_params("cron", "a", "--due", text)["due"].timestamp() * 1000)) == utc
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("text", INVALID_TIMES)
 def test_unclear_time_is_refused_everywhere(text: str) -> None:
     for name, *arguments in (

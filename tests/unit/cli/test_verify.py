@@ -44,6 +44,7 @@ def test_html_report_is_written_only_for_non_linearizable_history(tmp_path: Path
     assert not target.exists()
 
 
+@pytest.mark.slow
 def test_checker_timeout_exits_1(tmp_path: Path) -> None:
     result = run(tmp_path, make_intractable_history(), "--timeout", "200ms", "--model", "register")
     assert result.exit_code == 1

@@ -102,6 +102,7 @@ AMBIGUOUS = [
 ]
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("fault", AMBIGUOUS, ids=str)
 @each_write
 def test_write_with_unknown_outcome_exits_3_and_is_not_retried(
@@ -115,6 +116,7 @@ def test_write_with_unknown_outcome_exits_3_and_is_not_retried(
     assert (len(one.requests), two.requests) == (1, [])
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize(
     "fault",
     [build_proxy_response(200, b"hello"), build_proxy_response(404, b"?"), BAD_GATEWAY, GARBAGE, HANG],
@@ -187,6 +189,7 @@ def test_timeout_sent_to_node_is_shorter_than_client_timeout(start_node: StartNo
         assert 1_500 <= int(node.requests[0].split("timeout=")[1].removesuffix("ms")) <= 1_600
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize(
     "fault", [CLOSE_BEFORE_EXECUTING, CLOSE_AFTER_EXECUTING, LEADER_LOST, TIMED_OUT, BAD_GATEWAY], ids=str
 )
@@ -200,6 +203,7 @@ def test_idempotency_key_enables_failover_after_unknown_outcome(
     assert len(one.requests) == len(two.requests) == 1
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("last", [NO_LEADER, QuotaExceeded("full"), TIMED_OUT, DEAD_URL], ids=str)
 def test_write_exits_3_if_retries_cannot_resolve_unknown_outcome(start_node: StartNode, last: Fault) -> None:
     endpoints = (

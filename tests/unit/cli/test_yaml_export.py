@@ -40,6 +40,7 @@ def test_any_document_is_written_as_by_the_library(document: dict[str, Any], *, 
     check(document, ascii_only=ascii_only)
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("length", [1, 2, pytest.param(3, marks=pytest.mark.deep)])
 def test_all_short_texts_are_written_as_by_the_library(length: int) -> None:
     texts = [*WORDS, *map("".join, product(SYMBOLS, repeat=length)), *("n" * n for n in range(95, 130))]

@@ -139,6 +139,7 @@ async def run_with_new_client(node: RestNode, program: Program) -> None:
         await program(client)
 
 
+@pytest.mark.mostly_slow
 @for_programs
 @for_cancellations
 async def test_cancelled_recipe_releases_all_held_resources(
@@ -152,6 +153,7 @@ async def test_cancelled_recipe_releases_all_held_resources(
     assert not await list_held_resources(client)
 
 
+@pytest.mark.mostly_slow
 @for_programs
 @for_cancellations
 async def test_cancellation_inside_client_context_manager_releases_resources_and_closes_client(
@@ -170,6 +172,7 @@ async def test_cancellation_inside_client_context_manager_releases_resources_and
         await task_client.get("key")
 
 
+@pytest.mark.mostly_slow
 @for_programs
 async def test_resources_are_released_before_cancelled_scope_exits(
     node: RestNode, client: AsyncClient, program: Program
@@ -183,6 +186,7 @@ async def test_resources_are_released_before_cancelled_scope_exits(
     assert not await list_held_resources(client)
 
 
+@pytest.mark.mostly_slow
 @for_cancellations
 @pytest.mark.parametrize("program", [job, worker, queue_loop])
 async def test_cancellation_requeues_job_without_consuming_attempt(

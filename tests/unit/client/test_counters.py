@@ -39,6 +39,7 @@ async def holds(client: AsyncClient, *conditions: Compare) -> bool:
     return write.succeeded
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("name", ["eq", "ne", "lt", "le", "gt", "ge"])
 async def test_integers_compare_as_numbers_and_text_as_bytes(client: AsyncClient, name: str) -> None:
     relation: Callable[[Any, Any], Any] = getattr(operator, name)
@@ -79,6 +80,7 @@ async def test_integer_comparison_of_range_covers_every_key(client: AsyncClient)
         await holds(client, stocks >= 9)
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize(
     ("start", "by", "expected"),
     [

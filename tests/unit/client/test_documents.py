@@ -74,6 +74,7 @@ def without_remaining_time(result: Any) -> str:
     return json.dumps(json.loads(json.dumps(result.document), object_hook=lambda o: o | {"remaining_ms": 0}))
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("min_bulk_bytes", [0, 1 << 30])
 @pytest.mark.parametrize("name", CALLS)
 async def test_result_and_document_equal_those_of_json(

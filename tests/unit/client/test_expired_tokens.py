@@ -42,6 +42,7 @@ async def test_watch_with_expired_token_gives_up_reconnecting_and_raises_unauthe
                 await anext(aiter(watch))
 
 
+@pytest.mark.slow
 async def test_leadership_registration_and_partitions_are_lost_until_expired_token_is_replaced(
     account: Account,
 ) -> None:

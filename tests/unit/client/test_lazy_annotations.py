@@ -38,6 +38,7 @@ def program() -> dict[str, Any]:
     return names
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("form", ["function", "decorated", "partial", "object", "method"])
 @pytest.mark.parametrize("call", ["work", "run_as_leader", "on_change"])
 async def test_callback_with_unresolvable_annotations_is_called(
@@ -59,6 +60,7 @@ async def test_callback_with_unresolvable_annotations_is_called(
     assert names["calls"]
 
 
+@pytest.mark.slow
 def test_simulate_runs_function_with_unresolvable_annotations() -> None:
     names = program()
     simulate(seeds=1)(names["function"])()

@@ -178,6 +178,7 @@ async def has_no_leased_keys(client: AsyncClient) -> bool:
 # -- graceful shutdown ---------------------------------------------------------------------------------------
 
 
+@pytest.mark.mostly_slow
 @for_activities()
 @pytest.mark.parametrize("closes", [False, True], ids=["stop", "close"])
 async def test_graceful_shutdown_finishes_current_work_and_leaves_no_leased_keys(
@@ -200,6 +201,7 @@ async def test_graceful_shutdown_finishes_current_work_and_leaves_no_leased_keys
     assert not [record for record in caplog.records if record.levelno >= logging.WARNING]
 
 
+@pytest.mark.mostly_slow
 @for_activities()
 async def test_client_stop_ends_idle_work_loop_immediately(
     kind: ActivityType, node: RestNode, client: AsyncClient
@@ -243,6 +245,7 @@ def signal_handlers() -> Iterator[dict[int, Any]]:
         yield handlers
 
 
+@pytest.mark.mostly_slow
 @for_activities(lambda kind: kind.is_main_loop)
 async def test_sigterm_stops_main_loop_after_current_work(kind: ActivityType, node: RestNode) -> None:
     with signal_handlers() as handlers:
@@ -259,6 +262,7 @@ async def test_views_and_watches_install_no_sigterm_handler(kind: ActivityType, 
             assert handlers[signal.SIGTERM] is signal.SIG_DFL
 
 
+@pytest.mark.mostly_slow
 @for_activities(lambda kind: not kind.is_main_loop)
 @pytest.mark.parametrize("begins_later", [False, True], ids=["running", "later"])
 async def test_views_and_watches_continue_when_sigterm_stops_worker(
@@ -289,6 +293,7 @@ async def test_barrier_installs_no_sigterm_handler(
     await asyncio.gather(party(), party())
 
 
+@pytest.mark.mostly_slow
 @for_activities()
 async def test_work_function_finishes_after_closing_its_own_client(
     kind: ActivityType, node: RestNode, client: AsyncClient
@@ -304,6 +309,7 @@ async def test_work_function_finishes_after_closing_its_own_client(
     assert await has_no_leased_keys(client)
 
 
+@pytest.mark.mostly_slow
 @for_activities(lambda kind: kind.has_grace)
 @pytest.mark.parametrize("cancels", [False, True], ids=["grace", "cancel"])
 async def test_cancelled_work_is_released_so_next_process_starts_promptly(
@@ -346,6 +352,7 @@ async def exits() -> None:
     raise SystemExit(1)
 
 
+@pytest.mark.mostly_slow
 @for_activities(lambda kind: kind.calls_function)
 @pytest.mark.parametrize("behave", [raises, awaits_a_cancelled_task, has_a_failing_task_group, exits])
 async def test_work_function_error_is_logged_and_work_loop_continues(
@@ -362,6 +369,7 @@ async def test_work_function_error_is_logged_and_work_loop_continues(
     assert any(record.exc_info for record in caplog.records)
 
 
+@pytest.mark.mostly_slow
 @for_activities(lambda kind: kind.calls_function)
 async def test_failing_work_function_is_retried_with_exponential_backoff(
     kind: ActivityType, node: RestNode
@@ -379,6 +387,7 @@ def test_backoff_has_jitter_and_is_capped_at_60_seconds() -> None:
     assert all(45 <= delay_s <= 60 for delay_s in delays_s)
 
 
+@pytest.mark.mostly_slow
 @for_activities(lambda kind: kind.calls_function)
 async def test_time_limit_cancels_work_function_and_work_loop_continues(
     kind: ActivityType, node: RestNode, caplog: pytest.LogCaptureFixture
@@ -399,6 +408,7 @@ async def outage(loop: MemoryLoop, node: RestNode, duration_s: float) -> None:
     loop.sockets.heal_partition(str(node.port))
 
 
+@pytest.mark.mostly_slow
 @for_activities()
 async def test_work_loop_resumes_after_outage_longer_than_lease_ttl(
     kind: ActivityType, loop: MemoryLoop, node: RestNode, client: AsyncClient
@@ -410,6 +420,7 @@ async def test_work_loop_resumes_after_outage_longer_than_lease_ttl(
         await process.has_begun(calls + 1)
 
 
+@pytest.mark.mostly_slow
 @for_activities()
 @pytest.mark.parametrize("work_s", [0, 1, 100], ids=["idle", "finishes", "hangs"])
 async def test_stop_during_outage_ends_within_grace_plus_release_timeout(
@@ -482,6 +493,7 @@ async def test_work_loop_reports_permission_denied_and_resumes_when_permission_i
         assert process.client.background_errors == {}
 
 
+@pytest.mark.mostly_slow
 @for_activities()
 @pytest.mark.parametrize("missing", ["everything", "read or watch"])
 async def test_missing_permission_at_startup_raises_permission_denied(
@@ -548,6 +560,7 @@ async def test_lock_waiter_acquires_lock_after_outage_longer_than_waiter_lease_t
     await waiter.release()
 
 
+@pytest.mark.mostly_slow
 @for_activities()
 async def test_work_loop_runs_again_on_reopened_client(kind: ActivityType, node: RestNode) -> None:
     client = AsyncClient(node.url, learn=False)

@@ -69,6 +69,7 @@ async def test_lease_renewal_is_not_blocked_by_ordinary_requests() -> None:
         await client.keep_alive(1, timeout=0.2)
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize(
     ("call", "limit"),
     [

@@ -29,6 +29,7 @@ UNREACHABLE_URL = "http://127.0.0.1:1"  # nobody listens there
 # -- responses that aren't from a node -----------------------------------------------------------------------
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("status", STATUSES)
 @pytest.mark.parametrize("kind", ["write", "read", "download", "watch"])
 async def test_call_fails_over_to_next_endpoint_after_non_node_response(kind: str, status: int) -> None:

@@ -107,6 +107,7 @@ def parse_permission(text: str) -> Permission:
     return Permission(tuple(actions.split(",")), **selection)
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("has", [[], ["read,write,watch:other/*"]], ids=["nothing", "other keys"])
 @pytest.mark.parametrize("name", RECIPES)
 async def test_permission_named_in_error_is_sufficient_for_recipe(

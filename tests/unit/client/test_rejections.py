@@ -70,6 +70,7 @@ async def test_view_changed_raises_wrong_cluster_after_cluster_id_changes(
         await until(lambda: view.is_current)
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("for_s", [0.5, 10 * TTL_S], ids=["briefly", "long"])
 async def test_permission_loss_keeps_waiter_waiting_and_holder_loses_lock_only_after_ttl(
     account: Account, for_s: float

@@ -6,6 +6,7 @@ from raftkv import AsyncClient
 from tests.support.client.scheduled_report import NAME, PREFIX, Report, listed, sleep_until
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize(
     "key",
     ["cursor", "controls/x", "runs/x", "runs/000000000000", "runs/-00000000099", "runs/202701031200"],

@@ -114,6 +114,7 @@ async def test_every_kind_of_change_creates_the_key_in_its_revision(
     assert raised.value.extra["revision"] == node.store.revision == revision + 1
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize(
     ("step", "error"),
     [
@@ -172,6 +173,7 @@ async def test_one_of_many_concurrent_calls_commits(client: AsyncClient, node: R
     assert node.store.revision == revision + 1
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("adds_job", [False, True])
 @pytest.mark.parametrize("arrival", ["before the repeat", "during the repeat", "after the repeat", "never"])
 async def test_repeat_after_an_unknown_outcome_applies_once(

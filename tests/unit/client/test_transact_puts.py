@@ -108,6 +108,7 @@ def predict(state: State, names: tuple[str, ...]) -> tuple[State, bool]:
     return state, has_guessed
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("length", [1, 2, pytest.param(3, marks=pytest.mark.slow)])
 @pytest.mark.parametrize("before", [None, ("1", "text/csv", None), ("1", "text/csv", 100)])
 async def test_every_sequence_of_writes_does_what_it_says_or_nothing(

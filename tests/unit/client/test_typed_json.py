@@ -63,6 +63,7 @@ def list_places(hint: Any) -> dict[str, tuple[Any, Any]]:
     }
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("place", list_places(int))
 @pytest.mark.parametrize(
     "hint", [PositiveInt, Annotated[int, Field(gt=0)], Annotated[int, msgspec.Meta(gt=0)]]

@@ -348,6 +348,7 @@ REFUSED = {
 }
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("name", KEPT)
 async def test_update_keeps_unknown_fields(client, name):
     stored, kind, function, expected = KEPT[name]
@@ -474,6 +475,7 @@ def list_objects(document):
         yield from list_objects(part)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_ids", [True, False])
 def test_random_edits_keep_each_field_in_its_own_object_or_are_refused(has_ids):
     stored_count = 0

@@ -94,6 +94,7 @@ def test_every_public_method_that_takes_a_value_is_listed() -> None:
     assert methods == {name for name in ROUTES if not name.startswith("Put")}
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("name", ROUTES)
 async def test_call_refuses_a_model_that_would_lose_a_field(client: AsyncClient, name: str) -> None:
     lease = (await client.grant(60)).lease

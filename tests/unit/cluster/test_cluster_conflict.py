@@ -57,6 +57,7 @@ async def test_bootstrap_node_restarted_with_empty_disk_stops_and_can_rejoin(tmp
         assert (await cluster.get(n1, "key")).raw == b"original"
 
 
+@pytest.mark.slow
 async def test_node_keeps_data_but_does_not_start_until_conflict_marker_is_deleted(tmp_path: Path) -> None:
     async with launch_cluster(tmp_path, size=1) as cluster:
         (n1,) = cluster.nodes

@@ -113,6 +113,7 @@ async def test_node_with_lost_disk_only_checks_advertised_url_of_another_program
         assert not program.requests
 
 
+@pytest.mark.slow
 async def test_node_with_lost_disk_gets_no_snapshot_of_the_former_member(tmp_path: Path) -> None:
     async with launch_cluster(tmp_path, options=("--snapshot-margin-bytes=0",)) as cluster:
         leader = await cluster.leader()

@@ -40,6 +40,7 @@ def test_leader_is_elected_when_fsync_is_slower_than_election_timeout(
     run_with_disks(cluster, fsync_ms, deadline_ms=30_000, commit_index=1)
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("seed", range(scaled(10)))
 @pytest.mark.parametrize("fsync_ms", [0.5, 5.0, 20.0, 40.0])
 @pytest.mark.parametrize("size", [3, 5])

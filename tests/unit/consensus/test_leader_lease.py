@@ -122,6 +122,7 @@ def test_golden_lease_scripts_produce_their_recorded_output() -> None:
     assert not any(differs(path) for path in SCRIPTS)
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("rule", ALL)
 def test_removal_of_any_lease_rule_fails_golden_script_or_test(rule: str) -> None:
     with Mutant(rule, (ALL[rule],)).applied():

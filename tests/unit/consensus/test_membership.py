@@ -73,6 +73,7 @@ address n4 i:2"""
     assert encode_membership(NO_MEMBERS) == b"membership 1\nvoters"
 
 
+@pytest.mark.slow
 @given(memberships())
 def test_decoding_encoded_membership_returns_equal_membership(membership: Membership) -> None:
     assert decode_membership(encode_membership(membership)) == membership

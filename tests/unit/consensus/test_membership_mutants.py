@@ -35,6 +35,7 @@ def passing_scripts() -> list[Path]:
     return [path for path in SCRIPTS if not differs(path)]
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("rule", ALL)
 def test_golden_script_fails_when_membership_rule_is_removed(rule: str) -> None:
     scripts = passing_scripts()

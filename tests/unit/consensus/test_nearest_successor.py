@@ -8,6 +8,7 @@ from raftkv.consensus.types import RaftTiming
 from tests.support.consensus.timed import TimedCluster
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("seed", range(3))
 @pytest.mark.parametrize("far_round_trip_ms", [5.0, 80.0])
 @pytest.mark.parametrize(("near", "far"), [("n2", "n3"), ("n3", "n2")])

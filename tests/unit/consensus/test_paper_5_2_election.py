@@ -237,6 +237,7 @@ def test_election_timeouts_are_spread_over_whole_interval() -> None:
     assert {int((timeout - low) // tenth) for timeout in draws} >= set(range(10))
 
 
+@pytest.mark.slow
 def test_two_earliest_of_five_nodes_rarely_time_out_within_one_millisecond() -> None:
     """This makes split votes rare."""
     rng = random.Random(5)

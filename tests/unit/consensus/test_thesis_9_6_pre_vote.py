@@ -163,6 +163,7 @@ def test_partitioned_node_rejoins_without_changing_leader_or_term() -> None:
     assert cluster.node("n3").commit_index == 2
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("seed", range(scaled(20)))
 def test_cut_link_between_leader_and_one_follower_keeps_leader_and_term(seed: int) -> None:
     """E9: n2 still reaches both n1 and n3. Leadership must not flip-flop between them."""

@@ -31,6 +31,7 @@ async def request_move(store: ShardedStore) -> None:
     await store.admins[HOME_GROUP_NAME].move_shard(SHARD, "g2", store.deadline)
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("source_level", [LAST_LEVEL, FEATURE_LEVEL])
 @pytest.mark.parametrize("target_level", [LAST_LEVEL, FEATURE_LEVEL])
 async def test_shard_moves_unless_target_has_lower_level(source_level: int, target_level: int) -> None:
@@ -59,6 +60,7 @@ async def test_move_waits_until_source_has_left_first_level() -> None:
     assert (await store.execute(COUNT, idempotency_key="first")).value == 1
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("method", ["rows", "freeze", "rest"])
 async def test_move_is_aborted_if_level_of_source_rises_meanwhile(
     method: str, monkeypatch: pytest.MonkeyPatch
@@ -104,6 +106,7 @@ async def test_only_recent_idempotency_keys_are_copied_during_freeze(monkeypatch
     assert (await store.get(KEY)).value == b"31"
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("delay_ms", [0, 10])
 @pytest.mark.parametrize("is_last_key", [False, True])
 async def test_batch_that_reaches_moving_shard_after_its_key_was_read_is_applied_once(

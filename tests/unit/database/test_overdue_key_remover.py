@@ -87,6 +87,7 @@ def work(monkeypatch: pytest.MonkeyPatch) -> Counter[str]:
     return counts
 
 
+@pytest.mark.slow
 async def test_many_readers_share_one_search_and_small_batches(
     node: SweepingNode, work: Counter[str]
 ) -> None:
@@ -100,6 +101,7 @@ async def test_many_readers_share_one_search_and_small_batches(
     assert max(map(len, node.batches)) == SWEPT_KEYS_PER_ENTRY // 2
 
 
+@pytest.mark.slow
 async def test_few_keys_do_not_wait_for_the_large_ranges_of_others(node: SweepingNode) -> None:
     prefixes = [b"large/%d/" % number for number in range(8)]
     for prefix in prefixes:
@@ -134,6 +136,7 @@ async def test_first_search_of_permanent_keys_reads_only_the_edges(
     assert not node.batches
 
 
+@pytest.mark.slow
 async def test_running_ttls_are_searched_again_only_where_one_was_added(
     node: SweepingNode, work: Counter[str]
 ) -> None:
@@ -148,6 +151,7 @@ async def test_running_ttls_are_searched_again_only_where_one_was_added(
     assert not node.batches
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("event", ["time", "put", "large txn", "touch", "outage", "resume", "snapshot"])
 async def test_key_that_ends_after_a_search_is_found_by_the_next(node: SweepingNode, event: str) -> None:
     leases = node.machine.leases

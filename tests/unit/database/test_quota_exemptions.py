@@ -73,6 +73,7 @@ GROWING_COMMANDS: dict[str, Callable[[int], RequestCommand]] = {
 }
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("kind", GROWING_COMMANDS)
 async def test_concurrent_leases_and_waiters_may_exceed_quota_by_only_2_percent(kind: str) -> None:
     service = await FullService().fill()

@@ -30,6 +30,7 @@ def source_of(file: str, qualified_name: str) -> list[str]:
     return code_lines("\n".join(text.splitlines()[node.lineno - 1 : node.end_lineno]))
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("quote", QUOTES, ids=lambda quote: quote.split()[2])
 def test_quoted_lines_appear_in_order_in_named_function(quote: str) -> None:
     header, *lines = code_lines(quote)

@@ -45,6 +45,7 @@ def test_help_lists_rules_and_scopes(capsys: Capture) -> None:
     assert {*RULES, *SCOPES} <= set(capsys.readouterr().out.split())
 
 
+@pytest.mark.slow
 def test_complete_search_prints_its_bounds_and_succeeds(capsys: Capture) -> None:
     assert main(["votes"]) == 0
     output = " ".join(capsys.readouterr().out.split())

@@ -97,6 +97,7 @@ def run(path: Path, content: bytes) -> Result:
     return result
 
 
+@pytest.mark.slow
 @given(
     mutated_bytes(VALID_HISTORIES)
     | st.lists(DOCUMENTS.map(json.dumps), max_size=3).map(lambda lines: "\n".join(lines).encode())

@@ -113,6 +113,7 @@ def test_exception_failed_check_or_api_misuse_fails_simulation_with_reason(act: 
         run()
 
 
+@pytest.mark.slow
 def test_always_invariant_is_checked_between_consecutive_callbacks() -> None:
     @without_faults
     async def run(sim: Sim) -> None:
@@ -310,6 +311,7 @@ def test_default_simulation_duration_suffices_to_detect_error_after_200_second_s
         run()
 
 
+@pytest.mark.slow
 @without_faults
 async def test_processes_can_share_asyncio_event_and_see_only_their_own_tasks(sim: Sim) -> None:
     ready = asyncio.Event()

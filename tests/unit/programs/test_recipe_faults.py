@@ -58,6 +58,7 @@ def test_recipe_write_triggers_faults(name: str, trigger: str, monkeypatch: pyte
     check_fault_restarts_process(WRITES[name])
 
 
+@pytest.mark.slow
 def test_recipe_read_triggers_faults(monkeypatch: pytest.MonkeyPatch) -> None:
     inject_single_fault(monkeypatch, "step", "kill")
     check_fault_restarts_process(lambda client: client.queue("q").stats())

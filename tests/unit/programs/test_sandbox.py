@@ -43,12 +43,14 @@ class Stamp:
     clock: Any = time.monotonic
 
 
+@pytest.mark.slow
 @once
 async def test_clocks_captured_in_dataclass_defaults_use_virtual_time(sim: Sim) -> None:
     stamp = Stamp()
     assert (stamp.unix_s, stamp.date, stamp.clock()) == (time.time(), datetime.now(), time.monotonic())
 
 
+@pytest.mark.slow
 @once
 async def test_virtual_datetime_supports_freshly_loaded_time_zone(sim: Sim) -> None:
     tokyo = ZoneInfo.no_cache("Asia/Tokyo")
@@ -87,6 +89,7 @@ def test_uuids_are_determined_by_seed(generate: Any) -> None:
     assert len(set(drawn[0])) == 2
 
 
+@pytest.mark.slow
 def test_uuid_after_run_has_real_time_even_if_simulated_time_was_later() -> None:
     @once
     async def run(sim: Sim) -> None:
@@ -101,6 +104,7 @@ def read_calendar() -> list[date]:
     return [date.today(), datetime.today().date(), datetime.now().date()]
 
 
+@pytest.mark.slow
 def test_calendar_is_simulated_only_during_run_even_in_code_that_python_has_optimized() -> None:
     @once
     async def run(sim: Sim) -> None:
@@ -114,6 +118,7 @@ def test_calendar_is_simulated_only_during_run_even_in_code_that_python_has_opti
     assert all(first_day <= day <= date.fromtimestamp(time.time()) for day in read_calendar())
 
 
+@pytest.mark.slow
 @once
 async def test_libraries_recognize_datetime_class(sim: Sim) -> None:
     assert type(msgspec.convert("2030-01-02T03:04:05", datetime)) is datetime
@@ -167,6 +172,7 @@ def test_is_user_file_accepts_test_module_and_rejects_raftkv_package() -> None:
     assert not is_user_file(raftkv.__file__)
 
 
+@pytest.mark.slow
 @once
 async def test_program_can_start_eager_tasks(sim: Sim) -> None:
     async def answer() -> int:

@@ -178,6 +178,7 @@ async def test_schedule_advanced_by_scheduler_of_version_0_2_0_is_not_listed_as_
     assert (await client.schedules())["report"].next_run.timestamp() == due + 120
 
 
+@pytest.mark.slow
 @without_faults
 async def test_run_that_enqueues_task_is_listed_as_enqueued_but_stored_as_succeeded(sim: Sim) -> None:
     async def enqueue(run: Run) -> None:

@@ -38,6 +38,7 @@ async def test_nested_service_objects_copy_arguments_and_results(sim: Sim) -> No
     assert table.rows == [{"n": 1}]
 
 
+@pytest.mark.slow
 @without_faults
 async def test_always_and_eventually_conditions_call_service_methods_without_await(sim: Sim) -> None:
     table = sim.service("table", Table())
@@ -46,6 +47,7 @@ async def test_always_and_eventually_conditions_call_service_methods_without_awa
     sim.eventually(lambda: table.first() == {"n": 1})
 
 
+@pytest.mark.slow
 def test_service_call_completes_after_calling_process_exits() -> None:
     table = Table()
 

@@ -67,6 +67,7 @@ def describe_keys(machine: KvMachine) -> dict[str, list[object]]:
     return {key.decode(): [item.value.hex(), item.mod_revision, item.content_type] for key, item in items}
 
 
+@pytest.mark.mostly_slow
 @parametrize_stores("raft", "paxos")
 def test_snapshot_and_log_of_each_release_have_all_keys(store: Path, tmp_path: Path) -> None:
     machine = load_machine(shutil.copytree(store / "n1", tmp_path / "n1"), consensus=store.name)
@@ -172,6 +173,7 @@ def test_log_of_each_release_replays_etcd_commands_and_erasures(store: Path, tmp
     assert len(machine.store.history) == 0
 
 
+@pytest.mark.mostly_slow
 @parametrize_stores("moving", since="0.9.0")
 async def test_interrupted_shard_move_of_each_release_finishes(store: Path, tmp_path: Path) -> None:
     shard = shard_of_key(b"moving")

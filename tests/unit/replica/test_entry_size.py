@@ -48,6 +48,7 @@ def test_appending_oversized_config_entry_raises_invariant_violation() -> None:
         node._replication.append(node._state.role, EntryKind.CONFIG, bytes(MAX_ENTRY_BYTES + 1))
 
 
+@pytest.mark.slow
 def test_largest_command_commits_and_fits_frame_and_send_queue_limits() -> None:
     cluster = ReplicaCluster()
     leader = cluster.elect()

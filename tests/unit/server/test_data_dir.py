@@ -36,6 +36,7 @@ def replace_directory(directory: Path) -> None:
     shutil.copytree(moved, directory)
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("lose", [delete_log, replace_log, empty_directory, shutil.rmtree, replace_directory])
 async def test_node_stops_when_its_log_is_deleted_or_replaced(
     tmp_path: Path, lose: Callable[[Path], None]

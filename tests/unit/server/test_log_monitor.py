@@ -63,6 +63,7 @@ def test_slowly_committing_log_is_not_reported_as_stuck() -> None:
         cluster.advance(500)
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("size", [3, 5])
 def test_log_is_stuck_once_resignations_have_not_helped(size: int) -> None:
     """Each voter may lead for four seconds and resign, before one has to stay."""

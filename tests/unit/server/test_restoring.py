@@ -203,6 +203,7 @@ async def test_restore_warns_to_restart_clients_only_if_node_had_no_old_data(mem
         assert ("Restart clients" in str(lines)) == warns
 
 
+@pytest.mark.slow
 async def test_restored_node_keeps_its_data_and_exits_instead_of_joining_cluster(members: Members) -> None:
     await members.restart(0, 1, 2)
     await members.put("old")
@@ -266,6 +267,7 @@ async def test_mismatched_restore_options_prevent_bootstrap(members: Members) ->
     assert "--restore options differ" in members.nodes[0].status()["waiting_for"]["n3"]
 
 
+@pytest.mark.slow
 async def test_node_with_cluster_and_join_options_bootstraps_then_rejoins_after_disk_loss(
     members: Members,
 ) -> None:

@@ -10,6 +10,7 @@ from tests.support.server.in_memory import FakeWalWriter
 from tools.harness.embedded import make_configs
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize(
     ("disk", "warns"),
     [

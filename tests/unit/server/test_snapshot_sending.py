@@ -144,6 +144,7 @@ async def test_snapshots_are_sent_to_two_peers_concurrently(tmp_path: Path) -> N
         await until(lambda: sorted(ended) == [N2, N3])
 
 
+@pytest.mark.slow
 async def test_sender_backs_off_exponentially_before_reporting_failed_transfers(tmp_path: Path) -> None:
     loop = asyncio.get_running_loop()
     async with leader(tmp_path) as (_, sender, wire, ended):
@@ -169,6 +170,7 @@ async def test_new_connection_repeats_a_query_that_hangs(tmp_path: Path) -> None
         await until(lambda: wire.arrived)
 
 
+@pytest.mark.slow
 async def test_new_connection_ends_only_one_backoff(tmp_path: Path) -> None:
     async with leader(tmp_path) as (_, sender, wire, ended):
         wire.failures = 10

@@ -108,6 +108,7 @@ def find_moments(name: str, text: str, algorithm: str = "raft") -> list[Moment]:
     return moments
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize(("name", "algorithm"), RUNS)
 def test_paragraph_is_true_in_every_frame_that_shows_it(name: str, algorithm: str) -> None:
     previous = None
@@ -119,6 +120,7 @@ def test_paragraph_is_true_in_every_frame_that_shows_it(name: str, algorithm: st
     assert NEXT not in moment.frame["actions"], "the lesson ends before its run does"
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize(("name", "algorithm"), RUNS)
 def test_oldest_message_or_disk_write_can_always_be_chosen_by_hand(name: str, algorithm: str) -> None:
     for start, _, action in replay_steps(name, algorithm):
@@ -159,6 +161,7 @@ def test_empty_entry_commits_only_what_the_new_leader_has(receivers: list[str], 
     assert f"x=1 applied by: {applied}" in moment.play().then("restart-n1").play().list_facts()
 
 
+@pytest.mark.slow
 def test_write_is_in_a_log_until_it_has_left_the_last_disk() -> None:
     for text, is_in_a_log in (("not yet on its disk", True), ("gone from n1's disk", False)):
         for moment in find_moments("partition", text):
@@ -184,6 +187,7 @@ def test_old_leader_of_figure_8_can_commit_its_write_until_the_new_term_has_a_ma
         assert end.get("applied")[:2] == [applied] * 2
 
 
+@pytest.mark.slow
 def test_figure_8_explains_the_refusals_and_the_entry_that_would_have_saved_the_write() -> None:
     for name, term in (("n1", 2), ("n3", 3)):
         sentences = [moment.frame["sentence"] for moment in find_moments("figure-8", f"bring back {name}")]
@@ -211,6 +215,7 @@ def test_election_cites_its_own_paper_and_rules_from_raft_are_marked(
             assert rule["source"].endswith(f"reused for {algorithm.title()}"), step
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("algorithm", ALGORITHMS)
 def test_each_algorithm_keeps_the_write_and_elects_the_same_node_as_in_raftkv_compare(algorithm: str) -> None:
     end = list_moments("algorithms", algorithm)[-1]

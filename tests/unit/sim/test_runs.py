@@ -68,6 +68,7 @@ def perform_and_check_explanation(run: Run, action: str) -> None:
         assert action.startswith(("drop", "kill", "cut", "heal"))
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("seed", sample_cases(range(300), 20))
 def test_random_run_is_safe_replays_exactly_and_names_functions_that_have_run(seed: int) -> None:
     rng = random.Random(seed)
@@ -87,6 +88,7 @@ def test_random_run_is_safe_replays_exactly_and_names_functions_that_have_run(se
     json.dumps(build_frame(setup, tuple(actions)))
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("name", LESSONS)
 def test_steps_of_lessons_name_functions_that_have_run(name: str) -> None:
     for algorithm, parts in LESSONS[name].runs.items():

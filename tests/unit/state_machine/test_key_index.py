@@ -99,6 +99,7 @@ def test_listing_skips_other_keys_but_state_machine_does_not(store: Store) -> No
     assert count_steps(use_cache=True) == 2
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("seed", range(20))
 def test_interleaved_listings_that_skip_other_keys_see_their_revision(
     monkeypatch: pytest.MonkeyPatch, seed: int
@@ -136,6 +137,7 @@ def test_interleaved_listings_that_skip_other_keys_see_their_revision(
                 )
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("retained_revisions", [0, 500, 1999])
 def test_index_retains_no_compacted_keys(retained_revisions: int) -> None:
     store = Store()

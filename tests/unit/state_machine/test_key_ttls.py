@@ -24,6 +24,7 @@ def list_keys(harness: StateMachineHarness) -> list[bytes]:
     return [key for key, _ in harness.machine.store.iter_rows(b"", None)]
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("restarts", [False, True])
 @pytest.mark.parametrize("has_granted_lease", [False, True])
 @pytest.mark.parametrize(("level", "expired_key_count"), [(1, 91), (2, 248)])

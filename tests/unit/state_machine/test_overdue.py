@@ -62,6 +62,7 @@ def exists(key: bytes, end: bytes | None = None) -> Compare:
     return Compare(key, CompareTarget.EXISTS, CompareOperator.EQUAL, 1, end)
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize(
     ("command", "field", "expected"),
     [
@@ -104,6 +105,7 @@ def test_expire_keys_deletes_only_overdue_keys() -> None:
     assert [harness.machine.store.get(key) is None for key in (b"k", b"running")] == [True, False]
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize(
     "removal", [Delete(b"a/0"), DeleteRange(b"a/", b"a0", limit=1), Claim(b"a/", b"a/1", lease=9_000)]
 )
@@ -122,6 +124,7 @@ def test_range_reaches_further_after_an_earlier_operation(removal: Any, is_one_c
     assert (results[-1].claimed is None) if is_claim else not results[-1].more
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize(
     "command",
     [

@@ -56,6 +56,7 @@ def replace_and_purge(harness: StateMachineHarness) -> None:
     harness.execute_batch([encode(Put(b"secret", b"new")), encode(PurgeKeyHistory(b"secret"))])
 
 
+@pytest.mark.mostly_slow
 @KEYS
 @pytest.mark.parametrize("read", READS)
 @pytest.mark.parametrize("is_batch", [False, True], ids=["txn", "batch"])

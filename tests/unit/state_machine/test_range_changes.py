@@ -58,6 +58,7 @@ def harness() -> StateMachineHarness:
     return harness
 
 
+@pytest.mark.slow
 @given(
     steps=st.lists(st.tuples(COMMITS, RANGES), min_size=2, max_size=8),
     reverse=st.booleans(),

@@ -305,6 +305,7 @@ def test_batch_deduplication_survives_snapshot_restore() -> None:
     assert applied.results == [PutResult(5, 5)]
 
 
+@pytest.mark.slow
 def test_store_replaced_by_restore_is_freed_incrementally() -> None:
     machine = make_machine_with_keys(20_000)
     restore = machine.create_restorer()

@@ -31,6 +31,7 @@ def without_a_row(chunks: list[bytes]) -> list[bytes]:
     return [*chunks[:-1], msgpack.packb(msgpack.unpackb(chunks[-1])[:-2])]
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize(
     ("spoil", "error", "message"),
     [

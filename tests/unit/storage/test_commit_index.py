@@ -67,6 +67,7 @@ def test_newer_format_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
     assert raised.value.exit_code == EXIT_CONFIG
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("mode", TornWriteMode)
 @pytest.mark.parametrize("previous", [None, COMMIT])
 def test_power_cut_leaves_the_previous_or_the_new_commit(

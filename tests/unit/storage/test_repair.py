@@ -241,6 +241,7 @@ def corrupt_paths(steps: Iterator[int | CorruptFileReport]) -> list[Path]:
     return [step.path for step in steps if isinstance(step, CorruptFileReport)]
 
 
+@pytest.mark.slow
 def test_scrub_reports_flipped_bit_in_segment_snapshot_manifest_or_identity() -> None:
     files, opened = populated_storage()
     write_entry_snapshot(opened.snapshots, make_snapshot_meta(2), ENTRIES[:2])

@@ -315,6 +315,7 @@ def test_startup_fails_if_installed_snapshot_is_missing_or_corrupt() -> None:
     assert "the previous snapshot ends at 6@1" in str(startup_error(files)), "another one of that index"
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("calls", range(12))
 @pytest.mark.parametrize("tear", list(TornWriteMode))
 def test_startup_interrupted_by_power_loss_succeeds_on_next_attempt(calls: int, tear: TornWriteMode) -> None:

@@ -161,6 +161,7 @@ async def test_expiry_warning_is_logged_only_near_or_after_certificate_expiry(
     assert [line["event"].partition(",")[0].partition(":")[0] for line in lines] == ([event] if event else [])
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("first", ["node", "issuing ca", "root ca"])
 @pytest.mark.parametrize("is_issuer_trusted", [True, False])
 async def test_expiry_time_and_warning_use_earliest_expiring_certificate_in_chain(

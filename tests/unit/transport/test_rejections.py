@@ -327,6 +327,7 @@ GARBAGE = {
 }
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("name", GARBAGE)
 async def test_garbage_on_peer_port_leaves_links_up_and_logs_no_traceback(
     name: str, caplog: pytest.LogCaptureFixture

@@ -324,6 +324,7 @@ async def test_busy_receiver_does_not_decompress_far_ahead(monkeypatch: pytest.M
     assert peak_bytes < 20 << 20
 
 
+@pytest.mark.slow
 async def test_transfer_continues_while_bytes_arrive() -> None:
     """Each compressed block takes half a minute, and the sender's last write is minutes before the end."""
     chunks = [random.Random(0).randbytes(300_000).hex().encode()]

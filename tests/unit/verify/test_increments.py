@@ -52,6 +52,7 @@ def draw_history(random: Random, unknown_fraction: float) -> History:
     return history
 
 
+@pytest.mark.slow
 @MODELS
 def test_histories_of_real_state_machine_pass_and_survive_file_format(model: Model | None) -> None:
     for seed in range(40):

@@ -95,6 +95,7 @@ def test_20000_operations_are_checked_within_cpu_budget() -> None:
     assert time.process_time() - started < 5 * MAX_CHECK_S
 
 
+@pytest.mark.slow
 def test_verdict_is_undecided_when_time_limit_is_reached() -> None:
     started = time.process_time()
     verdict = linearizability.check(make_intractable_history(), Register(), timeout_s=0.2)

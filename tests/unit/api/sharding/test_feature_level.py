@@ -10,6 +10,7 @@ from tests.support.state_machine.next_release import NEXT_LEVEL, next_release
 from tests.support.virtual_time import MemoryLoop
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize(("path", "field"), [("/v1/txn", "then"), ("/v1/batch", "ops")])
 def test_forwarded_operation_is_rejected_if_owning_group_is_not_upgraded_to_support_it(
     loop: MemoryLoop, path: str, field: str

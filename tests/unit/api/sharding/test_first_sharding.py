@@ -57,6 +57,7 @@ def counters(groups: GroupPair) -> list[int]:
     return [int(groups.request(groups.home, "GET", f"/v1/kv/{key}").body) for key in KEYS]
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize(("path", "field"), [("/v1/kv?start=a&end=l", "items"), ("/v1/queues", "queues")])
 def test_lagging_node_lists_keys_and_queues_of_all_groups(groups: GroupPair, path: str, field: str) -> None:
     for key in KEYS:

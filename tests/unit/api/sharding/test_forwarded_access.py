@@ -101,6 +101,7 @@ def test_authentication_and_sharding_cannot_be_combined_without_root_token(loop:
         assert (rejected.status, "--root-token-file" in rejected.json["detail"]) == (400, True)
 
 
+@pytest.mark.slow
 def test_owning_group_validates_token_of_forwarded_request(
     groups: GroupPair, accounts: AccountHeaders
 ) -> None:

@@ -95,6 +95,7 @@ def world(monkeypatch: pytest.MonkeyPatch) -> MaintainedBackup:
     return world
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("how", ["missing", "corrupt", "archived"])
 @pytest.mark.parametrize("what", ["segment", "first piece", "last piece"])
 def test_lost_object_shortens_restore_window_until_new_snapshot_is_taken(
@@ -124,6 +125,7 @@ def test_lost_object_shortens_restore_window_until_new_snapshot_is_taken(
     assert (world.value_at(None), world.warnings) == (9, [])
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("suffixes", [(".snap", ".part"), (".log",), (".snap", ".part", ".log")])
 def test_archived_objects_expire_like_others_and_restore_once_retrieved(
     world: MaintainedBackup, suffixes: tuple[str, ...]

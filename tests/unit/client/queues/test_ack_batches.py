@@ -157,6 +157,7 @@ async def test_batch_is_cancelled_with_its_last_slot_and_each_job_is_acknowledge
     assert response.cancelled()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("slots", [1, 32])
 async def test_cancelled_worker_requeues_only_unfinished_jobs(node: RestNode, slots: int) -> None:
     """The cancellation comes in each of the event loop iterations after a function has returned."""
@@ -220,6 +221,7 @@ async def test_applied_batch_with_unknown_outcome_is_neither_repeated_nor_report
     assert outcomes == [(Unreachable, Outcome.UNKNOWN)] * SLOTS
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("error_type", [QuotaExceeded, PermissionDenied, JobLost])
 async def test_slots_send_own_requests_if_batch_is_rejected_while_another_attempt_is_pending(
     worker: LockstepWorker, error_type: type[RaftkvError]
@@ -273,6 +275,7 @@ async def test_backlog_takes_few_requests_and_each_job_runs_once(
         assert len(sizes) < 40
 
 
+@pytest.mark.slow
 async def test_no_job_waits_behind_a_busy_slot(node: RestNode) -> None:
     async with AsyncClient(node.url, learn=False) as client:
         queue = client.queue("q")

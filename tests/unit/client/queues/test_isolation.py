@@ -78,6 +78,7 @@ def count_claims(client: AsyncClient, monkeypatch: pytest.MonkeyPatch, queue_nam
     return claims
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("max_attempts", [1, 2, 3, 5])
 @pytest.mark.parametrize("failure_count", [0, 4])
 async def test_job_runs_alone_after_two_crashes_and_is_dead_after_three_without_attempts(
@@ -106,6 +107,7 @@ async def test_crashes_with_a_failure_between_them_make_no_suspect(client: Async
         assert not job._claimed.runs_alone
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("max_attempts", [1, 2, 5])
 async def test_one_crash_delays_no_job(client: AsyncClient, max_attempts: int) -> None:
     acme, bolt = client.queue("acme", max_attempts=max_attempts), client.queue("bolt")
@@ -117,6 +119,7 @@ async def test_one_crash_delays_no_job(client: AsyncClient, max_attempts: int) -
         assert await jobs.get_running_after(1) == set("abcd")
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("max_attempts", [1, 5])
 @pytest.mark.parametrize("is_earlier_job_hung", [False, True])
 async def test_waiting_and_running_alone_share_one_time_limit(

@@ -161,6 +161,7 @@ async def put_job_suspected_of_crashing(queue: AsyncQueue, job_id: str) -> None:
 # -- snooze and retry --------------------------------------------------------------------------------------
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("priority", [0, 5, -5])
 async def test_snoozed_job_keeps_attempts_and_priority(queue: AsyncQueue, priority: int) -> None:
     await queue.put("", id="a", priority=priority)
@@ -215,6 +216,7 @@ async def test_retry_does_not_bring_back_job_that_is_cancelled_concurrently(
     assert not await queue.retry_dead_letter("a")
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("priority", [0, 5, -5])
 @pytest.mark.parametrize("is_full", [False, True])
 async def test_retry_makes_waiting_retry_due_behind_jobs_of_its_priority(

@@ -35,6 +35,7 @@ async def test_only_successful_attempt_is_logged_without_payload(
     assert info_lines(caplog) == ["<job a of the queue 'q', attempt 2> is done after 1.500 s"]
 
 
+@pytest.mark.slow
 async def test_each_job_of_batched_acknowledgements_is_logged_once(
     client: AsyncClient, caplog: pytest.LogCaptureFixture
 ) -> None:

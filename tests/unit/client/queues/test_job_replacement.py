@@ -180,6 +180,7 @@ ENDINGS: dict[str, Callable[[AsyncClient, AsyncJob], Awaitable[object]]] = {
 }
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("ending", ENDINGS)
 @pytest.mark.parametrize("is_full", [False, True])
 async def test_last_successor_starts_after_the_delivery_however_it_ends(
@@ -380,6 +381,7 @@ async def prepare_request(queue: AsyncQueue, route: str) -> Callable[[], Awaitab
     return lambda: queue._api.post_json(f"/{route}", body, NUMBERED_KEY)
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("ending", ["ack", "retry", "give up", "release", "snooze"])
 @pytest.mark.parametrize("is_race", [False, True])
 async def test_ending_with_a_successor_leaves_no_lasting_key(

@@ -61,6 +61,7 @@ async def crash(client: AsyncClient) -> None:
 # -- producers -----------------------------------------------------------------------------------------------
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("job_id", ["welcome-7", "a/claim", "1-2.3", "größe {x}"])
 async def test_put_with_duplicate_id_is_ignored_until_job_is_acked(client: AsyncClient, job_id: str) -> None:
     queue = client.queue("q")
@@ -363,6 +364,7 @@ async def test_close_finishes_running_job_and_leaves_next_job_queued(
     assert await drain(client.queue("q")) == ["b"]
 
 
+@pytest.mark.mostly_slow
 @workers
 @pytest.mark.parametrize("ending", ["cancel", "grace", "error"])
 async def test_job_interrupted_by_shutdown_consumes_no_attempt(

@@ -75,6 +75,7 @@ async def test_put_many_preserves_order_within_priority(client: AsyncClient) -> 
     assert await drain(queue) == [*texts, "plain"]
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("priority", [7, -7])
 @pytest.mark.parametrize("history", ["delayed", "retried", "released", "crashed", "dead"])
 async def test_job_keeps_priority_after_delay_or_requeue(
@@ -206,6 +207,7 @@ async def test_write_permission_allows_adding_jobs_but_not_reading_them(account:
 # -- pauses and inspection -----------------------------------------------------------------------------------
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("names", ["q", "qr"])
 async def test_paused_queue_finishes_running_job_and_holds_others_until_resumed(
     client: AsyncClient, names: str
@@ -294,6 +296,7 @@ async def test_job_id_with_special_characters_supports_lookup_retry_and_cancel(
     assert ((await queue.job(job_id)).id, await queue.cancel(job_id)) == (job_id, True)
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize(
     ("state", "left"),
     [
@@ -344,6 +347,7 @@ async def test_multi_queue_worker_shares_concurrency_limit_without_starvation(cl
     assert (max(running_counts), len(done), Counter(done[:6])) == (3, 33, {"long": 3, "short": 3})
 
 
+@pytest.mark.slow
 async def test_idle_multi_queue_worker_dispatches_to_matching_handler_immediately(
     client: AsyncClient,
 ) -> None:

@@ -219,6 +219,7 @@ async def test_jobs_of_crashed_worker_are_redelivered_with_bounded_requests(
     assert len(calls) <= 8 * JOBS
 
 
+@pytest.mark.slow
 async def test_unresponsive_queue_gets_one_job_fetch_request_and_does_not_block_other_queue(
     client: AsyncClient, other: AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -273,6 +274,7 @@ async def test_claimed_jobs_share_one_lease_and_add_no_tasks(client: AsyncClient
     assert (len(await client.leases()), tasks[-1]) == (1, tasks[1])
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("idle_s", [0.01, 1, 6])
 @pytest.mark.parametrize("key", [None, "k"])
 @pytest.mark.parametrize("value", [b"1:\xff\n", bytes(100_000)], ids=["small", "large"])
@@ -296,6 +298,7 @@ async def test_waiting_get_receives_briefly_delayed_job_promptly(client: AsyncCl
 # -- loops that stop iterating -------------------------------------------------------------------------------
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("ending", ["break", "pause", "close"])
 @pytest.mark.parametrize("rest", ["", "de"])
 async def test_abandoned_queue_iterator_holds_no_job_and_releases_lease(
@@ -336,6 +339,7 @@ async def test_explicit_ack_in_handler_does_not_prefetch_next_job(client: AsyncC
 # -- faults during a request ---------------------------------------------------------------------------------
 
 
+@pytest.mark.mostly_slow
 @loops
 @pytest.mark.parametrize("route", ["take", "ack"])
 @pytest.mark.parametrize("fault", [lose_request, lose_response])
@@ -366,6 +370,7 @@ async def test_worker_recovers_from_lost_job_fetch_or_ack_and_repeats_only_unack
     await working
 
 
+@pytest.mark.mostly_slow
 @loops
 @pytest.mark.parametrize("route", ["take", "ack"])
 @pytest.mark.parametrize("ending", ["stop", "cancel"])

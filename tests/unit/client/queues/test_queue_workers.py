@@ -38,6 +38,7 @@ async def running(work: Coroutine[Any, Any, object]) -> AsyncIterator[None]:
         await asyncio.wait([task])
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("names", ["q", "qrs"])
 async def test_idle_worker_registers_once_per_queue_and_is_listed_until_it_stops(
     account: Account, monkeypatch: pytest.MonkeyPatch, names: str
@@ -89,6 +90,7 @@ async def test_get_without_waiting_does_not_register(node: RestNode, client: Asy
     assert not any(b"/workers/" in command for command in node.service.commands)
 
 
+@pytest.mark.slow
 async def test_worker_registers_again_after_outage_that_ends_its_leases(account: Account) -> None:
     async with account.client() as client, running(client.work(dict.fromkeys("qr", sleep_for_job))):
         await asyncio.sleep(1)
@@ -115,6 +117,7 @@ async def test_worker_gives_up_retired_lease(client: AsyncClient) -> None:
         assert await list_workers(client) == {"q": ME, "r": ME}
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("error", [NotFound(""), PermissionDenied(""), Unreachable(""), None], ids=repr)
 async def test_worker_runs_jobs_although_its_registration_fails_or_hangs(
     client: AsyncClient, monkeypatch: pytest.MonkeyPatch, error: RaftkvError | None
@@ -265,6 +268,7 @@ async def test_first_job_after_idling_is_cancelled_within_five_seconds(client: A
         assert [job.lost for job in jobs] == [True]
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("late_s", [0.5, 15, 45])
 async def test_late_claim_for_idle_worker_is_released_or_rejected(client: AsyncClient, late_s: float) -> None:
     attempts = []

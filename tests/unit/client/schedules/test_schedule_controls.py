@@ -34,6 +34,7 @@ async def declared(client: AsyncClient, report: Report) -> None:
         pass
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("missed", ["once", "all", "skip"])
 async def test_paused_schedule_finishes_its_run_and_skips_due_times_until_resumed(
     client: AsyncClient, report: Report, missed: str

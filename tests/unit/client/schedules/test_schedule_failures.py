@@ -90,6 +90,7 @@ async def test_takeover_does_not_restart_backoff(client: AsyncClient, report: Re
     assert report.log == [(10, 10), (16, 10), (20, 10), (20, 20)]
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.usefixtures("no_jitter")
 @pytest.mark.parametrize(("outage_s", "is_skipped"), [(None, False), (0, False), (3, True)])
 async def test_retries_skip_no_run_but_outage_does(
@@ -148,6 +149,7 @@ def test_invalid_backoff_is_rejected(backoff: Any) -> None:
 # -- repeating a due time ------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("failed")
 async def test_failure_is_listed_until_its_due_time_is_repeated_with_success(
     client: AsyncClient, report: Report
@@ -171,6 +173,7 @@ async def test_failure_is_listed_until_its_due_time_is_repeated_with_success(
     assert [(run.due, run.manual) for run in report.runs[3:6]] == [(at(due), True) for due in (10, 20, 20)]
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.usefixtures("failed")
 @pytest.mark.parametrize("is_paused", [False, True])
 async def test_success_for_later_due_time_clears_failure(

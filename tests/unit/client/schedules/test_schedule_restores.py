@@ -98,6 +98,7 @@ async def test_unfinished_run_in_backup_is_not_retried(node: RestNode, client: A
     assert await statuses(client) == [(10, "interrupted")]
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("revision", [10**6, 2 * 10**13, 10**15])
 @pytest.mark.parametrize("resumed_s", [3, 13])
 async def test_restore_with_bumped_revision_skips_runs_due_before_scheduler_resumes(

@@ -63,6 +63,7 @@ def test_hash_at_compacted_revision_ignores_later_writes(gateway: GatewayClient)
     assert "compacted" in gateway.call("maintenance/hashkv", revision=revision - 1)["message"]
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("operations", ["+x", "-a", "-b -a", "+y -a +x", "-a +x -\0", "+x -a -b"])
 @pytest.mark.parametrize("later", ["", "+a"])
 def test_snapshot_has_changes_at_compacted_revision_in_order(

@@ -177,6 +177,7 @@ def test_put_and_keepalive_use_7_second_quorum_timeout(
 # -- clients that don't read -------------------------------------------------------------------------------
 
 
+@pytest.mark.mostly_slow
 @over_json_and_grpc
 @pytest.mark.parametrize(("count", "size_bytes"), [(1, 100_000), (60, 10_000), (4, 300_000)])
 def test_paused_watcher_receives_all_events_after_resuming_reads(
@@ -491,6 +492,7 @@ def test_password_change_closes_paused_watcher_and_frees_memory(
         assert (len(node.service.hub), node.budget.paused_stream_bytes, node.budget.used_bytes) == (0, 0, 0)
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("name", ["Lock", "Campaign"])
 @pytest.mark.parametrize("is_repeated", [False, True])
 def test_lock_call_losing_permission_fails_and_deletes_queue_key_unless_key_preexisted(

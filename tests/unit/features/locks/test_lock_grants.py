@@ -288,6 +288,7 @@ def spy(owner: Any, name: str) -> Any:
     return mock.patch.object(owner, name, autospec=True, side_effect=getattr(owner, name))
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("permits", [10, 100])
 async def test_handover_wakes_one_waiter_and_its_cost_is_linear_in_permits(permits: int) -> None:
     node = FakeLockNode()

@@ -31,6 +31,7 @@ def mail(size_bytes: int) -> list[dict[str, str]]:
     return [{"queue": "mail", "value": "m" * size_bytes}]
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("level", FILL_LEVELS)
 @pytest.mark.parametrize("job_count", [1, 2])
 @pytest.mark.parametrize("claims_next", [False, True])
@@ -63,6 +64,7 @@ def test_largest_accepted_job_does_not_grow_the_store(
     assert RestQueueClient(node, "mail").counts() == {"waiting": 1}
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("level", FILL_LEVELS)
 @pytest.mark.parametrize(
     ("write", "job_bytes", "code"),
@@ -85,6 +87,7 @@ def test_writes_of_an_ack_count_with_what_they_add_and_free(
     assert curl.request_error_code("POST /ack", **body) == code
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("level", FILL_LEVELS)
 @pytest.mark.parametrize("ending", ["ack", "release", "expiry"])
 @pytest.mark.parametrize(
@@ -139,6 +142,7 @@ def test_job_with_a_successor_frees_its_space_for_new_jobs(curl: RestQueueClient
     assert node.store.size_bytes < full_bytes
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("level", FILL_LEVELS)
 async def test_pipeline_of_transactions_drains_the_store(loop: MemoryLoop, level: float) -> None:
     async with RestNode(loop) as node, AsyncClient(node.url, learn=False) as client:

@@ -42,6 +42,7 @@ def mail(node: RestNode) -> RestQueueClient:
     return RestQueueClient(node, "mail")
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("count", [2, 50])
 def test_retry_adds_nothing_even_if_the_jobs_are_done_and_the_store_is_full(
     send: Send, mail: RestQueueClient, node: RestNode, count: int

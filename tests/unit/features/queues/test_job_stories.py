@@ -93,6 +93,7 @@ def evict(store: HistoryStore, node_index: int = 0, step_bytes: float = float("i
     evict_prefix(get_archive_file(store, node_index), b"queues/{", step_bytes)
 
 
+@pytest.mark.mostly_slow
 @single
 @pytest.mark.parametrize(
     ("steps", "expected"),
@@ -230,6 +231,7 @@ def test_reads_do_not_grow_with_other_jobs(
     assert count_rows() == alone
 
 
+@pytest.mark.mostly_slow
 @single
 @pytest.mark.parametrize("sorts_by_key", [True, False])
 def test_pages_list_each_job_once_newest_first(
@@ -275,6 +277,7 @@ def test_lost_history_gives_an_unknown_outcome_or_an_incomplete_story(
     assert (page["stories"], page["since"] is None) == ([story], False)
 
 
+@pytest.mark.slow
 @single
 def test_done_job_never_looks_cancelled_during_eviction(store: HistoryStore, curl: RestQueueClient) -> None:
     play(curl, "put take fail take ack")

@@ -101,6 +101,7 @@ def plan_for_running_job(job: StoredJob, new_job: PlacedJob, later: int) -> dict
     }
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("state", STATES)
 def test_outdated_transition_fails_or_has_same_effect_as_fresh_one(state: str) -> None:
     path = STATES[state]
@@ -113,6 +114,7 @@ def test_outdated_transition_fails_or_has_same_effect_as_fresh_one(state: str) -
             assert raced.dump() == OneJobStore([*path, winner, loser]).dump(), f"{loser} after {winner}"
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("state", STATES)
 def test_no_transition_leaves_keys_of_a_removed_job(state: str) -> None:
     path = STATES[state]

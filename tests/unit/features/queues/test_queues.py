@@ -394,6 +394,7 @@ def prepared_body(curl: RestQueueClient, route: str, body: dict[str, Any]) -> di
     return body | {"next": {"lease": job["lease"]}} if "ack" in route else body
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("is_behind", [False, True])
 @pytest.mark.parametrize(
     ("route", "body"),
