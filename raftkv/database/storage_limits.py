@@ -285,23 +285,25 @@ class StorageLimits:
         self._machine = machine
         self._accounts = accounts
         self._accounts_version = -1
-        self._limits_by_user: dict[str, StorageLimit | None] = {}
+        self._limits_by_user: dict[str, StorageLimit] = {}
+        # The users whose limits match this version of the accounts.
+        self._checked_users: set[str] = set()
 
     def find(self, user: str) -> StorageLimit | None:
         """Return the user's limit, or None if there is none."""
-        limits = self._limits_by_user
-        if self._accounts_version != self._accounts.version:
-            self._accounts_version = self._accounts.version
-            for name, limit in list(limits.items()):
-                if limit is None or limit.settings != self._read_settings(name):
-                    del limits[name]
-        if user not in limits:
-            settings = self._read_settings(user)
-            limits[user] = settings and StorageLimit(self._executor, self._machine, user, settings)
-        return limits[user]
-
-    def _read_settings(self, user: str) -> _Settings | None:
-        if (account := self._accounts.get_user(user)) is None or not account.limits.bytes:
-            return None
-        ranges = self._accounts.get_permissions(user).permitted_ranges(Action.WRITE)
-        return _Settings(account.limits.bytes, list(ranges))
+        accounts, limits = self._accounts, self._limits_by_user
+        if self._accounts_version != accounts.version:
+            self._accounts_version = accounts.version
+            self._checked_users.clear()
+            for deleted_user in limits.keys() - accounts.iter_names() if limits else ():
+                del limits[deleted_user]
+        if user not in self._checked_users:
+            self._checked_users.add(user)
+            limit = limits.pop(user, None)
+            if (account := accounts.get_user(user)) is not None and account.limits.bytes:
+                ranges = list(accounts.get_permissions(user).permitted_ranges(Action.WRITE))
+                settings = _Settings(account.limits.bytes, ranges)
+                if limit is None or limit.settings != settings:
+                    limit = StorageLimit(self._executor, self._machine, user, settings)
+                limits[user] = limit
+        return limits.get(user)

@@ -180,7 +180,15 @@ class NackHandler:
         """
         executor = self._executor
         if job.successor is None:
-            result = await executor.commit(ending.txn, request, ending.adds_bytes)
+            try:
+                result = await executor.commit(ending.txn, request, ending.adds_bytes)
+            except QuotaExceeded as error:
+                # Another user may have added jobs far beyond this user's limit. They must still end.
+                if "user" not in error.extra or executor.node_state.executor.admission.may_grow_store(
+                    ending.txn
+                ):
+                    raise
+                result = await executor.commit(ending.txn, request)
             if result.succeeded:
                 return result
         else:
