@@ -29,7 +29,7 @@ class HttpProtocolFactory(web.Server):
             self,
             loop=asyncio.get_running_loop(),
             logger=SILENT_LOGGER,
-            access_log=None,
+            access_log=None,  # type: ignore[arg-type] # aiohttp documents None, but its annotation lacks it
             # Values are stored as they were sent.
             auto_decompress=False,
             # ``HttpConnection`` closes idle connections, including those that aiohttp hasn't seen yet.
