@@ -221,7 +221,7 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: A job of the queue {{ $labels.queue }} has waited for {{ $value | humanizeDuration }}. Its workers may be missing, too few, or stuck past their time limit.
+          summary: A job of the queue {{ $labels.queue }} has waited for {{ $value | humanizeDuration }}. Its workers may be missing, too few, or stuck past their time limit, or its limit on running jobs may be too low.
       - alert: RaftkvDeadLetters
         expr: max by (job, queue) (raftkv_queue_jobs{state="dead"} and on (job, instance) raftkv_has_leader == 1) > 0
         for: 5m

@@ -3,6 +3,8 @@
 from typing import Literal
 
 MAX_ATTEMPTS = 1_000_000
+# The highest limit that a queue can have on its running jobs.
+MAX_RUNNING_LIMIT = 1_000_000
 # Priorities range from ``-MAX_PRIORITY`` to ``MAX_PRIORITY``.
 MAX_PRIORITY = 100
 MAX_JOB_ID_CHARACTERS = 200

@@ -32,8 +32,8 @@ def warn_if_unknown_queue(client: Client, name: str, *, may_be_new: bool = False
         return
 
     # An empty queue is listed if it has a live worker, which confirms the name. It is also
-    # listed if it is paused, but ``queue pause`` may have been run with the same typo.
-    if name in queues and not stats.paused:
+    # listed if it is paused or has a limit, but that may have been done with the same typo.
+    if name in queues and not stats.paused and (stats.worker_count or not stats.max_running):
         return
     similar = [escape_text(other) for other in queues if _is_similar_name(name, other)]
     problem = f"Warning: the queue {escape_text(name)} is unknown or empty."

@@ -128,7 +128,7 @@ EXEMPT = {
     """,
     "Its answer is the same whether or not a key exists": """
         POST /v1/compact, POST /v1/purge, POST /v1/leases, POST /v1/import, Compact, LeaseGrant, Unlock,
-        Resign, PUT /v1/queues/{name}/paused, DELETE /v1/queues/{name}/paused
+        Resign, PUT /v1/queues/{name}/paused, DELETE /v1/queues/{name}/paused, PUT /v1/queues/{name}/limit
     """,
     "It is about accounts, not keys": """
         GET /v1/users, GET /v1/users/{name}, PUT /v1/users/{name}, DELETE /v1/users/{name},

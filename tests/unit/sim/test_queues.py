@@ -7,7 +7,12 @@ import pytest
 
 from tests.support.scale import scaled
 from tools.job_simulations import queue_crashes, queue_replace, queue_reuse, queue_stories
-from tools.job_simulations.queue_backlog import BATCH_PROBE, simulate_backlog
+from tools.job_simulations.queue_backlog import (
+    BATCH_PROBE,
+    LIMIT_PROBES,
+    simulate_backlog,
+    simulate_limited_backlog,
+)
 from tools.job_simulations.queue_fairness import simulate_queue_fairness
 from tools.job_simulations.queue_run import PROBES, play
 from tools.job_simulations.queue_stream import simulate_job_stream
@@ -90,6 +95,16 @@ def test_workers_with_16_slots_acknowledge_backlog_in_batches_and_match_model(se
     report = simulate_backlog(seed)
     assert report.failure is None, f"{report.failure}\n{report.trace}"
     assert report.probes[BATCH_PROBE]
+
+
+@pytest.mark.deep
+def test_no_claim_exceeds_a_changing_limit_under_faults() -> None:
+    probes = Counter[str]()
+    for seed in range(FIRST_SEED, FIRST_SEED + scaled(4)):
+        report = simulate_limited_backlog(seed)
+        assert report.failure is None, f"seed {report.seed}: {report.failure}\n{report.trace}"
+        probes.update(report.probes)
+    assert all(probes[name] for name in LIMIT_PROBES), probes
 
 
 @pytest.mark.deep

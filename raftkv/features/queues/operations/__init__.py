@@ -2,7 +2,7 @@
 
 | module | what it decides |
 |---|---|
-| ``producer``, ``acks``, ``admin`` | put and replace; acknowledge; cancel, retry, clear and pause |
+| ``producer``, ``acks``, ``admin`` | put and replace; acknowledge; cancel, retry, clear, pause and limit |
 | ``further_jobs`` | how jobs for other queues join a put or an acknowledgement |
 | ``claims`` | when a worker waits, and when it claims |
 | ``nacks`` | retry, dead letter or successor, and how much of an error fits |

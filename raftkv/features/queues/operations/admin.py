@@ -1,4 +1,4 @@
-"""Cancelling, retrying and removing jobs, pausing a queue, and managing its dead letters."""
+"""Cancelling, retrying and removing jobs, pausing or limiting a queue, and managing its dead letters."""
 
 from collections.abc import Callable, Sequence
 from itertools import islice
@@ -6,6 +6,7 @@ from typing import NamedTuple
 
 from raftkv.database.auth.permissions import Action
 from raftkv.database.large_requests import TimeSlicer
+from raftkv.errors import UpgradeUnfinished
 from raftkv.features.queues.dead_letter_groups import (
     MAX_LABEL_CHARACTERS,
     DeadLetterCursor,
@@ -25,6 +26,7 @@ from raftkv.features.queues.requests import (
 )
 from raftkv.features.queues.transitions import total_put_bytes
 from raftkv.features.queues.view import JobState, StoredDeadLetter, StoredJob
+from raftkv.state_machine.commands.feature_levels import QUEUE_LIMIT_LEVEL
 from raftkv.state_machine.commands.operations import Delete, Put, Txn
 from raftkv.state_machine.commands.results import DeleteResult, TxnResult
 
@@ -190,13 +192,26 @@ class QueueAdmin:
         self._executor.require_permissions(Action.WRITE)
         keys = self._executor.keys
         change = Put(keys.paused_key, b"") if is_paused else Delete(keys.paused_key)
+        return await self._commit_setting(unconditional_txn([change]), request)
 
-        # A full store is a good reason to pause, so the quota only applies if the queue doesn't exist yet.
-        creates_queue = is_paused and not self._executor.node_state.unguarded_store.count(
-            keys.prefix, keys.end
-        )
-        adds_bytes = len(keys.paused_key) if creates_queue else 0
-        result = await self._executor.commit(unconditional_txn([change]), request, adds_bytes)
+    async def set_max_running(self, request: QueueRequestContext, limit: int | None) -> int:
+        """Set or remove the limit on running jobs, and return the revision. Raises ``UpgradeUnfinished``."""
+        self._executor.require_permissions(Action.WRITE)
+        await self._executor.catch_up(request)
+        level = self._executor.node_state.executor.unguarded_machine.feature_level
+        if limit is not None and level < QUEUE_LIMIT_LEVEL:
+            raise UpgradeUnfinished(
+                "the limit wasn't set, because a member of an older release would ignore it. Upgrade all "
+                "members, start those that are down, and try again",
+                retry_after_ms=1000,
+            )
+        return await self._commit_setting(self._executor.transitions.set_max_running(limit), request)
+
+    async def _commit_setting(self, txn: Txn, request: QueueRequestContext) -> int:
+        # A full store is a good reason to slow a queue down, so the quota only applies to a new queue.
+        keys = self._executor.keys
+        is_new = not self._executor.node_state.unguarded_store.count(keys.prefix, keys.end)
+        result = await self._executor.commit(txn, request, total_put_bytes(txn.then) if is_new else 0)
         return result.revision
 
     async def count_dead_letters_by_group(

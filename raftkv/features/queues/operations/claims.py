@@ -181,7 +181,7 @@ class ClaimHandler:
             if (next_job := view.peek_past_unpromoted_jobs()) is None:
                 return TakeResult(should_retry=True)
             positions, size_bytes = next_job
-            scope = self._executor.transitions.claim_within(positions)
+            scope = self._executor.transitions.claim_within(view, positions)
         else:
             scope = self._executor.transitions.claim_next(view)
         if worker.response_memory is not None and not worker.response_memory.try_reserve(size_bytes):
@@ -310,7 +310,9 @@ class ClaimHandler:
         if not view.can_claim_immediately:
             return None
         job_count, size_bytes = self._estimate_next_jobs(view, max_jobs)
-        if not job_count:
+        if (limit := view.read_limit()) is not None and limit.free_slots <= 0:
+            pass  # No waiting worker can take a job, and the slots mustn't be held for one that may not come.
+        elif not job_count:
             incoming_job_bytes = await self._wait_briefly_for_job(request)
             view = self._executor.unguarded_view()
             if not view.can_claim_immediately:
@@ -327,7 +329,7 @@ class ClaimHandler:
         if worker.response_memory is not None and not worker.response_memory.try_reserve(size_bytes):
             return None
         name_puts = self._make_worker_name_puts(worker, worker.lease)
-        return self._executor.transitions.claim_next(view).for_lease(worker.lease, name_puts, job_count)
+        return self._executor.transitions.claim_next(view).after_ack(worker.lease, name_puts, job_count)
 
     def _estimate_next_jobs(self, view: QueueView, max_jobs: int) -> tuple[int, int]:
         """Estimate the number and the total size of the jobs that one more write can claim."""

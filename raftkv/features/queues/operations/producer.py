@@ -114,9 +114,10 @@ class JobProducer:
         if not view.can_claim_immediately:
             return []
         due_jobs = (job for job in jobs if not job.delay_ms and (job.due_at_ms or 0) * 1000 <= view.now_us)
-        return [
+        sizes = [
             len(job.value) for job in due_jobs if job.priority >= 0 and view.get_job_by_id(job.id) is None
         ]
+        return sizes if (limit := view.read_limit()) is None else sizes[: max(0, limit.free_slots)]
 
     async def replace(
         self,

@@ -140,6 +140,9 @@ def test_full_store_rejects_new_jobs_and_queues_but_allows_pause_and_clear(
     assert curl.request_error_code("POST /jobs", value="") == "quota_exceeded"
     assert curl.request_error_code("POST /jobs", jobs=[{"value": ""}] * 2) == "quota_exceeded"
     assert RestQueueClient(node, "new").request_error_code("PUT /paused") == "quota_exceeded"
+    assert RestQueueClient(node, "new").request_error_code("PUT /limit", max_running=1) == "quota_exceeded"
+    curl.request_ok("PUT /limit", max_running=1)
+    assert curl.take()
     assert [
         curl.request_error_code(route) for route in ("PUT /paused", "DELETE /paused", "DELETE /jobs")
     ] == [None] * 3
