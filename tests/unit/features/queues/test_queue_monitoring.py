@@ -6,6 +6,7 @@ from tests.support.api.client import Connection
 from tests.support.api.node import RestNode
 from tests.support.api.queues import RestQueueClient
 from tests.support.api.statuses import scrape_leader_metrics
+from tests.support.virtual_time import advance
 
 
 @pytest.fixture
@@ -86,3 +87,38 @@ def test_queues_beyond_limit_share_their_series(node: RestNode, monkeypatch: pyt
         curl.drain()
     counts = {key[1]: count for key, count in scrape_attempts(node).items() if key[0] == "succeeded"}
     assert counts == {"a": 2, "b": 1, "{other}": 2}
+
+
+def test_gauges_of_further_queues_are_summed_up_page_by_page(
+    node: RestNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def scrape(metric: str, *labels: str) -> dict[str, float]:
+        with Connection(node) as connection:
+            samples = scrape_leader_metrics(node, connection)
+        return {key[1]: value for key, value in samples.items() if (key[0], *key[2:]) == (metric, *labels)}
+
+    monkeypatch.setattr("raftkv.features.recipes.MAX_RECIPES_IN_METRICS", 1)
+    monkeypatch.setattr("raftkv.features.recipes._OTHERS_PER_SCRAPE", 2)
+    queues = [RestQueueClient(node, name) for name in "abcde"]
+    for curl in queues:
+        curl.put("dies")
+        curl.request_ok("POST /fail", receipt=curl.take()["receipt"], max_attempts=1)
+    assert [scrape("raftkv_queue_jobs", "dead") for _ in range(3)] == [
+        {"a": 1, "{other}": count} for count in (2, 4, 4)
+    ]
+
+    # A paused queue's old job raises no alert, and doesn't silence that of another.
+    for curl in queues[1:3]:
+        curl.put("waits")
+        node.run(advance(100_000))
+    queues[1].request_ok("PUT /paused")
+    scrape("raftkv_queue_paused")
+    assert scrape("raftkv_queue_paused") == {"a": 0, "{other}": 0}
+    assert scrape("raftkv_queue_oldest_age_seconds")["{other}"] == pytest.approx(100, abs=5)
+
+    for curl in queues[3:]:
+        curl.request_ok("DELETE /jobs/dies")
+    scrape("raftkv_queue_paused")
+    assert scrape("raftkv_queue_jobs", "dead") == {"a": 1, "{other}": 2}
+    curl.request_ok("DELETE /v1/kv?prefix=queues/")
+    assert scrape("raftkv_queue_jobs", "dead") == {}
