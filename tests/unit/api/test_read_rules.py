@@ -161,6 +161,7 @@ def test_every_route_and_method_is_covered_or_exempt() -> None:
     assert sorted([*REQUESTS, *exempt]) == sorted([*(route.name for route in ROUTES), *METHODS])
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize(("name", "request_"), CASES)
 def test_overdue_key_looks_missing(loop: MemoryLoop, name: str, request_: Any) -> None:
     running, overdue, gone = (
@@ -171,6 +172,7 @@ def test_overdue_key_looks_missing(loop: MemoryLoop, name: str, request_: Any) -
 
 
 # As in etcd, a lease's id is no secret, and its answers name no key that the user may not read.
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize(
     ("name", "request_"), [case for case in CASES if "lease" not in str(case.id).lower()]
 )

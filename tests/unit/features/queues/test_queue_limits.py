@@ -178,6 +178,7 @@ def test_in_flight_enqueue_counts_toward_quota(curl: RestQueueClient, node: Rest
 # -- many jobs -----------------------------------------------------------------------------------------------
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize(("max_skipped_keys", "scanned_count"), [(2000, 1), (0, 11)])
 def test_taking_job_does_not_scan_all_running_jobs(
     curl: RestQueueClient, monkeypatch: pytest.MonkeyPatch, max_skipped_keys: int, scanned_count: int

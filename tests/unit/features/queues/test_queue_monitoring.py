@@ -50,6 +50,7 @@ def test_worker_with_two_leases_counts_once_and_only_twenty_are_named(curl: Rest
     assert (stats["worker_count"], len(stats["workers"])) == (22, 20)
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize(
     ("route", "fields", "outcome"),
     [
