@@ -7,7 +7,7 @@ with a release's Python. It imports nothing from ``tools``.
 import asyncio
 import gzip
 import sys
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path
 from random import Random
@@ -97,9 +97,9 @@ async def _record(urls: str) -> Recording:
         await asyncio.gather(*(_meet_overdue_keys(client, rng, end_s + 1) for _ in range(8)))
         await asyncio.sleep(2)
         entries = LogExcerpt.decode((await client.snapshots.read_log(0)).data).entries
-        checksum = (await client.status())["checksum"]
+        status: Mapping[str, object] = await client.status()
     effects = list(replay(KvMachine(), entries))
-    assert effects[-1].checksum == checksum, "the replay differs from the node"
+    assert effects[-1].checksum == status["checksum"], "the replay differs from the node"
     return Recording(entries, effects)
 
 

@@ -19,6 +19,7 @@ from functools import partial
 from typing import Any
 
 from raftkv.client.http.idempotency import IdempotencyKeyGenerator
+from raftkv.protocol.revisions_hash import hash_revisions
 from raftkv.sim.world.plan import SimulationPlan
 from raftkv.sim.world.world import SimWorld
 from raftkv.state_machine.commands.commands import (
@@ -390,6 +391,11 @@ class CommandGenerator:
         random = self._random
         key = self.draw_key()
         target = random.choice((CompareTarget.VALUE, CompareTarget.VALUE, *CompareTarget))
+        if target is CompareTarget.REVISIONS_HASH:
+            # The range as the clients last saw it, which is outdated after a write, a deletion or an expiry.
+            end_key = random.choice((key + b"\0", _SOME_KEYS_END))
+            seen = [(each, at) for each, at in mod_revisions.items() if at and key <= each < end_key]
+            return Compare(key, target, CompareOperator.EQUAL, hash_revisions(seen), end_key)
         operator = random.choice((CompareOperator.EQUAL, *CompareOperator))
         operand: int | bytes = mod_revisions.get(key, 0) if random.random() < 0.7 else random.randrange(4)
         if target is CompareTarget.VALUE:
@@ -453,8 +459,8 @@ class CommandGenerator:
         """Return a range comparison that is true for every key, so that the whole range is scanned."""
         random = self._random
         targets = (CompareTarget.VERSION, 0), (CompareTarget.CREATE_REVISION, 0), (CompareTarget.VALUE, b"")
-        target, operand = random.choice(targets)
-        operator = CompareOperator.NOT_EQUAL if target is CompareTarget.VALUE else CompareOperator.GREATER
+        target, operand = random.choice((*targets, (CompareTarget.REVISIONS_HASH, b"")))
+        operator = CompareOperator.NOT_EQUAL if isinstance(operand, bytes) else CompareOperator.GREATER
         key = random.choice(_EXPENSIVE_KEYS)
         end = random.choice((_EXPENSIVE_RANGE_END, b""))
         return Compare(key, target, operator, operand, end)

@@ -7,10 +7,23 @@ import operator
 from collections.abc import Callable, Iterable
 from typing import Any
 
-from raftkv.state_machine.commands.cost import ROW_VISIT_COST, SCAN_PAGE_ROWS, WorkBudget, read_cost
+from raftkv.protocol.revisions_hash import RevisionsHash
+from raftkv.state_machine.commands.cost import (
+    ROW_FETCH_COST,
+    ROW_VISIT_COST,
+    SCAN_PAGE_ROWS,
+    WorkBudget,
+    read_cost,
+)
 from raftkv.state_machine.commands.counters import NotComparableError, parse_counter
 from raftkv.state_machine.commands.operations import Compare, CompareOperator, CompareTarget
-from raftkv.state_machine.store.row import unpack_header, unpack_item, unpack_lease_id
+from raftkv.state_machine.store.row import (
+    FIRST_CLIENT_KEY,
+    to_client_key,
+    unpack_header,
+    unpack_item,
+    unpack_lease_id,
+)
 from raftkv.state_machine.store.slices import Sliced
 
 # A row's header starts with (create_revision, mod_revision, version).
@@ -60,6 +73,8 @@ def range_satisfies_comparison(
     ``NotComparableError``.
     """
     target = compare.target
+    if target == CompareTarget.REVISIONS_HASH:
+        return bool(_OPERATORS[compare.relation]((yield from _hash_range(pages, budget)), compare.operand))
     operand = compare.operand
     get_target = _TARGET_GETTERS[target]
     apply_operator = _OPERATORS[compare.relation]
@@ -96,3 +111,19 @@ def range_satisfies_comparison(
     budget.spend(rows_cost + values_cost)
     is_range_empty = rows_cost == 0
     return row_satisfies_comparison(None, compare) if is_range_empty else True
+
+
+def _hash_range(pages: Iterable[list[tuple[bytes, bytes]]], budget: WorkBudget) -> Sliced[bytes]:
+    result = RevisionsHash()
+    for page in pages:
+        steps = (ROW_VISIT_COST + ROW_FETCH_COST) * len(page) + sum([read_cost(len(key)) for key, _ in page])
+        if steps > budget.remaining_steps:
+            # Nodes may divide a range into different pages, but must be left with the same budget.
+            raise budget.exhaust_and_make_error()
+        budget.spend(steps)
+        result.update(
+            (to_client_key(key) if key.startswith(FIRST_CLIENT_KEY) else key, unpack_header(row)[1])
+            for key, row in page
+        )
+        yield from budget.maybe_yield()
+    return result.to_operand()
