@@ -25,8 +25,8 @@ SAMPLE = """
 | SIGSTOP | etcd | **900** | 2,000 | 7 |
 <!-- scripts/bench failover --equal-timeouts: end -->
 <!-- scripts/bench workloads secured: begin -->
-| workload | secured | unsecured |
-| gets/s | 1 | 2 |
+| workload | raftkv | etcd | unsecured raftkv |
+| gets/s | 2 | 1 | 3 |
 <!-- scripts/bench workloads secured: end -->
 <!-- scripts/bench workloads rest: begin -->
 | workload | raftkv | etcd |
@@ -44,7 +44,7 @@ def test_readme_etcd_comparison_matches_benchmarks_page() -> None:
 
 
 def test_every_figure_of_etcd_on_benchmarks_page_is_counted() -> None:
-    workloads = re.findall(r"(?m)^\| workload \| raftkv \| etcd \|\n.*\n((?:\|.*\n)+)", PAGE)
+    workloads = re.findall(r"(?m)^\| workload \| raftkv \| etcd \|.*\n.*\n((?:\|.*\n)+)", PAGE)
     with_etcd = [row for table in workloads for row in table.splitlines() if not row.endswith("|  |")]
     assert sum(map(len, read_comparisons(PAGE).values())) == len(with_etcd) + PAGE.count("| etcd | **")
 
@@ -68,7 +68,7 @@ def test_comparison_marks_winners_counts_rows_of_both_stores_and_names_tables_th
         "**2,000** | 1,000 |",
     ]
     assert " ".join(summary.split()) == (
-        "Of the 4 [benchmarks](docs/reference/benchmarks.md) that measure both stores, raftkv wins 1, "
+        "Of the 5 [benchmarks](docs/reference/benchmarks.md) that measure both stores, raftkv wins 2, "
         "loses 2 and ties 1 (within 5 %). etcd leads in failover with equal timeouts. "
         "If etcd has several ways to do a task, only its fastest counts."
     )

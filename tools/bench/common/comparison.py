@@ -20,6 +20,7 @@ SUBJECTS = {
     "failover": "failover",
     "failover --equal-timeouts": "failover with equal timeouts",
     "workloads client": "calls from Python",
+    "workloads secured": "calls with TLS and a token",
     "workloads counters": "transactions one at a time",
     "workloads everyday": "CPU time",
     "workloads rest": "plain HTTP",
@@ -81,7 +82,7 @@ def read_comparisons(page: str) -> dict[str, list[Comparison]]:
     tables = {}
     for name, text in re.findall(r"(?s)<!-- scripts/bench ([^\n]+): begin -->(.*?)<!--", page):
         if "| workload | raftkv | etcd |" in text:
-            rows = re.findall(r"(?m)^\| (.+) \| ([\d,.]+) \| ([\d,.]+) \|$", text)
+            rows = re.findall(r"(?m)^\| ([^|]+) \| ([\d,.]+) \| ([\d,.]+) \|", text)
         else:  # A failover has a row for each store.
             rows = re.findall(
                 r"(?m)^\| (.+) \| raftkv \| \*\*([\d,]+).*\n\| \1 \| etcd \| \*\*([\d,]+)", text

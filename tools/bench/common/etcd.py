@@ -3,6 +3,7 @@
 import base64
 import json
 import os
+import secrets
 import shutil
 import sysconfig
 from collections.abc import AsyncIterator, Sequence
@@ -23,6 +24,7 @@ from tools.bench.common.harness import (
     make_temp_directory,
     running_nodes,
 )
+from tools.bench.common.secured import enable_tls
 from tools.harness.cluster import HarnessNode
 
 
@@ -45,6 +47,26 @@ class EtcdCluster(Cluster):
     """An etcd cluster, which translates etcd's status to the raftkv fields that ``ProcessCluster`` uses."""
 
     _names: dict[str, str] = field(default_factory=dict)  # member id -> name
+    # With access control: the token of a user who may only read and write the benchmarks' keys.
+    user_token: str = ""
+
+    async def enable_access_control(self) -> None:
+        """Use etcd's default "simple" tokens, which are faster than JWTs. The session becomes root's."""
+        url, password = self.nodes[0].url, secrets.token_hex()
+        keys = {"permType": "READWRITE", "key": encode_base64(b"key"), "range_end": encode_base64(b"kez")}
+
+        async def call(path: str, **body: Any) -> dict[str, Any]:
+            return await etcd_call(self.session, url, f"/v3/auth/{path}", body)
+
+        for name in ("root", "bench"):
+            await call("user/add", name=name, password=password)
+            await call("role/add", name=name)
+            await call("user/grant", user=name, role=name)
+        await call("role/grant", name="bench", perm=keys)
+        await call("enable")
+        self.user_token = (await call("authenticate", name="bench", password=password))["token"]
+        root_token = (await call("authenticate", name="root", password=password))["token"]
+        self.session.headers["Authorization"] = root_token
 
     async def status(self, node: HarnessNode) -> dict[str, Any] | None:
         try:
@@ -69,7 +91,7 @@ class EtcdCluster(Cluster):
 
 @asynccontextmanager
 async def running_etcd_cluster(
-    directory: Path | None, hosts: Sequence[Host], options: Sequence[str] = ()
+    directory: Path | None, hosts: Sequence[Host], options: Sequence[str] = (), *, is_secured: bool = False
 ) -> AsyncIterator[EtcdCluster]:
     """Start a cluster like ``running_cluster``, using the executable from ``find_etcd``."""
     program = (str(find_etcd()), *options)
@@ -77,8 +99,11 @@ async def running_etcd_cluster(
     nodes: list[HarnessNode] = [*EtcdProcess.plan_cluster(root, len(hosts))]
     for node in nodes:
         node.program = program
-    assign_hosts(nodes, hosts, "http://")
-    async with running_nodes(EtcdCluster(nodes, make_session(), root)) as cluster:
+    assign_hosts(nodes, hosts, "https://" if is_secured else "http://")
+    session = enable_tls(nodes, root) if is_secured else make_session()
+    async with running_nodes(EtcdCluster(nodes, session, root)) as cluster:
+        if is_secured:
+            await cluster.enable_access_control()
         yield cluster
 
 
@@ -87,7 +112,7 @@ class EtcdProcess(StandaloneNode):
 
     @property
     def command(self) -> list[str]:
-        peer_url = f"http://{self.peer_address}"
+        peer_url = f"{'http' if self.tls is None else 'https'}://{self.peer_address}"
         options = {
             "--name": self.name,
             "--data-dir": str(self.data_dir),
@@ -99,7 +124,20 @@ class EtcdProcess(StandaloneNode):
             "--initial-cluster-token": self.data_dir.parent.name,
             "--log-level": "error",
         }
-        return [*self.program, *(part for option in options.items() for part in option)]
+        if self.tls is not None:
+            certificate, key, ca = map(str, self.tls)
+            # As in raftkv, members present certificates to each other, and clients don't.
+            options |= {
+                "--cert-file": certificate,
+                "--key-file": key,
+                "--peer-cert-file": certificate,
+                "--peer-key-file": key,
+                "--peer-trusted-ca-file": ca,
+                "--peer-client-cert-auth": "true",
+                # By default, a token ends after five minutes without use.
+                "--auth-token-ttl": "86400",
+            }
+        return [*self.program, *(f"{name}={value}" for name, value in options.items())]
 
 
 async def etcd_call(

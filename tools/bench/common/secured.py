@@ -15,12 +15,21 @@ def secure_nodes(nodes: Sequence[HarnessNode], directory: Path) -> aiohttp.Clien
     """Give ``nodes`` a certificate and a root token before they start, and return a session of root."""
     token = secrets.token_hex()
     (directory / "token").write_text(token)
+    for node in nodes:
+        node.options += (f"--root-token-file={directory / 'token'}",)
+    session = enable_tls(nodes, directory)
+    session.headers["Authorization"] = f"Bearer {token}"
+    return session
+
+
+def enable_tls(nodes: Sequence[HarnessNode], directory: Path) -> aiohttp.ClientSession:
+    """Give ``nodes`` a certificate before they start, and return a session that trusts it."""
     files = CertificateAuthority(directory / "tls").issue_node_cert(["localhost"])
     for node in nodes:
         node.tls = files.certificate, files.key, files.ca
-        node.options += (f"--root-token-file={directory / 'token'}",)
-    connector = aiohttp.TCPConnector(ssl=ssl.create_default_context(cafile=files.ca))
-    return aiohttp.ClientSession(connector=connector, headers={"Authorization": f"Bearer {token}"})
+    return aiohttp.ClientSession(
+        connector=aiohttp.TCPConnector(ssl=ssl.create_default_context(cafile=files.ca))
+    )
 
 
 async def create_user_token(cluster: ProcessCluster) -> str:

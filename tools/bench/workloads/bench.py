@@ -21,13 +21,13 @@ from tools.bench.common.etcd import find_etcd
 from tools.bench.common.harness import RunError, echo, make_parser, report_verdict, run_main
 from tools.bench.common.old_build import cached_build, run_step
 from tools.bench.workloads import busy, catch_up, client, counters, etcd_api, everyday, rest, small
-from tools.bench.workloads.store import ETCD, NEW, OLD, SECURED, UNSECURED, running_store
+from tools.bench.workloads.store import ETCD, NEW, OLD, UNSECURED, running_store
 from tools.bench.workloads.table import WorkloadRow, format_header
 
 # For each group, the number of nodes and the function that creates its table rows.
 GROUPS = {
     "client": (3, client.make_rows),
-    "secured": (3, client.make_secured_rows),
+    "secured": (3, client.make_key_rows),
     "counters": (3, counters.make_rows),
     "everyday": (3, everyday.make_rows),
     "rest": (3, rest.make_rows),
@@ -43,7 +43,7 @@ def choose_programs(group: str, rows: Sequence[WorkloadRow], programs: Mapping[s
     """Return the program for each column of the group's table."""
     chosen = dict(programs)
     if group == "secured":
-        chosen = dict.fromkeys((SECURED, UNSECURED), chosen.pop(NEW)) | chosen
+        chosen[UNSECURED] = chosen[NEW]
     if not any(row.with_etcd for row in rows):
         del chosen[ETCD]
     return chosen

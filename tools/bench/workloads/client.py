@@ -9,12 +9,12 @@ import asyncio
 import os
 import time
 from collections.abc import Callable
-from dataclasses import replace
 from functools import partial
 from typing import Any
 
 import grpc
 
+from tools.bench.common.etcd import EtcdCluster
 from tools.bench.common.percentile import percentile
 from tools.bench.common.secured import create_user_token
 from tools.bench.common.wrk import capture_output
@@ -29,7 +29,7 @@ from tools.bench.workloads.client_program import (
     measure_in_tasks,
     measure_in_threads,
 )
-from tools.bench.workloads.etcd_api import OBJECT_BYTES, RANGE, call, connect, encode
+from tools.bench.workloads.etcd_api import OBJECT_BYTES, RANGE, call, connect, encode, open_channel
 from tools.bench.workloads.store import DEADLINE_S, ETCD, StoreUnderTest
 from tools.bench.workloads.table import WorkloadRow
 
@@ -48,24 +48,30 @@ def measure_grpcio(operation: str, callers: str, store: StoreUnderTest) -> float
         call(channel, "etcdserverpb.Lease/LeaseRevoke", ID=lease)  # also unlocks
 
     with connect(store.leader) as channel:
-        actions = {"get": _make_call(channel, "get"), "put": _make_call(channel, "put"), "lock": lock}
+        actions = {
+            "get": _make_call(store, channel, "get"),
+            "put": _make_call(store, channel, "put"),
+            "lock": lock,
+        }
         actions["put"]()
         return measure_in_threads(actions[operation], callers, store.options.seconds)
 
 
 async def measure_async_grpcio(operation: str, store: StoreUnderTest) -> float:
     async with async_channel(store) as channel:
-        await _make_call(channel, "put")()
-        return await measure_in_tasks(_make_call(channel, operation), TASKS, store.options.seconds)
+        await _make_call(store, channel, "put")()
+        return await measure_in_tasks(_make_call(store, channel, operation), TASKS, store.options.seconds)
 
 
-def _make_call(channel: Any, operation: str) -> Callable[[], Any]:
+def _make_call(store: StoreUnderTest, channel: Any, operation: str) -> Callable[[], Any]:
     method, request = _CALLS[operation]
-    return partial(channel.unary_unary(f"/{method}"), request, timeout=DEADLINE_S)
+    token = store.cluster.user_token if isinstance(store.cluster, EtcdCluster) else ""
+    metadata = (("token", token),) if token else None
+    return partial(channel.unary_unary(f"/{method}"), request, timeout=DEADLINE_S, metadata=metadata)
 
 
 def async_channel(store: StoreUnderTest) -> Any:
-    return grpc.aio.insecure_channel(f"{store.leader.host}:{store.leader.port}")
+    return open_channel(grpc.aio, store.leader)
 
 
 async def measure_steady_p99_ms(store: StoreUnderTest) -> float:
@@ -78,7 +84,7 @@ async def measure_steady_p99_ms(store: StoreUnderTest) -> float:
     value = os.urandom(OBJECT_BYTES)
     requests = [encode(PUT, key=b"steady/%d" % number, value=value) for number in range(STEADY_KEYS)]
     async with async_channel(store) as channel:
-        await _make_call(channel, "put")()
+        await _make_call(store, channel, "put")()
         put = channel.unary_unary(f"/{PUT}")
         tasks = []
         started_s = time.perf_counter()
@@ -122,7 +128,7 @@ async def run_program(store: StoreUnderTest, path: str, *arguments: str) -> floa
     return float(output.split()[-1])
 
 
-def _make_key_rows() -> list[WorkloadRow]:
+def make_key_rows(_: argparse.Namespace) -> list[WorkloadRow]:
     return [
         WorkloadRow("gets/s, one at a time", partial(measure_throughput, "get", "one")),
         WorkloadRow("puts/s, one at a time", partial(measure_throughput, "put", "one")),
@@ -133,13 +139,9 @@ def _make_key_rows() -> list[WorkloadRow]:
     ]
 
 
-def make_secured_rows(_: argparse.Namespace) -> list[WorkloadRow]:
-    return [replace(row, with_etcd=False) for row in _make_key_rows()]
-
-
-def make_rows(_: argparse.Namespace) -> list[WorkloadRow]:
+def make_rows(options: argparse.Namespace) -> list[WorkloadRow]:
     return [
-        *_make_key_rows(),
+        *make_key_rows(options),
         WorkloadRow(f"p99 of a steady {STEADY_PER_S} puts/s of 2 KiB over gRPC, ms", measure_steady_p99_ms),
         WorkloadRow("locks and unlocks/s", partial(measure_throughput, "lock", "one")),
         WorkloadRow(

@@ -13,9 +13,8 @@ from tools.harness.cluster import HarnessNode
 NEW = "raftkv"
 OLD = "old"
 ETCD = "etcd"
-# In the group "secured", two clusters of this checkout replace NEW.
-SECURED = "secured"
-UNSECURED = "unsecured"
+# In the group "secured", this checkout also runs without TLS and tokens.
+UNSECURED = "unsecured raftkv"
 QUOTA_BYTES = 8_000_000_000  # etcd's default is too small for the largest load
 DEADLINE_S = 120.0
 
@@ -69,7 +68,7 @@ async def running_store(
     running: AbstractAsyncContextManager[Cluster]
     if name == ETCD:
         quota = f"--quota-backend-bytes={QUOTA_BYTES}"
-        running = running_etcd_cluster(options.directory, [Host()] * size, [quota])
+        running = running_etcd_cluster(options.directory, [Host()] * size, [quota], is_secured=is_secured)
     else:
         node_options = ("--quota-bytes", str(QUOTA_BYTES), *raftkv_options)
         running = running_cluster(options.directory, size, prepare, node_options, is_secured=is_secured)
