@@ -1,4 +1,4 @@
-"""Decoding of responses with many items: pages, and batches of gets.
+"""Decoding of responses with many items: pages, batches of gets, and the reads of ``transact``.
 
 msgspec decodes these into structs several times as fast as into dicts. Any response that doesn't fit the
 structs, such as JSON, goes to the general parsers in ``results``.
@@ -15,11 +15,15 @@ from raftkv.client.results import (
     BatchResult,
     Document,
     Item,
+    OpResult,
     Page,
+    RangeResult,
+    TxnResult,
     UnfrozenItem,
     parse_batch_result,
     parse_page,
 )
+from raftkv.errors import RaftkvError
 
 
 class _ItemFields(msgspec.Struct, gc=False):
@@ -55,6 +59,30 @@ class _BatchOfGetsFields(msgspec.Struct):
     revision: int
 
 
+class _KeyOrRangeFields(msgspec.Struct):
+    item: _ItemFields | None = None
+    items: list[_ItemFields] | None = None
+    more: bool = False
+
+
+class _ReadFields(msgspec.Struct):
+    get: _KeyOrRangeFields
+
+
+class _ReadTxnFields(msgspec.Struct):
+    succeeded: bool
+    results: list[_ReadFields]
+
+
+class _ReadTxnResultFields(msgspec.Struct):
+    txn: _ReadTxnFields
+
+
+class _BatchOfReadTxnFields(msgspec.Struct):
+    results: tuple[_ReadTxnResultFields]
+    revision: int
+
+
 def decode_page(response: BufferedResponse) -> Page:
     if (page := _try_decode(response, _PageFields)) is None:
         return parse_page(response.decode())
@@ -69,6 +97,21 @@ def decode_batch_result(response: BufferedResponse) -> BatchResult:
         return parse_batch_result(response.decode())
     items = [None if (item := result.get.item) is None else _build_item(item) for result in batch.results]
     return BatchResult(tuple(items), batch.revision, document=cast(Document, response.body))
+
+
+def decode_read_txn(response: BufferedResponse) -> OpResult | RaftkvError:
+    """Decode the result of a batch whose only operation is a transaction that reads."""
+    if (batch := _try_decode(response, _BatchOfReadTxnFields)) is None:
+        return parse_batch_result(response.decode()).results[0]
+    txn = batch.results[0].txn
+    results = tuple([_build_read_result(read.get) for read in txn.results])
+    return TxnResult(succeeded=txn.succeeded, revision=batch.revision, results=results)
+
+
+def _build_read_result(fields: _KeyOrRangeFields) -> OpResult:
+    if fields.items is not None:
+        return RangeResult(tuple(map(_build_item, fields.items)), fields.more)
+    return None if fields.item is None else _build_item(fields.item)
 
 
 def _try_decode[T](response: BufferedResponse, struct_type: type[T]) -> T | None:

@@ -106,6 +106,11 @@ class UnprivilegedNode(Protocol):
         """
         ...
 
+    @property
+    def applied_index(self) -> Index:
+        """The index of the last log entry that this node has applied completely."""
+        ...
+
     def staleness_ms(self) -> float | None:
         """Return the time in ms since this node last learned that it had applied all committed entries.
 

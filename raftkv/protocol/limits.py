@@ -7,3 +7,6 @@ MAX_CONTENT_TYPE_CHARS = 256
 
 # The maximum number of a semaphore's holders. It is small, because each handover scans the holders.
 MAX_SEMAPHORE_SIZE = 100
+
+# The maximum number of conditions and operations in all branches of a transaction.
+MAX_TXN_OPERATIONS = 500

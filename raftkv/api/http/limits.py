@@ -3,6 +3,7 @@
 from dataclasses import dataclass
 
 from raftkv.base.text import format_size
+from raftkv.protocol.limits import MAX_TXN_OPERATIONS
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,7 +41,7 @@ class ApiLimits:
 
     # Maximum number of comparisons and operations across all branches of a transaction, which is parsed
     # without yielding to the event loop.
-    max_txn_operations: int = 500
+    max_txn_operations: int = MAX_TXN_OPERATIONS
 
     # Maximum total number of items across all range reads of a transaction or batch.
     max_read_items: int = 2_000

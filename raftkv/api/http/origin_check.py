@@ -39,7 +39,7 @@ EXPOSED_HEADERS = (
     "ETag, Location, Retry-After, Raftkv-Cluster, Raftkv-Consistency, Raftkv-Create-Revision, Raftkv-Keys, "
     "Raftkv-Leader, Raftkv-Lease, Raftkv-Mod-Revision, Raftkv-Node, Raftkv-Revision, Raftkv-Staleness-Ms, "
     "Raftkv-Members, Raftkv-Packed, Raftkv-Snapshot-Group, Raftkv-Version, Content-Disposition, "
-    "Raftkv-Remaining-Ms, WWW-Authenticate"
+    "Raftkv-Remaining-Ms, Raftkv-Position, WWW-Authenticate"
 )
 _ALLOWED_METHODS = "GET, HEAD, PUT, POST, DELETE"
 

@@ -6,12 +6,13 @@ import pickle
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import asynccontextmanager
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
 from raftkv import AsyncClient, Get, Increment, RaftkvError, Txn, Unauthenticated, Unreachable
 from raftkv.api.http import call_socket
-from raftkv.client.http import allowed_endpoints
+from raftkv.client.http import allowed_endpoints, credentials
 from raftkv.client.http.connections.pending_connections import CONNECT_TIMEOUT_S
 from raftkv.client.http.websocket.dispatcher import MAX_CALL_BYTES, OPEN_FAILURE_BACKOFF_S
 from raftkv.client.http.websocket.loop_websockets import MAX_SOCKETS, STALL_TIMEOUT_S
@@ -465,3 +466,15 @@ async def test_initial_burst_of_calls_moves_to_websocket_once_open(node: RestNod
         counts = await asyncio.gather(*(client.increment("n") for _ in range(1000)))
     assert sorted(count.value for count in counts) == list(range(1, 1001))
     assert carried.count > 700
+
+
+async def test_calls_check_a_token_file_only_every_few_milliseconds(
+    account: Account, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with ClientRelay(account.node.port) as relay, with_socket(relay, token=account.file) as client:
+        read_signature = Mock(wraps=credentials.read_file_signature)
+        monkeypatch.setattr(credentials, "read_file_signature", read_signature)
+        for expected_checks in (1, 2):
+            await asyncio.sleep(0.02)
+            await asyncio.gather(*(client.get("warm") for _ in range(5)))
+            assert read_signature.call_count == expected_checks

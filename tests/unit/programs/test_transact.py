@@ -5,6 +5,7 @@ from collections import Counter
 from contextlib import suppress
 from functools import partial
 from random import Random
+from typing import Any
 
 import pytest
 
@@ -21,6 +22,7 @@ from raftkv import (
 )
 from raftkv.testing import Sim, simulate
 from tests.support.client import booking
+from tests.support.client.serial_order import Step, Stored, choose_step, run_serially, run_steps
 
 ACCOUNTS = ["accounts/a", "accounts/b", "accounts/c"]
 
@@ -74,6 +76,55 @@ def test_transactions_keep_the_total_and_apply_at_most_once() -> None:
             assert all(counts[number] in allowed[outcome] for number, outcome in enumerate(outcomes))
             # The checker would take the commits for writes out of nowhere.
             assert not sim.history
+
+    run()
+
+
+@pytest.mark.slow
+def test_random_transactions_are_strictly_serializable(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("raftkv.client.transact.reads._MIN_KEYS_TO_SKIP_CHECKS", 1)
+
+    @simulate(seeds=3, duration=6)
+    async def run(sim: Sim) -> None:
+        client = sim.client()
+        programs: list[list[Step]] = []
+        # Each run's program, what it has read, and the programs that had returned before it began.
+        runs: list[tuple[int, list[Any], set[int]]] = []
+        returned: set[int] = set()
+        finished = set()
+
+        async def work(number: int, transaction: AsyncTransaction) -> None:
+            runs.append((number, seen := [], set(returned)))
+            await run_steps(transaction, programs[number], number, seen, sim.rng)
+
+        async def keep_running(own: AsyncClient, name: str) -> None:
+            while sim.now < 6 or len(returned) < 20:
+                steps = [choose_step(sim.rng) for _ in range(sim.rng.randint(2, 6))]
+                programs.append([step for step in steps if "ttl" not in step[2]])
+                with suppress(RaftkvError):
+                    await own.transact(partial(work, number := len(programs) - 1), timeout=2)
+                    returned.add(number)
+            finished.add(name)
+
+        for name in "abc":
+            sim.process(name, keep_running, name)
+
+        @sim.eventually
+        async def commits_form_a_serial_order() -> None:
+            assert len(finished) == 3
+            commits = sorted([(item.mod_revision, item.key) async for item in client.scan("commits/")])
+            order = [int(key.removeprefix("commits/")) for _, key in commits]
+            last_runs = {number: seen for number, seen, _ in runs}
+            states: list[dict[str, Stored]] = [{}]
+            for number in order:
+                states.append(dict(states[-1]))
+                assert run_serially(programs[number], states[-1]) == last_runs[number]
+            for number, seen, earlier in runs:
+                oldest = max((at for at, each in enumerate(order, 1) if each in earlier), default=0)
+                assert any(
+                    run_serially(programs[number], dict(state))[: len(seen)] == seen
+                    for state in states[oldest:]
+                )
 
     run()
 
