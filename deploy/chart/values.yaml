@@ -36,7 +36,8 @@ tls:
   issuer: {name: "", kind: Issuer}
 
 # Whether to create ServiceMonitors and alert rules for the Prometheus operator. The metrics then have a port
-# without TLS and credentials. The labels are those by which your Prometheus selects such objects.
+# without TLS and credentials, which shows the names of all queues and schedules. The labels are those by which
+# your Prometheus selects such objects.
 monitoring:
   enabled: false
   labels: {}

@@ -75,7 +75,10 @@ def get(lease_id: int, client: Client, output: str) -> None:
 @lease.command("list")
 @pass_read_client
 def list_leases(client: Client, output: str) -> None:
-    """List all leases."""
+    """List all leases.
+
+    This needs the permission to read all keys.
+    """
     leases = client.leases()
     rows = [(str(info.lease), _format_ttl(info.ttl_s), _format_remaining_time(info)) for info in leases]
     print_json_or_table(

@@ -121,7 +121,7 @@ def test_maintenance_lease_and_watch_calls_follow_etcd_3_6_auth_rules(rpc: GrpcC
         ("LeaseKeepAlive", LEASE, "writer"),
         ("LeaseTimeToLive", LEASE, "reader writer"),
         ("LeaseTimeToLive", LEASE | {"keys": True}, "reader"),
-        ("LeaseLeases", {}, "reader"),
+        ("LeaseLeases", {}, ""),  # needs READ for all keys
         ("Watch", {"create_request": KEY}, "reader"),
     ]
     errors = {"anonymous": ("INVALID_ARGUMENT", "user name is empty")}

@@ -75,7 +75,7 @@ class ClaimHandler:
         """List a worker until ``lease`` ends, unless the lease already has one. Raises ``NoSuchLease``."""
         self._executor.require_permissions(*WORKER_ACTIONS)
         put = Put(self._executor.keys.worker_name_key(lease), name.encode(), lease=lease)
-        self._executor.authorizer.authorize(put)
+        self._executor.authorize(put)
         txn = Txn(compares=[absent_condition(put.key)], then=[put], otherwise=[])
         await self._executor.commit(txn, request, total_put_bytes([put]))
 

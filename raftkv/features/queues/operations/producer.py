@@ -50,7 +50,7 @@ class JobProducer:
         """
         self._executor.require_permissions(Action.WRITE)
         if writes is not None:
-            self._executor.authorizer.authorize(writes)
+            self._executor.authorize(writes)
         additions = await self._ordering.plan_additions(jobs, request)
         change = merge(additions)
         adds_bytes += total_put_bytes(change.then)
@@ -136,7 +136,7 @@ class JobProducer:
         """
         self._executor.require_permissions(Action.WRITE)
         if writes.then or writes.compares:
-            self._executor.authorizer.authorize(writes)
+            self._executor.authorize(writes)
         if job.priority and not job.delay_ms:
             await self._ordering.catch_up_and_promote_jobs(request)
         all_writes, adds_bytes = join_further_jobs(writes, adds_bytes, further_jobs)
