@@ -72,6 +72,7 @@ BODIES: dict[str, Any] = {
     "POST /v1/queues/{name}/jobs": {"value": "v"},
     "POST /v1/queues/{name}/workers": {"lease": "LEASE", "worker": "w"},
     "POST /v1/queues/{name}/take": {"lease": "LEASE"},
+    "PUT /v1/queues/{name}/limit": {"max_running": 100},
     "POST /v1/queues/{name}/ack": RECEIPT,
     "POST /v1/queues/{name}/fail": RECEIPT,
     "POST /v1/queues/{name}/release": RECEIPT,
@@ -96,8 +97,9 @@ class Tenant(NamedTuple):
         return f"{self.prefix}k"
 
 
-def send(loop: MemoryLoop, node: Node, token: str, method: str, target: str, body: Any = None) -> str:
+def send(loop: MemoryLoop, node: Node, token: str, request_line: str, body: Any = None) -> str:
     """Return the response with its headers. For a stream, return what has arrived in its first moments."""
+    method, target = request_line.split()
     data = body if isinstance(body, bytes | None) else msgspec.json.encode(body)
     headers = [*bearer(token), ("Connection", "close"), ("Content-Type", "application/json")]
     received = b""
@@ -118,7 +120,7 @@ def create_tenant(loop: MemoryLoop, node: Node, prefix: str, secret: str) -> Ten
     """Create a tenant with one of everything, under the names ``k`` and ``secret``."""
 
     def call(token: str, method: str, path: str, body: Any) -> Any:
-        head, _, document = send(loop, node, token, method, path, body).partition("\r\n\r\n")
+        head, _, document = send(loop, node, token, f"{method} {path}", body).partition("\r\n\r\n")
         assert head.startswith("HTTP/1.1 20"), (path, document)
         return msgspec.json.decode(document)
 
@@ -235,7 +237,7 @@ def nodes(loop: MemoryLoop, tmp_path: Path, request: pytest.FixtureRequest) -> I
 def test_no_answer_names_another_tenant(loop: MemoryLoop, nodes: list[Node]) -> None:
     acme, bolt = create_tenant(loop, nodes[0], "acme/", "own"), create_tenant(loop, nodes[0], "bolt/", "hush")
     for path in REVEALING:
-        assert any(find_word("bolt", send(loop, node, ROOT_TOKEN, "GET", path)) for node in nodes), path
+        assert any(find_word("bolt", send(loop, node, ROOT_TOKEN, f"GET {path}")) for node in nodes), path
 
     reached = set()
     # An error may repeat the name that it was asked for. Reads come first, while everything still exists.
@@ -243,7 +245,7 @@ def test_no_answer_names_another_tenant(loop: MemoryLoop, nodes: list[Node]) -> 
         for route in sorted(ROUTES, key=lambda route: (route.method != "GET", route.method == "DELETE")):
             for target, body in iter_requests(route, tenant):
                 for node in nodes:
-                    answer = send(loop, node, acme.token, route.method, target, body)
+                    answer = send(loop, node, acme.token, f"{route.method} {target}", body)
                     assert not find_word(word, answer), (route.method, target)
                     assert not find_word("hush", answer), (route.method, target)
                     if tenant is acme and not answer.startswith(("HTTP/1.1 400", "HTTP/1.1 5")):
@@ -252,8 +254,9 @@ def test_no_answer_names_another_tenant(loop: MemoryLoop, nodes: list[Node]) -> 
         for method in METHODS if len(nodes) == 1 else ():
             for request in iter_etcd_requests(method, tenant):
                 answer = call_etcd(loop, nodes[0], acme.token, method, request)
-                assert not (find_word(word, answer) or find_word("hush", answer)), (method, request)
+                assert not find_word(word, answer), (method, request)
+                assert not find_word("hush", answer), (method, request)
 
     # A new route fails here, until ``QUERIES`` or ``BODIES`` has a valid request for it.
     assert {route.name for route in ROUTES} - reached == UNREACHED
-    assert "hush" in send(loop, nodes[0], bolt.token, "GET", "/v1/kv/bolt/k")
+    assert "hush" in send(loop, nodes[0], bolt.token, "GET /v1/kv/bolt/k")
