@@ -8,7 +8,7 @@ These functions run in the archive thread. ``backfill.py`` exchanges the pages w
 from collections.abc import Callable, Iterable, Iterator, Sequence
 
 from raftkv.archive import queries, range_gaps, steps
-from raftkv.archive.file import ArchiveFile
+from raftkv.archive.file import ArchiveFile, make_erasure_pending_error
 from raftkv.archive.records import (
     NO_PARTIAL_REVISION,
     BackfillPage,
@@ -41,8 +41,10 @@ def read_backfill_page(
     A page may hold only part of a revision. For example, if it fills up at position 3 of revision 40, the
     next request has ``until=40`` and ``resume_position=3``, and continues with positions 2, 1 and 0.
 
-    Returns None if no span contains ``until``.
+    Returns None if no span contains ``until``. Raises ``TimedOut`` while the gaps may name erased keys.
     """
+    if file.pending_erasures:
+        raise make_erasure_pending_error()
     span = next(
         (span for span in file.state.spans if span.after_revision < until <= span.until_revision), None
     )

@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import Callable
 from contextlib import suppress
 
-from raftkv.archive import eviction, sqlite
+from raftkv.archive import erasure, eviction, sqlite
 from raftkv.archive.guard import FILE_ERRORS
 from raftkv.archive.size_limit import EVICTION_TARGET_RATIO
 from raftkv.archive.writer import ArchiveWriter
@@ -34,11 +34,13 @@ class ArchivePruner:
                 await self.prune()
 
     async def prune(self) -> None:
-        """Remove expired changes, and evict further changes if the archive exceeds its size limit."""
+        """Remove erased and expired changes, and evict others if the archive exceeds its size limit."""
         writer, file, evictor = self._writer, self._writer.file, self._writer.evictor
         async with self._prune_lock:
             try:
-                # Each call deletes one batch, and returns False once no expired changes remain.
+                # Each call deletes one batch, and returns False once no such changes remain.
+                while file.pending_erasures and await writer.run_in_thread(erasure.continue_erasure, file):
+                    pass
                 while await writer.run_in_thread(
                     eviction.delete_expired_changes, file, writer.get_cluster_ms() - writer.max_age_ms
                 ):

@@ -8,6 +8,7 @@ from itertools import takewhile
 from typing import Any
 
 from raftkv.archive import key_index, steps
+from raftkv.archive.erasure import find_erased_ranges
 from raftkv.archive.file import ArchiveFile
 from raftkv.archive.key_index import IndexEntry, KeyIndex
 from raftkv.archive.range_gaps import LAST_KEY
@@ -33,6 +34,9 @@ _MAX_LARGE_RANGES = 1_000
 _LOOKUP_STEP_ROWS = 500
 # Maximum size of the old values that ``read_changes`` returns, because each watch loads its own copy.
 _MAX_OLD_VALUES_BYTES = 64 << 20
+# Maximum number of erased prefixes in a page, whose keys are each compared with them. It must exceed the
+# number of prefixes that one key can have.
+_MAX_ERASED_RANGES = 200
 _CHANGE_COLUMNS = ", ".join(f"c.{name}" for name in (*ChangeRecord._fields, "checksum"))
 # Joins the index entry ``k`` with its change ``c``. Only in a corrupt file can that be missing.
 _JOIN_CHANGE_SQL = (
@@ -57,7 +61,7 @@ def _read_indexed_records(file: ArchiveFile, entries: Sequence[IndexEntry]) -> G
         for entry, row in zip(entries, rows, strict=True):
             if row[:2] != (entry.revision, entry.key):
                 raise make_corrupt_change_error(entry.revision)
-            yield verify_and_decode_record(row)
+            yield file.decode_record(row)
 
 
 def _query_key_records(
@@ -72,7 +76,7 @@ def _query_key_records(
         for row in rows:
             if row[1] is None:
                 raise make_corrupt_change_error(row[0])
-            yield verify_and_decode_record(row[1:])
+            yield file.decode_record(row[1:])
 
 
 def revision_at(file: ArchiveFile, wall_ms: int) -> int | None:
@@ -160,6 +164,7 @@ def find_key_gap(file: ArchiveFile, key: bytes) -> KeyGap | None:
     """Return the key's gap, merged with the range gaps that contain the key, or None if it has none."""
     gaps = file.fetch_all("SELECT revision, is_purged FROM gaps WHERE key = ?", key)
     gaps += [(gap.until_revision, False) for gap in file.state.range_gaps if gap.contains_key(key)]
+    gaps += [(gap.until_revision, True) for gap in find_erased_ranges(file, key, key + b"\0", 0)]
     if not gaps:
         return None
     last_revision, _ = max(gaps)
@@ -184,12 +189,17 @@ def read_range_at(
     )
     gap_keys = [key for (key,) in file.fetch_all(gaps_query, *bounds, limit)]
 
-    # Either list may be truncated. The page ends at the first truncation point in scan order.
+    erased = find_erased_ranges(file, *bounds)
+
+    # Any of the lists may be truncated. The page ends at the first truncation point in scan order.
     cutoff_keys: list[bytes] = []
     if len(records) == limit or steps.total_size_bytes(records) >= steps.PAGE_BYTES:
         cutoff_keys.append(records[-1].key)
     if gap_keys and len(gap_keys) >= limit:
         cutoff_keys.append(gap_keys[-1])
+    if len(erased) > _MAX_ERASED_RANGES and not reverse:
+        del erased[_MAX_ERASED_RANGES:]
+        cutoff_keys.append(erased[-1].start)
     next_key: bytes | None = None
     if cutoff_keys:
         next_key = max(cutoff_keys) if reverse else min(cutoff_keys) + b"\0"
@@ -203,7 +213,7 @@ def read_range_at(
     page_records = [record for record in records if is_in_page(record.key) and record.key not in gap_key_set]
     unavailable_keys = list(filter(is_in_page, gap_keys))
     return HistoricalRangePage(
-        page_records, unavailable_keys, next_key, file.state.find_overlapping_gaps(*bounds)
+        page_records, unavailable_keys, next_key, (*file.state.find_overlapping_gaps(*bounds), *erased)
     )
 
 
@@ -277,7 +287,10 @@ def _find_latest_gap(file: ArchiveFile, start: bytes, end: bytes, after_revision
     gaps = [KeyGap(*row) for row in file.fetch_all(query, start, end, after_revision)]
     gaps += [
         KeyGap(max(start, gap.start), gap.until_revision, is_purged=False)
-        for gap in file.state.find_overlapping_gaps(start, end, after_revision)
+        for gap in (
+            *file.state.find_overlapping_gaps(start, end, after_revision),
+            *find_erased_ranges(file, start, end, after_revision),
+        )
     ]
     return max(gaps, key=lambda gap: gap.until_revision, default=None)
 
