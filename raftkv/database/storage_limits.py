@@ -46,6 +46,9 @@ _UNSEEN_FRACTION = 1 / 32
 _RESERVE_FRACTION = 1 / 8
 _MIN_RESERVE_BYTES = 64 << 10
 
+# A user's limit in bytes, and the ranges that the user may write.
+type _Settings = tuple[int, list[tuple[bytes, bytes | None]]]
+
 
 class RangeMeter:
     """Measures the keys in some ranges, and the entries of the locks named like them, as the quota does."""
@@ -69,9 +72,8 @@ class RangeMeter:
     @property
     def is_rescan_due(self) -> bool:
         age_s = asyncio.get_running_loop().time() - self._started_at_s
-        return (
-            self._cursor is None and age_s > _RESCAN_INTERVAL_S + _RESCAN_INTERVAL_S_PER_KEY * self._key_count
-        )
+        interval_s = _RESCAN_INTERVAL_S + _RESCAN_INTERVAL_S_PER_KEY * self._key_count
+        return self._cursor is None and age_s > interval_s
 
     async def update(self) -> None:
         """Catch up with the store, in time slices. If this is cancelled, the next call continues."""
@@ -132,11 +134,6 @@ class RangeMeter:
         return lease_id not in self._shared_leases
 
 
-class _Settings(NamedTuple):
-    limit_bytes: int
-    writable_ranges: list[tuple[bytes, bytes | None]]
-
-
 class _Write(NamedTuple):
     command: RequestCommand
     # As for ``NodeDatabase.execute``. It is 0 only if the write adds nothing but leases and claims.
@@ -150,11 +147,11 @@ class StorageLimit:
 
     def __init__(self, executor: CommandExecutor, machine: KvMachine, user: str, settings: _Settings) -> None:
         self.settings = settings
+        self._limit_bytes, writable_ranges = settings
         self._executor = executor
         self._machine = machine
         self._user = user
-        self._limit_bytes = settings.limit_bytes
-        self._meter = RangeMeter(machine, settings.writable_ranges)
+        self._meter = RangeMeter(machine, writable_ranges)
         # The bytes of finished writes that the meter hasn't seen.
         self._unmeasured_bytes = inf
         self._in_flight_bytes = 0
@@ -183,17 +180,16 @@ class StorageLimit:
         if isinstance(command, BatchCommand):
             # The first part of a batch asks for all parts.
             data_bytes = max(data_bytes, adds_bytes)
-        write = _Write(
-            command, adds_bytes or data_bytes, data_bytes + sum_leaves(command, _estimate_held_bytes)
-        )
-        if not write.growth_bytes or await self._try_reserve(write, deadline):
-            return write.growth_bytes
+        growth_bytes = data_bytes + sum_leaves(command, _estimate_held_bytes)
+        write = _Write(command, adds_bytes or data_bytes, growth_bytes)
+        if not growth_bytes or await self._try_reserve(write, deadline):
+            return growth_bytes
         # Keys may have been deleted through another node.
         await self._executor.node_interface.read_barrier(deadline)
         if self._executor.has_applied(idempotency_key, self._user):
             return 0
         if await self._try_reserve(write, deadline):
-            return write.growth_bytes
+            return growth_bytes
         raise QuotaExceeded(
             f"user {self._user} stores {format_size(self._used_bytes)}, and this write doesn't fit into its "
             f"limit of {format_size(self._limit_bytes)}: delete keys or jobs, or have the limit raised "
@@ -243,9 +239,8 @@ class StorageLimit:
             # Workers must get leases and claims even if another user keeps adding jobs. But to the meter,
             # etcd's locks are ordinary keys.
             if not (adds_bytes and isinstance(command, EtcdEnvelope)):
-                excess_bytes = min(
-                    excess_bytes, self._meter.held_bytes + self._lease_bytes + self._in_flight_bytes
-                )
+                held_bytes = self._meter.held_bytes + self._lease_bytes + self._in_flight_bytes
+                excess_bytes = min(excess_bytes, held_bytes)
             return excess_bytes + growth_bytes <= reserve_bytes
 
         # A transaction may also free space. Ask what a store with this usage and limit would allow.
@@ -265,9 +260,8 @@ def _estimate_value_bytes(leaf: LeafCommand) -> int:
     if footprint.value is None:
         return 0
     row_bytes = count_row_bytes(footprint.key, footprint.value, footprint.content_type)
-    return (
-        row_bytes + footprint.computed_bytes + KEY_OVERHEAD_BYTES + LEASE_OVERHEAD_BYTES * footprint.sets_ttl
-    )
+    overhead_bytes = KEY_OVERHEAD_BYTES + LEASE_OVERHEAD_BYTES * footprint.sets_ttl
+    return row_bytes + footprint.computed_bytes + overhead_bytes
 
 
 def _estimate_held_bytes(leaf: LeafCommand) -> int:
@@ -301,8 +295,8 @@ class StorageLimits:
             self._checked_users.add(user)
             limit = limits.pop(user, None)
             if (account := accounts.get_user(user)) is not None and account.limits.bytes:
-                ranges = list(accounts.get_permissions(user).permitted_ranges(Action.WRITE))
-                settings = _Settings(account.limits.bytes, ranges)
+                ranges = accounts.get_permissions(user).permitted_ranges(Action.WRITE)
+                settings = account.limits.bytes, list(ranges)
                 if limit is None or limit.settings != settings:
                     limit = StorageLimit(self._executor, self._machine, user, settings)
                 limits[user] = limit

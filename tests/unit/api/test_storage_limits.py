@@ -70,6 +70,20 @@ async def add_lock(client: AsyncClient, number: int) -> None:
     await client.locks.acquire(f"acme/{number}", (await client.grant(3600)).lease, value=VALUE[:4000], wait=0)
 
 
+async def add_claims(client: AsyncClient, number: int) -> None:
+    if number == 0:
+        await client.batch([Put(f"acme/{index}", "") for index in range(2400)])
+    lease = await client.grant(3600)
+    claims = [{"claim": {"prefix": "acme/", "lease": lease.lease}}] * 50
+    await client._executor.call(build_json_request("POST", "/v1/batch", {"ops": claims}))
+
+
+async def add_etcd_lock(client: AsyncClient, number: int) -> None:
+    lease = await client.grant(3600)
+    name = b64encode(b"acme/%d/%b" % (number, b"x" * 900)).decode()
+    await call_etcd(client, "lock/lock", name=name, lease=lease.lease)
+
+
 WRITES: dict[str, Callable[[AsyncClient, int], Awaitable[object]]] = {
     "values": lambda client, n: client.put(f"acme/{n}", VALUE),
     "concurrent values": lambda client, n: asyncio.gather(*(client.put(key, VALUE) for key in name_keys(n))),
@@ -80,6 +94,7 @@ WRITES: dict[str, Callable[[AsyncClient, int], Awaitable[object]]] = {
     "shared leases": add_keys_with_lease,
     "leases": lambda client, _: asyncio.gather(*(client.grant(3600) for _ in range(10))),
     "locks": add_lock,
+    "claims": add_claims,
     "jobs": lambda client, _: client.queue("acme/jobs").put_many([VALUE[:500]] * 20),
     "else branches": lambda client, n: (
         client.txn().when(raftkv.exists("acme/no")).otherwise(Put(f"acme/{n}", VALUE)).commit()
@@ -107,6 +122,7 @@ async def test_a_full_tenant_can_do_what_frees_space(shared: SharedNode, cause: 
     client = await shared.add_tenant("acme/", LIMIT)
     queue = client.queue("acme/jobs")
     await queue.put_many([VALUE[:1000]] * 5)
+    await queue.set_max_running(5)
     await client.put("acme/session", "1", ttl=60)
     await fill(client)
     if cause == "a lowered limit":
@@ -156,6 +172,28 @@ async def test_a_full_tenant_raises_no_alarm_and_its_retries_succeed(shared: Sha
         await call_etcd(client, "kv/put", key=b64encode(b"acme/b").decode(), value="A" * 28_000)
     assert not shared.node.service.database.alarms
     await call_etcd(other, "kv/put", key=b64encode(b"bolt/b").decode(), value="A" * 28_000)
+
+
+@pytest.mark.slow
+async def test_a_full_tenant_takes_etcd_locks_until_its_reserve_is_used_up(shared: SharedNode) -> None:
+    client = await shared.add_tenant("acme/", LIMIT)
+    await fill(client)
+    with suppress(RaftkvError):
+        for number in range(1000):
+            await add_etcd_lock(client, number)
+    assert 1.1 * LIMIT < measure(shared) < 1.25 * LIMIT
+    assert not shared.node.service.database.alarms
+
+
+async def test_a_meter_notices_keys_that_bypass_the_history(shared: SharedNode) -> None:
+    client = await shared.add_tenant("acme/", 30_000)
+    await client.put("acme/a", VALUE)
+    with pytest.raises(QuotaExceeded):
+        await client.put("acme/b", VALUE)
+    # This is how a shard's keys leave a group.
+    shared.node.store.import_rows([(b"acme/a", None)])
+    await advance(6000)
+    await client.put("acme/b", VALUE)
 
 
 async def test_expiry_frees_space_and_overwriting_uses_none(shared: SharedNode) -> None:
