@@ -390,11 +390,15 @@ class CommandGenerator:
     def _draw_compare(self, mod_revisions: dict[bytes, int]) -> Compare:
         random = self._random
         key = self.draw_key()
-        target = random.choice((CompareTarget.VALUE, CompareTarget.VALUE, *CompareTarget))
+        target = random.choice(
+            (CompareTarget.VALUE, CompareTarget.VALUE, CompareTarget.REVISIONS_HASH, *CompareTarget)
+        )
         if target is CompareTarget.REVISIONS_HASH:
             # The range as the clients last saw it, which is outdated after a write, a deletion or an expiry.
             end_key = random.choice((key + b"\0", _SOME_KEYS_END))
             seen = [(each, at) for each, at in mod_revisions.items() if at and key <= each < end_key]
+            if not seen and random.random() < 0.5:
+                seen = [(key, 1)]  # as if the key had been deleted since
             return Compare(key, target, CompareOperator.EQUAL, hash_revisions(seen), end_key)
         operator = random.choice((CompareOperator.EQUAL, *CompareOperator))
         operand: int | bytes = mod_revisions.get(key, 0) if random.random() < 0.7 else random.randrange(4)
