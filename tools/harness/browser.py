@@ -5,15 +5,20 @@ import subprocess
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from playwright.sync_api import Browser, Locator, Page, ViewportSize, expect, sync_playwright
+from playwright.sync_api import Browser, Locator, Page, Route, ViewportSize, expect, sync_playwright
 
 from raftkv.launcher import PROGRAM, reserve_ports
-from tools.harness.waiting import DEADLINE_S
+from tools.harness.waiting import DEADLINE_S, block_until
 
 CHROMIUM = shutil.which("chromium") or shutil.which("chromium-browser") or shutil.which("google-chrome")
 
 # What a browser leaves of a screen of 1366 x 768 pixels.
 LAPTOP_WINDOW = ViewportSize(width=1366, height=650)
+
+_DISABLE_REQUEST_TIMEOUTS = """() => {
+  const send = fetch;
+  window.fetch = (url, options) => send(url, { ...options, signal: null });
+}"""
 
 expect.set_options(timeout=DEADLINE_S * 1000)
 
@@ -50,6 +55,34 @@ def click(page: Page, name: str) -> None:
 
 def expect_text(page: Page, text: str) -> None:
     expect(page.locator("body")).to_contain_text(text)
+
+
+def sign_in(page: Page, token: str) -> None:
+    page.get_by_label("Token").fill(token)
+    click(page, "Use token")
+    expect_text(page, "Sign out")
+
+
+@contextmanager
+def hold_request(page: Page, pattern: str) -> Iterator[list[Route]]:
+    """Hold back the first such request that the block causes, without a timeout. It is then in the list."""
+    held: list[Route] = []
+
+    def hold(route: Route) -> None:
+        if held:
+            route.fallback()
+        else:
+            held.append(route)
+
+    page.evaluate(_DISABLE_REQUEST_TIMEOUTS)
+    page.route(pattern, hold)
+    yield held
+    # Playwright runs handlers only during its own calls.
+    block_until(lambda: page.evaluate("true") and bool(held), f"a request to {pattern}")
+
+
+def find_rows(page: Page, table: str) -> Locator:
+    return page.get_by_role("group", name=table, exact=True).locator("tbody tr")
 
 
 def find_node_row(page: Page, node: str) -> Locator:

@@ -1,5 +1,6 @@
 // The Access view, for administrators: users, roles and tokens. Deleting or revoking requires confirmation.
 
+import { form, runAndReport, showResult } from "./actions.js";
 import { read, requestJson, staleNotice } from "./api.js";
 import { displayBytes, getBytesField } from "./bytes.js";
 import {
@@ -8,20 +9,18 @@ import {
   checkbox,
   confirmDialog,
   field,
-  form,
   h,
   mutedText,
   notice,
   patchChildren,
   pollWhileVisible,
   row,
-  runAndReport,
   selectOptions,
   setChildren,
   table,
 } from "./dom.js";
 import { keepDraft } from "./drafts.js";
-import { reloadFailure } from "./live.js";
+import { makeFilter, reloadFailure } from "./live.js";
 import { cluster } from "./model.js";
 import { formatTime } from "./times.js";
 
@@ -72,7 +71,7 @@ function makeView() {
   let hasLoaded = false;
 
   function draw() {
-    for (const panel of panels) panel.draw((name) => name.includes(filter.value.trim()));
+    for (const panel of panels) panel.draw(makeFilter(filter.value));
   }
 
   async function refresh() {
@@ -99,18 +98,17 @@ function makeView() {
 
   return (container, signal) => {
     setChildren(statusBox);
+    // Only the forms' fields are kept. In particular, a new token is shown just once.
+    for (const { card } of panels)
+      for (const result of card.querySelectorAll("[role=status]")) setChildren(result);
     setChildren(
       container,
       !cluster.user.name &&
         notice("warn", "This cluster doesn't require credentials, so everyone has full access."),
-      row(field("Filter by name", filter), button("Refresh", refresh)),
+      row(field("Filter", filter), button("Refresh", refresh)),
       statusBox,
       panels.map((panel) => panel.card),
     );
-    // Only the forms' fields are kept. In particular, a new token is shown just once.
-    signal.addEventListener("abort", () => {
-      for (const result of container.querySelectorAll("[role=status]")) setChildren(result);
-    });
     const idAtOpening = latestRefreshId;
     // Load the lists, and keep their mark true during and after an outage.
     pollWhileVisible(1000, signal, async () => {
@@ -125,14 +123,16 @@ function editableListCard(title, editor) {
   const [list, result] = [h("div"), h("div", { role: "status" })];
   return {
     card: card(title, list, result, editor),
-    renderTable: (headings, items, renderCells) =>
+    renderTable(headings, allItems, isShown, renderCells) {
+      const items = allItems.filter(isShown);
       patchChildren(
         list,
         items.length
           ? table(title, headings, items.slice(0, MAX_ROWS).map(renderCells))
-          : mutedText("There are none."),
-        items.length > MAX_ROWS && mutedText("There are more than these. Filter them by name."),
-      ),
+          : mutedText(allItems.length ? "None match the filter." : "There are none."),
+        items.length > MAX_ROWS && mutedText("There are more than these. Use the filter to find them."),
+      );
+    },
     confirmAndRun: (question, consequences, action) =>
       runAndReport(result, async () => (await confirmDialog(question, consequences)) && action()),
   };
@@ -174,7 +174,7 @@ function usersPanel(accounts, sendChange) {
       }
       edit(null);
     }
-    runAndReport(editor.querySelector("[role=status]"), () => message);
+    showResult(editor.querySelector("[role=status]"), notice("good", message));
   }
 
   function edit(user) {
@@ -217,7 +217,8 @@ function usersPanel(accounts, sendChange) {
     drawRoles(selectedRoles());
     renderTable(
       ["Name", "Roles", "Password", "Actions"],
-      accounts.users.filter(({ name }) => matches(name)),
+      accounts.users,
+      (user) => matches(user.name, user.roles),
       (user) => [
         user.name,
         user.roles.map((role) => h("div", {}, role)),
@@ -317,7 +318,8 @@ function rolesPanel(accounts, sendChange) {
     patchChildren(names, selectOptions(accounts.roles.map((role) => role.name)));
     renderTable(
       ["Name", "Permissions", "Actions"],
-      accounts.roles.filter(({ name }) => matches(name)),
+      accounts.roles,
+      (role) => matches(role.name, role.permissions.map(describePermission)),
       ({ name, permissions }) => [
         name,
         permissions.map((permission) =>
@@ -337,6 +339,13 @@ function rolesPanel(accounts, sendChange) {
   updateScopeFields();
   return { card, draw };
 }
+
+const describeToken = ({ id, description, created_s, expires_s }) => [
+  id,
+  description,
+  formatTime(created_s * 1000),
+  expires_s ? formatTime(expires_s * 1000) : "never",
+];
 
 function tokensPanel(accounts, sendChange) {
   const names = h("datalist", { id: "user-names" });
@@ -370,14 +379,9 @@ function tokensPanel(accounts, sendChange) {
     patchChildren(names, selectOptions(accounts.users.map((user) => user.name)));
     renderTable(
       ["Id", "Description", "Created", "Expires", "Actions"],
-      accounts.tokens.filter(({ id }) => matches(id)),
-      (token) => [
-        token.id,
-        token.description,
-        formatTime(token.created_s * 1000),
-        token.expires_s ? formatTime(token.expires_s * 1000) : "never",
-        actionButton("Delete", `token ${token.id}`, () => remove(token)),
-      ],
+      accounts.tokens,
+      (token) => matches(describeToken(token)),
+      (token) => [...describeToken(token), actionButton("Delete", `token ${token.id}`, () => remove(token))],
     );
   }
   return { card, draw };

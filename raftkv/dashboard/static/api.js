@@ -1,9 +1,12 @@
 // REST API client: sends each request to a healthy node, and fails over to the next node when that is safe.
+//
+// No function here returns or throws once the user has signed out: see `makeCheckpoint`.
 
 import { buildQuery } from "./bytes.js";
 import { formatNumber, notice, sleep } from "./dom.js";
 import { RequestError, parseJson, readJson, send } from "./http.js";
 import { cluster, nodeUrls } from "./model.js";
+import { makeCheckpoint } from "./session.js";
 
 // How long to retry a read while no node responds, or the user is over their request limit.
 const READ_RETRY_WINDOW_MS = 10_000;
@@ -31,9 +34,11 @@ function buildRequestTarget(path, query) {
  */
 export async function request(path, query = {}, options = {}) {
   let failure = new RequestError({ detail: "No node is known" });
+  const checkpoint = makeCheckpoint();
   for await (const url of nodeUrls()) {
+    await checkpoint();
     try {
-      return await send(url + buildRequestTarget(path, query), options);
+      return await send(url + buildRequestTarget(path, query), options).finally(checkpoint);
     } catch (error) {
       const isNodeDown = !error.status || error.code === "shutting_down";
       const isClientError = error.status >= 400 && error.status < 500;
@@ -41,18 +46,30 @@ export async function request(path, query = {}, options = {}) {
       if (!isNodeDown || (error.outcome === "unknown" && !options.headers?.["Idempotency-Key"])) break;
     }
   }
+  await checkpoint();
   throw failure;
 }
 
 /** Like `request`, but resolve to the response's JSON body. */
 export const requestJson = async (path, query, options) =>
-  readJson(await request(path, query, options), options?.method);
+  readJson(await request(path, query, options), options?.method).finally(makeCheckpoint());
+
+/** Like `request`, but resolve to the response's headers and its body, as {headers, blob}. */
+export async function requestFile(path, query, options) {
+  const response = await request(path, query, options);
+  const interrupted = () => Promise.reject(new Error("The download was interrupted. Try again."));
+  return {
+    headers: response.headers,
+    blob: await response.blob().catch(interrupted).finally(makeCheckpoint()),
+  };
+}
 
 /** Read a JSON document. Without a quorum, fall back to a stale read (see `staleNotice`). */
 export async function read(path, query = {}) {
-  for (const deadline = Date.now() + READ_RETRY_WINDOW_MS; ; await sleep(300)) {
+  const checkpoint = makeCheckpoint();
+  for (const deadline = Date.now() + READ_RETRY_WINDOW_MS; ; await sleep(300).then(checkpoint)) {
     try {
-      return await readOnce(path, query);
+      return await readOnce(path, query).finally(checkpoint);
     } catch (error) {
       if ((error.status !== 0 && error.code !== "user_limit") || Date.now() > deadline) throw error;
     }
@@ -88,6 +105,12 @@ export async function write(method, path, query, { body, headers } = {}) {
     "Idempotency-Key": `ui-${crypto.getRandomValues(new Uint32Array(4)).join("-")}`,
   };
   return requestJson(path, query, { method, body, headers: idempotentHeaders });
+}
+
+/** Send a transaction with an idempotency key. */
+export function writeTransaction(transaction) {
+  const headers = { "Content-Type": "application/json" };
+  return write("POST", "/v1/txn", {}, { body: JSON.stringify(transaction), headers });
 }
 
 /** Pass event batches to `onEvents` until `signal` aborts. No events are lost in a failover. */

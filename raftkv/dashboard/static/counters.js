@@ -1,12 +1,14 @@
 // Writes to a key that holds an integer. A counter may change faster than a person can compare and swap, so
 // these apply to whatever integer it has by then.
 
-import { write } from "./api.js";
-import { encodeUtf8, toUint8Array } from "./bytes.js";
+import { writeTransaction } from "./api.js";
 
 const MIN_INTEGER = "-9223372036854775807";
 
 export const isInteger = (text) => /^-?\d{1,19}$/.test(text) && BigInt(text) >= BigInt(MIN_INTEGER);
+
+/** Drop the white space around a typed integer, with which it couldn't be incremented. */
+export const trimInteger = (text) => (isInteger(text.trim()) ? text.trim() : text);
 
 /** Apply an operation of a transaction to `key` if it still holds an integer, and resolve to the revision. */
 export async function changeCounter(key, operation, fields = {}) {
@@ -19,10 +21,8 @@ export async function changeCounter(key, operation, fields = {}) {
     ],
     then: [{ [operation]: { key_base64, ...fields } }],
   };
-  const body = toUint8Array(encodeUtf8(JSON.stringify(transaction)));
   try {
-    const headers = { "Content-Type": "application/json" };
-    const { succeeded, revision } = await write("POST", "/v1/txn", {}, { body, headers });
+    const { succeeded, revision } = await writeTransaction(transaction);
     if (succeeded) return revision;
   } catch (error) {
     if (error.code !== "not_a_number") throw error;

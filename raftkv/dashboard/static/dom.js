@@ -4,6 +4,7 @@ const SVG_TAGS = new Set(["svg", "g", "circle", "line", "path", "rect", "text"])
 const EVENT_HANDLERS = ["onclick", "onsubmit", "onchange", "oninput", "onkeydown"];
 const DOUBLE_CLICK_MS = 500;
 const DOUBLE_CLICK_PIXELS = 5;
+const PREVIEW_LENGTH = 100;
 
 const toDomNodes = (children) =>
   children
@@ -180,39 +181,6 @@ export function reviseQuorumErrors(quorumAt) {
     if (element.dataset.failedAt < quorumAt) element.replaceWith(notice("warn", element.dataset.later));
 }
 
-/** Run `action`, and show its returned message or its error in `container`. */
-export async function runAndReport(container, action) {
-  try {
-    const text = await action();
-    setChildren(container, text && notice("good", text));
-  } catch (error) {
-    setChildren(container, errorNotice(error));
-  }
-}
-
-/**
- * Return a form that passes its values, keyed by field name, to `submit` and shows the result.
- *
- * Further submissions are ignored while one is in progress. `submit` also gets a function that tells whether
- * the user has changed a field since, in which case it must not clear the form.
- */
-export function form(label, fields, submit, ...extraButtons) {
-  const result = h("div", { role: "status" });
-  const submitButton = h("button", { class: "main" }, label);
-  let hasTypedMore = false;
-  const oninput = () => (hasTypedMore = true);
-  async function onsubmit(event) {
-    event.preventDefault();
-    if (submitButton.ariaDisabled) return;
-    submitButton.ariaDisabled = "true";
-    hasTypedMore = false;
-    const values = Object.fromEntries(new FormData(event.target));
-    await runAndReport(result, () => submit(values, () => hasTypedMore));
-    submitButton.ariaDisabled = null;
-  }
-  return h("form", { onsubmit, oninput }, row(fields, submitButton, extraButtons), result);
-}
-
 /** Show a modal confirmation dialog. Resolve to true if the user confirms. */
 export async function confirmDialog(question, consequences, tone = "") {
   const dialog = h(
@@ -229,23 +197,27 @@ export async function confirmDialog(question, consequences, tone = "") {
   return (await showDialog(dialog)) === "yes";
 }
 
-/** Show a modal form until `submit` succeeds. Resolve to its message, or to "" if the user goes back. */
-export function formDialog(title, content, label, fields, submit) {
-  const dialog = h(
-    "dialog",
-    { "aria-labelledby": "question" },
-    h("h2", { id: "question" }, title),
-    content,
-    form(
-      label,
-      fields,
-      async (values) => dialog.close(await submit(values)),
-      button("Go back", () => dialog.close()),
-    ),
-  );
-  const closed = showDialog(dialog);
-  dialog.querySelector("input")?.focus();
-  return closed;
+/** Return the start of a long `text`, with an ellipsis. This is for a link that leads to the whole text. */
+export function abbreviate(text, maxLength = PREVIEW_LENGTH) {
+  // Don't split a surrogate pair.
+  return text.length > maxLength ? `${text.slice(0, maxLength).replace(/[\ud800-\udbff]$/, "")}…` : text;
+}
+
+/** Render an optional `text`. If it is long, render its start, and a button that shows all of it. */
+export const longText = (text, maxLength = PREVIEW_LENGTH) =>
+  text?.length > maxLength ? [abbreviate(text, maxLength), " ", showAllButton(() => text)] : text;
+
+export function showAllButton(getText) {
+  function show() {
+    const dialog = h(
+      "dialog",
+      { "aria-label": "The whole text" },
+      scrollArea("Text", h("pre", {}, getText())),
+      row(button("Close", () => dialog.close())),
+    );
+    return showDialog(dialog);
+  }
+  return button("Show all", show);
 }
 
 /** Show `dialog` as a modal, and remove it when it closes. Resolve to its return value. */

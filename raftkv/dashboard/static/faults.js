@@ -1,5 +1,6 @@
 // The playground's main view: fault injection, and a write load that shows how the faults affect clients.
 
+import { showErrors } from "./actions.js";
 import { charts, clusterDiagram, logCard, nodeTable, shardsCard, timeline } from "./cluster.js";
 import { playground, sendCommand } from "./control.js";
 import {
@@ -15,7 +16,6 @@ import {
   notice,
   patchChildren,
   row,
-  runAndReport,
   selectOptions,
   setChildren,
   showDialog,
@@ -25,7 +25,7 @@ import { subscribe } from "./model.js";
 
 export function faultsView(container, signal) {
   const [errorBox, content] = [h("div", { role: "alert" }), h("div", { class: "stack" })];
-  const runCommand = (name, fields) => runAndReport(errorBox, () => sendCommand(name, fields));
+  const runCommand = (name, fields) => showErrors(errorBox, () => sendCommand(name, fields));
   setChildren(container, errorBox, content);
   subscribe(signal, () => {
     const storyNotice =

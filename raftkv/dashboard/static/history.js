@@ -1,8 +1,9 @@
 // History panels: a key's versions with their timestamps and users, and the list of deleted keys.
 
+import { showErrors } from "./actions.js";
 import { requestJson } from "./api.js";
 import { getBytesField } from "./bytes.js";
-import { button, card, h, mutedText, row, runAndReport, setChildren, table } from "./dom.js";
+import { button, card, h, mutedText, row, setChildren, table } from "./dom.js";
 import { formatTime } from "./times.js";
 import { diffBlock, formatValue, valueBlock } from "./values.js";
 
@@ -26,7 +27,7 @@ function pager(text, load) {
   async function loadNext() {
     if (moreButton.ariaDisabled) return;
     moreButton.ariaDisabled = "true";
-    await runAndReport(errorBox, async () => void (moreButton.hidden = !(await load())));
+    await showErrors(errorBox, async () => void (moreButton.hidden = !(await load())));
     moreButton.ariaDisabled = null;
   }
   return { controls: [errorBox, row(moreButton)], moreButton, loadNext };

@@ -13,7 +13,9 @@ const TONES = {
   lease_ended: "warn",
 };
 
-export const resultBadge = (result) => badge(TONES[result] ?? "", result.replace("_", " "));
+// The page calls a dead letter "failed" everywhere.
+export const resultBadge = (result) =>
+  badge(TONES[result] ?? "", result === "dead" ? "failed" : result.replace("_", " "));
 
 // A day later, relative times would all read the same.
 const localTime = (isoTime) => isoTime && noWrap(formatTime(isoTime));

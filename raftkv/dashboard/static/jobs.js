@@ -1,5 +1,6 @@
 // The Jobs view, with three levels: all queues and schedules, one queue's jobs, and one job's details.
 
+import { form, makeActionButtons } from "./actions.js";
 import { read, staleNotice } from "./api.js";
 import {
   buildQuery,
@@ -11,22 +12,21 @@ import {
   prefixEnd,
 } from "./bytes.js";
 import {
+  abbreviate,
   badge,
-  button,
   field,
-  form,
   formatCount,
   formatNumber,
   h,
+  longText,
   mutedText,
   noWrap,
   notice,
   row,
-  runAndReport,
   setChildren,
   table,
 } from "./dom.js";
-import { liveCard, pageLinks, resultTable } from "./live.js";
+import { liveCard, paginate, resultTable } from "./live.js";
 import { hasPermission } from "./model.js";
 import { Queue, groupTitle } from "./queue.js";
 import { schedulePage, schedulesCard } from "./schedules.js";
@@ -38,7 +38,6 @@ const QUEUES_PER_PAGE = 50;
 // The tab's badge counts at most this many pages of 100 queues.
 const MAX_BADGE_PAGES = 10;
 const MAX_GROUP_ROWS = 20;
-const PREVIEW_CHARACTERS = 100;
 
 // A queue's tabs, keyed by the API's job `state`, or `finished`. `headings` are keys of COLUMNS.
 const STATES = {
@@ -55,7 +54,7 @@ const COUNTED_STATES = ["waiting", "delayed", "running", "dead"];
 const COLUMNS = {
   Attempts: (job) => formatNumber(job.attempts),
   Due: (job) => relativeTime(job.time),
-  Error: (job) => truncate(job.error ?? ""),
+  Error: (job) => longText(job.error),
   Failed: (job) => relativeTime(job.time),
   Priority: (job) => formatNumber(job.priority),
   Started: (job) => relativeTime(job.started),
@@ -64,10 +63,9 @@ const COLUMNS = {
 
 const jobsHref = (query) => `#jobs?${buildQuery(query)}`;
 const link = (label, query, attributes) => h("a", { href: jobsHref(query), ...attributes }, label);
-const truncate = (text) =>
-  text.length > PREVIEW_CHARACTERS ? `${text.slice(0, PREVIEW_CHARACTERS)}…` : text;
 const hasValue = (job) => "value" in job || "value_base64" in job;
 const block = (heading, text) => text && [h("h3", {}, heading), h("pre", {}, text)];
+const taskCall = ({ name, parameters }) => [name, "(", longText(parameters), ")"];
 const displayState = ({ state, attempts }) =>
   attempts && ["waiting", "delayed"].includes(state) ? "retrying" : state;
 
@@ -86,26 +84,10 @@ export async function failedJobsBadge() {
 
 export function jobsView(container, signal, { queue: name, state, job, cursor, schedules, schedule }) {
   const queue = name ? new Queue(name) : null;
-  const outcome = h("div", { role: "status", class: "outcome" });
-  /** Return a button that runs `action` and shows the result. `subject` is appended to its ARIA label. */
-  function actionButton(label, subject, action, tone) {
-    const onProgress = (text) => setChildren(outcome, notice("", text));
-    async function onclick({ currentTarget }) {
-      await runAndReport(outcome, async () => {
-        const message = await action(onProgress);
-        // The button is out of date until its card is next redrawn.
-        if (message) currentTarget.ariaDisabled = "true";
-        return message;
-      });
-      queue?.invalidateGroups();
-    }
-    return button(label, onclick, {
-      class: tone,
-      "aria-label": subject && `${label} ${subject}`,
-      "data-subject": subject,
-    });
-  }
-
+  const [outcome, actionButton] = makeActionButtons({
+    viewSubject: queue?.title,
+    onEnd: () => queue?.invalidateGroups(),
+  });
   if (schedule) return setChildren(container, schedulePage(schedule, signal, outcome, actionButton));
   if (!name) {
     const note =
@@ -114,11 +96,27 @@ export function jobsView(container, signal, { queue: name, state, job, cursor, s
     return setChildren(
       container,
       outcome,
-      liveCard("Queues", signal, () => queueList(cursor, actionButton), note),
+      liveCard(
+        "Queues",
+        signal,
+        paginate(
+          signal,
+          cursor,
+          (cursor) => jobsHref({ cursor }),
+          (cursor) => queueList(cursor, actionButton),
+        ),
+        note,
+      ),
       schedulesCard(signal, schedules, actionButton),
     );
   }
   const selectedState = Object.hasOwn(STATES, state) ? state : "waiting";
+  const loadJobs = paginate(
+    signal,
+    cursor,
+    (cursor) => jobsHref({ queue: name, state: selectedState, cursor }),
+    (cursor) => jobList(queue, selectedState, cursor, actionButton),
+  );
   const search = form(
     "Find",
     field("Id of a job or a task", h("input", { name: "job", type: "search", required: "" })),
@@ -130,10 +128,7 @@ export function jobsView(container, signal, { queue: name, state, job, cursor, s
     outcome,
     job
       ? liveCard(`Job ${displayBytes(job)}`, signal, () => jobDetails(queue, job, actionButton))
-      : [
-          liveCard(`Queue ${queue.title}`, signal, () => jobList(queue, selectedState, cursor, actionButton)),
-          search,
-        ],
+      : [liveCard(`Queue ${queue.title}`, signal, loadJobs), search],
   );
 }
 
@@ -188,13 +183,14 @@ async function queueList(cursor, actionButton) {
     "Workers",
     "Actions",
   ];
-  return [
-    resultTable(page, "Queues", headings, rows),
+  const content = [
+    resultTable(page, "Queues", headings, rows, { isLaterPage: cursor }),
     !rows.length && mutedText("A queue is listed once it has jobs or workers."),
-    pageLinks(cursor, page.cursor, (cursor) => jobsHref({ cursor })),
   ];
+  return { content, nextCursor: page.cursor, isEmpty: !rows.length };
 }
 
+/** Return the tabs with their counts, below a warning if those are stale. */
 function stateTabs(queue, stats, state) {
   const tabs = Object.entries(STATES).map(([tabState, { title, tone }]) =>
     link(
@@ -206,7 +202,7 @@ function stateTabs(queue, stats, state) {
       { "aria-current": tabState === state && "page" },
     ),
   );
-  return h("nav", { "aria-label": "Job states" }, tabs);
+  return [h("div", {}, staleNotice(stats)), h("nav", { "aria-label": "Job states" }, tabs)];
 }
 
 /** Return the cells with a job's link and its arguments. */
@@ -214,10 +210,10 @@ function jobNameCells(queue, state, job) {
   const [id, task] = [getBytesField(job, "id"), parseDjangoTask(job)];
   return [
     [
-      link(task ? truncate(task.name) : displayBytes(id), { queue: queue.name, state, job: id }),
+      link(task ? abbreviate(task.name) : displayBytes(id), { queue: queue.name, state, job: id }),
       task && h("div", { class: "quiet" }, displayBytes(id)),
     ],
-    hasValue(job) && h("code", {}, truncate(task?.parameters ?? displayBytes(getBytesField(job, "value")))),
+    hasValue(job) && h("code", {}, longText(task?.parameters ?? displayBytes(getBytesField(job, "value")))),
   ];
 }
 
@@ -227,7 +223,7 @@ async function finishedJobList(queue, cursor) {
   try {
     page = await queue.finished(cursor);
   } catch (error) {
-    return [tabs, missingHistoryNotice(error)];
+    return { content: [tabs, missingHistoryNotice(error)] };
   }
   const rows = page.stories.map((story) => [
     ...jobNameCells(queue, "finished", story),
@@ -235,18 +231,22 @@ async function finishedJobList(queue, cursor) {
     relativeTime(story.enqueued),
     relativeTime(story.ended),
     story.attempts.length > 0 && formatNumber(story.attempts.at(-1).number),
-    truncate(story.attempts.findLast((attempt) => attempt.error)?.error ?? ""),
+    longText(story.attempts.findLast((attempt) => attempt.error)?.error),
   ]);
   const headings = ["Job", "Arguments", "Outcome", "Enqueued", "Ended", "Attempts", "Last error"];
   const reach = page.since ? formatTime(page.since) : "the cluster's start";
-  return [
+  const content = [
     tabs,
     !rows.length && page.cursor
       ? mutedText("No job finished in this part of the history. The next page searches further.")
-      : h("div", { class: "jobs" }, resultTable(page, "Finished jobs", headings, rows)),
+      : h(
+          "div",
+          { class: "jobs" },
+          resultTable({}, "Finished jobs", headings, rows, { isLaterPage: cursor }),
+        ),
     mutedText(`The history reaches back to ${reach}.`),
-    pageLinks(cursor, page.cursor, (cursor) => jobsHref({ queue: queue.name, state: "finished", cursor })),
   ];
+  return { content, nextCursor: page.cursor, isEmpty: !rows.length };
 }
 
 const missingHistoryNotice = (error) => notice("warn", `Outcomes and attempts are unknown. ${error.message}`);
@@ -263,7 +263,7 @@ async function jobList(queue, state, cursor, actionButton) {
     ...headings.map((heading) => COLUMNS[heading](job)),
     jobButtons(queue, job, actionButton),
   ]);
-  return [
+  const content = [
     stateTabs(queue, stats, state),
     row(
       pauseButton(queue, stats, actionButton),
@@ -271,7 +271,7 @@ async function jobList(queue, state, cursor, actionButton) {
         stats.dead > 0 &&
         queue.mayChange && [
           actionButton("Retry all", null, (onProgress) => queue.retryAll(onProgress)),
-          actionButton("Delete all", null, () => queue.deleteAll(stats), "main bad"),
+          actionButton("Delete all", null, (onProgress) => queue.deleteAll(stats, onProgress), "main bad"),
         ],
       stats.paused && badge("warn", "paused"),
     ),
@@ -284,10 +284,12 @@ async function jobList(queue, state, cursor, actionButton) {
       : h(
           "div",
           { class: "jobs" },
-          resultTable(stats, `${title} jobs`, ["Job", "Arguments", ...headings, "Actions"], rows),
+          resultTable({}, `${title} jobs`, ["Job", "Arguments", ...headings, "Actions"], rows, {
+            isLaterPage: cursor,
+          }),
         ),
-    pageLinks(cursor, page.cursor, (cursor) => jobsHref({ queue: queue.name, state, cursor })),
   ];
+  return { content, nextCursor: page.cursor, isEmpty: !rows.length };
 }
 
 function groupList(queue, groups, actionButton) {
@@ -297,7 +299,11 @@ function groupList(queue, groups, actionButton) {
       group.task || "–",
       group.error_type || "–",
       noWrap(formatNumber(group.count)),
-      link(truncate(group.example_error) || displayBytes(id), { queue: queue.name, state: "dead", job: id }),
+      link(abbreviate(group.example_error) || displayBytes(id), {
+        queue: queue.name,
+        state: "dead",
+        job: id,
+      }),
       queue.mayChange && [
         actionButton("Retry group", groupTitle(group), (onProgress) => queue.retryGroup(group, onProgress)),
         actionButton(
@@ -326,7 +332,12 @@ function groupList(queue, groups, actionButton) {
 function jobButtons(queue, job, actionButton) {
   const id = getBytesField(job, "id");
   if (!queue.mayChange) return null;
-  if (job.state !== "dead") return actionButton("Cancel", displayBytes(id), () => queue.cancel(job));
+  const isInBackoff = job.state === "delayed" && job.attempts > 0;
+  if (job.state !== "dead")
+    return [
+      isInBackoff && actionButton("Retry", displayBytes(id), () => queue.retryNow(job)),
+      actionButton("Cancel", displayBytes(id), () => queue.cancel(job)),
+    ];
   return [
     actionButton("Retry", displayBytes(id), () => queue.retry(job)),
     actionButton("Delete", displayBytes(id), () => queue.delete(job), "bad"),
@@ -363,7 +374,7 @@ async function jobDetails(queue, id, actionButton) {
       [[badge(tone, title), ...columnNames.map((heading) => COLUMNS[heading](job))]],
     ),
     row(jobButtons(queue, job, actionButton)),
-    block("Task", task && `${task.name}(${truncate(task.parameters)})`),
+    block("Task", task && taskCall(task)),
     block("Last error", job.error),
     block("Traceback", job.traceback),
     job.error &&
@@ -397,7 +408,7 @@ async function taskResult(queue, id) {
     h("div", {}, staleNotice(item)),
     table("Job", ["State", "Finished", "Worker"], [cells]),
     h("h3", {}, "Task"),
-    h("pre", {}, `${task.name}(${truncate(task.parameters)})`),
+    h("pre", {}, taskCall(task)),
     h("h3", {}, "Result"),
     valueBlock(formatValue(getBytesField(item, "value"))),
   ];

@@ -1,8 +1,9 @@
-// The panel for a single key: its value, its history and an editor. Writes use compare-and-swap, so they
+// The panel for a single key: its value, its expiry and its history. Writes use compare-and-swap, so they
 // never overwrite a change that the user hasn't seen, unless the user confirms that for a counter.
 
-import { read, staleNotice, write } from "./api.js";
-import { decodeText, displayBytes, encodeUtf8, getBytesField, percentEncode, toUint8Array } from "./bytes.js";
+import { formDialog, runAndReport } from "./actions.js";
+import { read, staleNotice, write, writeTransaction } from "./api.js";
+import { displayBytes, getBytesField, percentEncode, toUint8Array } from "./bytes.js";
 import { addToCounter, changeCounter, isInteger } from "./counters.js";
 import {
   badge,
@@ -11,8 +12,6 @@ import {
   confirmDialog,
   download,
   field,
-  form,
-  formDialog,
   formatCount,
   h,
   hasSelection,
@@ -21,34 +20,21 @@ import {
   patchChildren,
   pollWhileVisible,
   row,
-  runAndReport,
   setChildren,
 } from "./dom.js";
 import { keepDraft } from "./drafts.js";
+import { EXPIRY_TOLERANCE_MS, keyEditor } from "./editor.js";
 import { historyPanel } from "./history.js";
 import { followChanges, reloadFailure } from "./live.js";
 import { hasPermission } from "./model.js";
-import { confirmIfInvalidJson, keyPath, saveKey, textArea, ttlField } from "./saving.js";
-import { formatExpiry, formatTtl } from "./times.js";
-import { diffBlock, formatValue, valueBlock } from "./values.js";
+import { keyPath, loadKey, saveKey } from "./saving.js";
+import { formatExpiry } from "./times.js";
+import { formatValue, valueBlock } from "./values.js";
 
 const LEASE_BYTES_PER_MS = 10;
-// A follower may overstate a key's remaining time.
-const EXPIRY_TOLERANCE_MS = 1000;
 const DELETED = "Deleted.";
 
 const isStale = (item) => Boolean(item.stale || item.isStale);
-
-/** Read a key. A missing key has `mod_revision` 0. */
-async function loadKey(key) {
-  try {
-    const item = await read(keyPath(key), { format: "json" });
-    return { ...item, bytes: getBytesField(item, "value"), expiresAt: Date.now() + item.remaining_ms };
-  } catch (error) {
-    if (error.code !== "key_not_found") throw error;
-    return { bytes: "", mod_revision: 0, isStale: error.isStale };
-  }
-}
 
 /** Return when a lease expires, unless the user may not read it, and when to ask again. */
 async function loadExpiry(lease) {
@@ -67,24 +53,6 @@ async function loadExpiry(lease) {
   }
 }
 
-function decodeBase64(text) {
-  try {
-    return atob(text);
-  } catch {
-    throw new Error(
-      "Not saved: this isn't base64, which has groups of four letters, digits, + or /, and = only at its end.",
-    );
-  }
-}
-
-/** Say why a key no longer exists. The store doesn't record whether it has expired, so the time must tell. */
-function describeDisappearance({ lease, expiresAt }) {
-  if (!lease) return "someone else has deleted this key meanwhile";
-  if (Date.now() < expiresAt - EXPIRY_TOLERANCE_MS)
-    return "this key was deleted meanwhile, or its lease has ended";
-  return "this key has expired";
-}
-
 /**
  * Show the panel, and return a function that refreshes it.
  *
@@ -100,7 +68,9 @@ export function keyPanel(container, signal, key, folder) {
   const [markBox, expiryBox] = [h("div", { role: "status" }), h("div")];
   // Null until the key has loaded, and while it is being edited.
   let shownItem = null;
-  let isEditing = false;
+  // The key as it was last read, also during an edit.
+  let latestItem = {};
+  let openEditor = null;
   // The version up to which the history is shown.
   let historyItem = null;
   // The last answer about the key's lease: {lease, ttlMs, expiresAt, refetchAt}.
@@ -118,9 +88,9 @@ export function keyPanel(container, signal, key, folder) {
   /** Read the key, and mark it if that fails or is stale. Resolve to null after a failure. */
   async function loadAndMark() {
     try {
-      const item = await loadKey(key);
-      markIfStale(item);
-      return item;
+      latestItem = await loadKey(key);
+      markIfStale(latestItem);
+      return latestItem;
     } catch (error) {
       patchChildren(markBox, reloadFailure(error, content.hasChildNodes()));
       return null;
@@ -135,7 +105,7 @@ export function keyPanel(container, signal, key, folder) {
     if (document.querySelector("dialog") || shownItem !== previous) return false;
     const isOutdated = (shown) =>
       !shown || shown.mod_revision !== item.mod_revision || isStale(shown) !== isStale(item);
-    if (!isEditing && isOutdated(previous)) renderValue(item);
+    if (!openEditor && isOutdated(previous)) renderValue(item);
     if (item.mod_revision && !isStale(item) && result.textContent === DELETED)
       setChildren(result, notice("warn", "This key was created again after you deleted it."));
     // A history that is shown is worth keeping during an outage.
@@ -145,21 +115,29 @@ export function keyPanel(container, signal, key, folder) {
     renderHistory(item);
   }
 
+  /** Show the remaining time. A touch makes no revision, so only the lease tells of it. */
   async function showExpiry() {
-    const { lease, ttl_ms } = shownItem ?? {};
+    const { lease, ttl_ms } = latestItem;
     if (lease && (lease !== expiry.lease || Date.now() >= expiry.refetchAt)) {
       const latest = await loadExpiry(lease);
+      if (lease !== latestItem.lease) return;
       // Latency mustn't make the clock time flicker.
       if (Math.abs(latest.expiresAt - expiry.expiresAt) < EXPIRY_TOLERANCE_MS)
         latest.expiresAt = expiry.expiresAt;
       expiry = latest;
     }
+    const isKnown = lease && expiry.expiresAt;
+    if (isKnown) {
+      const lifetime = { expiresAt: expiry.expiresAt, ttl_ms: ttl_ms && expiry.ttlMs };
+      for (const each of [latestItem, shownItem]) if (each?.lease === lease) Object.assign(each, lifetime);
+    }
+    openEditor?.showLifetime(latestItem, isKnown && expiry.ttlMs);
     patchChildren(
       expiryBox,
-      lease &&
-        expiry.expiresAt &&
+      isKnown &&
         mutedText(
           `Expires ${formatExpiry(expiry.expiresAt)}, unless its ${ttl_ms ? "TTL" : "lease"} is renewed.`,
+          openEditor && ttl_ms && " Saving restarts the TTL only if you type one.",
         ),
     );
   }
@@ -167,11 +145,11 @@ export function keyPanel(container, signal, key, folder) {
   /** Close the editor, and show the key's current state. */
   async function reload() {
     drafts.delete(key);
-    isEditing = false;
+    openEditor = null;
     setChildren(result);
     if (content.querySelector("form")) setChildren(content);
     const item = await loadAndMark();
-    if (item && !isEditing) renderItem(item);
+    if (item && !openEditor) renderItem(item);
     return item;
   }
 
@@ -195,7 +173,7 @@ export function keyPanel(container, signal, key, folder) {
   }
 
   function renderValue(item) {
-    [shownItem, isEditing] = [item, false];
+    [shownItem, latestItem, openEditor] = [item, item, null];
     if (!item.mod_revision)
       return setChildren(content, !item.isStale && mutedText("This key doesn't exist."));
     const value = formatValue(item.bytes);
@@ -209,6 +187,7 @@ export function keyPanel(container, signal, key, folder) {
     const editButtons = hasPermission("write", key) && [
       button("Edit", () => edit(item), { class: "main" }),
       isInteger(item.bytes) && button("Add …", () => runAndReport(result, add), { "data-subject": "add" }),
+      item.ttl_ms > 0 && button("Renew", () => runAndReport(result, renew), { "data-subject": "renew" }),
       button("Delete", () => runAndReport(result, () => remove(item))),
     ];
     const downloadButton = button("Download", () =>
@@ -224,116 +203,26 @@ export function keyPanel(container, signal, key, folder) {
     );
   }
 
-  /** Open the editor. `typed` is a draft's {value, ttl}. */
+  /** Open the editor. `typed` is a draft's fields. */
   function edit(baseItem, typed) {
-    [shownItem, isEditing] = [null, true];
-    // A text area turns all line endings into "\n". Mixed ones couldn't be restored, so they need base64.
-    const lineEndings = new Set(baseItem.bytes.match(/\r\n?|\n/g));
-    const [lineEnding = "\n"] = lineEndings;
-    const text = lineEndings.size > 1 ? null : decodeText(baseItem.bytes);
-    let stored = {
-      value: text?.replace(/\r\n?/g, "\n") ?? btoa(baseItem.bytes),
-      ttl: baseItem.ttl_ms ? formatTtl(baseItem.ttl_ms) : "",
-    };
-    const conflict = h("div", { role: "alert" });
-    const valueField = textArea(text === null ? "Value in base64" : "Value", (typed ?? stored).value);
-    const ttlBox = ttlField((typed ?? stored).ttl);
-    // A TTL would take the key from its lease.
-    ttlBox.hidden = Boolean(baseItem.lease && !baseItem.ttl_ms);
-    const [editor, ttlInput] = [valueField.querySelector("textarea"), ttlBox.querySelector("input")];
-    const readFields = () => ({ value: editor.value, ttl: ttlInput.value.trim() });
-
-    function updateDraft() {
-      const { value, ttl } = readFields();
-      if (value === stored.value && ttl === stored.ttl) drafts.delete(key);
-      else drafts.set(key, [baseItem, { value, ttl }]);
-    }
-
-    function encodeValue(value, item) {
-      if (text === null) return decodeBase64(value);
-      // With a line break, an integer couldn't be incremented any more.
-      const line = value.replace(/^\n+|\n+$/g, "");
-      return isInteger(item.bytes) && isInteger(line) ? line : encodeUtf8(value.replaceAll("\n", lineEnding));
-    }
-
-    /** Save the editor's text in place of `item`, or show what has happened to the key since. */
-    async function save(item, { isConfirmed = false } = {}) {
-      const [sent, sentDraft] = [readFields(), drafts.get(key)];
-      const bytes = encodeValue(sent.value, item);
-      const keepsExpiry = item.mod_revision && (ttlBox.hidden || sent.ttl === stored.ttl);
-      if (!(await confirmIfInvalidJson(key, item, bytes))) return;
-      let revision, message;
-      try {
-        if (isConfirmed && isInteger(item.bytes) && isInteger(bytes)) {
-          const lifetime = keepsExpiry ? { keep_ttl: true } : { ttl: sent.ttl || undefined };
-          revision = await changeCounter(key, "put", {
-            value: bytes,
-            content_type: item.content_type,
-            ...lifetime,
-          });
-        } else {
-          const target = keepsExpiry ? item : { ...item, lease: null, ttl: sent.ttl };
-          ({ revision } = await saveKey(key, target, toUint8Array(bytes)));
-        }
-      } catch (error) {
-        if (!["condition_failed", "no_such_lease"].includes(error.code)) throw error;
-        const latestItem = await loadKey(key);
-        if (!latestItem.mod_revision) return setChildren(conflict, offerToCreate());
-        if (latestItem.bytes !== bytes || !keepsExpiry)
-          return setChildren(conflict, offerToReplace(latestItem, bytes));
-        [revision, message] = [latestItem.mod_revision, "The key has this value already."];
-      }
-      const latestItem = await loadAndMark();
-      if (latestItem) folder.showValue(key, latestItem);
-      message ??= `Saved as revision ${revision}.`;
-      // The user may have left, and opened the draft in another editor.
-      const hasTypedMore = editor.isConnected
-        ? JSON.stringify(readFields()) !== JSON.stringify(sent)
-        : drafts.has(key) && drafts.get(key) !== sentDraft;
-      if (!hasTypedMore) {
-        drafts.delete(key);
-        isEditing = false;
-        latestItem ? renderItem(latestItem) : setChildren(content);
-        return setChildren(result, notice("good", message));
-      }
-      // The edit goes on from the version that was saved.
-      baseItem = { ...(latestItem?.mod_revision ? latestItem : item), bytes, mod_revision: revision };
-      stored = sent;
-      if (editor.isConnected) updateDraft();
-      setChildren(conflict);
-      setChildren(result, notice("warn", `${message} What you have typed since isn't saved yet.`));
-    }
-    const offerToReplace = (latestItem, bytes) => [
-      notice(
-        "warn",
-        `Not saved: someone else has changed this key meanwhile, in revision ${latestItem.mod_revision}. Their change is below.`,
-        isInteger(latestItem.bytes) &&
-          isInteger(bytes) &&
-          " If you replace it, your integer is set even if theirs has changed again.",
-      ),
-      diffBlock(baseItem.bytes, latestItem.bytes),
-      form("Replace their change", [], () => save(latestItem, { isConfirmed: isInteger(bytes) })),
-    ];
-    function offerToCreate() {
-      if (ttlBox.hidden && expiry.lease === baseItem.lease && expiry.ttlMs)
-        ttlInput.value = formatTtl(expiry.ttlMs);
-      ttlBox.hidden = false;
-      return [
-        notice(
-          "warn",
-          `Not saved: ${describeDisappearance(baseItem)}. You can create it again with your text and this TTL.`,
-        ),
-        form("Create it again", [], () => save({ ...baseItem, mod_revision: 0 })),
-      ];
-    }
+    shownItem = null;
+    openEditor = keyEditor(key, baseItem, typed, {
+      drafts,
+      result,
+      async readSaved() {
+        const item = await loadAndMark();
+        if (item) folder.showValue(key, item);
+        return item;
+      },
+      close(item) {
+        openEditor = null;
+        item ? renderItem(item) : setChildren(content);
+      },
+      cancel: reload,
+    });
     setChildren(result);
-    setChildren(
-      content,
-      form("Save", [valueField, ttlBox], () => save(baseItem), button("Cancel", reload)),
-      conflict,
-    );
-    editor.oninput = ttlInput.oninput = updateDraft;
-    editor.focus();
+    setChildren(content, openEditor.elements);
+    openEditor.focus();
   }
 
   /** Return a handler that restores `oldItem`, or null if it can't (for example, if the key has a lease). */
@@ -359,10 +248,7 @@ export function keyPanel(container, signal, key, folder) {
           return `Reverted, as revision ${revision}.`;
         } catch (error) {
           if (error.code !== "condition_failed") throw error;
-          (isEditing ? renderHistory : renderItem)(await loadKey(key));
-          throw new Error(
-            "Not reverted: someone else has changed this key meanwhile. Their change is below.",
-          );
+          throw await explainRefusal("Not reverted");
         }
       });
       result.scrollIntoView({ block: "nearest" });
@@ -382,21 +268,50 @@ export function keyPanel(container, signal, key, folder) {
     return message;
   }
 
+  async function renew() {
+    const key_base64 = btoa(key);
+    const { succeeded } = await writeTransaction({
+      if: [{ key_base64, target: "exists", value: true }],
+      then: [{ touch: { key_base64 } }],
+    });
+    if (!succeeded) throw new Error("Not renewed: this key has expired or was deleted meanwhile.");
+    await showExpiry();
+    return "Renewed. Its TTL has started again.";
+  }
+
   async function remove({ bytes, mod_revision }) {
     const condition = isInteger(bytes)
       ? "whatever integer it has by then"
-      : `unless it has changed since revision ${mod_revision}`;
+      : "unless someone else changes it first";
     if (!(await confirmDialog(`Delete ${displayBytes(key)}?`, `It is deleted on all nodes, ${condition}.`)))
       return;
-    if (isInteger(bytes)) await changeCounter(key, "delete");
-    else await write("DELETE", keyPath(key), { if_revision: mod_revision });
-    renderUnlessEdited({ mod_revision: 0 });
+    try {
+      if (isInteger(bytes)) await changeCounter(key, "delete");
+      else await write("DELETE", keyPath(key), { if_revision: mod_revision });
+    } catch (error) {
+      if (!["condition_failed", "key_not_found"].includes(error.code)) throw error;
+      throw await explainRefusal("Not deleted");
+    }
+    latestItem = { mod_revision: 0 };
+    renderUnlessEdited(latestItem);
     folder.refresh();
     return DELETED;
   }
 
+  /** Show the change that has made a write fail, and resolve to an error that begins with `outcome`. */
+  async function explainRefusal(outcome) {
+    const item = await loadKey(key);
+    (openEditor ? renderHistory : renderItem)(item);
+    return new Error(
+      item.mod_revision
+        ? `${outcome}: someone else has changed this key meanwhile. Their change is below.`
+        : `${outcome}: this key has expired meanwhile, or someone else has deleted it.`,
+    );
+  }
+
   setChildren(container, card(displayBytes(key), result, markBox, content, expiryBox), historyBox);
-  drafts.has(key) ? edit(...drafts.get(key)) : reload();
+  if (drafts.has(key)) edit(...drafts.get(key));
+  else reload();
   followChanges(
     signal,
     () => followKey(),

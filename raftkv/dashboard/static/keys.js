@@ -1,5 +1,6 @@
 // The Keys view: browsing by folder, search and live changes.
 
+import { form, showErrors } from "./actions.js";
 import { read, staleNotice, watch } from "./api.js";
 import { buildQuery, displayBytes, encodeUtf8, getBytesField, prefixEnd } from "./bytes.js";
 import {
@@ -8,7 +9,6 @@ import {
   checkbox,
   columns,
   field,
-  form,
   formatCount,
   formatNumber,
   h,
@@ -17,7 +17,6 @@ import {
   notice,
   patchChildren,
   row,
-  runAndReport,
   scrollArea,
   setChildren,
   stack,
@@ -107,13 +106,19 @@ function folderColumn(query) {
       !rollback && mayRollBack(prefix) && link("Undo changes …", { prefix, rollback: true }),
     );
   }
+  function submitSearch(fields) {
+    const next = { prefix, search: encodeUtf8(fields.text.trim()), values: fields.values };
+    // The same query keeps this column.
+    if (next.search === (search ?? "") && Boolean(next.search && next.values) === Boolean(values)) refresh();
+    navigate(next);
+  }
   const searchForm = form(
     "Search",
     [
       field("Search keys", h("input", { name: "text", type: "search", value: displayBytes(search ?? "") })),
       checkbox("Also in text values", "values", Boolean(values)),
     ],
-    ({ text, values }) => navigate({ prefix, search: encodeUtf8(text.trim()), values }),
+    submitSearch,
     button("Refresh", () => void (refresh(), refreshOpenKey?.())),
   );
   const element = stack(
@@ -161,6 +166,12 @@ async function* fetchKeyPages(prefix, isFlat, wantsValues) {
   }
 }
 
+/** Return `text` in lower case, and also without JSON's escapes: Python stores "ü" as "\u00fc". */
+function listSpellings(text) {
+  const unescaped = text.replace(/\\(?:u[0-9a-fA-F]{4}|["\\/])/g, (escape) => JSON.parse(`"${escape}"`));
+  return [...new Set([text, unescaped])].map((spelling) => spelling.toLowerCase());
+}
+
 /**
  * Return a function that lists more keys with each call. It resolves to {rows, notes, hasMore, revision, stale}.
  *
@@ -177,8 +188,10 @@ function makeKeyLister(query, goesOn) {
   const wantsValues = () => values || previewBytes < MAX_PREVIEW_BYTES_PER_CLICK;
   const pages = fetchKeyPages(prefix, Boolean(search), wantsValues);
   const relativeName = (key) => displayBytes(key.slice(prefix.length) || key);
-  const searchText = displayBytes(search ?? "").toLowerCase();
-  const matches = (text) => text?.toLowerCase().includes(searchText);
+  const searchTexts = listSpellings(displayBytes(search ?? ""));
+  const matches = (text) =>
+    text !== undefined &&
+    listSpellings(text).some((spelling) => searchTexts.some((part) => spelling.includes(part)));
 
   return async () => {
     const [maxShown, maxSearched] = [rows.length + PAGE_SIZE, searched + MAX_SCANNED_PER_CLICK];
@@ -349,7 +362,7 @@ function watchPanel(prefix, signal) {
   async function toggle({ target }) {
     if (watchController) return watchController.abort();
     [watchController, target.ariaPressed] = [new AbortController(), "true"];
-    await runAndReport(statusBox, () =>
+    await showErrors(statusBox, () =>
       watch(prefix, AbortSignal.any([signal, watchController.signal]), renderEvents, () =>
         patchChildren(statusBox, notice("warn", "Interrupted. The watch will resume where it was.")),
       ),

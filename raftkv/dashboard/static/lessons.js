@@ -1,6 +1,7 @@
 // The Lessons view: a menu, and then either a run that the student drives, or a recorded trace.
 
-import { card, columns, field, h, mutedText, row, runAndReport, setChildren } from "./dom.js";
+import { showErrors } from "./actions.js";
+import { card, columns, field, h, mutedText, row, setChildren } from "./dom.js";
 import { send } from "./http.js";
 import { ALGORITHMS, runLink, runPlayer } from "./run.js";
 import { replaceQuery } from "./shell.js";
@@ -20,7 +21,7 @@ export function lessonsView(container, signal, query) {
     tracePlayer(container, signal, stories);
   };
   setChildren(container, errorBox);
-  runAndReport(errorBox, async () => {
+  showErrors(errorBox, async () => {
     if (query.trace) return showTraces();
     const lessons = await loadJson("/playground/lessons");
     if (signal.aborted) return;
@@ -28,7 +29,7 @@ export function lessonsView(container, signal, query) {
       throw new Error("There is no such lesson. Choose one under Lessons.");
     if (query.lesson || query.algorithm || query.actions) return runPlayer(container, signal, query, lessons);
     const openFile = (file) =>
-      runAndReport(errorBox, () => showTraces({ method: "POST", body: file, timeout: 60_000 }));
+      showErrors(errorBox, () => showTraces({ method: "POST", body: file, timeout: 60_000 }));
     setChildren(container, errorBox, menu(lessons, openFile));
   });
 }

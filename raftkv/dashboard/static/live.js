@@ -1,8 +1,9 @@
-// Auto-refreshing cards, with helpers for their tables and pagination.
+// Auto-refreshing cards, with helpers for their tables, filters and pagination.
 
 import { staleNotice } from "./api.js";
 import { card, h, mutedText, notice, patchChildren, pollWhileVisible, row, sleep, table } from "./dom.js";
 import { cluster } from "./model.js";
+import { replaceQuery } from "./shell.js";
 
 const FOLLOW_INTERVAL_MS = 1000;
 // A reload is followed by a pause of this many times its duration.
@@ -58,17 +59,63 @@ export function followChanges(signal, reload, isStale) {
   );
 }
 
-/** Render `rows` as a table, with a warning if `response` is stale. `label` is a plural noun. */
-export const resultTable = (response, label, headings, rows, hasMore) => [
-  h("div", {}, staleNotice(response)),
-  rows.length ? table(label, headings, rows) : mutedText(`There are no ${label.toLowerCase()}.`),
-  hasMore && mutedText("There are more than these."),
-];
+/** Return a function that tells whether `text` is a part of one of its arguments, in any case. */
+export function makeFilter(text) {
+  const part = text.trim().toLowerCase();
+  return (...fields) =>
+    fields.flat().some((field) =>
+      String(field ?? "")
+        .toLowerCase()
+        .includes(part),
+    );
+}
 
-/** Return pagination links. `buildHref` maps a cursor (null for the first page) to a URL. */
-export const pageLinks = (cursor, nextCursor, buildHref) =>
-  (cursor || nextCursor) &&
-  row(
-    cursor && h("a", { href: buildHref(null) }, "First page"),
-    nextCursor && h("a", { href: buildHref(nextCursor) }, "Next page"),
-  );
+/**
+ * Render `rows` as a table, with a warning if `response` is stale. `label` is a plural noun.
+ *
+ * `isFiltered` and `isLaterPage` say that other rows may exist, even if there are none here.
+ */
+export function resultTable(response, label, headings, rows, { isFiltered, isLaterPage } = {}) {
+  const noun = label.toLowerCase();
+  const emptyText = isFiltered
+    ? `No ${noun} match the filter.`
+    : `There are no ${isLaterPage ? "more " : ""}${noun}.`;
+  return [
+    h("div", {}, staleNotice(response)),
+    rows.length ? table(label, headings, rows) : mutedText(emptyText),
+  ];
+}
+
+// Cursors only lead forward. This maps the link to a page to the cursor of the page before it.
+const previousCursors = new Map();
+const MAX_PREVIOUS_CURSORS = 1000;
+
+/**
+ * Return the `load` function of a live card that shows the page at `cursor`, with links to other pages.
+ *
+ * `loadPage(cursor)` resolves to {content, nextCursor, isEmpty}. `buildHref` maps a cursor (null for the first
+ * page) to a URL. When the last page loses its last row, the card shows the page before it.
+ */
+export function paginate(signal, cursor, buildHref, loadPage) {
+  let hadRows = false;
+  return async function load() {
+    const { content, nextCursor, isEmpty } = await loadPage(cursor);
+    if (isEmpty && hadRows && cursor && !nextCursor && !signal.aborted) {
+      cursor = previousCursors.get(buildHref(cursor)) ?? null;
+      replaceQuery(buildHref(cursor).split("?")[1]);
+      return load();
+    }
+    hadRows ||= !isEmpty;
+    if (nextCursor) previousCursors.set(buildHref(nextCursor), cursor);
+    if (previousCursors.size > MAX_PREVIOUS_CURSORS)
+      previousCursors.delete(previousCursors.keys().next().value);
+    return [
+      content,
+      (cursor || nextCursor) &&
+        row(
+          cursor && h("a", { href: buildHref(null) }, "First page"),
+          nextCursor && h("a", { href: buildHref(nextCursor) }, "Next page"),
+        ),
+    ];
+  };
+}

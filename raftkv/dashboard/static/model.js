@@ -17,6 +17,8 @@ import { session } from "./session.js";
 
 const POLL_INTERVAL_MS = 500;
 const SILENCE_TIMEOUT_MS = 1500;
+// How long the nodes' reports may disagree about a new term, because they are from different moments.
+const NEW_TERM_GRACE_MS = 3000;
 const REDRAW_DELAY_MS = 40;
 export const CHART_WINDOW_S = 120; // one sample per second
 const MAX_SAMPLE_INTERVAL_MS = 5000;
@@ -26,6 +28,8 @@ const isLoopback = (url) => /^(localhost|127\.|\[::1\])/.test(new URL(url).hostn
 // A node that enforces the user's limit is working, so its last report stands.
 const isFailing = ({ failure }) => failure && failure.code !== "user_limit";
 let sources, reports, previousCounters, redrawTimer;
+// The last term whose leader all connected nodes followed, and since when a later term has been reported.
+let agreement;
 
 /**
  * The state that the views render. The less obvious fields:
@@ -48,6 +52,7 @@ export function connect(urls) {
   sources = new Map(urls.map((url) => [url, { url, isVerified: true }]));
   reports = new Map();
   previousCounters = null;
+  agreement = { term: Infinity, newTermSince: null };
   session.cluster = null;
   Object.assign(cluster, {
     nodes: [],
@@ -112,6 +117,8 @@ export const permittedRanges = (action) =>
 export const hasPermission = (action, start, end = `${start}\0`) =>
   permittedRanges(action).some(([from, to]) => from <= (start || "\0") && end <= to);
 
+export const mayReadAll = () => hasPermission("read", "", KEYSPACE_END);
+
 /** Yield the node URLs to try, healthiest first. Nodes that haven't responded yet come last. */
 export async function* nodeUrls() {
   const { urls } = cluster;
@@ -123,7 +130,7 @@ export async function* nodeUrls() {
   }
 }
 
-function pollAll() {
+export function pollAll() {
   // Polling pauses until the user signs in.
   if (cluster.denied) return;
   for (const source of sources.values()) if (!source.isBusy) poll(source);
@@ -225,9 +232,15 @@ function updateClusterState() {
   const voterSets = outgoing.length ? [voters, outgoing] : [voters];
   const sides = findCurrentSides(nodes, voterSets);
   const leaderSide = sides.find((side) => side.names.includes(leader?.name))?.names ?? members;
-  const working = nodes
-    .filter((node) => node.isUp && leader && node.leader === leader.name)
-    .filter(({ name }) => leaderSide.includes(name) && !leader.unheard.includes(name));
+  const connected = nodes.filter(
+    ({ name, isUp }) => isUp && leader && leaderSide.includes(name) && !leader.unheard.includes(name),
+  );
+  const following = connected.filter((node) => node.leader === leader.name);
+  const isSettling = isNewTermSettling(nodes, following.length === connected.length && leader);
+  // In a handover, the old leader may report that it has stepped down before the new one reports its election.
+  const isOldLeaderUp = nodes.some(({ name, isUp }) => isUp && name === cluster.leader?.name);
+  if (isSettling && !leader && isOldLeaderUp && !sides.length) return;
+  const working = isSettling ? connected : following;
   const countBeyondMajority = (available, names) =>
     available.filter((node) => names.includes(node.name)).length - Math.floor(names.length / 2) - 1;
   const countSpare = (available) =>
@@ -261,6 +274,18 @@ function updateClusterState() {
     urls: rankedSources.map((source) => source.url),
   });
   recordSample(liveReports);
+}
+
+/**
+ * Return whether a term has just begun, so that some reports may predate it.
+ *
+ * `agreedLeader` is the leader if all nodes that are connected to it follow it.
+ */
+function isNewTermSettling(nodes, agreedLeader) {
+  if (agreedLeader) agreement = { term: agreedLeader.term, newTermSince: null };
+  else if (nodes.some(({ isUp, term }) => isUp && term > agreement.term))
+    agreement.newTermSince ??= Date.now();
+  return agreement.newTermSince !== null && Date.now() - agreement.newTermSince < NEW_TERM_GRACE_MS;
 }
 
 /** Return the sides among the nodes that are up. The page can't know on which side the others are. */

@@ -1,9 +1,11 @@
 // The New key card: creates a key from typed text or from a file, unless the key exists.
 
+import { form } from "./actions.js";
 import { decodeText, encodeUtf8, toUint8Array } from "./bytes.js";
-import { button, card, field, form, h } from "./dom.js";
+import { trimInteger } from "./counters.js";
+import { button, card, field, h } from "./dom.js";
 import { keepDraft } from "./drafts.js";
-import { confirmIfInvalidJson, saveKey, textArea, ttlField } from "./saving.js";
+import { confirmIfUnexpected, saveKey, textArea, ttlField } from "./saving.js";
 
 function makeFields() {
   const keyInput = h("input", { name: "key", required: "" });
@@ -49,13 +51,10 @@ export function newKeyPanel(prefix, onCreated) {
 
   async function create({ key, value, file, ttl, type }, hasTypedMore) {
     const item = { mod_revision: 0, content_type: type.trim(), ttl };
-    if (!file.name && !(await confirmIfInvalidJson(key, item, encodeUtf8(value)))) return;
+    const bytes = encodeUtf8(trimInteger(value));
+    if (!file.name && !(await confirmIfUnexpected(key, item, bytes))) return;
     try {
-      await saveKey(
-        encodeUtf8(key),
-        item,
-        file.name ? await readFile(file) : toUint8Array(encodeUtf8(value)),
-      );
+      await saveKey(encodeUtf8(key), item, file.name ? await readFile(file) : toUint8Array(bytes));
     } catch (error) {
       if (error.code !== "condition_failed") throw error;
       throw new Error(
@@ -66,6 +65,7 @@ export function newKeyPanel(prefix, onCreated) {
     if (hasTypedMore() || keyInput.value !== key || editor.value !== value)
       return `Created ${key}. What you have typed since isn't saved.`;
     Object.assign(draft, makeFields());
+    if (!keyInput.isConnected) return `Created ${key}.`;
     onCreated(encodeUtf8(key));
   }
   return card("New key", form("Create", fields, create));

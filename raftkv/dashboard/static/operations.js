@@ -1,7 +1,8 @@
 // The Operations view, for administrators: leadership transfer, backups and membership changes. Each
 // operation explains its effect and requires confirmation.
 
-import { request, requestJson } from "./api.js";
+import { form } from "./actions.js";
+import { request, requestFile, requestJson } from "./api.js";
 import { encodeUtf8, percentEncode } from "./bytes.js";
 import {
   card,
@@ -9,7 +10,6 @@ import {
   confirmDialog,
   download,
   field,
-  form,
   formatCount,
   h,
   mutedText,
@@ -105,7 +105,8 @@ async function transferLeadership({ id }) {
   return `${leader} is the leader of term ${term}.`;
 }
 
-async function addMember({ id, address }) {
+async function addMember(values) {
+  const [id, address] = [values.id.trim(), values.address.trim()];
   const consequences = `The node at ${address} gets a copy of all data, and votes once it has caught up. The cluster then has ${describeQuorum(voters().length + 1)}.`;
   if (!(await confirmDialog(`Add ${id}?`, consequences))) return;
   await request("/v1/cluster/members", {}, { method: "POST", json: { id, address } });
@@ -138,16 +139,13 @@ async function downloadBackup() {
     isStale && " There is no quorum, so it may lack the latest writes.",
   ];
   if (!(await confirmDialog("Download a backup?", consequences))) return;
-  const response = await request(
+  const { headers, blob } = await requestFile(
     "/v1/snapshot",
     { consistency: isStale ? "stale" : null },
     { headers: { "Raftkv-Snapshot-History": "false" } },
   );
-  const name = response.headers.get("Content-Disposition").split('"')[1];
-  download(
-    await response.blob().catch(() => Promise.reject(new Error("The download was interrupted. Try again."))),
-    name,
-  );
-  const group = response.headers.get("Raftkv-Snapshot-Group");
+  const name = headers.get("Content-Disposition").split('"')[1];
+  download(blob, name);
+  const group = headers.get("Raftkv-Snapshot-Group");
   return `Downloaded ${name}. To check it: raftkv snapshot verify ${group ? `--group ${group} ` : ""}${name}`;
 }

@@ -28,6 +28,7 @@ export const ALGORITHMS = { raft: "Raft", paxos: "Paxos", zab: "Zab" };
 
 const STEP_MS = 2500;
 const LOG_COLUMN_COUNT = 6; // as in style.css
+const NARROW = "(width < 60rem)"; // as in style.css
 const MAX_WRITES_SHOWN = 3;
 // Browsers ignore changes of the URL that come too quickly.
 const URL_DELAY_MS = 100;
@@ -199,7 +200,10 @@ export function runPlayer(container, signal, query, lessons) {
   );
   scrollTo(0, 0);
   playback[0].focus();
-  go(() => firstActions);
+  // On a phone, the page's header would take the place of the logs.
+  go(() => firstActions).then(
+    () => !signal.aborted && matchMedia(NARROW).matches && container.scrollIntoView(),
+  );
 }
 
 /** Return the lesson's parts for `algorithm`, each with the number of actions before it as `start`. */

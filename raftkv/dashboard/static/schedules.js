@@ -2,8 +2,8 @@
 
 import { read, staleNotice, write } from "./api.js";
 import { buildQuery, displayBytes, getBytesField, percentEncode, prefixEnd, toHex } from "./bytes.js";
-import { badge, confirmDialog, formatNumber, h, mutedText, noWrap } from "./dom.js";
-import { liveCard, pageLinks, resultTable } from "./live.js";
+import { badge, confirmDialog, formatNumber, h, longText, mutedText, noWrap } from "./dom.js";
+import { liveCard, paginate, resultTable } from "./live.js";
 import { hasPermission } from "./model.js";
 import { formatDuration, relativeTime } from "./times.js";
 
@@ -20,16 +20,17 @@ const hasFailed = ({ status }) => ["failed", "interrupted"].includes(status);
 /** Show a stored time in the schedule's time zone, as `raftkv cron --due` takes it. */
 const scheduleTime = (isoTime) => noWrap(isoTime.replace(/\.\d+/, "").replace("T", " "));
 
-/** Return a card with the page of schedules at `cursor`. `actionButton` is defined in jobs.js. */
-export const schedulesCard = (signal, cursor, actionButton) =>
-  liveCard("Schedules", signal, async () => {
+/** Return a card with the page of schedules at `cursor`. `actionButton` is from `makeActionButtons`. */
+export function schedulesCard(signal, cursor, actionButton) {
+  async function loadPage(cursor) {
     const page = await read("/v1/schedules", { limit: SCHEDULES_PER_PAGE, cursor });
     const rows = page.schedules.map((schedule) => scheduleCells(schedule, actionButton));
-    return [
-      resultTable(page, "Schedules", HEADINGS, rows),
-      pageLinks(cursor, page.cursor, (schedules) => `#jobs?${buildQuery({ schedules })}`),
-    ];
-  });
+    const content = resultTable(page, "Schedules", HEADINGS, rows, { isLaterPage: cursor });
+    return { content, nextCursor: page.cursor, isEmpty: !rows.length };
+  }
+  const buildHref = (schedules) => `#jobs?${buildQuery({ schedules })}`;
+  return liveCard("Schedules", signal, paginate(signal, cursor, buildHref, loadPage));
+}
 
 /** Resolve to the response for a page of schedules, with this `schedule` if it exists. */
 async function readSchedule(name) {
@@ -110,11 +111,11 @@ function scheduleCells(schedule, actionButton) {
       !schedule.has_scheduler && [" ", badge("bad", "no scheduler")],
     ],
     [h("code", {}, schedule.cron), ` (${schedule.timezone})`],
-    [relativeTime(run?.due) ?? "never", run?.manual && [" ", badge("", "manual")]],
+    [relativeTime(run?.started) ?? "never", run?.manual && [" ", badge("", "manual")]],
     run && [
       statusBadge(run),
       " ",
-      run.error?.slice(0, 200),
+      longText(run.error),
       taskLink(name, run),
       schedule.failed_due && !isFailureShown && [" ", badge("bad", "scheduled run failed")],
     ],

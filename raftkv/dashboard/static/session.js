@@ -33,6 +33,16 @@ export function signOut() {
   loadSession();
 }
 
+/**
+ * Return a checkpoint for work that begins now. After a sign-out, awaiting it never finishes.
+ *
+ * So the work just ends there: it neither changes the next user's page, nor goes on with their credentials.
+ */
+export function makeCheckpoint() {
+  const { visit } = session;
+  return () => visit === session.visit || new Promise(() => {});
+}
+
 function endVisit() {
   storeCredentials(null);
   noteLatestSignOut();

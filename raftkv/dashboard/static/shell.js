@@ -1,13 +1,14 @@
 // The application shell around every view: routing, navigation, the health banner, sign-in and the theme.
 
+import { actionTray, forgetActions, form, hasUnfinishedSteps } from "./actions.js";
 import { request } from "./api.js";
 import { encodeUtf8, percentDecode } from "./bytes.js";
 import {
   button,
   card,
   closeDialogs,
+  confirmDialog,
   field,
-  form,
   h,
   ignoreDoubleClicks,
   mutedText,
@@ -50,6 +51,7 @@ export function replaceQuery(query) {
  */
 export function startApp(views) {
   let [currentViewKey, viewController, needsReload] = [null, null, false];
+  let lastUserName = null;
   let badges = { user: null, elements: {}, polling: null };
 
   /** Restart badge polling if the user has changed, because badges depend on permissions. */
@@ -75,6 +77,10 @@ export function startApp(views) {
     const name = Object.hasOwn(views, requestedName) ? requestedName : Object.keys(views)[0];
     const [view, { denied, user }] = [views[name], cluster];
     pollBadges();
+    // After a token has expired, the results wait for their user.
+    actionTray.hidden = Boolean(denied) || !(user || view.isIndependent);
+    if (user && user.name !== (lastUserName ??= user.name)) forgetActions();
+    if (user) lastUserName = user.name;
     const links = Object.entries(views).map(([viewName, { title }]) =>
       h(
         "a",
@@ -110,7 +116,10 @@ export function startApp(views) {
     if (!denied && (user || view.isIndependent)) view.show($("#view"), viewController.signal, parameters);
   }
 
-  function leave() {
+  async function leave() {
+    const consequences = "An action is still in progress. Signing out stops it halfway.";
+    if (hasUnfinishedSteps() && !(await confirmDialog("Sign out now?", consequences))) return;
+    forgetActions();
     dropOwnDrafts();
     signOut();
     reconnect();
@@ -122,12 +131,16 @@ export function startApp(views) {
     const { visit, authorization } = session;
     loadSession();
     if (visit === session.visit && authorization === session.authorization) return;
-    if (visit !== session.visit) dropAllDrafts();
+    if (visit !== session.visit) {
+      dropAllDrafts();
+      forgetActions();
+    }
     reconnect();
     draw();
   }
 
   root.dataset.theme = localStorage.getItem("theme") ?? "";
+  $("#view").before(actionTray);
   ignoreDoubleClicks();
   addEventListener(
     "securitypolicyviolation",

@@ -1,5 +1,6 @@
 // The Stories view: guided scenarios, each on a new cluster of real processes (playground/stories.py).
 
+import { showErrors } from "./actions.js";
 import { percentEncode } from "./bytes.js";
 import { clusterDiagram, logCard, shardsCard, timeline } from "./cluster.js";
 import { playground, sendCommand } from "./control.js";
@@ -13,7 +14,6 @@ import {
   patchChildren,
   pollWhileVisible,
   row,
-  runAndReport,
   setChildren,
   stack,
   stage,
@@ -32,7 +32,7 @@ const COPY_TIMEOUT_MS = 1500;
 
 export function storiesView(container, signal) {
   const [errorBox, content] = [h("div", { role: "alert" }), h("div", { class: "stack" })];
-  const runCommand = (name, fields) => runAndReport(errorBox, () => sendCommand(name, fields));
+  const runCommand = (name, fields) => showErrors(errorBox, () => sendCommand(name, fields));
   let [currentStory, draw, storyController] = [];
   setChildren(container, errorBox, content);
   subscribe(signal, () => {

@@ -1,7 +1,7 @@
 // Renders a value as JSON, text or a hex dump, and the diff between two values.
 
 import { decodeText, encodeUtf8, toHex } from "./bytes.js";
-import { h, mutedText, scrollArea } from "./dom.js";
+import { h, mutedText, scrollArea, showAllButton } from "./dom.js";
 
 const MAX_LINES = 2000;
 const MAX_PREVIEW_LENGTH = 80;
@@ -54,7 +54,13 @@ function indentJson(json) {
 
 function codeBlock(label, lines, renderLine) {
   const block = scrollArea(label, h("pre", {}, lines.slice(0, MAX_LINES).map(renderLine)));
-  return [block, lines.length > MAX_LINES && mutedText(`Only the first ${MAX_LINES} lines are shown.`)];
+  // A line of a diff is [sign, text].
+  const getText = () => lines.map((line) => [line].flat().slice(0, 2).join(" ")).join("\n");
+  return [
+    block,
+    lines.length > MAX_LINES &&
+      mutedText(`Only the first ${MAX_LINES} lines are shown. `, showAllButton(getText)),
+  ];
 }
 
 export function valueBlock({ kind, lines }) {

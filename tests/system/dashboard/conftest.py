@@ -9,12 +9,13 @@ from pathlib import Path
 import pytest
 from playwright.sync_api import Browser, Page, Route
 
-from raftkv import Client, dashboard
+from raftkv import Client, Permission, dashboard
 from raftkv.testing import LocalCluster
-from tools.harness.browser import CHROMIUM, chromium
+from tools.harness.browser import CHROMIUM, chromium, sign_in
 from tools.harness.waiting import DEADLINE_S
 
 AXE = "axe-core@4.14.2"
+ROOT_TOKEN = "0123456789abcdef0123"
 
 
 @pytest.fixture(scope="module")
@@ -63,6 +64,30 @@ def visited(page: Page, tmp_path: Path) -> Iterator[Client]:
     with LocalCluster(1, directory=tmp_path) as cluster, cluster.client(timeout=DEADLINE_S) as client:
         page.goto(f"{cluster.nodes[0].url}/ui")
         yield client
+
+
+@pytest.fixture
+def root(tmp_path: Path) -> Iterator[Client]:
+    """An administrator's client of a single node that requires credentials."""
+    (tmp_path / "token").write_text(ROOT_TOKEN)
+    with (
+        LocalCluster(1, directory=tmp_path, options=[f"--root-token-file={tmp_path / 'token'}"]) as cluster,
+        cluster.client(token=ROOT_TOKEN, timeout=DEADLINE_S) as client,
+    ):
+        yield client
+
+
+@pytest.fixture
+def visit_as(page: Page, root: Client) -> Callable[..., None]:
+    """Return a function that opens a view as a user with some permissions, or else as an administrator."""
+
+    def visit(view: str, *permissions: Permission) -> None:
+        root.roles.set("ada", permissions or [Permission(("admin",))])
+        root.users.set("ada", roles=["ada"])
+        page.goto(f"{root.endpoints[0]}/ui#{view}")
+        sign_in(page, root.tokens.create("ada").token)
+
+    return visit
 
 
 @pytest.fixture(scope="session")

@@ -31,14 +31,33 @@ def before_each_write(page: Page, interfere: Callable[[], object]) -> None:
     page.route(lambda url: "/v1/kv/" in url or "/v1/txn" in url, forward)
 
 
-def test_line_break_is_dropped_only_between_integers(page: Page, visited: Client) -> None:
-    cases = [("7", "50\n", "50"), ("7", "5\n0\n", "5\n0\n"), ("7\n", "50\n", "50\n"), ("a", "50\n", "50\n")]
-    for number, (stored, typed, saved) in enumerate(cases):
+def test_white_space_around_a_typed_integer_is_dropped(page: Page, visited: Client) -> None:
+    cases = [("7", " 25 ", "25"), ("7\n", "50\n", "50"), ("a", "\t5\xa0", "5"), ("a", "5 0 ", "5 0 ")]
+    for number, (stored, typed, saved) in enumerate([*cases, ("7\n", "7\n", "7\n")]):
         visited.put(f"key{number}", stored)
         open_key(page, f"key{number}")
         save(page, typed)
         expect_text(page, "Saved as revision")
         assert visited.get(f"key{number}").text == saved
+    click(page, "New key")
+    page.get_by_label("Key", exact=True).fill("stock")
+    page.get_by_role("textbox", name="Value").fill("100\n")
+    click(page, "Create")
+    expect_text(page, "version 1")
+    assert visited.get("stock").text == "100"
+
+
+def test_replacing_an_integer_by_something_else_asks_first(page: Page, visited: Client) -> None:
+    visited.put("stock", "7")
+    open_key(page, "stock")
+    save(page, "1,000")
+    expect(page.get_by_role("dialog")).to_contain_text("Programs that increment this key will fail.")
+    click(page, "Go back")
+    assert visited.get("stock").text == "7"
+    for name in ("Save", "Confirm"):
+        click(page, name)
+    expect_text(page, "Saved as revision")
+    assert visited.get("stock").text == "1,000"
 
 
 def test_busy_counter_is_set_added_to_and_deleted_after_one_confirmation(
@@ -47,7 +66,8 @@ def test_busy_counter_is_set_added_to_and_deleted_after_one_confirmation(
     lease = visited.put("stock", "7", ttl=3600, content_type="text/x").lease
     before_each_write(page, lambda: visited.increment("stock"))
     open_key(page, "stock")
-    save(page, "50\n")
+    save(page, "50 ")
+    expect_text(page, "Not saved: this integer has changed to 8 meanwhile.")
     expect_text(page, "your integer is set even if theirs has changed again")
     assert visited.get("stock").text == "8"
     check_access()
@@ -87,7 +107,8 @@ def test_key_that_is_no_integer_any_more_is_left_alone(page: Page, visited: Clie
     click(page, "Delete")
     visited.put("text", "sold out")
     click(page, "Confirm")
-    expect_text(page, "Not changed: meanwhile")
+    expect_text(page, "Not deleted: someone else has changed this key meanwhile.")
+    expect(page.get_by_role("group", name="Value").first).to_have_text("sold out")
     open_key(page, "gone")
     click(page, "Add …")
     page.get_by_label("Amount").fill("1")

@@ -261,7 +261,7 @@ def test_saving_invalid_json_requires_confirmation_only_where_json_is_expected(
             click(page, "Confirm")
             expect_text(page, "Saved as revision")
             assert client.get(key).text == "one"
-        for key, before in (("number", "1"), ("ini", "[section]")):
+        for key, before in (("number", "1.5"), ("ini", "[section]")):
             client.put(key, before)
             save(key, "[other]")
             expect_text(page, "Saved as revision")

@@ -40,7 +40,7 @@ def add_failed_jobs(page: Page, client: Client) -> None:
 
 
 def test_save_never_replaces_a_change_of_someone_else(page: Page, visited: Client) -> None:
-    visited.put("limit", "10")
+    visited.put("limit", "ten")
     page.evaluate("location.hash = 'keys?key=limit'")
     click(page, "Edit")
     page.get_by_role("textbox", name="Value").fill("mine")
@@ -145,7 +145,8 @@ def test_double_click_in_a_lesson_kills_once_but_steps_twice(page: Page) -> None
 def test_held_enter_counts_once_unless_it_steps_or_types(page: Page) -> None:
     page.evaluate(
         """async () => {
-          const { button, form, h, ignoreDoubleClicks, stepButton } = await import("/dom.js");
+          const { button, h, ignoreDoubleClicks, stepButton } = await import("/dom.js");
+          const { form } = await import("/actions.js");
           ignoreDoubleClicks();
           window.calls = { button: 0, form: 0, step: 0 };
           document.body.append(

@@ -8,10 +8,10 @@ from pathlib import Path
 import pytest
 from playwright.sync_api import Page, expect
 
-from raftkv import Client
+from raftkv import Client, Put
 from raftkv.testing import LocalCluster
 from tests.support.etcd.servers import GatewayClient
-from tools.harness.browser import click, expect_text
+from tools.harness.browser import click, expect_text, hold_request
 from tools.harness.waiting import DEADLINE_S, block_until
 
 pytestmark = pytest.mark.deep
@@ -288,3 +288,45 @@ def test_rollback_keeps_its_undo_after_another_tab_but_not_its_preview(page: Pag
     expect(page.locator(".list li")).to_have_text(["colorgreen"])
     expect_text(page, "Restored 1 key")
     assert visited.get("color").text == "green"
+
+
+def test_key_that_was_brought_back_from_the_preview_is_not_listed_as_skipped(page: Page, ada: Client) -> None:
+    ada.put("app/login", "good", ttl=3600)
+    good = ada.put("app/plain", "good").revision
+    ada.delete_prefix("app/")
+    click(page, "Undo changes …")
+    preview(page, good)
+    click(page, "New key app/login")
+    page.get_by_label("TTL", exact=True).fill("2h")
+    click(page, "Create")
+    expect_text(page, "app/login has its old value")
+    roll_back(page)
+    expect(page.locator("#view .notice.good")).to_contain_text("Restored 2 keys, deleted 0, skipped 0.")
+    preview(page, good)
+    expect_text(page, "The keys already match that point in time.")
+
+
+def test_preview_of_many_keys_with_a_ttl_shows_progress_and_brings_all_back(
+    page: Page, ada: Client, check_access: Callable[[], None]
+) -> None:
+    names = [f"app/logins/{number:03}" for number in range(205)]
+    ada.batch([Put(name, name, ttl=3600) for name in names])
+    good = ada.put("app/logins/held", "held", lease=ada.grant(3600).lease).revision
+    ada.delete_prefix("app/")
+    click(page, "Undo changes …")
+    with hold_request(page, "**/v1/leases/*") as held:
+        preview(page, good)
+    expect_text(page, "Telling TTLs from leases: 4 of 200.")
+    held[0].continue_()
+    click(page, "Next page of skipped keys")
+    click(page, "New key app/logins/held")
+    expect_text(page, "app/logins/held belongs to a lease.")
+    expect(page.get_by_label("New key app/logins/204")).to_be_visible()
+    ada.put(names[0], "newer")
+    click(page, "Create the deleted keys with a TTL again …")
+    check_access()
+    page.get_by_label("TTL", exact=True).fill("2h")
+    click(page, "Create all")
+    expect_text(page, "Created 204 keys again, with a TTL of 2h. The others exist again")
+    assert read_app_values(ada) == dict(zip(names, ["newer", *names[1:]], strict=True))
+    assert ada.get(names[-1]).ttl_s == 7200

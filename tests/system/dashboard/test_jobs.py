@@ -4,16 +4,14 @@ import json
 import os
 import re
 import time
-from collections.abc import Callable, Iterator
-from pathlib import Path
+from collections.abc import Callable
 from threading import Thread
 
 import pytest
-from playwright.sync_api import Locator, Page, expect
+from playwright.sync_api import Page, expect
 
 from raftkv import Client, Job, Permission
-from raftkv.testing import LocalCluster
-from tools.harness.browser import click, expect_text
+from tools.harness.browser import click, expect_text, find_rows
 from tools.harness.waiting import DEADLINE_S, block_until
 
 pytestmark = pytest.mark.deep
@@ -26,22 +24,13 @@ MARKUP = "<b>bold</b>"
 
 
 @pytest.fixture
-def client(tmp_path: Path) -> Iterator[Client]:
-    (tmp_path / "token").write_text(ROOT_TOKEN)
-    with (
-        LocalCluster(1, directory=tmp_path, options=[f"--root-token-file={tmp_path / 'token'}"]) as cluster,
-        cluster.client(token=ROOT_TOKEN, timeout=DEADLINE_S) as client,
-    ):
-        yield client
+def client(root: Client) -> Client:
+    return root
 
 
 def visit(page: Page, client: Client, token: str = ROOT_TOKEN) -> None:
     page.add_init_script(f"sessionStorage.setItem('authorization', 'Bearer {token}')")
     page.goto(f"{client.endpoints[0]}/ui#jobs")
-
-
-def rows(page: Page, table: str) -> Locator:
-    return page.get_by_role("group", name=table, exact=True).locator("tbody tr")
 
 
 def confirm(page: Page, name: str, result: str) -> None:
@@ -68,11 +57,13 @@ def test_failed_task_shows_escaped_details_and_can_be_retried(
     visit(page, client)
     click(page, "1 failed in django.default")
     for text in (f'{2**63 - 1}, to="{MARKUP}"', "OSError", f":{os.getpid()}"):
-        expect(rows(page, "Failed jobs")).to_contain_text(text)
+        expect(find_rows(page, "Failed jobs")).to_contain_text(text)
     assert not page.locator("b").count()
     check_access()
     click(page, "shop.send")
     expect_text(page, "raise OSError(MARKUP)")
+    expect(find_rows(page, "Outcome")).to_contain_text("failed")
+    assert "dead" not in page.inner_text("#view")
     assert not page.locator("b").count()
     check_access()
 
@@ -90,7 +81,7 @@ def test_failed_task_shows_escaped_details_and_can_be_retried(
 def test_empty_queue_is_listed_with_its_workers(page: Page, client: Client, check_access: Check) -> None:
     client.put("queues/{mail}/workers/1", MARKUP)
     visit(page, client)
-    expect(rows(page, "Queues")).to_have_text("mail00001Pause")
+    expect(find_rows(page, "Queues")).to_have_text("mail00001Pause")
     click(page, "mail")
     expect_text(page, f"Workers: {MARKUP}")
     expect_text(page, "There are no waiting jobs.")
@@ -104,13 +95,13 @@ def test_queue_page_lists_jobs_by_state_and_supports_cancel_and_pause(page: Page
     queue.get().retry(delay="2.5h", error="no scanner")
     queue.get()
     visit(page, client)
-    expect(rows(page, "Queues")).to_contain_text("bücher/neu 1 being retried1210")
+    expect(find_rows(page, "Queues")).to_contain_text("bücher/neu 1 being retried1210")
     click(page, "bücher/neu")
-    expect(rows(page, "Running jobs")).to_have_text(re.compile(rf"hangs.*:{os.getpid()}\d+ .+ ago"))
+    expect(find_rows(page, "Running jobs")).to_have_text(re.compile(rf"hangs.*:{os.getpid()}\d+ .+ ago"))
     click(page, "Retrying")
-    expect(rows(page, "Retrying jobs")).to_have_text(re.compile("againnullno scanner.*in 2 h"))
+    expect(find_rows(page, "Retrying jobs")).to_have_text(re.compile("againnullno scanner.*in 2 h"))
     click(page, "Delayed 2")
-    expect(rows(page, "Delayed jobs")).to_contain_text(["again", "laterxin 3 h"])
+    expect(find_rows(page, "Delayed jobs")).to_contain_text(["again", "laterxin 3 h"])
     click(page, "Waiting 1")
     expect_text(page, "größe/7\\xffscan")
     click(page, "Cancel größe/7")
@@ -136,16 +127,20 @@ def test_retries_show_in_overview_and_with_error_and_attempts_in_lists(
     job = queue.get()
     visit(page, client)
     click(page, "1 being retried in mail")
-    expect(rows(page, "Running jobs")).to_contain_text("2refused")
+    expect(find_rows(page, "Running jobs")).to_contain_text("2refused")
 
     job.retry(delay="1h", error=MARKUP)
     click(page, "Delayed 1")
-    expect(rows(page, "Delayed jobs")).to_contain_text(f"{MARKUP}2")
+    expect(find_rows(page, "Delayed jobs")).to_contain_text(f"{MARKUP}2")
     click(page, "All queues")
-    expect(rows(page, "Queues")).to_contain_text("mail 1 being retried0100")
+    expect(find_rows(page, "Queues")).to_contain_text("mail 1 being retried0100")
     check_access()
     click(page, "1 being retried in mail")
-    expect(rows(page, "Retrying jobs")).to_contain_text(MARKUP)
+    expect(find_rows(page, "Retrying jobs")).to_contain_text(MARKUP)
+    click(page, "Retry a")
+    expect_text(page, "a is due now.")
+    assert queue.stats().waiting == 1
+    expect(page.get_by_label("Retry a", exact=True)).to_have_count(0)
 
 
 @pytest.mark.parametrize(
@@ -160,7 +155,7 @@ def test_retry_all_and_delete_all_cover_every_page_of_dead_letters(
     visit(page, client)
     click(page, "mail")
     for start, link in ((0, "Next page"), (25, "Next page"), (50, "First page")):
-        expect(rows(page, "Failed jobs").get_by_role("link")).to_have_text(ids[start : start + 25])
+        expect(find_rows(page, "Failed jobs").get_by_role("link")).to_have_text(ids[start : start + 25])
         click(page, link)
     click(page, name)
     click(page, "Go back")
@@ -184,7 +179,7 @@ def test_retry_or_delete_of_failed_job_group_does_not_affect_other_groups(
         queue.get().give_up(f"{error_type}: order {number}")
     visit(page, client)
     click(page, "shop")
-    groups = rows(page, "Groups of failed jobs")
+    groups = find_rows(page, "Groups of failed jobs")
     expect(groups).to_contain_text(["payOutage30", "payDeclined1", "sendOutage1"])
     expect(page.get_by_role("button", name="Delete all")).to_have_class("main bad")
     check_access()
@@ -269,7 +264,7 @@ def test_error_of_grouping_failed_jobs_is_shown_until_grouping_works(page: Page,
     click(page, "mail")
     expect_text(page, "Not allowed.")
     page.unroute("**/dead/groups?*")
-    expect(rows(page, "Groups of failed jobs")).to_have_count(1)
+    expect(find_rows(page, "Groups of failed jobs")).to_have_count(1)
     expect(page.get_by_text("Not allowed.")).to_have_count(0)
 
 
@@ -310,7 +305,7 @@ def test_read_only_user_sees_only_permitted_queues_and_no_action_buttons(page: P
     client.roles.set("reader", [Permission(("read",), prefix="queues/{mail}/")])
     client.users.set("ada", roles=["reader"])
     visit(page, client, client.tokens.create("ada").token)
-    expect(rows(page, "Queues")).to_have_text(["mail00010"])
+    expect(find_rows(page, "Queues")).to_have_text(["mail00010"])
     click(page, "Jobs 1 failed")
     click(page, "mail")
     expect_text(page, "OSError")
@@ -361,10 +356,10 @@ def test_schedule_list_shows_failed_and_late_runs_and_links_to_task(
         "django.nightly no scheduler0 3.*enqueued shop.send.*days.* ago late",
         f"report.*failed.*{MARKUP}",
     )
-    expect(rows(page, "Schedules")).to_have_text(list(map(re.compile, expected)))
+    expect(find_rows(page, "Schedules")).to_have_text(list(map(re.compile, expected)))
     check_access()
     confirm(page, "Delete report", "Deleted the schedule report.")
-    expect(rows(page, "Schedules")).to_have_count(1)
+    expect(find_rows(page, "Schedules")).to_have_count(1)
     click(page, "shop.send")
     expect_text(page, "raise OSError(MARKUP)")
 
@@ -373,7 +368,7 @@ def test_schedule_list_shows_failed_and_late_runs_and_links_to_task(
     result = {"task": "shop.send", "args": [], "kwargs": {}, "status": "SUCCESSFUL", "finished_at": due}
     client.put(key, result | {"worker_ids": ["host:2"]})
     client.queue("django.default").cancel(TASK_ID)
-    expect(rows(page, "Job")).to_have_text(re.compile("Succeeded.*days.* agohost:2"))
+    expect(find_rows(page, "Job")).to_have_text(re.compile("Succeeded.*days.* agohost:2"))
     client.delete(key)
     expect_text(page, "No result is stored")
 
@@ -391,21 +386,22 @@ def test_schedule_page_shows_runs_and_repeats_failed_one(
     client.put("schedules/{a/b}/runs/000000000002", manual_run)
     client.put("schedules/{a/b}/runs/000000000002.bak", manual_run)
     visit(page, client)
-    expect(rows(page, "Schedules")).to_contain_text(re.compile("succeeded +scheduled run failed"))
+    expect(find_rows(page, "Schedules")).to_contain_text(re.compile("succeeded +scheduled run failed"))
     page.get_by_role("link", name="a/b").click()
     expected = (
         "09:00:00.01:00 manualsucceeded1.*host:1$",
         f"03:00:00.01:00failed5.*2.5 shost:1{MARKUP}Repeat",
     )
-    expect(rows(page, "Runs")).to_have_text(list(map(re.compile, expected)))
+    expect(find_rows(page, "Runs")).to_have_text(list(map(re.compile, expected)))
     expect(page.get_by_role("columnheader", name="Task")).to_have_count(0)
     check_access()
     confirm(page, f"Repeat the run due at {due}", "the run waits until one starts")
 
     with Client(client.endpoints, token=ROOT_TOKEN, timeout=DEADLINE_S) as scheduler:
         scheduler.schedule("a/b", "0 3 1 1 *", lambda _: scheduler.stop(), timezone="Europe/Berlin")
-    expect(rows(page, "Runs").first).to_contain_text("2020-01-01 03:00:00+01:00 manualsucceeded")
-    expect(rows(page, "Schedules")).not_to_contain_text("failed")
+    expect(find_rows(page, "Runs").first).to_contain_text("2020-01-01 03:00:00+01:00 manualsucceeded")
+    expect(find_rows(page, "Schedules")).not_to_contain_text("failed")
+    expect(page.locator("td[data-head='Last run']")).not_to_contain_text("days")
 
 
 def test_buttons_pause_trigger_and_resume_schedule(page: Page, client: Client, check_access: Check) -> None:
@@ -414,17 +410,17 @@ def test_buttons_pause_trigger_and_resume_schedule(page: Page, client: Client, c
     client.put(f"schedules/{{{name}}}/state", json.dumps(state))
     visit(page, client)
     click(page, f"Pause schedule {name}")
-    expect(rows(page, "Schedules")).to_contain_text("paused")
+    expect(find_rows(page, "Schedules")).to_contain_text("paused")
     assert client.schedules()[name].paused_since
     confirm(page, f"Trigger schedule {name}", "the run waits until one starts")
-    expect(rows(page, "Schedules")).to_contain_text("manual run waiting")
+    expect(find_rows(page, "Schedules")).to_contain_text("manual run waiting")
     check_access()
 
     with Client(client.endpoints, token=ROOT_TOKEN, timeout=DEADLINE_S) as scheduler:
         scheduler.schedule(name, "0 0 1 1 *", lambda _: scheduler.stop())
-    expect(rows(page, "Schedules")).to_contain_text(re.compile("manualsucceeded"))
+    expect(find_rows(page, "Schedules")).to_contain_text(re.compile("manualsucceeded"))
     click(page, f"Resume schedule {name}")
-    expect(rows(page, "Schedules")).not_to_contain_text("paused")
+    expect(find_rows(page, "Schedules")).not_to_contain_text("paused")
     assert client.schedules()[name].paused_since is None
 
 
@@ -440,12 +436,44 @@ def test_finished_job_is_listed_and_shows_its_attempts(
     visit(page, client)
     click(page, "mail")
     click(page, "Finished")
-    expect(rows(page, "Finished jobs")).to_contain_text(
+    expect(find_rows(page, "Finished jobs")).to_contain_text(
         ["sentwelcome adadone", "droppedwelcome bobcancelled"]
     )
     expect_text(page, "The history reaches back to")
     check_access()
     click(page, "sent")
-    expect(rows(page, "Attempts")).to_contain_text([f":{os.getpid()}failed{MARKUP}", f":{os.getpid()}done"])
+    expect(find_rows(page, "Attempts")).to_contain_text(
+        [f":{os.getpid()}failed{MARKUP}", f":{os.getpid()}done"]
+    )
     assert not page.locator("b").count()
     check_access()
+
+
+def test_page_that_loses_its_last_job_gives_way_to_the_one_before(page: Page, client: Client) -> None:
+    ids = [f"job-{number:02}" for number in range(51)]
+    client.queue("mail").put_many(dict.fromkeys(ids, "x"))
+    visit(page, client)
+    click(page, "mail")
+    links = find_rows(page, "Waiting jobs").get_by_role("link")
+    for start in (25, 50):
+        click(page, "Next page")
+        expect(links).to_have_text(ids[start : start + 25])
+    confirm(page, "Cancel job-50", "Cancelled job-50.")
+    expect(links).to_have_text(ids[25:50])
+    expect_text(page, "Cancelled job-50.")
+    page.reload()
+    expect(links).to_have_text(ids[25:50])
+
+
+def test_long_error_and_payload_can_be_read_whole(page: Page, client: Client) -> None:
+    queue = client.queue("mail", ttl=3600)
+    queue.put("p" * 200 + "last argument", id="a")
+    queue.get().retry(delay="1h", error="e" * 200 + "root cause")
+    visit(page, client)
+    click(page, "1 being retried in mail")
+    for column, end in (("Arguments", "last argument"), ("Error", "root cause")):
+        cell = page.locator(f"td[data-head={column}]")
+        expect(cell).to_contain_text("…")
+        cell.get_by_role("button", name="Show all").press("Enter")
+        expect(page.get_by_role("dialog")).to_contain_text(end)
+        click(page, "Close")

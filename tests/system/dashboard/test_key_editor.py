@@ -5,9 +5,8 @@ from collections.abc import Callable
 import pytest
 from playwright.sync_api import FilePayload, Page, expect
 
-from raftkv import Client
+from raftkv import Client, Permission
 from tools.harness.browser import click, expect_text
-from tools.harness.waiting import block_until
 
 pytestmark = pytest.mark.deep
 
@@ -62,9 +61,8 @@ def test_key_that_expires_during_an_edit_is_only_created_again_on_purpose(
     page.clock.install()
     visited.put("session", "old", ttl=HOUR_S, content_type="text/x")
     edit(page, "session", "new")
-    # Let the hour pass for the node, and for the page.
-    visited.touch("session", ttl=1)
-    block_until(lambda: visited.get("session") is None, "the key has expired")
+    # Only the time tells the page that a key has expired. A shortened TTL would show in the editor.
+    visited.delete("session")
     page.clock.fast_forward(HOUR_S * 1000)
     for _ in range(2):
         click(page, "Save")
@@ -159,3 +157,69 @@ def test_errors_of_the_browser_are_put_into_words(page: Page, visited: Client) -
     page.route("**/v1/kv/binary?if_revision=*", lambda route: route.fulfill(body="<h1>A proxy's page</h1>"))
     click(page, "Save")
     expect_text(page, "The response was cut off, or didn't come from a node. It may have been applied")
+
+
+def test_typed_ttl_and_renew_restart_the_expiry_but_an_untouched_field_keeps_it(
+    page: Page, root: Client, visit_as: Callable[..., None]
+) -> None:
+    def put_with_ten_minutes_left() -> None:
+        put = {"key": "app/login", "value": "old", "ttl": "30m", "remaining": "10m"}
+        headers = page.evaluate("({Authorization: sessionStorage.authorization})")
+        assert page.request.post(
+            f"{root.endpoints[0]}/v1/txn", data={"then": [{"put": put}]}, headers=headers
+        ).ok
+        expect_text(page, "Expires in 9 min")
+
+    visit_as("keys?key=app/login", Permission(("read", "write"), prefix="app/"))
+    put_with_ten_minutes_left()
+    edit(page, "app/login", "new")
+    expect(page.locator("section", has=page.get_by_label("TTL"))).to_contain_text(
+        "Saving restarts the TTL only"
+    )
+    click(page, "Save")
+    expect_text(page, "Saved as revision")
+    assert root.get("app/login").remaining_s <= 600
+    click(page, "Edit")
+    page.get_by_label("TTL").fill("30m")
+    click(page, "Save")
+    expect_text(page, "Expires in 29 min")
+    put_with_ten_minutes_left()
+    click(page, "Renew")
+    expect_text(page, "Renewed.")
+    item = root.get("app/login")
+    assert (item.text, item.ttl_s, item.remaining_s > 600) == ("old", 1800, True)
+
+
+def test_colleagues_ttl_is_shown_and_never_overwritten_unasked(page: Page, visited: Client) -> None:
+    visited.put("login", "old", ttl="30m")
+    edit(page, "login", "mine")
+    visited.touch("login", ttl="1d")
+    expect(page.get_by_label("TTL")).to_have_value("1d")
+    page.get_by_label("TTL").fill("2h")
+    visited.touch("login", ttl="7d")
+    expect_text(page, "Expires in 6 days")
+    click(page, "Save")
+    expect_text(page, "changed its TTL meanwhile. It has a TTL of 7d now, instead of a TTL of 1d.")
+    assert visited.get("login").ttl_s == 7 * 24 * HOUR_S
+    click(page, "Replace their change")
+    expect_text(page, "Saved as revision")
+    assert visited.get("login").ttl_s == 2 * HOUR_S
+
+    edit(page, "login", "mine again")
+    visited.put("login", "mine", ttl="3d")
+    click(page, "Save")
+    expect_text(page, "It has a TTL of 3d now, instead of a TTL of 2h.")
+    click(page, "Replace their change")
+    expect_text(page, "Saved as revision")
+    item = visited.get("login")
+    assert (item.text, item.ttl_s) == ("mine again", 72 * HOUR_S)
+
+
+def test_refused_delete_shows_the_change_that_was_made(page: Page, visited: Client) -> None:
+    visited.put("color", "red")
+    page.evaluate("location.hash = 'keys?key=color'")
+    click(page, "Delete")
+    visited.put("color", "green")
+    click(page, "Confirm")
+    expect_text(page, "Not deleted: someone else has changed this key meanwhile. Their change is below.")
+    expect(page.get_by_role("article").first).to_contain_text("+ green")

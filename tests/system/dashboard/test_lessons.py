@@ -321,3 +321,29 @@ def test_drops_before_a_redraw_lose_the_messages_that_were_clicked(page: Page, u
     messages.get_by_text("Drop").evaluate_all("([first, second]) => (first.click(), second.click())")
     expect_step(page, 5)
     expect(messages).to_contain_text(["x=3"])
+
+
+FIND_HIDDEN_ON_PHONE = """() => {
+  const { top } = document.querySelector(".step").getBoundingClientRect();
+  return [...document.querySelectorAll(".run-node")]
+    .filter((row) => row.getBoundingClientRect().top < 0 || row.getBoundingClientRect().bottom > top)
+    .map((row) => row.textContent);
+}"""
+READ_COLUMN_STARTS = """() => [...document.querySelectorAll(".run-node")]
+    .map((row) => [...row.children].slice(0, 5).map((cell) => cell.offsetLeft))"""
+
+
+@pytest.mark.parametrize("name", list(LESSONS))
+def test_phone_shows_the_logs_with_next_which_stays_in_place(page: Page, url: str, name: str) -> None:
+    page.set_viewport_size({"width": 390, "height": 720})
+    page.goto(f"{url}#lessons?lesson={name}")
+    expect_step(page, 0)
+    next_button = page.get_by_role("button", name="Next", exact=True)
+    expect(next_button).to_be_in_viewport(ratio=1)
+    place = next_button.bounding_box()
+    headings, *rows = page.evaluate(READ_COLUMN_STARTS)
+    assert all(row == headings for row in rows)
+    for step in range(sum(len(part.actions) for part in LESSONS[name].runs["raft"])):
+        page.keyboard.press("Enter")
+        expect_step(page, step + 1)
+        assert (next_button.bounding_box(), page.evaluate(FIND_HIDDEN_ON_PHONE)) == (place, []), step

@@ -1,5 +1,6 @@
 """Browser tests for the search in the Keys tab."""
 
+import json
 from collections.abc import Callable
 
 import pytest
@@ -54,3 +55,16 @@ def test_search_in_values_shows_its_progress_stops_and_goes_on(
     click(page, "More")
     expect_text(page, "3 of 2,500 keys match.")
     expect(page.get_by_role("button", name="Stop")).to_be_hidden()
+
+
+def test_search_finds_text_that_json_escapes_and_reads_again_if_repeated(page: Page, visited: Client) -> None:
+    visited.put("escaped", json.dumps({"name": "Müller"}))
+    visited.put("plain", "MÜLLER")
+    visited.put("other", "Muller")
+    click(page, "Keys")
+    for text in (r"M\u00fcller", "Müller"):
+        search(page, text, in_values=True)
+        expect(page.locator(".list a")).to_have_text(["escaped", "plain"])
+    visited.put("other", "Müller")
+    click(page, "Search")
+    expect(page.locator(".list a")).to_have_text(["escaped", "other", "plain"])

@@ -34,6 +34,8 @@ def test_every_card_is_marked_until_the_quorum_is_back(page: Page, cluster: Loca
         for title in titles:
             card = page.locator("section", has=page.get_by_role("heading", name=title, exact=True))
             expect(card).to_contain_text("Stale: this data is from n1")
+        if view == "jobs?queue=mail":
+            expect(page.locator("#view :is(.notice, nav)")).to_contain_text(["Stale", "Waiting 1"])
         if "job=" in view:
             expect(marks.last).to_have_text("Outcomes and attempts are unknown. They need a quorum.")
     for node in cluster.nodes[1:]:

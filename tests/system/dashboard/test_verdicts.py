@@ -182,3 +182,33 @@ def test_replaced_cluster(page: Page, start_cluster: StartCluster) -> None:
     assert "mistake, stop n3" in compare(page, reports, Verdict.TWO_CLUSTERS)
     unfenced = change(reports, "n1", "n2", role="follower")
     assert "in place of n3" in compare(page, unfenced, Verdict.TWO_CLUSTERS)
+
+
+# Polls again, `ms` later, and gets other reports.
+READ_LATER_VERDICT = """async ([reports, ms]) => {
+  const now = Date.now() + ms;
+  Date.now = () => now;
+  window.fetch = async (url) => ({ ok: true, json: () => reports[new URL(url).origin] });
+  const { pollAll, scheduleRedraw, subscribe } = await import("/model.js");
+  const { assessHealth } = await import("/health.js");
+  pollAll();
+  let draws = 0;
+  await new Promise((resolve) => (subscribe(undefined, () => draws++ && resolve()), scheduleRedraw()));
+  return assessHealth().verdict;
+}"""
+
+
+def test_reports_from_before_and_after_a_transfer_raise_no_alarm_unless_that_lasts(
+    page: Page, start_cluster: StartCluster
+) -> None:
+    operator = start_cluster(3)
+    operator.must_run("transfer n1")
+    before = fetch_reports(operator)
+    operator.must_run("transfer n2")
+    after = fetch_reports(operator)
+    for choices in product((before, after), repeat=3):
+        mixed = {url: reports[url] for url, reports in zip(before, choices, strict=True)}
+        compare(page, before, Verdict.HEALTHY)
+        assert page.evaluate(READ_LATER_VERDICT, [mixed, 500]) == Verdict.HEALTHY
+        is_mixed = mixed not in (before, after)
+        assert (page.evaluate(READ_LATER_VERDICT, [mixed, 4000]) != Verdict.HEALTHY) == is_mixed
