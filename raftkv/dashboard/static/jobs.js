@@ -144,10 +144,13 @@ function retriesLink(queue, { failing, waiting, delayed }) {
   );
 }
 
-/** Name a queue's workers. */
-function workerList({ workers, worker_count: count }) {
+/** Name a queue's workers, and its limit on running jobs. */
+function workerList({ workers, worker_count: count, max_running: limit }) {
   const more = count > workers.length ? ` and ${formatNumber(count - workers.length)} more` : "";
-  return mutedText(`Workers: ${workers.join(", ") || "none"}${more}`);
+  return mutedText(
+    `Workers: ${workers.join(", ") || "none"}${more}`,
+    limit && ` · At most ${formatCount(limit, "job")} may run at once.`,
+  );
 }
 
 async function queueList(cursor, actionButton) {
@@ -170,7 +173,11 @@ async function queueList(cursor, actionButton) {
         stats.paused && [" ", badge("warn", "paused")],
         stats.failing > 0 && [" ", retriesLink(queue, stats)],
       ],
-      ...COUNTED_STATES.map(countLink),
+      ...COUNTED_STATES.map((state) => [
+        countLink(state),
+        state === "running" &&
+          stats.max_running && [" ", noWrap(`(limit ${formatNumber(stats.max_running)})`)],
+      ]),
       stats.waiting > 0 && formatDuration(stats.oldest_age_s),
       formatNumber(stats.worker_count),
       pauseButton(queue, stats, actionButton),

@@ -477,3 +477,11 @@ def test_long_error_and_payload_can_be_read_whole(page: Page, client: Client) ->
         cell.get_by_role("button", name="Show all").press("Enter")
         expect(page.get_by_role("dialog")).to_contain_text(end)
         click(page, "Close")
+
+
+def test_limit_on_running_jobs_is_shown(page: Page, client: Client) -> None:
+    client.queue("mail").set_max_running(3)
+    visit(page, client)
+    expect(page.locator("td[data-head=Running]")).to_have_text("0 (limit 3)")
+    click(page, "mail")
+    expect_text(page, "At most 3 jobs may run at once.")
