@@ -69,6 +69,7 @@ def test_dict_field_is_ordered_by_key_not_by_write_order() -> None:
     assert list(load(items({"replicas/us/port": "1", "replicas/eu/port": "2"})).replicas) == ["eu", "us"]
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize(
     ("values", "name", "expected"),
     [

@@ -97,6 +97,7 @@ def test_each_representation_has_distinct_etag_usable_in_write_conditions(client
     assert client.request("PUT", "/v1/kv/a", [("If-Match", tags[1])], b"red").status == 412
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("changed", ['W/"{}"', '"{}-gzip"', '"{}--gzip"', '"{}-br"', 'W/"{}-zstd"'])
 def test_etag_rewritten_by_compressing_proxy_still_matches(client: Connection, changed: str) -> None:
     client.request("PUT", "/v1/kv/a", body=b"blue")

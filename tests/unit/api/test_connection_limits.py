@@ -197,6 +197,7 @@ def test_large_request_body_does_not_delay_next_request(client: Connection, loop
     assert loop.time() - started_s < 0.001
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("target", ["/v1/kv?limit=1000", "/v1/kv/a"], ids=["in pieces", "whole"])
 def test_stalled_reader_is_disconnected_and_its_buffers_are_released(
     node: RestNode, client: Connection, loop: MemoryLoop, target: str

@@ -88,6 +88,7 @@ def test_100_continue_is_sent_before_body_arrives(client: Connection) -> None:
     assert client.request("GET", "/v1/kv/a").body == b"value"
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize(
     ("target", "length", "status"),
     [("/v1/kv/a", len(TOO_LARGE), 413), ("/v1/kv/a?tll=1s", 5, 400), ("/nowhere", 5, 404)],
@@ -120,6 +121,7 @@ def test_http_1_0_connection_is_closed_after_response(client: Connection) -> Non
     assert client.is_closed()
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("upgrade", ["h2c", "tcp", "TLS/1.0"])
 def test_unsupported_upgrade_header_is_ignored(client: Connection, upgrade: str) -> None:
     """``curl --http2`` sends these headers."""

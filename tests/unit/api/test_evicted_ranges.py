@@ -79,6 +79,7 @@ def test_range_that_begins_in_an_evicted_prefix(
     ]
 
 
+@pytest.mark.mostly_slow
 def test_paging_passes_nested_gaps_and_a_gap_within_its_prefix(store: HistoryStore) -> None:
     good = change_keys(store)
     evict(store, (b"app/{k}/3", b"app/{k}/4"), (b"app/{k}/2", b"app/{k}/5"))

@@ -82,6 +82,7 @@ def store(loop: MemoryLoop) -> Iterator[Store]:
         yield Store(node)
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("is_seen", [True, False])
 @pytest.mark.parametrize("use", USES)
 def test_lease_without_keys_is_refused_to_another_user(store: Store, use: str, *, is_seen: bool) -> None:
@@ -90,6 +91,7 @@ def test_lease_without_keys_is_refused_to_another_user(store: Store, use: str, *
     assert store.send("root", f"GET /v1/leases/{LEASE}").json["keys"] == []
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize(
     ("owner", "user", "is_seen"),
     [("acme/", "acme/", True), ("acme/", "acme/", False), ("bolt/", "writer", True), (None, "acme/", True)],
@@ -109,6 +111,7 @@ def test_lease_with_keys_serves_whoever_may_write_them(store: Store) -> None:
     assert store.send("acme/", f"DELETE /v1/leases/{LEASE}").json["deleted"] == 2
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("use", [use for use in USES if " " in use])
 def test_write_with_the_next_lease_id_is_not_proposed(store: Store, use: str) -> None:
     """Another user could be granted that lease before the write is applied."""

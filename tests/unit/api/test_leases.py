@@ -122,6 +122,7 @@ def test_msgpack_grant_request_gets_msgpack_response(client: Connection) -> None
     assert msgpack.unpackb(reply.body)["lease"] == 1
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize(
     ("method", "target", "body"),
     [

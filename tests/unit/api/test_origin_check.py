@@ -272,6 +272,7 @@ def test_cors_exposes_all_response_headers_in_openapi_document() -> None:
 # -- documents ---------------------------------------------------------------------------------------------
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize(
     ("method", "target", "body"),
     [

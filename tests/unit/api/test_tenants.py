@@ -64,6 +64,7 @@ async def test_a_tenant_is_refused_under_other_names(shared: SharedNode, name: s
             await call
 
 
+@pytest.mark.slow
 async def test_repeating_gives_another_token_and_keeps_what_was_added(shared: SharedNode) -> None:
     admin = shared.admin
     first = await shared.add_tenant("acme/", 5000)
@@ -81,6 +82,7 @@ async def test_repeating_gives_another_token_and_keeps_what_was_added(shared: Sh
     assert len(await admin.tokens.list()) == 4
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("prefix", ["acme/", "acme/eu/1/", "queues/", "bolt", "{bolt}/", "readers/"])
 async def test_a_refused_tenant_changes_nothing(shared: SharedNode, prefix: str) -> None:
     await shared.add_tenant("acme/eu/")

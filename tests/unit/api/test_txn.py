@@ -62,6 +62,7 @@ def test_transaction_uses_single_revision_and_returns_result_per_operation(clien
     assert client.request("GET", "/v1/kv?keys_only=true").json["items"] == [{"key_base64": "/w=="}]
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize(
     ("compare", "holds"),
     [

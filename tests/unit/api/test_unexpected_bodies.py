@@ -97,6 +97,7 @@ def test_credentials_are_checked_before_the_body(loop: MemoryLoop) -> None:
     node.close()
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("method", ["GET", "DELETE"])
 @pytest.mark.parametrize(
     ("headers", "body"),
@@ -115,6 +116,7 @@ def test_body_that_says_nothing_passes(
     assert client.request(method, KEY_PATH, headers, body).status == 200
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("method", ["GET", "DELETE"])
 @pytest.mark.parametrize(
     ("headers", "body"),

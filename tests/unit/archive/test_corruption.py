@@ -312,6 +312,7 @@ async def test_archive_resumes_recording_after_exception_during_write(
     node.file.close()
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize(
     "damage",
     [

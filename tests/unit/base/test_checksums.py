@@ -8,6 +8,7 @@ import pytest
 from raftkv.base.checksums import _PIECE_BYTES, crc32c
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("center", [0, 256, 4096, _PIECE_BYTES, 2 * _PIECE_BYTES, 1 << 20])
 def test_checksum_equals_that_of_googles_library(center: int) -> None:
     rng = random.Random(center)

@@ -30,6 +30,7 @@ def test_repeated_field_is_rejected(text: str, wrapper: str) -> None:
         reject_repeated_fields(wrapper.format(text).encode())
 
 
+@pytest.mark.mostly_slow
 @SIZES
 @pytest.mark.parametrize(
     "text",

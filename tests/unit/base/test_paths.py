@@ -48,6 +48,7 @@ def parse_serve(*arguments: str) -> dict[str, Any]:
     return serve.make_context("serve", list(arguments), parent=root).params
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize(("text", "why"), MISTAKES.items())
 def test_mistaken_path_is_refused_unless_it_exists(text: str, why: str) -> None:
     with pytest.raises(click.BadParameter, match=why):

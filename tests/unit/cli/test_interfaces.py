@@ -56,6 +56,7 @@ def shell(node: RestNode) -> Shell:
     return Shell(node)
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize(
     ("line", "document"),
     [

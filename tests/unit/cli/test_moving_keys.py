@@ -65,6 +65,7 @@ def test_import_checks_reported_size_limits_before_it_writes(shell: CliShell, op
     assert shell.store.values() == {}
 
 
+@pytest.mark.mostly_slow
 @single_and_sharded
 def test_import_accepts_entries_at_limits_and_ignores_expired_ones(shell: CliShell) -> None:
     values = {LONGEST_KEY: "1"} | {f"k{number}": LARGEST_VALUE for number in range(9)}

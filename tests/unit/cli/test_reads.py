@@ -28,6 +28,7 @@ from tests.support.scale import examples
 NO_LEADER = NoQuorum("no leader")
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("value", [b"", b"text", b"line\n", bytes(range(256)), b"\r\n\0"], ids=len)
 def test_get_returns_exact_bytes_that_put_read_from_stdin(node: RestNode, value: bytes) -> None:
     assert run(node, "put", "k", "-", stdin=value).exit_code == 0

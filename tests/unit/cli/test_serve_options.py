@@ -42,6 +42,7 @@ def test_option_defaults_match_config_defaults(served: list[Config]) -> None:
     assert served == [node_config("n2", "unused", **addresses)]
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize(
     ("option", "field", "value"),
     [

@@ -30,6 +30,7 @@ def run_serve(line: str, *arguments: str, **variables: str) -> tuple[Result, Pat
     return result, serve.call_args.args[0].data_dir if serve.called else None
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize(
     ("line", "state", "expected"),
     [
@@ -46,6 +47,7 @@ def test_data_directory_comes_from_file_or_state_directory(line: str, state: str
     assert run_serve(line, STATE_DIRECTORY=state)[1] == Path(expected)
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize(
     ("line", "state", "other"),
     [

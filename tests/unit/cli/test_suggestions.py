@@ -42,6 +42,7 @@ def test_documented_equivalents_of_other_tools_commands_are_valid() -> None:
             check_usage(line)
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize(
     ("typed", "hint"),
     [

@@ -135,6 +135,7 @@ def test_dry_run_and_check_print_differences_without_writing(shell: CliShell) ->
     assert values(shell) == OLD
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("options", ["--dry-run", "--check", "--yes"])
 def test_pipe_gets_values_of_source_but_not_of_store(shell: CliShell, options: str) -> None:
     sync(shell, {"password": "secret", "surplus": "secret", "file": "a\nsecret\nsecret 2\nb", "raw": "\0"})
@@ -230,6 +231,7 @@ def test_concurrent_write_under_prefix_aborts_sync(
     assert values(shell) == OLD | {name: "other"}
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("name", OLD)
 def test_concurrent_delete_under_prefix_aborts_sync(
     shell: CliShell, monkeypatch: pytest.MonkeyPatch, name: str
@@ -267,6 +269,7 @@ def test_sync_of_few_changes_among_many_keys_applies_unless_key_is_deleted_concu
     assert values(shell) == wanted
 
 
+@pytest.mark.slow
 def test_sync_is_atomic_up_to_operation_limit_and_rejected_above(shell: CliShell) -> None:
     max_keys = LIMITS.max_txn_operations - 1
     assert (

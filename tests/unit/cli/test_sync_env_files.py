@@ -62,6 +62,7 @@ def test_format_is_chosen_by_file_name(tmp_path: Path, name: str, text: str) -> 
     assert read_sync_source(tmp_path / name) == {b"A": StoredSetting(b"b")}
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize(
     ("line", "reason"),
     [
@@ -111,6 +112,7 @@ def test_bad_line_is_rejected_by_its_number_without_its_text(tmp_path: Path, lin
     assert "hunter2" not in message
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize(
     ("written", "value"),
     [

@@ -125,6 +125,7 @@ def test_depth_is_limited(tmp_path: Path, name: str, nest: Callable[[int], str])
             read(tmp_path / name, nest(depth))
 
 
+@pytest.mark.slow
 def test_depth_of_directory_is_limited(tmp_path: Path) -> None:
     deepest = tmp_path.joinpath(*"a" * (MAX_DEPTH - 1))
     deepest.mkdir(parents=True)
@@ -135,6 +136,7 @@ def test_depth_of_directory_is_limited(tmp_path: Path) -> None:
         read_sync_source(tmp_path)
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize(
     ("text", "reason"),
     [

@@ -99,6 +99,7 @@ def test_yaml_anchors_are_merged_and_top_level_dot_names_are_skipped(tmp_path: P
     assert read(tmp_path, "s.yaml", text) == {b"404/x": b"1", b"404/y": b"2", b"c/d": b"4"}
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize(
     ("name", "text", "reason"),
     [
@@ -177,6 +178,7 @@ def test_dot_names_are_kept_in_quoted_json_and_in_lists(tmp_path: Path) -> None:
     assert read(tmp_path, "s.yaml", text) == {b"a": b'{".pdf": 1}', b"b": b'[{".pdf":1}]', b"c/d.pdf": b"1"}
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("character", "\u00a0\ufeff\u200b\u200e\u2060\u3000\u00ad\u3164", ids=ascii)
 @pytest.mark.parametrize("template", ["db:\n{0}{0}host: x", "db:\n  {0}host: x", "a: 1\nb: [{{{0}host: x}}]"])
 def test_unquoted_yaml_name_that_begins_invisibly_is_rejected(

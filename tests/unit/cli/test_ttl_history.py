@@ -149,6 +149,7 @@ def test_export_keeps_keys_that_are_written_meanwhile(
     ]
 
 
+@pytest.mark.mostly_slow
 def test_export_fails_if_it_cannot_know_the_expiry(
     shell: CliShell, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -247,6 +248,7 @@ def test_rollback_names_the_commands_that_bring_back_keys_with_a_ttl(
     assert items == [("books", 70), ("new", None)]
 
 
+@pytest.mark.mostly_slow
 def test_rollback_of_one_key_advises_no_import_of_all_keys_that_begin_like_it(
     shell: CliShell, client: Client
 ) -> None:

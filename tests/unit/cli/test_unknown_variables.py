@@ -38,6 +38,7 @@ def test_unknown_variables_are_logged_without_values(caplog: pytest.LogCaptureFi
     assert "secret" not in caplog.text
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize(
     ("variable", "value", "advice"),
     [

@@ -53,6 +53,7 @@ async def test_integers_compare_as_numbers_and_text_as_bytes(client: AsyncClient
         assert await holds(client, relation(Version("stock"), version)) == relation(1, version)
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("value", ["", "many", "1.5", " 1", "+1", "1_0", "--1", "1" * 21])
 async def test_comparing_other_value_with_integer_fails_whole_transaction(
     client: AsyncClient, value: str

@@ -219,6 +219,7 @@ async def test_late_response_does_not_release_waiting_hedges() -> None:
         assert len(stubs[1].requests) == 2 * MAX_UNANSWERED_HEDGES
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize(("timeout_s", "hedge_delay_s"), [(10, 2), (1, 0.5)])
 @pytest.mark.parametrize(
     "second_node",

@@ -92,6 +92,7 @@ def test_blocking_client_applies_once(loop: MemoryLoop, monkeypatch: pytest.Monk
         assert client.get("balance").text == "40"
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("change", ["put", "second commit", "delete", "increment", "enqueue", "ack"])
 async def test_every_kind_of_change_creates_the_key_in_its_revision(
     client: AsyncClient, node: RestNode, change: str

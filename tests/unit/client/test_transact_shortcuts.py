@@ -81,6 +81,7 @@ async def test_only_first_read_needs_a_quorum_and_commit_has_one_condition_for_a
     assert list(map(count_conditions, sent)) == [0, 0, 0, 3]
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("first_key", ["price", "missing"])
 @pytest.mark.parametrize(("pause_s", "quorum_count"), [(0, 1), (0.6, 2), (2, 4)])
 @pytest.mark.usefixtures("sent")

@@ -107,6 +107,7 @@ OTHER_CALLS: dict[str, Callable[[AsyncClient], Awaitable[Any]]] = {
 }
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("name", WEBSOCKET_CALLS | OTHER_CALLS)
 async def test_call_has_same_result_with_and_without_websocket(loop: MemoryLoop, name: str) -> None:
     def normalize(result: Any, url: str) -> object:
@@ -289,6 +290,7 @@ async def test_open_websocket_does_not_bypass_endpoint_allowlist(
 # -- broken sockets ------------------------------------------------------------------------------------------
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("fault", ["closed", "dropped", "answers lost"])
 async def test_calls_on_broken_websocket_are_retried_and_applied_once(
     relay: ClientRelay, client: AsyncClient, fault: str

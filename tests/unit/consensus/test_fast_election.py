@@ -28,6 +28,7 @@ def run_with_disks(
                 cluster.complete_write(name)
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("seed", range(scaled(5)))
 @pytest.mark.parametrize("fsync_ms", [450.0, 700.0, 1000.0])
 @pytest.mark.parametrize("size", [1, 3])

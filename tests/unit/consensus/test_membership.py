@@ -287,6 +287,7 @@ def test_joint_vote_needs_majority_of_both_voter_sets(halves: tuple[tuple[NodeId
         assert result is (VoteResult.WON if won else VoteResult.LOST if lost else VoteResult.PENDING)
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("halves", HALVES)
 @given(st.lists(st.integers(0, 4), min_size=5, max_size=5))
 def test_joint_majority_value_is_highest_value_reached_by_both_majorities(

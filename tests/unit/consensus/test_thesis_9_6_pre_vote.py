@@ -193,6 +193,7 @@ def test_leadership_moves_to_only_node_that_reaches_majority() -> None:
     )
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("seed", range(scaled(30)))
 @pytest.mark.parametrize("size", [3, 5, 7])
 def test_fast_election_replaces_crashed_leader_within_5_ms(size: int, seed: int) -> None:

@@ -161,6 +161,7 @@ def test_wal_with_arbitrary_checksummed_records_recovers_or_fails_cleanly(conten
     check(segment(content))
 
 
+@pytest.mark.slow
 @given(mutated_bytes(batches()))
 @examples(100)
 def test_wal_with_mutated_record_bytes_recovers_or_fails_cleanly(content: bytes) -> None:

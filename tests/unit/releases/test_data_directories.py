@@ -202,6 +202,7 @@ async def test_interrupted_shard_move_of_each_release_finishes(store: Path, tmp_
     assert target.has_stored_result("", "payment 1")
 
 
+@pytest.mark.mostly_slow
 @parametrize_stores("recipes", since="0.9.0")
 async def test_recipes_continue_from_keys_of_each_release(store: Path, loop: MemoryLoop) -> None:
     async with RestNode(loop) as node, AsyncClient(node.url) as client:

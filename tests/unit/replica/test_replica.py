@@ -34,6 +34,7 @@ def test_write_on_any_node_returns_result_after_local_apply() -> None:
     assert revisions(cluster) == {3}
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("seed", range(scaled(20)))
 def test_follower_writes_pending_at_leader_crash_are_applied_exactly_once(seed: int) -> None:
     cluster = ReplicaCluster(seed=seed)

@@ -34,6 +34,7 @@ def record_entries_per_turn(server: ReplicaServer) -> list[int]:
     return applied_counts
 
 
+@pytest.mark.slow
 def test_expensive_commands_are_split_across_entries_and_applied_once_in_order() -> None:
     cluster = make_upgraded_cluster()
     for server in (cluster.followers[0], cluster.leader):

@@ -9,6 +9,7 @@ from raftkv.errors import TimedOut
 from tools.harness.embedded import make_configs, running_node
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("is_damaged", [False, True])
 async def test_check_after_unexpected_error_counts_corruption_only_if_archive_is_corrupt(
     tmp_path: Path, is_damaged: bool

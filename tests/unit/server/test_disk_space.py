@@ -161,6 +161,7 @@ def make_monitor(node: StandaloneNode, low_flags: list[bool]) -> DiskSpaceMonito
     return DiskSpaceMonitor(core, node.snapshots, node.worker, lambda own: low_flags.append(own.is_low))
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("is_joint", [False, True])
 async def test_log_may_use_space_reserved_for_snapshot_only_in_joint_membership(
     tmp_path: Path, is_joint: bool, monkeypatch: pytest.MonkeyPatch

@@ -102,6 +102,7 @@ async def leader(
         reader.close()
 
 
+@pytest.mark.slow
 async def test_sender_sends_newest_snapshot_and_reports_completion(tmp_path: Path) -> None:
     async with leader(tmp_path) as (node, sender, wire, ended):
         sender.start_requested_transfers(ready_with_transfers(N2))
@@ -113,6 +114,7 @@ async def test_sender_sends_newest_snapshot_and_reports_completion(tmp_path: Pat
         assert ended == [N2]
 
 
+@pytest.mark.slow
 async def test_snapshot_file_opened_after_sender_stops_is_closed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -134,6 +136,7 @@ async def test_snapshot_file_opened_after_sender_stops_is_closed(
         await until(lambda: steps == ["open", "close"])
 
 
+@pytest.mark.slow
 async def test_snapshots_are_sent_to_two_peers_concurrently(tmp_path: Path) -> None:
     async with leader(tmp_path) as (_, sender, wire, ended):
         wire.open.clear()
@@ -180,6 +183,7 @@ async def test_new_connection_ends_only_one_backoff(tmp_path: Path) -> None:
         assert wire.attempts == 2
 
 
+@pytest.mark.slow
 async def test_corrupt_snapshot_is_quarantined_and_retry_sends_new_snapshot(tmp_path: Path) -> None:
     async with leader(tmp_path) as (node, sender, wire, ended):
         (path,) = node.directory.glob("*.snap")
@@ -195,6 +199,7 @@ async def test_corrupt_snapshot_is_quarantined_and_retry_sends_new_snapshot(tmp_
         assert wire.arrived[0][2] == [chunk for chunk in node.export_chunks() if chunk]
 
 
+@pytest.mark.slow
 async def test_snapshot_transfer_is_aborted_when_term_changes(tmp_path: Path) -> None:
     async with leader(tmp_path, bytes_per_s=2_000_000) as (node, sender, wire, ended):
         wire.open.clear()
@@ -206,6 +211,7 @@ async def test_snapshot_transfer_is_aborted_when_term_changes(tmp_path: Path) ->
         assert wire.arrived == []
 
 
+@pytest.mark.slow
 async def test_second_request_for_same_peer_restarts_snapshot_transfer(tmp_path: Path) -> None:
     async with leader(tmp_path) as (_, sender, wire, ended):
         wire.open.clear()
@@ -219,6 +225,7 @@ async def test_second_request_for_same_peer_restarts_snapshot_transfer(tmp_path:
         assert len(wire.arrived) == 1
 
 
+@pytest.mark.slow
 async def test_concurrent_snapshot_transfers_share_rate_limit(tmp_path: Path) -> None:
     loop = asyncio.get_running_loop()
     async with leader(tmp_path, bytes_per_s=1_000_000) as (node, sender, _, ended):
@@ -228,6 +235,7 @@ async def test_concurrent_snapshot_transfers_share_rate_limit(tmp_path: Path) ->
         assert loop.time() - start_s > 0.7 * 2 * node.snapshots.newest_snapshot.size_bytes / 1_000_000
 
 
+@pytest.mark.slow
 async def test_log_is_not_compacted_past_snapshot_being_sent(tmp_path: Path) -> None:
     async with leader(tmp_path) as (node, sender, wire, ended):
         sent = node.snapshots.newest_snapshot.meta

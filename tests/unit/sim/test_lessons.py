@@ -148,12 +148,14 @@ def test_exercise_loses_only_the_write_that_was_not_answered() -> None:
     assert end.get("applied") == ["x=1"] * 3
 
 
+@pytest.mark.slow
 def test_split_vote_leaves_term_2_without_a_leader_and_the_old_leader_follows() -> None:
     end = list_moments("election")[-1]
     assert "leader of term 2" not in end.list_sentences()
     assert end.then("restart-n1").play().get("role") == ["follower", "leader", "follower"]
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize(("receivers", "applied"), [(["n2"], "n1 n2 n3"), ([], "none")])
 def test_empty_entry_commits_only_what_the_new_leader_has(receivers: list[str], applied: str) -> None:
     moment = Moment("raft", ("write-n1", "disk-n1", "drop-n1-n3-AppendEntries"))
@@ -200,6 +202,7 @@ def test_figure_8_explains_the_refusals_and_the_entry_that_would_have_saved_the_
     assert (safe.get("role")[1], safe.get("applied")[1:]) == ("leader", ["x=1"] * 2)
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize(
     ("algorithm", "papers", "election_steps"),
     [("paxos", ("Paxos Made Simple",), range(4, 9)), ("zab", ("Zab paper", "Medeiros"), range(2, 13))],

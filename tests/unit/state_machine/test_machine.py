@@ -151,6 +151,7 @@ BROKEN: list[Any] = [
 ]
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("command", BROKEN, ids=repr)
 def test_malformed_command_returns_malformed_result_and_changes_nothing(command: Any) -> None:
     machine = machine_with_key()
@@ -160,6 +161,7 @@ def test_malformed_command_returns_malformed_result_and_changes_nothing(command:
     assert get_visible_state(machine) == before
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("command", BROKEN, ids=repr)
 def test_malformed_command_returns_malformed_result_in_sharded_store(command: Any) -> None:
     machine = machine_with_key()

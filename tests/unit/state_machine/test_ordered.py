@@ -101,6 +101,7 @@ def sizes_of(rows: OrderedRows) -> list[int]:
     return [len(bucket) for bucket in rows.list_buckets()]
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("order", ["ascending", "descending", "random", "appended"])
 def test_bucket_size_and_count_stay_bounded_for_sorted_reversed_random_and_bulk_inserts(order: str) -> None:
     keys = [b"%06d" % number for number in range(20 * MAX_BUCKET_KEYS)]

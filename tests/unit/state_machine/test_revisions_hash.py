@@ -42,6 +42,7 @@ def test_hash_has_the_documented_format() -> None:
     assert hash_revisions([(b"cart/2", 7), (b"cart/1", 42)]) == sha256(lines).hexdigest().encode()
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("afterwards", ["nothing", "compaction", "snapshot"])
 @pytest.mark.parametrize(
     ("changes", "time_ms", "holds"),

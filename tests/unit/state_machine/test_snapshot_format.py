@@ -129,6 +129,7 @@ BROKEN: dict[str, tuple[list[Any], str]] = {
 }
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("name", BROKEN)
 def test_invalid_snapshot_chunks_raise_value_error_naming_problem(name: str) -> None:
     chunks, message = BROKEN[name]
@@ -203,6 +204,7 @@ def chunks_of(machine: KvMachine) -> list[bytes]:
     return [chunk for chunk in machine.export() if chunk]
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("fed", [[], [HEAD], [HEAD, SESSION]], ids=["head", "session", "rows"])
 @pytest.mark.parametrize("claim", ["dc 0004", "dc 07d0", "dc e000", "dd ffffffff", "df ffffffff"])
 def test_nested_arrays_with_false_lengths_are_rejected_in_bounded_memory(fed: list[Any], claim: str) -> None:

@@ -94,6 +94,7 @@ def large() -> MeteredMachine:
     return harness
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "command",
     [

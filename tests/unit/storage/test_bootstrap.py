@@ -191,6 +191,7 @@ def test_switching_clusters_with_empty_log_can_be_retried_after_power_loss(tear:
         assert start(files)[0].cluster_id == CLUSTER_ID
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("tear", list(TornWriteMode))
 def test_partially_restored_directory_is_rejected_at_startup(tear: TornWriteMode) -> None:
     files = new_files()

@@ -70,6 +70,7 @@ def test_wal_append_on_full_disk_succeeds_once_space_is_freed(
     assert recovered.log.entries[1].data == b"x" * 3000
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("tear", list(TornWriteMode))
 def test_power_loss_during_wal_recovery_on_full_disk_keeps_synced_entries(tear: TornWriteMode) -> None:
     """Without space for a copy, recovery rewrites the last segment in place."""

@@ -189,6 +189,7 @@ def test_last_segment_truncated_at_any_offset_is_repaired(is_stopped: bool) -> N
         assert damaged.was_repaired, offset
 
 
+@pytest.mark.slow
 def test_zeroed_log_tail_is_repaired_after_graceful_shutdown() -> None:
     node = populated_node(is_stopped=True)
     contents = node.contents
@@ -269,6 +270,7 @@ def test_truncating_only_preallocated_space_needs_no_repair() -> None:
     node.on({**contents, last: contents[last][: size_bytes + 32]}).check_intact()
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("is_stopped", [False, True])
 def test_losing_any_single_file_never_silently_drops_term_or_entries(is_stopped: bool) -> None:
     """Each file in turn is deleted, truncated, or replaced by a copy from an earlier incarnation."""

@@ -124,6 +124,7 @@ def test_compaction_syncs_pending_overwrite() -> None:
     assert state(reopened(files))[0] == make_snapshot_meta(3, 2)
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("tear", list(TornWriteMode))
 @pytest.mark.parametrize("calls", range(6))
 def test_power_loss_during_compaction_keeps_uncompacted_entries(calls: int, tear: TornWriteMode) -> None:

@@ -175,6 +175,7 @@ def zero_sectors(data: bytes, lost: tuple[tuple[int, int], ...]) -> bytes:
     return bytes(torn)
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("name", VALUES)
 @pytest.mark.parametrize("before", [0, 1, 2, 3])
 def test_losing_any_sectors_of_last_batch_discards_only_that_batch(name: str, before: int) -> None:

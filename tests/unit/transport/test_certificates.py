@@ -138,6 +138,7 @@ async def test_request_reload_reloads_unchanged_certificate_files() -> None:
     watch_task.cancel()
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize(
     ("lifetime_days", "left_days", "event"),
     [

@@ -243,6 +243,7 @@ BAD_FRAMES = {
 }
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("name", BAD_FRAMES)
 async def test_bad_frame_closes_link_and_disconnect_is_logged_once(name: str) -> None:
     frame, code = BAD_FRAMES[name]

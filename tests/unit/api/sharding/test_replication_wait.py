@@ -19,6 +19,7 @@ def unconfirmed_groups_and_members(problem: dict[str, Any]) -> tuple[list[str], 
     return problem["groups"], problem["members"]
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("root_token", [None, "a-secret-of-enough-characters"])
 def test_forwarded_write_waits_only_for_members_of_owning_group(
     loop: MemoryLoop, root_token: str | None

@@ -207,6 +207,7 @@ async def test_last_successor_starts_after_the_delivery_however_it_ends(
     assert await drain(queue) == [("new" * 1000, 1)]
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("ending", ["ack", "retry", "give up", "release", "snooze"])
 async def test_successor_that_arrives_while_the_delivery_ends_is_not_lost(
     client: AsyncClient, queue: AsyncQueue, monkeypatch: pytest.MonkeyPatch, ending: str

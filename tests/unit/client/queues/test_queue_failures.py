@@ -27,6 +27,7 @@ async def test_failed_job_records_error_traceback_and_worker(
     assert "secret" not in job.traceback
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("place", ["message", "note", "cause", "group"])
 async def test_truncated_traceback_keeps_frames_and_exception_type(client: AsyncClient, place: str) -> None:
     text = "Bad gateway\n" * 2000
@@ -114,6 +115,7 @@ async def test_claiming_job_records_worker_name_without_extra_write(
         assert ((await queue.job("a")).worker, node.store.revision) == (get_worker_name(), revision + 1)
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("end", ["ack", "give_up", "cancel", "clear"])
 async def test_failure_record_is_deleted_when_job_leaves_queue(client: AsyncClient, end: str) -> None:
     queue = client.queue("q")

@@ -55,6 +55,7 @@ async def keys(client: AsyncClient) -> list[str]:
 # -- priorities ----------------------------------------------------------------------------------------------
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("priorities", [(0, 1, 100, 0, 1), (-1, 0, -100, 100, -1, 1, 0), (-5, -1, -5)])
 async def test_jobs_are_listed_and_delivered_in_priority_order(
     client: AsyncClient, priorities: tuple[int, ...]
@@ -285,6 +286,7 @@ async def test_job_listing_and_lookup_report_states_without_writing(
     assert len(node.service.commands) == writes
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("job_id", ["a/b", "..", "a/retry", "%2F ?#ü"])
 async def test_job_id_with_special_characters_supports_lookup_retry_and_cancel(
     client: AsyncClient, job_id: str

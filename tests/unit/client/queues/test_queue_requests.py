@@ -150,6 +150,7 @@ async def test_idle_worker_proposes_no_job_writes(node: RestNode, client: AsyncC
     await working
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("names", ["q", "qrs"])
 async def test_idle_worker_with_high_concurrency_sends_no_extra_job_fetch_requests(
     client: AsyncClient, other: AsyncClient, monkeypatch: pytest.MonkeyPatch, names: str

@@ -162,6 +162,7 @@ async def list_then_reuse(queue: AsyncQueue, job_id: str = ID) -> str:
     return letter.id
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.usefixtures("reuse")
 @pytest.mark.parametrize("job_id", [ID, "ü" * MAX_JOB_ID_CHARACTERS], ids=["short", "longest"])
 async def test_id_listed_before_reuse_cancels_only_dead_letter(queue: AsyncQueue, job_id: str) -> None:

@@ -91,6 +91,7 @@ def test_protobuf_and_json_codecs_decode_mutated_request_or_raise_value_error(
             )
 
 
+@pytest.mark.slow
 @given(st.lists(documents, max_size=3).map(b"".join), st.integers(1, 40))
 @examples(100)
 def test_json_stream_splitting_is_independent_of_chunk_size(data: bytes, size: int) -> None:

@@ -58,12 +58,14 @@ def test_retry_adds_nothing_even_if_the_jobs_are_done_and_the_store_is_full(
     assert node.store.get(b"n").value == b"1"
 
 
+@pytest.mark.mostly_slow
 def test_waiting_worker_gets_the_job(send: Send, mail: RestQueueClient, node: RestNode) -> None:
     poll = mail.start_long_poll(wait="1s")
     send({"id": "hello"})
     assert poll.read_response().json["job"]["id"] == "hello"
 
 
+@pytest.mark.mostly_slow
 def test_refusals_change_nothing(send: Send, mail: RestQueueClient, node: RestNode) -> None:
     mail.put("used")
     revision = node.store.revision
@@ -80,6 +82,7 @@ def test_refusals_change_nothing(send: Send, mail: RestQueueClient, node: RestNo
     assert node.store.revision == revision
 
 
+@pytest.mark.mostly_slow
 def test_jobs_fill_only_95_percent_of_the_quota(send: Send, mail: RestQueueClient, node: RestNode) -> None:
     node.store.put(b"ballast", bytes(100_000), None)
     quota = node.service.database.quota
@@ -88,6 +91,7 @@ def test_jobs_fill_only_95_percent_of_the_quota(send: Send, mail: RestQueueClien
     assert send({})["further_ids"] == mail.drain()
 
 
+@pytest.mark.mostly_slow
 def test_job_may_reuse_the_id_of_a_dead_letter(send: Send, mail: RestQueueClient, node: RestNode) -> None:
     mail.put("again")
     mail.request_ok("POST /fail", receipt=mail.take()["receipt"], max_attempts=1)

@@ -302,6 +302,7 @@ def test_job_whose_history_expires_during_the_read_has_an_unknown_outcome(
     assert summarize(request.read_response().json["stories"]) == ["unknown: "]
 
 
+@pytest.mark.mostly_slow
 @single
 @pytest.mark.parametrize(
     ("before", "after", "expected"),
@@ -321,6 +322,7 @@ def test_rollback_adds_and_deletes_jobs(
     assert summarize(get_stories(curl)) == expected
 
 
+@pytest.mark.mostly_slow
 @single
 @pytest.mark.parametrize("purged", ["index", "job", "claim"])
 def test_purged_key_makes_outcome_unknown(store: HistoryStore, curl: RestQueueClient, purged: str) -> None:
@@ -377,6 +379,7 @@ def test_node_that_still_fetches_its_history_returns_a_retryable_error(
     assert curl.request_error_code(f"GET {path}") == "timeout"
 
 
+@pytest.mark.mostly_slow
 @single
 @pytest.mark.parametrize("name", ["finished", "stories", "jobs"])
 def test_queue_and_job_may_be_named_like_these_routes(store: HistoryStore, name: str) -> None:

@@ -112,6 +112,7 @@ def test_jobs_are_delivered_by_priority_while_due_jobs_are_promoted(
     assert count_unpromoted_jobs(curl.node) > 40
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("slow_promotion")
 def test_promotion_finishes_while_workers_are_busy(curl: RestQueueClient, loop: MemoryLoop) -> None:
     first, *others = put_newsletter(curl, "a")

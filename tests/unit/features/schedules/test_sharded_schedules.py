@@ -88,6 +88,7 @@ def test_failed_run_in_another_group_is_listed_and_can_be_repeated(
     loop.run(repeat())
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("is_owner_restored", [False, True])
 def test_client_reports_restore_since_revision_only_if_group_owning_key_was_restored(
     groups: GroupPair, loop: MemoryLoop, is_owner_restored: bool
