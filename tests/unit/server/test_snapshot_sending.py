@@ -163,6 +163,7 @@ async def test_sender_backs_off_exponentially_before_reporting_failed_transfers(
         assert all(took >= least for took, least in zip(took_s, (0.1, 0.2, 0.4), strict=False))
 
 
+@pytest.mark.slow
 async def test_new_connection_repeats_a_query_that_hangs(tmp_path: Path) -> None:
     async with leader(tmp_path) as (_, sender, wire, _):
         lost_response = asyncio.Future[TransferStatus]()
