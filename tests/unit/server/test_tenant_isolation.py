@@ -45,6 +45,7 @@ QUERIES = {
     "GET /v1/diff": [f"{keys}&from=1h" for keys in RANGES[:-1]],
     "POST /v1/rollback": ["key=NAME&to=1ms", "prefix=b&to=1ms"],
     "POST /v1/purge": ["key=NAME"],
+    "POST /v1/erase": ["prefix=PREFIX"],
     "GET /v1/locks": ["name=NAME"],
     "GET /v1/elections": ["name=NAME"],
     "DELETE /v1/locks/{name}": ["lease=LEASE"],
