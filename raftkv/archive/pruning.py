@@ -39,8 +39,8 @@ class ArchivePruner:
         async with self._prune_lock:
             try:
                 # Each call deletes one batch, and returns False once no such changes remain.
-                while file.pending_erasures and await writer.run_in_thread(erasure.continue_erasure, file):
-                    pass
+                while file.pending_erasures:
+                    await writer.run_in_thread(erasure.continue_erasure, file)
                 while await writer.run_in_thread(
                     eviction.delete_expired_changes, file, writer.get_cluster_ms() - writer.max_age_ms
                 ):

@@ -197,3 +197,5 @@ async def _sample_move_rpcs(caller: _GroupCaller, home_id: str, epoch: int) -> N
     await caller.call("rest", [[_SHARD, epoch]], 0, [], level, False)
     await caller.call("results", [_SHARD], [], True)
     await caller.call("left", [_SHARD], b"")
+    await caller.call("owned", "x{a}/")
+    await caller.call("erase", "nobody/", False)

@@ -24,9 +24,10 @@ from raftkv.database.sharding.locator import GroupTransport, MoverStatus, ShardL
 from raftkv.database.types import GroupRpcChannel
 from raftkv.database.write_admission import WriteAdmission
 from raftkv.errors import BadRequest, InvalidMoveStep, NoQuorum, UpgradeUnfinished
-from raftkv.state_machine.commands.commands import ShardingCommand, decode_sharding_step, encode
+from raftkv.state_machine.commands.commands import ErasePrefix, ShardingCommand, decode_sharding_step, encode
 from raftkv.state_machine.commands.operations import Compare, CompareOperator, CompareTarget, Delete, Put, Txn
 from raftkv.state_machine.commands.steps import FenceGroup, FreezeShard, ImportShardChunk
+from raftkv.state_machine.engine.erasure import USER_PREFIX, list_owned_ranges
 from raftkv.state_machine.engine.machine import KvMachine
 from raftkv.state_machine.engine.sharding import copying
 from raftkv.state_machine.engine.sharding.owners import OWNER_TABLE_KEY, ShardOwnerTable
@@ -322,6 +323,18 @@ class GroupRpcHandler:
         """
         return copying.read_keys_to_delete(self._machine, frozenset(shards), after)
 
+    # -- erasure: see ``database/erasure.py`` --------------------------------------------------------------
+
+    async def count_owned_keys(self, prefix: str, /, *, deadline: float) -> int:
+        """Return how many of this group's stored keys belong to a name prefix."""
+        return sum(self._machine.store.count(*bounds) for bounds in list_owned_ranges(prefix))
+
+    async def erase_prefix(self, prefix: str, may_finish: bool, /, *, deadline: float) -> tuple[int, bool]:
+        """Apply one ``ErasePrefix``. Return the number of deleted keys, and whether more steps are needed."""
+        await recheck_before_write(deadline)
+        result = await self._host.node_interface.propose(encode(ErasePrefix(prefix, may_finish)), deadline)
+        return result.deleted, result.more
+
     # -- copies of the home cluster's table and accounts ---------------------------------------------------
 
     async def get_accounts(self, *, deadline: float) -> tuple[int, list[tuple[bytes, bytes]]]:
@@ -471,6 +484,8 @@ _RPC_METHODS: dict[str, Callable[..., Awaitable[Any]]] = {
     "freeze": GroupRpcHandler.freeze_shards,
     "rest": GroupRpcHandler.read_shard_metadata,
     "left": GroupRpcHandler.list_leftover_keys,
+    "owned": GroupRpcHandler.count_owned_keys,
+    "erase": GroupRpcHandler.erase_prefix,
     "accounts": GroupRpcHandler.get_accounts,
     "accounts_version": GroupRpcHandler.get_accounts_version,
     "keep": GroupRpcHandler.store_table_and_accounts,
@@ -484,6 +499,7 @@ _METHODS_WITHOUT_READ_BARRIER = (
     # These go through the log.
     GroupRpcHandler.apply_steps,
     GroupRpcHandler.freeze_shards,
+    GroupRpcHandler.erase_prefix,
     # These read no replicated state.
     GroupRpcHandler.get_received_bytes,
     GroupRpcHandler.get_mover_status,
@@ -491,6 +507,7 @@ _METHODS_WITHOUT_READ_BARRIER = (
 _WRITING_METHODS = (
     GroupRpcHandler.apply_steps,
     GroupRpcHandler.freeze_shards,
+    GroupRpcHandler.erase_prefix,
     GroupRpcHandler.store_table_and_accounts,
     GroupRpcHandler.announce_group,
     GroupRpcHandler.fence_cluster,
@@ -553,6 +570,8 @@ class GroupClient:
     freeze_shards = _make_rpc_stub(GroupRpcHandler.freeze_shards, _decode_freeze_result)
     read_shard_metadata = _make_rpc_stub(GroupRpcHandler.read_shard_metadata, copying.ShardMetadataPage._make)
     list_leftover_keys = _make_rpc_stub(GroupRpcHandler.list_leftover_keys)
+    count_owned_keys = _make_rpc_stub(GroupRpcHandler.count_owned_keys)
+    erase_prefix = _make_rpc_stub(GroupRpcHandler.erase_prefix)
     get_accounts = _make_rpc_stub(GroupRpcHandler.get_accounts)
     get_accounts_version = _make_rpc_stub(GroupRpcHandler.get_accounts_version)
     store_table_and_accounts = _make_rpc_stub(GroupRpcHandler.store_table_and_accounts)
@@ -573,8 +592,18 @@ def _diff_accounts(store: Store, accounts: Iterable[tuple[bytes, bytes]]) -> lis
         key: value for key, value in accounts if key.startswith(ACCOUNTS_PREFIX) and key != CHANGE_MARKER_KEY
     }
     old = {key: item.value for key, item in _read_account_items(store) if key != CHANGE_MARKER_KEY}
-    deleted = [Delete(key) for key in old if key not in new]
+    # If this group has missed a user's deletion, it repeats that, so that the idempotency keys go too.
+    deleted = [
+        Delete(key) for key, value in old.items() if key not in new or _is_new_user(key, value, new[key])
+    ]
     return [*deleted, *(Put(key, value) for key, value in new.items() if old.get(key) != value)]
+
+
+def _is_new_user(key: bytes, old_row: bytes, new_row: bytes) -> bool:
+    """Return whether two rows of one account belong to different users of the same name."""
+    if old_row == new_row or not key.startswith(USER_PREFIX):
+        return False
+    return bool(msgpack.unpackb(old_row).get("serial") != msgpack.unpackb(new_row).get("serial"))
 
 
 def decode_rpc_request(data: bytes) -> tuple[str, list[Any]]:

@@ -153,6 +153,13 @@ class IdempotencyModel:
         matching_keys = [key for key in stored_keys if key.endswith(f"\n{unscoped_key}")]
         return min(matching_keys, default=exact_key)
 
+    def remove_user(self, user: str) -> None:
+        scope = f"{user}\n"
+        self.results_by_key = {
+            key: each for key, each in self.results_by_key.items() if not key.startswith(scope)
+        }
+        self.clients = {key: each for key, each in self.clients.items() if not key.startswith(scope)}
+
     def advance_watermark(self, scoped_key: str, command: SequencedCommand, time_ms: int) -> None:
         """Update a known client's low watermark and last use, and discard the results below the watermark."""
         client = self.clients.get(scoped_key)

@@ -37,6 +37,7 @@ LeafCommand = (
     | commands.Compact
     | commands.TrimHistory
     | commands.PurgeKeyHistory
+    | commands.ErasePrefix
     | commands.Tick
     | commands.CountOutage
     | commands.SetWallOffset

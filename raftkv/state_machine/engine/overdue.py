@@ -110,6 +110,9 @@ class OverdueKeySearch:
             case ExpireKeys():
                 for lease_id in operation.leases:
                     self._note_if_overdue(lease_id)
+            # It deletes overdue keys like any others.
+            case commands.ErasePrefix():
+                pass
             # These read no current key.
             case EtcdRange() | commands.Compact() | commands.TrimHistory() | commands.PurgeKeyHistory():
                 pass

@@ -274,6 +274,18 @@ def test_ttls_of_each_release_count_the_time_since_it_was_made(
         assert describe_keys(client) == load_expected(store)["keys"]
 
 
+@sources
+@parametrize_stores("level-4", since="0.12.0")
+def test_tenant_and_erasure_of_each_release_are_kept(store: Path, name: str, tmp_path: Path) -> None:
+    with running(prepare_cluster(store, name, tmp_path)) as client:
+        assert describe_keys(client) == load_expected(store)["keys"]
+        assert [user.limits["bytes"] for user in client.users.list()] == [1 << 20]
+        assert client.history.versions("acme/users/17/name").versions == ()
+        if name == "n1":
+            assert client.history.versions("acme/users/17/name").removed == "purged"
+            assert len(client.history.versions("acme/users/18/name").versions) == 2
+
+
 @parametrize_stores("level-3", since="0.11.0")
 def test_export_of_each_release_imports_with_its_whole_ttls(store: Path) -> None:
     with running(LocalCluster(1)) as client:

@@ -127,7 +127,8 @@ EXEMPT = {
         GET /v1/socket
     """,
     "Its answer is the same whether or not a key exists": """
-        POST /v1/compact, POST /v1/purge, POST /v1/leases, POST /v1/import, Compact, LeaseGrant, Unlock,
+        POST /v1/compact, POST /v1/purge, POST /v1/erase, POST /v1/tenants,
+        POST /v1/leases, POST /v1/import, Compact, LeaseGrant, Unlock,
         Resign, PUT /v1/queues/{name}/paused, DELETE /v1/queues/{name}/paused, PUT /v1/queues/{name}/limit
     """,
     "It is about accounts, not keys": """

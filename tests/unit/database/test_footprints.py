@@ -81,6 +81,7 @@ def draw_leaves(random: Random) -> list[Any]:
         commands.Compact(1),
         commands.TrimHistory(1),
         commands.PurgeKeyHistory(random.choice(KEYS)),
+        commands.ErasePrefix("nobody/", may_finish=True),
         commands.Tick(),
         commands.CountOutage(0, 0, 0),
         commands.SetWallOffset(1),

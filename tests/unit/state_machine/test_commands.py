@@ -78,7 +78,7 @@ def test_persisted_condition_kind_values_are_unchanged() -> None:
             "Put=1 Delete=2 RaiseFeatureLevel=3 Tick=4 Get=5 GetRange=6 DeleteRange=7 Increment=8 Txn=9 "
             "BatchCommand=10 IdempotentCommand=11 GrantLease=12 KeepAlive=13 RevokeLease=14 Compact=15 "
             "SequencedCommand=16 ShardingCommand=17 EtcdEnvelope=18 UserCommand=19 Claim=20 TrimHistory=21 "
-            "PurgeKeyHistory=22 IdempotentCommandWithCapacity=45 CustomCommand=64",
+            "PurgeKeyHistory=22 IdempotentCommandWithCapacity=45 ErasePrefix=55 CustomCommand=64",
         ),
         (
             EtcdCommand,
