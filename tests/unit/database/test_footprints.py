@@ -208,6 +208,7 @@ def test_every_command_is_drawn() -> None:
     assert described - drawn == BULK_COMMANDS | {ops.Compare}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(1, 4))])
 def test_command_stays_within_its_footprint(seed: int) -> None:
     random, harness = Random(seed), StateMachineHarness()
