@@ -91,7 +91,7 @@ REQUESTS: dict[str, list[Any]] = {
     "GET /v1/queues/{name}/dead/groups": [("", None)],
     "POST /v1/queues/{name}/dead/retry": [("", {"task": ""})],
     "POST /v1/queues/{name}/dead/delete": [("", {"task": ""})],
-    "GET /v1/schedules": [("", None)],
+    "GET /v1/schedules": [("", None), (f"cursor={b'schedules/{s'.hex()}", None)],
     "PUT /v1/schedules/{name}/paused": [("", None)],
     "DELETE /v1/schedules/{name}/paused": [("", None)],
     "POST /v1/schedules/{name}/trigger": [("", None), ("due=2100-01-01T00:00:00Z", None)],
@@ -127,11 +127,12 @@ EXEMPT = {
         GET /v1/socket
     """,
     "Its answer is the same whether or not a key exists": """
-        POST /v1/compact, POST /v1/purge, POST /v1/erase, POST /v1/tenants,
+        POST /v1/compact, POST /v1/purge, POST /v1/erase,
         POST /v1/leases, POST /v1/import, Compact, LeaseGrant, Unlock,
         Resign, PUT /v1/queues/{name}/paused, DELETE /v1/queues/{name}/paused, PUT /v1/queues/{name}/limit
     """,
     "It is about accounts, not keys": """
+        POST /v1/tenants,
         GET /v1/users, GET /v1/users/{name}, PUT /v1/users/{name}, DELETE /v1/users/{name},
         PUT /v1/credentials, GET /v1/roles, GET /v1/roles/{name}, PUT /v1/roles/{name},
         POST /v1/roles/{name}/grant, POST /v1/roles/{name}/revoke, DELETE /v1/roles/{name}, GET /v1/tokens,
