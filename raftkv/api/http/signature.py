@@ -96,8 +96,7 @@ def peek_query_timeout_s(query: str, limits: ApiLimits) -> float:
     """Return the ``timeout_s`` of an unparsed request. An invalid timeout is left for parsing to reject."""
     if (match := _TIMEOUT_IN_QUERY.search(query)) is not None:
         with suppress(BadRequest):
-            timeout_ms = TIMEOUT.parse(unquote_to_bytes(to_raw_bytes(match[1])), limits)
-            return compute_server_timeout_s(limits, timeout_ms)
+            return compute_server_timeout_s(limits, parse_param_value(TIMEOUT, match[1], limits))
     return compute_server_timeout_s(limits)
 
 

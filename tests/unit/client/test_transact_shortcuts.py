@@ -151,6 +151,18 @@ async def test_get_after_a_large_scan_sees_one_revision(
 
 
 @pytest.mark.usefixtures("sent")
+async def test_get_after_a_large_scan_notices_an_erasure(node: RestNode, client: AsyncClient) -> None:
+    await client.put("cart/x", "")
+
+    async def work(transaction: AsyncTransaction) -> tuple[int, Any]:
+        if items := await transaction.scan("cart/", limit=len(CART)):
+            await node.service.propose(commands.encode(commands.ErasePrefix("cart/", may_finish=True)))
+        return len(items), await transaction.get("cart/x")
+
+    assert await client.transact(work) == (0, None)
+
+
+@pytest.mark.usefixtures("sent")
 async def test_position_is_that_of_the_read_although_a_write_precedes_the_response(
     node: RestNode, client: AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:

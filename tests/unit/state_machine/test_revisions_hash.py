@@ -6,7 +6,14 @@ import pytest
 
 from raftkv.errors import UpgradeUnfinished
 from raftkv.protocol.revisions_hash import hash_revisions
-from raftkv.state_machine.commands.commands import Command, Compact, PurgeKeyHistory, Tick, encode
+from raftkv.state_machine.commands.commands import (
+    Command,
+    Compact,
+    ErasePrefix,
+    PurgeKeyHistory,
+    Tick,
+    encode,
+)
 from raftkv.state_machine.commands.feature_levels import TRANSACTION_READS_LEVEL
 from raftkv.state_machine.commands.operations import (
     Compare,
@@ -56,6 +63,8 @@ def test_hash_has_the_documented_format() -> None:
         ([Delete(b"t/c"), Put(b"t/c", b"")], 0, False),
         ([DeleteRange(b"t/", b"t0")], 0, False),
         ([Delete(b"t/a"), PurgeKeyHistory(b"t/a")], 0, False),
+        ([ErasePrefix("t/", may_finish=True)], 0, False),
+        ([ErasePrefix("u/", may_finish=True)], 0, True),
         ([], 1_000, False),
         ([Tick()], 1_000, False),
     ],
