@@ -28,7 +28,7 @@ from tools.harness.pages import ROOT, extract_section, find_code_blocks, read_do
 
 INSTALLATION = ("docs/operations/cluster.md", "Install with systemd")
 REHEARSAL = ("docs/operations/backups.md", "Rehearse a restore")
-APPLICATION = ("docs/operations/security.md", "Give an application a token for one prefix")
+APPLICATION = ("docs/operations/security.md", "Share a cluster")
 PROJECT = f"raftkv-systemd-{os.getpid()}"
 NODES = ("n1", "n2", "n3")
 CHECKOUT_FILES = ("pyproject.toml", "README.md", "LICENSE")
@@ -253,6 +253,9 @@ def follow_manual(hosts: Hosts, installation: Sequence[Step]) -> None:
     assert hosts.follow(application[2]) == ["hello\n"]
     hosts.expect_keys(expected | {"real": "data", "shop/greeting": "hello"})
     echo("An application has connected with its own token")
+    hosts.follow(application[3])
+    hosts.expect_keys(expected | {"real": "data"})
+    echo("Its tenant has been erased")
 
 
 def main(arguments: Sequence[str] | None) -> int:

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from raftkv import Client, PermissionDenied
+from raftkv import Client, PermissionDenied, Unauthenticated
 from raftkv.launcher import NodeProcess, kill_all
 from tests.support.api.accounts import ROOT_TOKEN
 from tools.e2e.systemd import APPLICATION, INSTALLATION, REHEARSAL, read_steps
@@ -18,7 +18,7 @@ from tools.harness.waiting import DEADLINE_S, block_until
 
 
 def test_the_steps_have_the_numbers_that_the_test_with_systemd_expects() -> None:
-    assert [len(read_steps(*section)) for section in (INSTALLATION, REHEARSAL, APPLICATION)] == [6, 6, 2]
+    assert [len(read_steps(*section)) for section in (INSTALLATION, REHEARSAL, APPLICATION)] == [6, 6, 3]
 
 
 def test_restore_step_can_be_repeated_after_it_has_failed(tmp_path: Path) -> None:
@@ -43,7 +43,7 @@ def test_restore_step_can_be_repeated_after_it_has_failed(tmp_path: Path) -> Non
     assert [path.name for path in tmp_path.glob("raftkv.old-*/*")] == ["old"]
 
 
-def test_application_connects_over_tls_with_its_own_token(
+def test_tenant_connects_over_tls_with_its_own_token_and_is_erased(
     tmp_path: Path, request: pytest.FixtureRequest
 ) -> None:
     files = node_files()
@@ -72,14 +72,17 @@ def test_application_connects_over_tls_with_its_own_token(
         )
 
     block_until(lambda: run("raftkv put ready yes").returncode == 0)
-    for step in read_steps(*APPLICATION).values():
-        result = run(step.commands)
-        assert result.returncode == 0, result.stderr
-    assert result.stdout == "hello\n"
+    create, connect, erase = (step.commands for step in read_steps(*APPLICATION).values())
+    result = run(create + "\n" + connect)
+    assert (result.stdout, result.stderr) == ("hello\n", "")
     token = tmp_path / "shop.token"
     assert token.stat().st_mode & 0o077 == 0
-    with (
-        Client(endpoints, ca=files.ca, token=token, timeout=DEADLINE_S) as client,
-        pytest.raises(PermissionDenied),
-    ):
-        client.get("ready")
+    with Client(endpoints, ca=files.ca, token=token, timeout=DEADLINE_S) as client:
+        with pytest.raises(PermissionDenied):
+            client.get("ready")
+        result = run(erase)
+        assert (result.returncode, "(total)" in result.stdout) == (0, True), result.stderr
+        assert "shop/greeting" in (tmp_path / "shop.jsonl").read_text()
+        with pytest.raises(Unauthenticated):
+            client.get("shop/greeting")
+    assert run("raftkv export").stdout == '{"key": "ready", "value": "yes"}\n'
