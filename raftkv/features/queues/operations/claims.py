@@ -28,7 +28,7 @@ from raftkv.features.queues.operations.nacks import NackHandler
 from raftkv.features.queues.operations.ordering import JobOrdering
 from raftkv.features.queues.requests import QueueRequestContext, TakeJobOptions, TakeResult
 from raftkv.features.queues.transitions import ClaimScope, absent_condition, total_put_bytes
-from raftkv.features.queues.view import QueueView, StoredJob
+from raftkv.features.queues.view import NextJobPreview, QueueView, StoredJob
 from raftkv.state_machine.commands.commands import GrantLease
 from raftkv.state_machine.commands.operations import Put, Txn
 from raftkv.state_machine.commands.results import ClaimResult, LeaseResult, TxnResult
@@ -126,11 +126,16 @@ class ClaimHandler:
         """
         return (
             self._executor.has_stored_result(request)
-            or self._executor.unguarded_view().peek_next_job(
-                self._executor.wait_queue.pending_claim_count + jobs_ahead
-            )
-            is not None
+            or self._peek_claimable_job(self._executor.unguarded_view(), jobs_ahead) is not None
         )
+
+    def _peek_claimable_job(self, view: QueueView, jobs_ahead: int = 0) -> NextJobPreview | None:
+        """Describe the job that remains after the in-flight claims, if a slot remains for it too."""
+        wait_queue = self._executor.wait_queue
+        limit = view.read_limit()
+        if limit is not None and limit.free_slots <= wait_queue.pending_take_count + jobs_ahead:
+            return None
+        return view.peek_next_job(wait_queue.pending_claim_count + jobs_ahead)
 
     def _authorize_and_get_wait_s(
         self, request: QueueRequestContext, *actions: Action, jobs_ahead: int = 0
@@ -188,7 +193,7 @@ class ClaimHandler:
             await worker.response_memory.wait_and_reserve(size_bytes, request.deadline)
             # The permissions may have changed during the wait.
             self._executor.require_permissions(*WORKER_ACTIONS)
-        claim_task = self._executor.wait_queue.start_claim(self._commit_claim(scope, worker, request))
+        claim_task = self._executor.wait_queue.start_take(self._commit_claim(scope, worker, request))
         try:
             result = await asyncio.shield(claim_task)
         except asyncio.CancelledError:
@@ -199,7 +204,7 @@ class ClaimHandler:
 
     def _estimate_next_job_bytes(self, view: QueueView, incoming_job_bytes: int | None = None) -> int | None:
         """Estimate the size of the job that one more claim would get. Return None if there is no such job."""
-        next_job = view.peek_next_job(self._executor.wait_queue.pending_claim_count)
+        next_job = self._peek_claimable_job(view)
         return incoming_job_bytes if next_job is None else max(next_job.size_bytes, incoming_job_bytes or 0)
 
     def _make_worker_name_puts(self, worker: TakeJobOptions, lease: int) -> list[Put]:
@@ -310,9 +315,9 @@ class ClaimHandler:
         if not view.can_claim_immediately:
             return None
         job_count, size_bytes = self._estimate_next_jobs(view, max_jobs)
-        if (limit := view.read_limit()) is not None and limit.free_slots <= 0:
-            pass  # No waiting worker can take a job, and the slots mustn't be held for one that may not come.
-        elif not job_count:
+        limit = view.read_limit()
+        # Don't hold the last slots for a job that may not come.
+        if not job_count and (limit is None or limit.free_slots > 0):
             incoming_job_bytes = await self._wait_briefly_for_job(request)
             view = self._executor.unguarded_view()
             if not view.can_claim_immediately:
@@ -321,8 +326,9 @@ class ClaimHandler:
             if incoming_job_bytes is not None:
                 job_count = 1
                 size_bytes = max(size_bytes, incoming_job_bytes)
-        elif not self._executor.wait_queue.has_no_waiters:
-            # Leave the job to the workers that are already waiting.
+        elif limit is None and not self._executor.wait_queue.has_no_waiters:
+            # Leave the job to the workers that are already waiting. With a limit, they usually wait for a
+            # slot, and passing that on would take one more write for each job.
             return None
         if not job_count:
             return None

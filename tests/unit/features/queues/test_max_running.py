@@ -5,7 +5,7 @@ from unittest.mock import patch
 
 import pytest
 
-from raftkv import AsyncClient, AsyncJob
+from raftkv import AsyncClient, AsyncJob, QueueStats
 from raftkv.features.queues.keys import JobKey, QueueKeyLayout
 from raftkv.features.queues.transitions import JobTransitions, PlacedJob
 from raftkv.features.queues.view import QueueView
@@ -13,6 +13,7 @@ from raftkv.state_machine.commands.commands import encode
 from raftkv.state_machine.commands.operations import Txn
 from tests.support.api.groups import GroupPair
 from tests.support.api.node import RestNode
+from tests.support.api.paused_call import PausedCall
 from tests.support.api.queues import RestQueueClient
 from tests.support.state_machine.harness import StateMachineHarness
 from tests.support.virtual_time import MemoryLoop, advance
@@ -105,6 +106,37 @@ def test_acknowledgement_takes_over_its_slots_unless_the_limit_was_lowered(curl:
     assert curl.counts() == {"waiting": 2, "running": 2}
     assert curl.request_ok("POST /ack", receipt=first["receipt"], next=batch["next"])["job"] is None
     assert curl.request_ok("POST /ack", receipt=second["receipt"], next=batch["next"])["job"]["id"] == "e"
+
+
+def test_acknowledgement_keeps_its_slot_and_leaves_a_free_one_to_a_waiting_worker(
+    curl: RestQueueClient,
+) -> None:
+    curl.request_ok("PUT /limit", max_running=2)
+    first, second = curl.take(), curl.take()
+    poll = curl.start_long_poll()
+    with PausedCall(curl.node, curl.node.service, "propose") as hold:
+        ack = curl.send("POST /ack", receipt=first["receipt"], next={"lease": first["lease"]})
+        hold.wait()
+        curl.request_ok("POST /ack", receipt=second["receipt"])
+        assert poll.read_response().json["job"]["id"] == "c"
+    assert ack.read_response().json["job"]["id"] == "d"
+
+
+async def test_worker_with_more_slots_than_the_limit_needs_no_more_writes(loop: MemoryLoop) -> None:
+    async def count_writes(name: str, concurrency: int, limit: int | None) -> int:
+        queue = client.queue(name)
+        await queue.set_max_running(limit)
+        await queue.put_many(["job"] * 50)
+        revision = node.service.machine.store.revision
+        worker = asyncio.create_task(queue.work(lambda _: asyncio.sleep(0.1), concurrency=concurrency))
+        await asyncio.sleep(2)
+        assert await queue.stats() == QueueStats(0, 0, 0, 0, 0, max_running=limit)
+        worker.cancel()
+        await asyncio.wait([worker])
+        return node.service.machine.store.revision - revision
+
+    async with RestNode(loop) as node, AsyncClient(node.url) as client:
+        assert await count_writes("limited", 20, 10) <= await count_writes("free", 10, None) + 5
 
 
 def test_new_jobs_reach_only_as_many_waiting_workers_as_there_are_slots(node: RestNode) -> None:
