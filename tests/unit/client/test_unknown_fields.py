@@ -494,3 +494,34 @@ def test_random_edits_keep_each_field_in_its_own_object_or_are_refused(has_ids):
         for each in list_objects(json.loads(merged)):
             assert each.get("new") == (each["mark"] if each["mark"] > 0 else None), seed
     assert stored_count in ([100] if has_ids else range(10, 100))
+
+
+@pytest.mark.parametrize(
+    ("data", "needs_merge"),
+    [
+        (b'{ "n": 1, "\\u006bg": 1.5 }', False),
+        (b'{"kg": 1.50, "n": 1}', True),
+        (b'{"kg":1.5,"n":1,"x":0}', True),
+    ],
+)
+def test_only_a_read_that_skips_or_respells_something_needs_a_merge(data, needs_merge):
+    assert KeyReadings().add(data, Parcel, decode_json(data, Parcel)) is needs_merge
+
+
+def test_elements_with_different_names_each_keep_their_own_fields():
+    data = b'[{"id":1,"n":0,"a":1},{"id":2,"n":0,"a":2},{"id":3,"n":0,"b":3},{"id":4,"n":0}]'
+    rows, readings = decode_json(data, list[Row]), KeyReadings()
+    readings.add(data, list[Row], rows)
+    assert json.loads(readings.encode(rows[::-1])) == json.loads(data)[::-1]
+
+
+def test_list_of_decimals_keeps_its_numbers_although_it_is_written_as_text():
+    data = b'{"prices":[1.10,2]}'
+
+    @dataclass
+    class Prices:
+        prices: list[Decimal]
+
+    value, readings = decode_json(data, Prices), KeyReadings()
+    readings.add(data, Prices, value)
+    assert readings.encode(value) == data

@@ -61,7 +61,11 @@ class KeyReadings:
                 written = encode_unchecked(value)
                 if written == data or not written.startswith((b"{", b"[")):
                     return False
-                origin = trace_origin(pair_with_json(value, decode_document(written)), decode_document(data))
+                document, stored = decode_document(written), decode_document(data)
+                # Other programs write the same JSON with spaces, escapes or another order.
+                if document == stored:
+                    return False
+                origin = trace_origin(pair_with_json(value, document), stored)
         self._readings.append(_Reading(kind, value, origin))
         return True
 
@@ -95,7 +99,8 @@ class KeyReadings:
         has_excluded = False
         for part, origin in match_parts(written, root).items():
             _restore_spellings(part, origin)
-            has_excluded |= _restore_excluded(part, origin)
+            if origin.excluded:
+                has_excluded |= _restore_excluded(part, origin)
             slots = list_slots(part.document) if origin.unknown else {}
             unknown_fields += (
                 _UnknownField(part, *each) for each in origin.unknown.items() if each[0] not in slots
@@ -147,8 +152,12 @@ def _restore_spellings(part: Part, origin: Origin) -> None:
     written, base = list_slots(part.document), list_slots(origin.base.document)
     values = None
     for slot, stored_slot in origin.stored_slots.items():
-        stored, number = origin.stored[stored_slot], written.get(slot)
-        if type(stored) is not msgspec.Raw or not stored != number == base[slot]:
+        stored = origin.stored[stored_slot]
+        if (
+            type(stored) is not msgspec.Raw
+            or stored == base[slot]
+            or (number := written.get(slot)) != base[slot]
+        ):
             continue
         if type(number) is msgspec.Raw:
             number = bytes(number).decode()

@@ -3,6 +3,7 @@
 from collections.abc import Iterator
 from copy import deepcopy
 from dataclasses import dataclass, field
+from functools import lru_cache
 from typing import Any, NamedTuple
 
 from raftkv.client.transact.merge.alignment import align_elements
@@ -23,6 +24,15 @@ class ExcludedField(NamedTuple):
     attribute: str
     value: object
     stored: Any
+
+
+class _Names(NamedTuple):
+    """How a model's stored names relate to those that it writes. Origins share this, and only read it."""
+
+    stored_slots: dict[Slot, Slot]
+    # The attribute and the stored name of each.
+    excluded: list[tuple[str, str]]
+    unknown: list[str]
 
 
 @dataclass(slots=True, eq=False)
@@ -50,7 +60,7 @@ class Origin:
     def walk(self) -> Iterator[Origin]:
         yield self
         for part in self.parts.values():
-            yield from part.walk()
+            yield from part.walk() if part.parts else (part,)
 
 
 def trace_origin(base: Part, stored: Any, *, is_element: bool = False) -> Origin:
@@ -70,7 +80,7 @@ def trace_origin(base: Part, stored: Any, *, is_element: bool = False) -> Origin
         _trace_mapping(origin)
     else:
         _trace_model(origin)
-    stored_parts = list_slots(stored)
+    stored_parts = list_slots(stored) if base.parts else {}
     for slot, part in base.parts.items():
         stored_part = stored_parts.get(origin.stored_slots.get(slot))
         origin.parts[slot] = trace_origin(part, stored_part, is_element=base.kind is list)
@@ -100,18 +110,29 @@ def _trace_mapping(origin: Origin) -> None:
 
 def _trace_model(origin: Origin) -> None:
     base, stored = origin.base, origin.stored
-    origin.stored_slots = {name: name for name in base.document if name in stored}
-    output_names = map_output_names(base.kind, base.document)
+    origin.stored_slots, excluded, unknown = _compare_names(base.kind, tuple(base.document), tuple(stored))
+    for attribute, name in excluded:
+        value = deepcopy(getattr(base.value, attribute, None))
+        origin.excluded[name] = ExcludedField(attribute, value, stored[name])
+    origin.unknown = {name: stored[name] for name in unknown}
+
+
+# The elements of a list mostly have the same names. The cache is small, because it holds users' data.
+@lru_cache(maxsize=64)
+def _compare_names(kind: Any, written_names: tuple[str, ...], stored_names: tuple[str, ...]) -> _Names:
+    written, stored = dict.fromkeys(written_names), set(stored_names)
+    stored_slots = {name: name for name in written if name in stored}
+    excluded = []
+    output_names = map_output_names(kind, written)
     # A computed field isn't kept, because it would become stale.
-    known = {*base.document, *list_computed_names(base.kind)}
-    for attribute, input_names in list_input_names(base.kind).items():
+    known = {*written, *list_computed_names(kind)}
+    for attribute, input_names in list_input_names(kind).items():
         known.update(input_names)
         stored_name = next((name for name in input_names if name in stored), None)
         if stored_name is None:
             continue
-        if output_names[attribute] in base.document:
-            origin.stored_slots[output_names[attribute]] = stored_name
+        if output_names[attribute] in written:
+            stored_slots[output_names[attribute]] = stored_name
         else:
-            value = deepcopy(getattr(base.value, attribute, None))
-            origin.excluded[stored_name] = ExcludedField(attribute, value, stored[stored_name])
-    origin.unknown = {name: part for name, part in stored.items() if name not in known}
+            excluded.append((attribute, stored_name))
+    return _Names(stored_slots, excluded, [name for name in stored_names if name not in known])

@@ -5,7 +5,7 @@ from collections import deque
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, is_dataclass
 from functools import lru_cache
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgspec
 
@@ -49,7 +49,17 @@ class Part:
     def walk(self) -> Iterator[Part]:
         yield self
         for part in self.parts.values():
-            yield from part.walk()
+            yield from part.walk() if part.parts else (part,)
+
+
+class _Traits(NamedTuple):
+    """What a merge asks about the class of each part. Asking the class itself is slow."""
+
+    has_fields: bool
+    is_root_model: bool
+    is_plain_dataclass: bool
+    # ``Part.kind`` for a model or a named tuple, and otherwise None.
+    record_kind: Any
 
 
 def decode_document(data: bytes) -> Any:
@@ -65,20 +75,29 @@ def list_slots(document: Any) -> dict[Slot, Any]:
 
 def pair_with_json(value: Any, document: Any, path: FieldPath = ()) -> Part:
     """Return the tree of ``value``, which is written as the object or array ``document``."""
-    while getattr(type(value), "__pydantic_root_model__", False):
-        value = value.root
-    is_record = has_fields(type(value)) or (isinstance(value, tuple) and hasattr(value, "_fields"))
-    kind = get_origin_class(type(value)) if is_record else type(document)
-    inner = {slot: each for slot, each in list_slots(document).items() if type(each) in (dict, list)}
-    values = map_values(value, document) if inner else {}
-    parts = {slot: pair_with_json(values.get(slot), each, (*path, slot)) for slot, each in inner.items()}
-    return Part(value, document, kind, path, parts)
+    traits = _get_traits(type(value))
+    if traits.is_root_model:
+        return pair_with_json(value.root, document, path)
+    parts: dict[Slot, Part] = {}
+    values = None
+    for slot, inner in document.items() if type(document) is dict else enumerate(document):
+        if type(inner) is dict or type(inner) is list:
+            if values is None:
+                values = map_values(value, document)
+            if not _is_plain_text_list(inner_value := values.get(slot), inner):
+                parts[slot] = pair_with_json(inner_value, inner, (*path, slot))
+    return Part(value, document, traits.record_kind or type(document), path, parts)
+
+
+def _is_plain_text_list(value: Any, document: Any) -> bool:
+    """Such a list has neither fields nor numbers to keep, so it needs no part."""
+    return type(value) is list and set(map(type, value)) == {str} and value == document
 
 
 def map_output_names(kind: Any, document: dict[str, Any]) -> dict[str, str]:
     """Return the name that each of a class's attributes has in ``document``, or would have there."""
     aliases, attributes = _list_output_names(kind)
-    if is_dataclass(kind) and not is_pydantic(kind) and len(document) == len(attributes):
+    if len(document) == len(attributes) and _get_traits(kind).is_plain_dataclass:
         # Within a pydantic model, a dataclass gets aliases that it doesn't know itself.
         is_renamed = document.keys() != attributes.keys()
         return dict(zip(attributes, document, strict=True)) if is_renamed else attributes
@@ -86,6 +105,17 @@ def map_output_names(kind: Any, document: dict[str, Any]) -> dict[str, str]:
         return aliases
     # pydantic writes a class either with its aliases, or without all of them.
     return max(aliases, attributes, key=lambda names: len(document.keys() & names.values()))
+
+
+@lru_cache(maxsize=CACHED_TYPES)
+def _get_traits(kind: Any) -> _Traits:
+    is_record = has_fields(kind) or (issubclass(kind, tuple) and hasattr(kind, "_fields"))
+    return _Traits(
+        has_fields=has_fields(kind),
+        is_root_model=getattr(kind, "__pydantic_root_model__", False),
+        is_plain_dataclass=is_dataclass(kind) and not is_pydantic(kind),
+        record_kind=get_origin_class(kind) if is_record else None,
+    )
 
 
 @lru_cache(maxsize=CACHED_TYPES)
@@ -121,11 +151,12 @@ def _list_output_names(kind: Any) -> tuple[dict[str, str], dict[str, str]]:
 def map_values(value: Any, document: Any) -> dict[Slot, Any]:
     """Return the Python object for each slot of ``document`` whose object is known."""
     kind: Any = type(value)
-    if has_fields(kind) and type(document) is dict:
+    is_model = _get_traits(kind).has_fields
+    if is_model and type(document) is dict:
         names = map_output_names(kind, document)
         fields = {name: getattr(value, attribute, None) for attribute, name in names.items()}
         return (getattr(value, "__pydantic_extra__", None) or {}) | fields
-    if has_fields(kind):
+    if is_model:
         return dict(enumerate(getattr(value, name, None) for name in list_array_slots(kind)))
     if isinstance(value, Mapping) and type(document) is dict:
         # Keys may be converted to text, but they keep their order.
