@@ -455,7 +455,7 @@ async def test_queue_stats_and_node_metrics_count_jobs_by_state(node: RestNode, 
 
     loads = (await QUEUES.open(node.service.database).list_for_metrics()).by_name
     assert set(loads) == {b"q", b"q/r"}
-    assert loads[b"q"] == (4, 3, 2, 1, pytest.approx(20, abs=0.5), False, 0, 1, list(stats.workers))
+    assert loads[b"q"] == (4, 3, 2, 1, pytest.approx(20, abs=0.5), False, 0, 1, list(stats.workers), None)
 
 
 async def test_delay_of_none_means_no_delay(client: AsyncClient) -> None:
