@@ -122,21 +122,20 @@ def test_acknowledgement_keeps_its_slot_and_leaves_a_free_one_to_a_waiting_worke
     assert ack.read_response().json["job"]["id"] == "d"
 
 
-async def test_worker_with_more_slots_than_the_limit_needs_no_more_writes(loop: MemoryLoop) -> None:
-    async def count_writes(name: str, concurrency: int, limit: int | None) -> int:
-        queue = client.queue(name)
-        await queue.set_max_running(limit)
+async def test_worker_with_more_slots_than_the_limit_gets_its_next_jobs_with_its_acks(
+    loop: MemoryLoop,
+) -> None:
+    async with RestNode(loop) as node, AsyncClient(node.url) as client:
+        queue = client.queue("q")
+        await queue.set_max_running(10)
         await queue.put_many(["job"] * 50)
-        revision = node.service.machine.store.revision
-        worker = asyncio.create_task(queue.work(lambda _: asyncio.sleep(0.1), concurrency=concurrency))
+        worker = asyncio.create_task(queue.work(lambda _: asyncio.sleep(0.1), concurrency=20))
         await asyncio.sleep(2)
-        assert await queue.stats() == QueueStats(0, 0, 0, 0, 0, max_running=limit)
+        assert await queue.stats() == QueueStats(0, 0, 0, 0, 0, max_running=10)
         worker.cancel()
         await asyncio.wait([worker])
-        return node.service.machine.store.revision - revision
-
-    async with RestNode(loop) as node, AsyncClient(node.url) as client:
-        assert await count_writes("limited", 20, 10) <= await count_writes("free", 10, None) + 5
+        # Only a claim without an acknowledgement rewrites this key.
+        assert (await client.get("queues/{q}/max-running")).version == 1 + 10
 
 
 def test_new_jobs_reach_only_as_many_waiting_workers_as_there_are_slots(node: RestNode) -> None:
