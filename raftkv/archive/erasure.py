@@ -86,6 +86,7 @@ def _erase_part_of_range(file: ArchiveFile, start: bytes, end: bytes, revision: 
         if not (start <= gap.start and gap.end <= end and gap.until_revision <= revision)
     ]
     file.state = file.state._replace(range_gaps=merge_gaps((), gaps))
+    file.index.widen_mixed_range(start, end)
     return False
 
 

@@ -8,7 +8,8 @@ one has two levels, like an LSM tree (O'Neil et al., 1996). Each change has an e
 
 When ``recent_keys`` is large, a *merge* moves its entries into the file, in steps of one key range each.
 Removing the oldest changes leaves their entries in the file. These are *stale*: queries skip them by their
-revision, and a merge deletes them.
+revision, and a merge deletes them. Removing only the oldest changes of some prefixes leaves stale entries
+between live ones. Until a merge, queries of that ``_MixedRange`` check that each entry's change exists.
 
 An index that begins with a block of revisions would need no merge, but a key's history would cost a seek in
 every block.
@@ -24,6 +25,7 @@ import msgspec
 
 from raftkv.archive import sqlite
 from raftkv.archive.range_gaps import LAST_KEY
+from raftkv.archive.records import RangeGap
 
 MAX_MEMORY_BYTES = 24 << 20
 """The default size of ``recent_keys`` at which a merge starts. It holds about 400,000 keys of 40 bytes."""
@@ -80,6 +82,14 @@ class _Merge(NamedTuple):
     next_revision: int = 0
 
 
+class _MixedRange(NamedTuple):
+    """The entries of the keys in ``[start, end)`` up to a revision. Those without a change are stale."""
+
+    start: bytes
+    end: bytes
+    until_revision: int
+
+
 class IndexState(NamedTuple):
     """Stored as JSON in the table ``key_index_state``."""
 
@@ -90,6 +100,11 @@ class IndexState(NamedTuple):
     stale_revision: int = 0
     # Their approximate size, unless a merge is deleting them.
     stale_bytes: int = 0
+    # NB: this is only stored while it is set, because the previous release erases a file that has it.
+    mixed: _MixedRange | None = None
+
+    def encode(self) -> bytes:
+        return msgspec.json.encode(self if self.mixed else self[:-1])
 
 
 class IndexEntry(NamedTuple):
@@ -129,12 +144,16 @@ class KeyIndex:
             self._state = state
             self._connection.execute(
                 "DELETE FROM key_index_state; INSERT INTO key_index_state VALUES (?)",
-                (msgspec.json.encode(state),),
+                (state.encode(),),
             )
 
     @property
     def stale_bytes(self) -> int:
         return self._state.stale_bytes
+
+    @property
+    def has_mixed_range(self) -> bool:
+        return self._state.mixed is not None
 
     # -- queries ---------------------------------------------------------------------------------------------
 
@@ -153,7 +172,18 @@ class KeyIndex:
         """Return a condition that skips the entry ``k`` if it is stale, and raises if it is corrupt."""
         if table == "recent_keys":
             return "1"
-        return f"iif(k.revision > {self._state.stale_revision}, {_IS_INTACT_SQL}, 0)"
+        return f"iif({self._make_is_stale_sql()}, 0, {_IS_INTACT_SQL})"
+
+    def _make_is_stale_sql(self) -> str:
+        """Return a condition for the entry ``k`` of the file."""
+        is_old = f"k.revision <= {self._state.stale_revision}"
+        if (mixed := self._state.mixed) is None:
+            return is_old
+        return (
+            f"({is_old} OR k.revision <= {mixed.until_revision} "
+            f"AND +k.key >= x'{mixed.start.hex()}' AND +k.key < x'{mixed.end.hex()}' "
+            "AND NOT EXISTS (SELECT 1 FROM changes WHERE rowid = k.change_id AND revision = k.revision))"
+        )
 
     def find_one_per_key(
         self,
@@ -184,29 +214,33 @@ class KeyIndex:
         return sorted(found.values(), reverse=reverse)[:limit]
 
     def count_by_key(self, table: str, more_than: int, limit: int) -> None:
-        """Insert (key, number of changes) into ``table``, for the keys that have ``more_than`` changes.
+        """Insert (key, count) into the empty ``table``, for the keys that have ``more_than`` changes.
 
         Of each level, only the ``limit`` keys with the most changes are inserted.
         """
-        is_live = f"revision > {self._state.stale_revision}"
+        is_live = f"NOT {self._make_is_stale_sql()}"
         top_sql = "GROUP BY key HAVING n > ? ORDER BY n DESC LIMIT ?"
-        count_in_file = f"(SELECT count(*) FROM keys WHERE key = recent_keys.key AND {is_live})"
+        count_in_file = f"(SELECT count(*) FROM keys AS k WHERE key = recent_keys.key AND {is_live})"
+        # Most keys with many changes in the file have just been counted.
+        count_in_file = f"ifnull((SELECT count FROM {table} WHERE key = recent_keys.key), {count_in_file})"
         for query in (
-            f"SELECT key, count(*) AS n FROM keys WHERE {is_live} {top_sql}",
+            f"SELECT key, count(*) AS n FROM keys AS k WHERE {is_live} {top_sql}",
             f"SELECT key, count(*) + {count_in_file} AS n FROM recent_keys {top_sql}",
         ):
-            self._connection.execute(f"INSERT OR REPLACE INTO {table} {query}", (more_than, limit))
+            self._connection.execute(
+                f"INSERT OR REPLACE INTO {table} (key, count) {query}", (more_than, limit)
+            )
 
     # -- following the table ---------------------------------------------------------------------------------
 
     def prepare_insertion(self, first_revision: int) -> None:
         """Call this before inserting changes from ``first_revision`` on."""
         state = self._state
-        if first_revision <= state.stale_revision:
+        if first_revision <= max(state.stale_revision, state.mixed.until_revision if state.mixed else 0):
             # A backfill fetches evicted changes again, and their new entries mustn't count as stale.
             if state.stale_bytes or (state.merge is not None and state.merge.deletes_stale_entries):
-                self._connection.execute("DELETE FROM keys WHERE revision <= ?", (state.stale_revision,))
-            state = state._replace(stale_revision=0, stale_bytes=0)
+                self._connection.execute(f"DELETE FROM keys AS k WHERE {self._make_is_stale_sql()}")
+            state = state._replace(stale_revision=0, stale_bytes=0, mixed=None)
         # SQLite reuses the highest row ids after their rows are deleted.
         (last_id,) = self._fetch_row("SELECT ifnull(max(rowid), 0) FROM changes")
         self.loaded_id = min(self.loaded_id, last_id)
@@ -248,23 +282,41 @@ class KeyIndex:
 
     def remove_oldest(self, until_revision: int) -> None:
         """Remove the entries of all changes up to a revision, before those changes are deleted."""
-        state = self._state
         oldest_sql = "FROM changes INDEXED BY by_revision WHERE revision <= ?"
+        if self._leave_stale(oldest_sql, (until_revision,)):
+            state = self._state
+            self._save_state(state._replace(stale_revision=max(state.stale_revision, until_revision)))
+
+    def remove_lazily(self, changes_sql: str, values: Sequence[Any], gaps: Sequence[RangeGap]) -> None:
+        """Do the same as ``remove``, for changes within ``gaps``, but leave the work in the file to a merge.
+
+        That is much cheaper for the changes of many keys, each of whose entries is on another page.
+        """
+        if self._leave_stale(changes_sql, values):
+            ranges = [_MixedRange(gap.start, gap.end, gap.until_revision) for gap in gaps]
+            starts, ends, revisions = zip(*ranges, *filter(None, [self._state.mixed]), strict=True)
+            self._save_state(self._state._replace(mixed=_MixedRange(min(starts), max(ends), max(revisions))))
+
+    def widen_mixed_range(self, start: bytes, end: bytes) -> None:
+        """Make sure that the bounds of the mixed range name no key in ``[start, end)``."""
+        if (mixed := self._state.mixed) is not None:
+            mixed = mixed._replace(start=min(mixed.start, start), end=max(mixed.end, end))
+            self._save_state(self._state._replace(mixed=mixed))
+
+    def _leave_stale(self, changes_sql: str, values: Sequence[Any]) -> bool:
+        """Remove the changes' entries from memory, and count those in the file. Return whether it has any."""
+        state = self._state
         self._connection.execute(
             f"DELETE FROM recent_keys WHERE (key, revision) "
-            f"IN (SELECT key, revision {oldest_sql} AND rowid > ?)",
-            (until_revision, state.merged_id),
+            f"IN (SELECT key, revision {changes_sql} AND +rowid > {state.merged_id})",
+            values,
         )
+        last_id_in_file = state.merged_id if state.merge is None else state.merge.last_id
         (size_bytes,) = self._fetch_row(
-            f"SELECT sum({_ENTRY_BYTES_SQL}) {oldest_sql} AND rowid <= ?",
-            until_revision,
-            state.merged_id if state.merge is None else state.merge.last_id,
+            f"SELECT sum({_ENTRY_BYTES_SQL}) {changes_sql} AND +rowid <= {last_id_in_file}", *values
         )
-        if size_bytes:
-            stale_revision = max(state.stale_revision, until_revision)
-            self._save_state(
-                state._replace(stale_revision=stale_revision, stale_bytes=state.stale_bytes + size_bytes)
-            )
+        self._save_state(state._replace(stale_bytes=state.stale_bytes + (size_bytes or 0)))
+        return bool(size_bytes)
 
     # -- merging ---------------------------------------------------------------------------------------------
 
@@ -309,7 +361,7 @@ class KeyIndex:
         if merge.deletes_stale_entries:
             end = min(end, self._find_step_end("keys", start, step_bytes // _STEP_BYTES_PER_SCANNED_ENTRY))
             self._connection.execute(
-                f"DELETE FROM keys WHERE {in_step} AND revision <= ?", (*start, *end, state.stale_revision)
+                f"DELETE FROM keys AS k WHERE {in_step} AND {self._make_is_stale_sql()}", (*start, *end)
             )
         moved_sql = f"FROM recent_keys WHERE {in_step} AND change_id <= ?"
         for statement in ("INSERT INTO keys (key, revision, change_id) SELECT *", "DELETE"):
@@ -317,7 +369,8 @@ class KeyIndex:
         self._loaded_id_at_step = self.loaded_id
         next_key, next_revision = end
         if next_key == LAST_KEY:
-            self._save_state(state._replace(merged_id=merge.last_id, merge=None))
+            mixed = state.mixed if state.stale_bytes else None
+            self._save_state(state._replace(merged_id=merge.last_id, merge=None, mixed=mixed))
         else:
             merge = merge._replace(next_key=next_key, next_revision=next_revision)
             self._save_state(state._replace(merge=merge))

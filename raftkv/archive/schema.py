@@ -24,7 +24,6 @@ from functools import cache
 from typing import Any, NamedTuple
 
 import apsw
-import msgspec
 
 from raftkv.archive import key_index, range_gaps, sqlite
 from raftkv.archive.range_gaps import LAST_KEY
@@ -175,9 +174,7 @@ def _convert_ordinary_index(connection: apsw.Connection) -> None:
     """
     ((last_id,),) = connection.execute("SELECT ifnull(max(rowid), 0) FROM changes")
     connection.execute(key_index.STATE_TABLE_SQL)
-    connection.execute(
-        "INSERT INTO key_index_state VALUES (?)", (msgspec.json.encode(key_index.IndexState(last_id)),)
-    )
+    connection.execute("INSERT INTO key_index_state VALUES (?)", (key_index.IndexState(last_id).encode(),))
     connection.execute("PRAGMA writable_schema = ON")
     connection.execute(
         "UPDATE sqlite_schema SET type = 'table', name = 'keys', tbl_name = 'keys', sql = ? "

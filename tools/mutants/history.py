@@ -6,7 +6,7 @@ import apsw
 from msgspec.structs import replace
 
 from raftkv.api.sharding import history as history_range
-from raftkv.archive import eviction, filling, range_gaps, sqlite
+from raftkv.archive import eviction, filling, hot_keys, prefixes, range_gaps, sqlite
 from raftkv.archive.buffer import ChangeBuffer
 from raftkv.archive.coverage import BackfillTracker
 from raftkv.archive.file import ArchiveFile
@@ -149,12 +149,17 @@ ALL = (
     ),
     Mutant(
         "hot keys not evicted first",
-        ((eviction, "choose_hot_keys", lambda *_: False),),
+        ((hot_keys, "choose", lambda *_: False),),
         scenario=scenarios.floods,
     ),
     Mutant(
         "small prefixes not spared",
-        ((eviction, "_is_large_prefix", lambda *_: True),),
+        ((prefixes, "_is_large_prefix", lambda *_: True),),
+        scenario=scenarios.migration,
+    ),
+    Mutant(
+        "large prefixes not narrowed",
+        ((prefixes.PrefixSizes, "narrow", lambda _, prefix: [prefix]),),
         scenario=scenarios.migration,
     ),
     Mutant(

@@ -45,6 +45,8 @@ class _FaultyArchiveFile(ArchiveFile):
         self._storage = storage
         # A simulated history is far too short to fill the index's memory.
         self.max_index_memory_bytes = 0
+        # Nor does it have thousands of hot keys.
+        self.max_uncrowded_keys = 2
         self.max_pending_bytes = storage.max_pending_bytes or self.max_pending_bytes
 
     @property

@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Any
 from unittest import mock
 
-from raftkv.archive import backfill, eviction
+from raftkv.archive import backfill, eviction, hot_keys, prefixes
 from raftkv.archive.archive import Archive
 from raftkv.archive.file import ArchiveFile
 from raftkv.archive.range_gaps import prefix_range
@@ -52,10 +52,11 @@ def evict_prefix(file: ArchiveFile, prefix: bytes, step_bytes: float = NEVER) ->
 
 def choose_hot_keys(file: ArchiveFile, retained_count: int) -> bool:
     """Choose the keys with more than ``retained_count`` changes, however little space they take."""
-    with mock.patch.multiple(
-        eviction, MIN_RETAINED_VERSIONS=retained_count, _HARMLESS_HOT_SHARE=0, _SMALL_PREFIX_SHARE=0
+    with (
+        mock.patch.multiple(hot_keys, MIN_RETAINED_VERSIONS=retained_count, _HARMLESS_HOT_SHARE=0),
+        mock.patch.object(prefixes, "SMALL_PREFIX_SHARE", 0),
     ):
-        return eviction.choose_hot_keys(file)
+        return hot_keys.choose(file, prefixes.PrefixSizes(file))
 
 
 def evict_hot_keys(file: ArchiveFile, retained_count: int, step_bytes: float = NEVER) -> bool:

@@ -12,7 +12,7 @@ from unittest import mock
 import apsw
 import pytest
 
-from raftkv.archive import eviction, filling, key_index, queries, schema, sqlite, steps
+from raftkv.archive import eviction, filling, key_index, prefixes, queries, schema, sqlite, steps
 from raftkv.archive.file import ArchiveFile
 from raftkv.archive.records import (
     NO_PARTIAL_REVISION,
@@ -136,6 +136,13 @@ class ArchivePair:
         for archive in self.archives:
             eviction.evict_oldest_changes(archive, step_bytes)
 
+    def evict_oldest_of_large_prefix(self) -> None:
+        large, step_bytes = self.rng.choice((b"a/", b"b/", LONG_KEY[:128])), self.rng.choice((1000, NEVER))
+        for archive in self.archives:
+            sizes = mock.Mock(is_large=large.__eq__, narrow=lambda prefix: [prefix])
+            with mock.patch.object(prefixes, "MAX_SPARED_SHARE", NEVER):
+                eviction.OldestChangesRound(archive, sizes).step(step_bytes)
+
     def evict_hot_key(self) -> None:
         retained_count, step_bytes = self.rng.randint(1, 5), self.rng.choice((100, 500))
         for archive in self.archives:
@@ -184,6 +191,7 @@ def test_merges_never_change_a_result(tmp_path: Path, monkeypatch: pytest.Monkey
     monkeypatch.setattr(steps, "STEP_ROWS", 12)
     pair = ArchivePair(tmp_path, rng)
     actions = [pair.write, pair.merge_steps] * 4 + [pair.evict_oldest, pair.backfill] * 2
+    actions += [pair.evict_oldest_of_large_prefix] * 2
     actions += [pair.skip, pair.purge, pair.evict_hot_key, pair.evict_prefix, pair.fill_gaps]
     actions += [pair.fail_merge_step, pair.restart]
     pair.write()

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from raftkv.archive import eviction
+from raftkv.archive import hot_keys
 from raftkv.archive.records import LossCause
 from raftkv.errors import Overloaded, RevisionCompacted, TimedOut
 from raftkv.state_machine.commands.commands import BatchCommand, EtcdEnvelope, GrantLease, KeepAlive
@@ -245,7 +245,7 @@ async def test_flush_after_the_limit_was_lowered_evicts_only_as_much_as_it_adds(
 async def test_all_hot_keys_are_trimmed_before_quiet_keys_even_if_they_are_chosen_in_parts(
     make_node: NodeFactory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(eviction, "_MAX_HOT_KEYS", 2)
+    monkeypatch.setattr(hot_keys, "_MAX_HOT_KEYS", 2)
     node = make_node()
     flood(node, 20, key_count=20)
     await node.archive.flush()

@@ -13,7 +13,7 @@ import apsw
 import msgspec
 import pytest
 
-from raftkv.archive import backfill, eviction, filling, guard, schema, steps
+from raftkv.archive import backfill, eviction, filling, guard, queries, schema, steps
 from raftkv.archive.file import ArchiveFile
 from raftkv.archive.records import LossCause
 from raftkv.archive.schema import ArchiveFileMetadata
@@ -21,7 +21,7 @@ from raftkv.archive.status import build_status
 from raftkv.consensus.types import NodeId
 from raftkv.errors import RevisionCompacted, TimedOut
 from raftkv.state_machine.commands.commands import PurgeKeyHistory
-from raftkv.state_machine.commands.operations import Delete, Put, Txn
+from raftkv.state_machine.commands.operations import Delete, DeleteRange, Put, Txn
 from tests.support.api.statuses import warnings_with
 from tests.support.archive.archived_machine import (
     DAY_MS,
@@ -433,6 +433,27 @@ async def test_history_of_queues_that_does_not_fit_leaves_room_to_refetch_other_
     await advance(3000)
     task.cancel()
     assert list_config_changes(small) == list_config_changes(node)
+
+
+async def test_oversized_deletion_leaves_room_to_refetch_other_history(
+    node: ArchivedMachine, member: MemberFactory, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(steps, "PAGE_BYTES", 7_000)
+    node.run(*[Put(b"config", b"%d" % number) for number in range(30)])
+    node.run(*[Put(b"large/%03d" % number, bytes(3000)) for number in range(150)])
+    node.run(*[DeleteRange(b"large/", b"large0", limit=2)] * 75)
+    small = member(max_bytes=200_000)
+    await node.archive.flush()
+    await small.archive.flush()
+    small.file.restart_eviction()
+    while small.archive.evictor.step(100_000):
+        pass
+    evict_hot_keys(small.file, 2)
+    assert queries.find_key_gap(small.file, b"config") is not None
+    task = start_backfill(small, node)
+    await advance(3000)
+    task.cancel()
+    assert len(queries.read_key_history(small.file, b"config", before=99, limit=99)) == 30
 
 
 async def test_history_over_size_limit_is_not_refetched(node: ArchivedMachine, member: MemberFactory) -> None:

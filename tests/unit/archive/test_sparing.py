@@ -1,5 +1,7 @@
 """A full archive evicts its oldest changes, but spares small prefixes, and hot keys that are harmless."""
 
+import base64
+import json
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
@@ -11,7 +13,7 @@ from raftkv.archive.status import build_status
 from raftkv.database.watching import CompactedError
 from raftkv.errors import RevisionCompacted
 from raftkv.state_machine.commands.commands import BatchCommand, PurgeKeyHistory
-from raftkv.state_machine.commands.operations import Delete, Put
+from raftkv.state_machine.commands.operations import Delete, DeleteRange, Put
 from tests.support.archive.archived_machine import (
     DAY_MS,
     ArchivedMachine,
@@ -46,6 +48,11 @@ def overwrite(node: ArchivedMachine, key: bytes = b"config/db", times: int = 15)
     good = node.run(Put(key, b"good"))
     node.run(*[Put(key, b"bad")] * times)
     return good
+
+
+def erase_history(prefix: bytes) -> PurgeKeyHistory:
+    """Return a command that gives the archive the event with which an erasure ends."""
+    return PurgeKeyHistory(b"", prefix)
 
 
 async def settle(node: ArchivedMachine) -> None:
@@ -168,6 +175,50 @@ async def test_number_of_range_gaps_is_bounded(
         day = node.store.revision
         await migrate(node, 1, lambda number, day=day: b"day%d/%d" % (day, number))
         assert len(node.file.state.range_gaps) <= 7
+
+
+@pytest.mark.parametrize("pattern", [b"tenant%d/", b"shop/users/%d/"])
+async def test_thousand_erasures_do_not_end_the_sparing(make_node: NodeFactory, pattern: bytes) -> None:
+    node = make_node(2 * LIMIT_BYTES)
+    settings = {key: overwrite(node, key) for key in (b"config/db", b"shop/config/db")}
+    for number in range(1000):
+        node.run(Put(pattern % number + b"name", b"value"), erase_history(pattern % number))
+    await settle(node)
+    assert node.file.fetch_value("SELECT count(*) FROM gaps") == 1000
+    await migrate(node, 22, lambda number: b"shop/orders/%d" % number)
+    assert node.file.loss is not None
+    for key, good in settings.items():
+        assert await read(node, key, good) == b"good"
+
+
+async def _evict_with_index_in_file(node: ArchivedMachine, prefix: bytes) -> None:
+    overwrite(node)
+    await migrate(node, 6, lambda number: prefix + b"%d" % number)
+    await node.merge_index()
+    node.archive.max_bytes = node.file.size_bytes - 1
+    await node.archive.pruner.prune()
+    assert node.file.index.has_mixed_range
+
+
+@pytest.mark.parametrize("is_stopped", [False, True])
+async def test_index_state_is_one_that_the_previous_release_reads_after_eviction_or_a_stop(
+    make_node: NodeFactory, is_stopped: bool
+) -> None:
+    node = make_node()
+    await _evict_with_index_in_file(node, b"files/")
+    await (node.archive.close() if is_stopped else node.archive.merge_index())
+    assert len(json.loads(node.file.fetch_value("SELECT json FROM key_index_state"))) == 4
+    assert node.file.fetch_value("SELECT (SELECT count(*) FROM keys) = (SELECT count(*) FROM changes)")
+
+
+async def test_erasure_leaves_no_name_of_an_evicted_directory(make_node: NodeFactory) -> None:
+    node = make_node()
+    await _evict_with_index_in_file(node, b"acme/secret/")
+    node.run(DeleteRange(*prefix_range(b"acme/")), erase_history(b"acme/"))
+    await settle(node)
+    stored = node.file.path.read_bytes()
+    assert b"secret" not in stored
+    assert base64.b64encode(b"acme/secr") not in stored
 
 
 async def test_prefix_that_is_small_by_count_but_large_by_size_is_not_spared(make_node: NodeFactory) -> None:
