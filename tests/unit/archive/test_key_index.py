@@ -181,6 +181,7 @@ class ArchivePair:
 
 
 @pytest.mark.parametrize("seed", sample_cases(range(200), 50))
+@pytest.mark.slow
 def test_merges_never_change_a_result(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
     rng = random.Random(seed)
     # With these, a merge step moves 2 to 8 entries, and a backfill page has 12 changes.
@@ -252,6 +253,7 @@ def test_merge_is_only_due_when_memory_is_full_and_frees_it_in_steps(
     assert archive.index.measure_memory_bytes() == 0
 
 
+@pytest.mark.slow
 def test_writes_cannot_outrun_a_merge(archive: ArchiveFile) -> None:
     """The archive's thread alternates between flushes and merging, and a flush can be larger than a step."""
     keys = [b"%05d" % number for number in range(10_000)]

@@ -209,6 +209,7 @@ def flood(node: ArchivedMachine, rounds: int, key_count: int = 10) -> None:
 
 
 @pytest.mark.parametrize("is_disk_small", [False, True])
+@pytest.mark.slow
 async def test_flushes_keep_the_file_near_its_limit_without_background_eviction(
     make_node: NodeFactory, monkeypatch: pytest.MonkeyPatch, is_disk_small: bool
 ) -> None:
@@ -379,6 +380,7 @@ async def test_deletion_of_only_the_first_pages_of_a_large_range_can_be_undone(
         (600, 10, 1390, False),
     ],
 )
+@pytest.mark.mostly_slow
 async def test_size_of_a_deletion_includes_partly_filled_pages_and_the_index(
     make_node: NodeFactory, *, key_bytes: int, value_bytes: int, count: int, fits: bool, page_percent: int
 ) -> None:
