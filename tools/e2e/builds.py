@@ -77,9 +77,14 @@ class Build:
         except ReleaseError as error:
             raise RunError(str(error)) from None
 
+    @property
+    def program(self) -> tuple[str, ...]:
+        """The command line of this build's ``raftkv``."""
+        return self._command("runpy.run_module('raftkv', run_name='__main__')")
+
     def install(self, node: HarnessNode) -> None:
         """Make ``node`` use this build from its next startup."""
-        node.program = self._command("runpy.run_module('raftkv', run_name='__main__')")
+        node.program = self.program
 
     def check_node(self, node: HarnessNode) -> None:
         """Check that the latest process of ``node`` runs this build."""
