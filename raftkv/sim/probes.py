@@ -85,6 +85,7 @@ HISTORY_PROBES = (
     "past read by moment",  # keys are read as of an earlier point in time
     "past read by revision",  # ... or as of an earlier revision
     "past watched",  # a watch replays old versions
+    "prefix erased",
     "rollback wrote keys",
     "watch forwarded",
 )

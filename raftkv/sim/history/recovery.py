@@ -39,7 +39,10 @@ async def check_recovery(registry: HistoryGroupRegistry, workload: HistoryWorklo
         max_change_age_ms = registry.world.now_ms + _RECOVERY_TIMEOUT_S * 1000
         changes_may_expire = registry.plan.archive_retention_ms < max_change_age_ms
         checker = _RecoveryChecker(
-            group, members, workload.possibly_purged_keys, changes_may_expire=changes_may_expire
+            group,
+            members,
+            workload.possibly_purged_keys | workload.possibly_erased_keys,
+            changes_may_expire=changes_may_expire,
         )
         for second in range(1, _RECOVERY_TIMEOUT_S + 1):
             first_problem = checker.run_checks()

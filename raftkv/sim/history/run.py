@@ -18,6 +18,7 @@ from raftkv.consensus.types import InvariantViolation
 from raftkv.database.sharding.shard_admin import HOME_GROUP_NAME
 from raftkv.errors import RaftkvError
 from raftkv.sim.history.clients import HistoryCheckingClient, KeySelector, WallClockReading
+from raftkv.sim.history.erasure import CustomerWorkload
 from raftkv.sim.history.groups import HistoryGroupRegistry, HistorySimGroup
 from raftkv.sim.history.model import QueriedPointInTime
 from raftkv.sim.history.operators import SECOND_GROUP, OperatorWorkload
@@ -86,6 +87,7 @@ class HistorySimulation:
             clusters.live_groups[name] = clusters.add_group(name)
         self.clients = HistoryCheckingClient(clusters)
         self.workload = HistoryWorkload(clusters, self.clients)
+        self.customers = CustomerWorkload(clusters, self.clients, self.workload)
         self.operators = OperatorWorkload(clusters, self.clients, self.workload)
 
     def play(self) -> None:
@@ -108,6 +110,8 @@ class HistorySimulation:
             self.clusters.start_client_task(request_loop)
             for request_loop in self.workload.create_request_loops()
         ]
+        if self.plan.has_purges:
+            user_tasks.append(self.clusters.start_client_task(self.customers.run()))
         operator_task = self.clusters.start_client_task(self.operators.run())
         await asyncio.sleep(self.plan.duration_ms / 1000)
         # The operator needs healthy groups to finish, and may still start new ones.
@@ -150,7 +154,9 @@ class HistorySimulation:
         await self._check_purged_files_erased()
         for server in self.clusters.list_member_servers():
             if not server.archive.was_corrupted:
-                self.model.check_purged_values_erased(server.name, server.archive.close_and_read())
+                data = server.archive.close_and_read()
+                self.model.check_purged_values_erased(server.name, data)
+                self.customers.check_archive(server.name, data)
 
     async def _check_purged_files_erased(self) -> None:
         """Check that the purged values soon leave the log and the snapshots of every member."""
@@ -161,11 +167,13 @@ class HistorySimulation:
             await asyncio.sleep(_RETRY_DELAY_S)
 
     def _find_file_with_purged_value(self) -> str | None:
-        if not self.workload.possibly_purged_keys:
+        if not (self.workload.possibly_purged_keys or self.workload.possibly_erased_keys):
             return None
         for server in self.clusters.list_member_servers():
             for path, content in server.files.copy_durable_files().items():
-                if purged_value := self.model.find_purged_value(content):
+                if purged_value := self.model.find_purged_value(content) or self.customers.find_erased_secret(
+                    content
+                ):
                     return f"{path.name} of {server.name} has {purged_value}"
         return None
 

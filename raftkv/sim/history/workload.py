@@ -57,6 +57,8 @@ class HistoryWorkload:
 
         # Keys for which a purge was requested, whether or not it succeeded.
         self.possibly_purged_keys: set[bytes] = set()
+        # The keys of ``CustomerWorkload``.
+        self.possibly_erased_keys: set[bytes] = set()
 
     def create_request_loops(self) -> list[Coroutine[Any, Any, None]]:
         """Return one coroutine per action, which repeats that action until it is cancelled."""
@@ -81,7 +83,7 @@ class HistoryWorkload:
                 with suppress(RaftkvError):
                     await action()
 
-    def _pick_member(self) -> SimServer:
+    def pick_member(self) -> SimServer:
         """Pick a member of the store or, while it has none, any server of the first group."""
         servers = self._registry.list_member_servers() or list(self._registry.all_groups[0].servers.values())
         return self._random.choice(servers)
@@ -166,7 +168,7 @@ class HistoryWorkload:
 
     def _record_clock_reading(self) -> None:
         """Record a random member's wall clock, so that the time can still be queried after a clock jump."""
-        wall_ms = int(self._pick_member().wall_clock() * 1000)
+        wall_ms = int(self.pick_member().wall_clock() * 1000)
         self.clock_readings.append(WallClockReading(wall_ms=wall_ms, at_ms=self._world.now_ms))
 
     def _pick_favoring_recent[T](self, items: list[T]) -> T:
@@ -214,20 +216,20 @@ class HistoryWorkload:
             selector = self._random.choice((JOBS_SELECTOR, _SESSIONS_SELECTOR))
         if kind == "list_deleted":
             prefix_selector = LONG_LIVED_SELECTOR if selector.kind == "key" else selector
-            await clients.check_deleted_keys(self._pick_member(), prefix_selector)
+            await clients.check_deleted_keys(self.pick_member(), prefix_selector)
         elif kind == "watch":
             await self._watch_random_key()
         elif kind == "read_at":
-            await clients.check_read_at(self._pick_member(), selector, self._pick_point_in_time(selector))
+            await clients.check_read_at(self.pick_member(), selector, self._pick_point_in_time(selector))
         elif kind == "list_versions":
-            await clients.check_version_list(self._pick_member(), self._random.choice(LONG_LIVED_KEYS))
+            await clients.check_version_list(self.pick_member(), self._random.choice(LONG_LIVED_KEYS))
         elif kind == "compare_members":
             self._record_clock_reading()
             reading = self._pick_favoring_recent(self.clock_readings)
             await clients.compare_member_diffs(self._registry.list_member_servers(), selector, reading)
         else:
             diff = await clients.fetch_and_check_diff(
-                self._pick_member(),
+                self.pick_member(),
                 selector,
                 self._pick_relative_time() if kind == "relative_diff" else self._pick_point_in_time(selector),
             )
@@ -238,7 +240,7 @@ class HistoryWorkload:
 
     async def _watch_random_key(self) -> None:
         key = self._random.choice(LONG_LIVED_KEYS)
-        server = self._pick_member()
+        server = self.pick_member()
         if versions := self._list_written_versions(key):
             await self._clients.check_watch(server, key, self._pick_favoring_recent(versions))
 
@@ -247,17 +249,17 @@ class HistoryWorkload:
         selector = self._pick_key_selector()
         kind = self._pick_weighted(no_preview=30, relative_preview=30, absolute_preview=40)
         if kind == "no_preview":
-            await self._clients.roll_back(self._pick_member(), selector, self._pick_point_in_time(selector))
+            await self._clients.roll_back(self.pick_member(), selector, self._pick_point_in_time(selector))
             return
         preview = await self._clients.fetch_and_check_diff(
-            self._pick_member(),
+            self.pick_member(),
             selector,
             self._pick_relative_time() if kind == "relative_preview" else self._pick_point_in_time(selector),
         )
         await asyncio.sleep(self._random.choice((0.0, 0.5)))
-        await self._clients.roll_back(self._pick_member(), selector, preview)
+        await self._clients.roll_back(self.pick_member(), selector, preview)
 
     async def _purge_random_key(self) -> None:
         key = self._random.choice(_PURGEABLE_KEYS)
         self.possibly_purged_keys.add(key)
-        await self._clients.purge(self._pick_member(), key)
+        await self._clients.purge(self.pick_member(), key)
