@@ -163,6 +163,11 @@ ALL = (
         scenario=scenarios.migration,
     ),
     Mutant(
+        "crowded prefix thinned key by key",
+        ((hot_keys, "_find_crowded", lambda *_: []),),
+        scenario=scenarios.crowded_prefix,
+    ),
+    Mutant(
         "full archive buffer drops all changes",
         ((ChangeBuffer, "drop_busiest_keys", lambda *_: False),),
         scenario=scenarios.floods,

@@ -134,6 +134,9 @@ class SimArchiveStorage:
             last_trimmed_revision = max(last_trimmed_revision, state.complete_span.after_revision)
         return ArchiveContentsSummary(after_revision, changes, last_trimmed_revision, self._file.size_bytes)
 
+    def has_key_gaps(self) -> bool:
+        return self._file is not None and bool(self._file.query_key_gaps("revision > ?", 0))
+
     def write_corrupted_data(self, data: bytes) -> None:
         """Overwrite the file with ``data``, a corrupted copy of what ``close_and_read`` just returned."""
         assert self._file is not None

@@ -12,7 +12,7 @@ from raftkv.archive.range_gaps import prefix_range
 from raftkv.archive.status import build_status
 from raftkv.database.watching import CompactedError
 from raftkv.errors import RevisionCompacted
-from raftkv.state_machine.commands.commands import BatchCommand, PurgeKeyHistory
+from raftkv.state_machine.commands.commands import BatchCommand, ErasePrefix, PurgeKeyHistory
 from raftkv.state_machine.commands.operations import Delete, DeleteRange, Put
 from tests.support.archive.archived_machine import (
     DAY_MS,
@@ -48,11 +48,6 @@ def overwrite(node: ArchivedMachine, key: bytes = b"config/db", times: int = 15)
     good = node.run(Put(key, b"good"))
     node.run(*[Put(key, b"bad")] * times)
     return good
-
-
-def erase_history(prefix: bytes) -> PurgeKeyHistory:
-    """Return a command that gives the archive the event with which an erasure ends."""
-    return PurgeKeyHistory(b"", prefix)
 
 
 async def settle(node: ArchivedMachine) -> None:
@@ -182,7 +177,10 @@ async def test_thousand_erasures_do_not_end_the_sparing(make_node: NodeFactory, 
     node = make_node(2 * LIMIT_BYTES)
     settings = {key: overwrite(node, key) for key in (b"config/db", b"shop/config/db")}
     for number in range(1000):
-        node.run(Put(pattern % number + b"name", b"value"), erase_history(pattern % number))
+        node.run(
+            Put(pattern % number + b"name", b"value"),
+            ErasePrefix((pattern % number).decode(), may_finish=True),
+        )
     await settle(node)
     assert node.file.fetch_value("SELECT count(*) FROM gaps") == 1000
     await migrate(node, 22, lambda number: b"shop/orders/%d" % number)
@@ -214,7 +212,7 @@ async def test_index_state_is_one_that_the_previous_release_reads_after_eviction
 async def test_erasure_leaves_no_name_of_an_evicted_directory(make_node: NodeFactory) -> None:
     node = make_node()
     await _evict_with_index_in_file(node, b"acme/secret/")
-    node.run(DeleteRange(*prefix_range(b"acme/")), erase_history(b"acme/"))
+    node.run(DeleteRange(*prefix_range(b"acme/")), ErasePrefix("acme/", may_finish=True))
     await settle(node)
     stored = node.file.path.read_bytes()
     assert b"secret" not in stored
