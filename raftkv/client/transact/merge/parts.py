@@ -75,7 +75,8 @@ def list_slots(document: Any) -> dict[Slot, Any]:
 
 def pair_with_json(value: Any, document: Any, path: FieldPath = ()) -> Part:
     """Return the tree of ``value``, which is written as the object or array ``document``."""
-    traits = _get_traits(type(value))
+    kind: Any = type(value)
+    traits = _get_traits(kind)
     if traits.is_root_model:
         return pair_with_json(value.root, document, path)
     parts: dict[Slot, Part] = {}
