@@ -42,10 +42,13 @@ class Shop:
             last = await self.client.get("invoice-number")
             number = int(last.text) + 1 if last else 1
             invoice = {"number": number, "cents": job.json()["cents"]}
-            writes = [raftkv.Put(key, invoice), raftkv.Put("invoice-number", str(number))]
-            result = await self.client.txn().when(lock.held()).then(*writes).commit()
-            if not result.succeeded:
-                raise raftkv.LockLost("the lock has expired")  # the queue retries the job
+
+            async def save(tx: raftkv.AsyncTransaction) -> None:
+                tx.require(lock.held())  # if this fails, the queue retries the job
+                tx.put(key, invoice)
+                tx.put("invoice-number", str(number))
+
+            await self.client.transact(save)
 
     async def poll_feed(self, leadership: raftkv.AsyncLeadership) -> None:
         """Poll in one process at a time. The task is cancelled if that process loses leadership."""
