@@ -6,9 +6,8 @@ from contextlib import closing
 import pytest
 
 from raftkv import BadRequest, Permission, PermissionDenied, Run
-from raftkv.protocol.tenants import CLIENT_BOOKKEEPING_PREFIXES, list_key_prefixes
-from raftkv.state_machine.store.locks import iter_stored_ranges
-from raftkv.state_machine.store.store import prefix_end
+from raftkv.protocol.tenants import CLIENT_BOOKKEEPING_PREFIXES
+from raftkv.state_machine.engine.erasure import list_owned_ranges
 from tests.support.api.accounts import ROOT_TOKEN
 from tests.support.api.groups import GroupPair
 from tests.support.client.tenants import SharedNode, shared  # noqa: F401
@@ -47,7 +46,7 @@ async def test_a_tenant_uses_every_recipe_and_none_writes_outside_its_prefix(sha
     await asyncio.wait([scheduler])
 
     written = {key for _, key, *_ in store.changes_since(revision)}
-    owned = [each for key in list_key_prefixes("acme/") for each in iter_stored_ranges(key, prefix_end(key))]
+    owned = list_owned_ranges("acme/")
     assert not [key for key in written if not any(start <= key < (end or b"") for start, end in owned)]
     unused = [
         kind for kind in CLIENT_BOOKKEEPING_PREFIXES if not any(key.startswith(kind) for key in written)
