@@ -130,6 +130,16 @@ async def test_erasure_waits_for_a_move_and_doesnt_disturb_it(method: str) -> No
     assert (await store.get(KEY)).value == b"stays"
 
 
+async def test_erasure_pauses_while_a_group_has_leftovers_of_a_shard_that_isnt_moving() -> None:
+    store = await make_store()
+    shards = store.services["g2"].machine.shards
+    assert shards is not None
+    # A restore can leave a group like this, until the mover sweeps the shard.
+    shards.set_shard_state(SHARD, shards.local_shards[SHARD]._replace(may_have_keys=True))
+    await step(store)
+    assert await step(store) == ErasureStep(False, 0, has_more=True, is_waiting_for_move=True)
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(10))
 async def test_erasure_can_be_repeated_after_any_failure_while_shards_move(seed: int) -> None:
