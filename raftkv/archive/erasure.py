@@ -44,11 +44,11 @@ def find_erased_ranges(file: ArchiveFile, start: bytes, end: bytes, after_revisi
     return sorted(gaps)
 
 
-def continue_erasure(file: ArchiveFile) -> bool:
-    """Do one step of a pending erasure. Return False if there was none."""
+def continue_erasure(file: ArchiveFile) -> None:
+    """Do one step of a pending erasure, if there is one."""
     file.ensure_open()
     if not file.pending_erasures:
-        return False
+        return
     prefix, erasure = next(iter(file.pending_erasures.items()))
     with file.transaction():
         key_ranges = map(prefix_range, erasure.key_prefixes)
@@ -57,7 +57,6 @@ def continue_erasure(file: ArchiveFile) -> bool:
             file.db.execute("DELETE FROM pending_erasures WHERE prefix = ?", (prefix,))
             del file.pending_erasures[prefix]
             file.missing_changes_version += 1
-    return True
 
 
 def _erase_part_of_range(file: ArchiveFile, start: bytes, end: bytes, revision: int) -> bool:
