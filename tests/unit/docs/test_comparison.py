@@ -70,7 +70,7 @@ def test_comparison_marks_winners_counts_rows_of_both_stores_and_names_tables_th
     assert " ".join(summary.split()) == (
         "Of the 5 [benchmarks](docs/reference/benchmarks.md) that measure both stores, raftkv wins 2, "
         "loses 2 and ties 1 (within 5 %). etcd leads in failover with equal timeouts. "
-        "If etcd has several ways to do a task, only its fastest counts."
+        "Where etcd offers several methods for a job, only the fastest is counted."
     )
 
 
@@ -92,7 +92,8 @@ def test_comparison_says_how_far_raftkv_leads_the_ways_that_it_beats_under_conte
 | bookings/s, 1 task, against etcd's lock | 200 | 100 |
 <!-- scripts/bench workloads counters: end -->"""
     summary = " ".join(format_comparison(counters).split())
-    assert summary.endswith("raftkv is 8 to 20 times as fast as 2 of etcd's 3 ways.")
+    assert "it has 3 methods for 50 Python tasks" in summary
+    assert summary.endswith("raftkv is 8 to 20 times as fast as 2 of them.")
 
 
 def test_comparison_refuses_table_that_lacks_row_of_readme() -> None:

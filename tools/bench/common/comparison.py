@@ -137,7 +137,7 @@ def _summarize(tables: dict[str, list[Comparison]]) -> str:
         f"Of the {total.total()} [benchmarks](docs/reference/benchmarks.md) that measure both stores, raftkv "
         f"wins {total['raftkv']}, loses {total['etcd']} and ties {total[None]} (within {TIE_PERCENT} %). "
         f"etcd leads in {', '.join(leads)}. "
-        "If etcd has several ways to do a task, only its fastest counts."
+        "Where etcd offers several methods for a job, only the fastest is counted."
         + _summarize_contention(tables.get("workloads counters", []))
     )
 
@@ -149,8 +149,9 @@ def _summarize_contention(rows: Iterable[Comparison]) -> str:
     if not ratios:
         return ""
     return (
-        f" When 50 tasks update one counter in transactions, raftkv is {min(ratios):.0f} to "
-        f"{max(ratios):.0f} times as fast as {len(ratios)} of etcd's {len(ways)} ways."
+        f" For example, it has {len(ways)} methods for 50 Python tasks to update one counter in "
+        f"transactions. raftkv is {min(ratios):.0f} to {max(ratios):.0f} times as fast as {len(ratios)} of "
+        "them."
     )
 
 
