@@ -21,10 +21,6 @@ pytestmark = [
 ]
 
 
-def examples(page: str, language: str) -> str:
-    return "".join(find_code_blocks(read_doc_page(page), language))
-
-
 async def run_command(*command: str) -> str:
     result = await asyncio.to_thread(subprocess.run, command, capture_output=True, text=True)
     assert result.returncode == 0, (command, result.stderr)
@@ -32,23 +28,23 @@ async def run_command(*command: str) -> str:
 
 
 async def run_examples(page: str, cluster: ProcessCluster) -> list[str]:
-    """Run the page's curl commands and then its Python program, and return their outputs.
+    """Run the page's curl commands and then its first Python program, and return their outputs.
 
     Processes stand in for the containers.
     """
     await cluster.leader()
     urls = [f"http://127.0.0.1:{node.port}" for node in cluster.nodes]
     outputs = []
-    for line in examples(page, "sh").splitlines():
+    for line in "".join(find_code_blocks(read_doc_page(page), "sh")).splitlines():
         if line.startswith("curl "):
             command = re.sub(r"http://127.0.0.1:800([123])", lambda match: urls[int(match[1]) - 1], line)
             outputs.append(await run_command("sh", "-c", command))
         elif line == "docker compose kill n1":
             cluster.nodes[0].kill()
             await cluster.nodes[0].wait_for_exit()
-    program = examples(page, "python").replace(
-        "Client()", f"Client({','.join(urls)!r}, timeout={DEADLINE_S})"
-    )
+    # The overview's second program runs until Ctrl-C. test_readme_commands.py covers it.
+    program, *_ = find_code_blocks(read_doc_page(page), "python")
+    program = program.replace("Client()", f"Client({','.join(urls)!r}, timeout={DEADLINE_S})")
     program = re.sub(r"ttl=\d+", f"ttl={DEADLINE_S}", program)
     return [*outputs, await run_command(sys.executable, "-c", program)]
 
