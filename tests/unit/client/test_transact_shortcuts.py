@@ -307,6 +307,25 @@ async def test_size_limit_is_the_same_with_and_without_shortcuts(
             await client.transact(work)
 
 
+@pytest.mark.parametrize("level", [TRANSACTION_READS_LEVEL - 1, TRANSACTION_READS_LEVEL])
+async def test_bulk_load_into_a_scanned_range_is_a_conflict_although_its_hash_costs_too_much(
+    node: RestNode, client: AsyncClient, level: int
+) -> None:
+    node.service.machine.feature_level = level
+    counts = []
+
+    async def work(transaction: AsyncTransaction) -> None:
+        counts.append(len(await transaction.scan("inbox/", limit=2)))
+        if counts == [0]:
+            await client.batch(Put(f"inbox/{number}", "") for number in range(200))
+            node.service.machine.work_limit = 600
+        transaction.increment("runs")
+
+    await client.transact(work)
+    assert counts == [0, 2]
+    assert (await client.get("runs")).text == "1"
+
+
 async def test_guard_needs_permission_to_read_its_whole_range(loop: MemoryLoop) -> None:
     async with RestNode(loop, root_token=ROOT_TOKEN) as node, AsyncClient(node.url, token=ROOT_TOKEN) as root:
         await root.roles.set("app", [Permission(("read",), prefix="a/"), Permission(("write",), prefix="b/")])
