@@ -156,14 +156,33 @@ def _keep_harmful_keys(file: ArchiveFile, sizes: PrefixSizes, large: list[bytes]
 def _find_crowded(file: ArchiveFile, sizes: PrefixSizes, prefix: bytes) -> list[bytes]:
     """Return the deepest crowded prefixes within a large one."""
     bounds = prefixes.to_bounds(prefix)
-    if file.fetch_value(f"SELECT total(weight) {_IN_PREFIX_SQL}", *bounds) <= file.max_uncrowded_keys:
+    key_count = file.fetch_value(f"SELECT total(weight) {_IN_PREFIX_SQL}", *bounds)
+    if key_count <= file.max_uncrowded_keys:
         return []
     if not prefixes.is_directory(prefix):
         return [prefix]
     query = f"SELECT {prefixes.make_child_sql(prefix)} {_IN_PREFIX_SQL} GROUP BY 1 HAVING total(weight) > ?3"
     children = [child for (child,) in file.fetch_all(query, *bounds, file.max_uncrowded_keys)]
+    if not children:
+        return [prefix] if _is_rest_crowded(file, sizes, prefix, key_count) else []
     parts = [part for child in children for part in sizes.narrow(child)]
-    return [each for part in parts for each in _find_crowded(file, sizes, part)] if children else [prefix]
+    return [each for part in parts for each in _find_crowded(file, sizes, part)]
+
+
+def _is_rest_crowded(file: ArchiveFile, sizes: PrefixSizes, prefix: bytes, key_count: float) -> bool:
+    """Return whether a prefix with ``key_count`` hot keys is crowded without those of its large children.
+
+    Otherwise, a few busy directories would cost all the quiet ones beside them their history.
+    """
+    columns = f"{prefixes.make_child_sql(prefix)}, total(weight)"
+    query = f"SELECT {columns} {_IN_PREFIX_SQL} {prefixes.TOP_PREFIXES_SQL}"
+    busiest = file.fetch_all(query, *prefixes.to_bounds(prefix))
+    rest_count = key_count - sum(count for _, count in busiest)
+    # Measuring a child is slow, so this stops as soon as possible.
+    while busiest and rest_count <= file.max_uncrowded_keys:
+        child, count = busiest.pop()
+        rest_count += 0 if sizes.is_large(child) else count
+    return bool(rest_count > file.max_uncrowded_keys)
 
 
 def _choose_crowded_prefix(file: ArchiveFile, prefix: bytes, retained_count: int) -> None:

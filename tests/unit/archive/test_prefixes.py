@@ -203,6 +203,19 @@ def test_busy_devices_lose_their_oldest_changes_under_one_gap_and_quiet_orders_n
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize(("busy_count", "is_crowded"), [(2, False), (140, True)])
+def test_hot_keys_of_large_directories_do_not_crowd_the_prefix_around_them(
+    make_archive: ArchiveFactory, busy_count: int, is_crowded: bool
+) -> None:
+    archive = make_archive(max_uncrowded_keys=100)
+    # These are too many to be spared, so the prefix isn't narrowed.
+    archive.write(b"shops/quiet%d/config" % number for number in range(200))
+    archive.write([b"shops/busy%d/%d" % (number % busy_count, number) for number in range(140)], 100, 40)
+    assert archive.list_gap_starts() == ([b"shops/"] if is_crowded else [])
+    assert archive.count_lost(b"shops/quiet") == (200 if is_crowded else 0)
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("has_crowd", [False, True])
 def test_hundred_large_busy_keys_are_thinned_and_cost_no_other_key_its_history(
     make_archive: ArchiveFactory, has_crowd: bool
