@@ -45,10 +45,11 @@ function drawProgress() {
   patchChildren(progressList, displaced);
 }
 
-/** Show the notice `result` in `container`, and also at the top of the page if the user can't see that. */
+/** Show the notice `result` in `container`, and also at the top of the page if the user may miss it there. */
 export function showResult(container, result, title = findTitle(container)) {
   setChildren(container, result);
-  if (!result || container.isConnected) return;
+  const willBeOverwritten = [...running].some((action) => action.container === container);
+  if (!result || (container.isConnected && !willBeOverwritten)) return;
   const copy = result.cloneNode(true);
   const entry = h(
     "div",

@@ -81,8 +81,12 @@ const onlyNameNote = (name) =>
 const describeLockType = ({ limit, shared, holders = 1 }) =>
   limit ? `semaphore, ${holders} of ${limit} taken` : shared ? "shared lock" : "lock";
 
+const describePosition = ({ holder }, { holders = 1 }, index) =>
+  index < holders ? holder : `waiting, no. ${index + 1 - holders}`;
+
 /** Resolve to [response, queues, note], with the locks or elections that match the filter. */
-async function findQueues({ path, noun }, { name, matches }) {
+async function findQueues(kind, { name, matches }) {
+  const { path, noun } = kind;
   if (!mayReadAll()) {
     const response = await read(`/v1/${path}`, { name });
     return [response, response[path], onlyNameNote(name)];
@@ -91,8 +95,13 @@ async function findQueues({ path, noun }, { name, matches }) {
   const queues = response[path].filter((lock) =>
     matches(
       displayField(lock, "name"),
-      path === LOCKS.path ? describeLockType(lock) : null,
-      lock.queue.flatMap((entry) => [displayField(entry, "value"), entry.fencing_token, entry.lease]),
+      kind === LOCKS ? describeLockType(lock) : null,
+      lock.queue.flatMap((entry, index) => [
+        describePosition(kind, lock, index),
+        displayField(entry, "value"),
+        entry.fencing_token,
+        entry.lease,
+      ]),
     ),
   );
   if (!response.more) return [response, queues];
@@ -116,7 +125,7 @@ async function queueTable(kind, filter, actionButton) {
     return lock.queue.map((entry, index) => [
       displayBytes(name),
       ...(kind === LOCKS ? [describeLockType(lock)] : []),
-      index < holders ? badge("good", kind.holder) : badge("warn", `waiting, no. ${index + 1 - holders}`),
+      badge(index < holders ? "good" : "warn", describePosition(kind, lock, index)),
       longText(displayField(entry, "value")),
       noWrap(entry.fencing_token),
       leaseLink(entry.lease),
@@ -125,7 +134,7 @@ async function queueTable(kind, filter, actionButton) {
         actionButton(
           "Release",
           `the ${kind.noun} ${displayBytes(name)} with token ${entry.fencing_token}`,
-          () => release(kind, name, entry),
+          () => release(kind, name, entry, holders > 1),
           "bad",
         ),
     ]);
@@ -143,18 +152,21 @@ async function queueTable(kind, filter, actionButton) {
 }
 
 /** Release one holder. No other has its fencing token, so this never hits the next one. */
-async function release({ path, noun, holder: role }, name, entry) {
+async function release({ path, noun, holder: role }, name, entry, hasOtherHolders) {
   const title = `the ${noun} ${displayBytes(name)}`;
   const holder = longText(displayField(entry, "value"), MAX_CONFIRMED_NAME_LENGTH) || `lease ${entry.lease}`;
   const consequences = [
-    `Its ${role} is `,
+    hasOtherHolders ? "This releases its holder " : `Its ${role} is `,
     h("strong", {}, holder),
-    `, with fencing token ${entry.fencing_token}. The next in line takes over at once. This ${role}'s program may run on until it notices, so both can run for a while.`,
+    `, with fencing token ${entry.fencing_token}. `,
+    hasOtherHolders ? "The lock's other holders keep it." : "If another is waiting, it takes over at once.",
+    ` This ${role}'s program may run on until it notices, even beside the next ${role}.`,
   ];
   if (!(await confirmDialog(`Release ${title}?`, consequences, "bad"))) return;
   const query = { fencing_token: entry.fencing_token };
   const { deleted } = await write("DELETE", `/v1/${path}/${percentEncode(name)}`, query);
   if (!deleted) throw new Error(`Nothing was released: that ${role} has already left ${title}.`);
+  if (hasOtherHolders) return `Released one holder of ${title}. It may run on until it notices.`;
   return `Released ${title}. Its former ${role} may run on until it notices.`;
 }
 

@@ -34,10 +34,15 @@ function describeDisappearance({ lease, expiresAt }) {
   return "this key has expired";
 }
 
+/** Return a sentence to append to a notice if a key's TTL or lease has changed. */
+function describeLifetimeChange(seen, latest) {
+  const [before, after] = [seen, latest].map(describeLifetime);
+  return before === after ? "" : ` It has ${after} now, instead of ${before}.`;
+}
+
 /** Say how a key has changed since the user saw it as `seen`. */
 function describeChange(seen, latest) {
-  const [before, after] = [seen, latest].map(describeLifetime);
-  const lifetimeChange = before === after ? "" : ` It has ${after} now, instead of ${before}.`;
+  const lifetimeChange = describeLifetimeChange(seen, latest);
   if (seen.mod_revision === latest.mod_revision)
     return `someone else has changed its TTL meanwhile.${lifetimeChange}`;
   if (seen.bytes !== latest.bytes && isInteger(seen.bytes) && isInteger(latest.bytes))
@@ -122,7 +127,8 @@ export function keyEditor(key, baseItem, typed, panel) {
       const latestItem = await loadKey(key);
       if (!latestItem.mod_revision) return showConflict(offerToCreate());
       if (latestItem.bytes !== bytes || !keepsExpiry) return showConflict(offerToReplace(latestItem, bytes));
-      [revision, message] = [latestItem.mod_revision, "The key has this value already."];
+      revision = latestItem.mod_revision;
+      message = `The key has this value already.${describeLifetimeChange(baseItem, latestItem)}`;
     }
     const latestItem = await panel.readSaved();
     message ??= `Saved as revision ${revision}.`;

@@ -150,7 +150,6 @@ export function keyPanel(container, signal, key, folder) {
     if (content.querySelector("form")) setChildren(content);
     const item = await loadAndMark();
     if (item && !openEditor) renderItem(item);
-    return item;
   }
 
   function renderItem(item) {
@@ -263,8 +262,11 @@ export function keyPanel(container, signal, key, folder) {
       field("Amount (negative: subtract)", h("input", { name: "amount", required: "", autocomplete: "off" })),
       async ({ amount }) => `Added ${amount.trim()}, as revision ${await addToCounter(key, amount.trim())}.`,
     );
-    const item = message && (await reload());
-    if (item) folder.showValue(key, item);
+    const item = message && (await loadAndMark());
+    if (item) {
+      renderUnlessEdited(item);
+      folder.showValue(key, item);
+    }
     return message;
   }
 

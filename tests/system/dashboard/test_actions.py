@@ -102,3 +102,34 @@ def test_nothing_that_began_before_sign_out_goes_on_after_it(
     expect(page.locator(".list a")).to_contain_text(["later"])
     assert (page.url.partition("#")[2], page.inner_text("#actions")) == ("keys", "")
     assert root.queue("mail").stats().dead == 5
+
+
+def test_failure_is_not_erased_by_another_action_of_the_view(page: Page, visited: Client) -> None:
+    add_failed_jobs(visited, 15)
+    page.evaluate("location.hash = 'jobs?queue=mail&state=dead'")
+    with hold_request(page, "**/job-10/retry?*") as held:
+        for name in ("Retry all", "Confirm"):
+            click(page, name)
+    click(page, "Delete job-10")
+    expect(page.get_by_role("dialog")).to_be_visible()
+    held[0].abort()
+    expect_text(page, "Stopped after 14 jobs.")
+    click(page, "Go back")
+    expect(page.locator(".outcome")).to_have_text("")
+    assert "Stopped after 14 jobs." in page.inner_text("#actions")
+
+
+def test_slow_add_keeps_an_edit_that_was_begun_meanwhile(page: Page, visited: Client) -> None:
+    visited.put("stock", "7")
+    page.evaluate("location.hash = 'keys?key=stock'")
+    click(page, "Add …")
+    page.get_by_label("Amount").fill("5")
+    with hold_request(page, "**/v1/txn?*") as held:
+        click(page, "Confirm")
+    for name in ("Go back", "Edit"):
+        click(page, name)
+    value = page.get_by_role("textbox", name="Value")
+    value.fill("100")
+    held[0].continue_()
+    expect_text(page, "Added 5, as revision")
+    assert value.evaluate_all("(fields) => fields.map((field) => field.value)") == ["100"]

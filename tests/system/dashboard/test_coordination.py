@@ -128,3 +128,36 @@ def test_filter_says_that_a_long_list_was_not_searched_to_its_end(page: Page, vi
     expect_text(page, "locks were searched. Of the others, only a whole name is found.")
     apply_filter(page, "zebra")
     expect(find_rows(page, "Lock queues")).to_contain_text(["zebra"])
+
+
+def test_release_of_one_reader_promises_no_takeover(page: Page, visited: Client) -> None:
+    url = f"{visited.endpoints[0]}/v1/locks/table"
+    first, second = (page.request.post(url, data={"ttl": "1h", "shared": True}).json() for _ in range(2))
+    wait_for(visited, "table", "writer")
+    hold(visited, "other", "cleo")
+    page.evaluate("location.hash = 'coordination?name=waiting'")
+    expect(find_rows(page, "Lock queues").locator("td:first-child")).to_have_text(["table"] * 3)
+    click(page, f"Release the lock table with token {first['fencing_token']}")
+    expect(page.get_by_role("dialog")).to_contain_text("The lock's other holders keep it.")
+    assert "takes over" not in page.inner_text("dialog")
+    click(page, "Confirm")
+    expect_text(page, "Released one holder of the lock table.")
+    assert visited.lock_info("table").holder.lease == second["lease"]
+
+
+def test_lease_names_no_lock_or_service_that_the_user_may_not_read(
+    page: Page, root: Client, visit_as: Callable[..., None]
+) -> None:
+    own, with_lock, with_service = (hold(root, f"app/{name}", "ada").lease for name in "abc")
+    root.locks.acquire("secret", with_lock)
+    instance = {"id": "web-1", "address": "web:80", "lease": with_service}
+    root.roles.set("deployer", [Permission(("admin",))])
+    root.users.set("deployer", roles=["deployer"])
+    headers = {"Authorization": f"Bearer {root.tokens.create('deployer').token}"}
+    assert page.request.post(f"{root.endpoints[0]}/v1/services/secret", data=instance, headers=headers).ok
+    visit_as(f"coordination?lease={own}", Permission(("read",), prefix="app/"))
+    expect(find_rows(page, "Locks, elections and services")).to_have_text(["app/alockholder"])
+    for lease in (with_lock, with_service):
+        page.evaluate("(lease) => (location.hash = `coordination?lease=${lease}`)", lease)
+        expect_text(page, f"on all keys of lease {lease}")
+        assert "secret" not in page.inner_text("body")

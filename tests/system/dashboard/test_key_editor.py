@@ -223,3 +223,12 @@ def test_refused_delete_shows_the_change_that_was_made(page: Page, visited: Clie
     click(page, "Confirm")
     expect_text(page, "Not deleted: someone else has changed this key meanwhile. Their change is below.")
     expect(page.get_by_role("article").first).to_contain_text("+ green")
+
+
+def test_changed_ttl_is_named_even_if_the_key_has_the_edited_value(page: Page, visited: Client) -> None:
+    visited.put("login", "old", ttl="30m")
+    edit(page, "login", "new")
+    visited.put("login", "new", ttl="3d")
+    click(page, "Save")
+    expect_text(page, "The key has this value already.")
+    assert "It has a TTL of 3d now, instead of a TTL of 30m." in page.inner_text("#view")
