@@ -511,8 +511,9 @@ def test_lock_call_losing_permission_fails_and_deletes_queue_key_unless_key_pree
     gateway.call("auth/user/add", name="worker", password="right")
     gateway.call("auth/user/grant", user="worker", role="jobs")
     token = log_in(name="worker", password="right")["token"]
-    for lease in (1, 2):
-        gateway.call("lease/grant", ID=lease, TTL=600)
+    gateway.call("lease/grant", ID=1, TTL=600)
+    # A lease without keys serves only its own user.
+    assert call("LeaseGrant", {"ID": 2, "TTL": 600}, token=token).next() is not None
     gateway.call("lock/lock", name=b"job", lease=1)
     if is_repeated:
         gateway.call("kv/put", key=b"job/2", value=b"earlier", lease=2)
