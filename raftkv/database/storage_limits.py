@@ -12,7 +12,6 @@ from bisect import bisect_right
 from collections.abc import Iterable
 from itertools import chain, islice
 from math import inf
-from typing import NamedTuple
 
 from raftkv.base.text import format_size
 from raftkv.database.auth.accounts import AccountStore
@@ -134,14 +133,6 @@ class RangeMeter:
         return lease_id not in self._shared_leases
 
 
-class _Write(NamedTuple):
-    command: RequestCommand
-    # As for ``NodeDatabase.execute``. It is 0 only if the write adds nothing but leases and claims.
-    adds_bytes: int
-    # The most that it adds to the usage.
-    growth_bytes: int
-
-
 class StorageLimit:
     """Admits the writes of one user on this node."""
 
@@ -180,15 +171,17 @@ class StorageLimit:
         if isinstance(command, BatchCommand):
             # The first part of a batch asks for all parts.
             data_bytes = max(data_bytes, adds_bytes)
+        # The most that the write adds to the usage.
         growth_bytes = data_bytes + sum_leaves(command, _estimate_held_bytes)
-        write = _Write(command, adds_bytes or data_bytes, growth_bytes)
-        if not growth_bytes or await self._try_reserve(write, deadline):
+        # This is now 0 only if the write adds nothing but leases and claims.
+        adds_bytes = adds_bytes or data_bytes
+        if not growth_bytes or await self._try_reserve(command, adds_bytes, growth_bytes, deadline):
             return growth_bytes
         # Keys may have been deleted through another node.
         await self._executor.node_interface.read_barrier(deadline)
         if self._executor.has_applied(idempotency_key, self._user):
             return 0
-        if await self._try_reserve(write, deadline):
+        if await self._try_reserve(command, adds_bytes, growth_bytes, deadline):
             return growth_bytes
         raise QuotaExceeded(
             f"user {self._user} stores {format_size(self._used_bytes)}, and this write doesn't fit into its "
@@ -209,8 +202,9 @@ class StorageLimit:
         row = self._machine.store.get_row(leaf.key)
         return 0 if row is not None and has_lease(row) else LEASE_OVERHEAD_BYTES
 
-    async def _try_reserve(self, write: _Write, deadline: float) -> bool:
-        growth_bytes = write.growth_bytes
+    async def _try_reserve(
+        self, command: RequestCommand, adds_bytes: int, growth_bytes: int, deadline: float
+    ) -> bool:
         try:
             async with asyncio.timeout_at(deadline), self._turn:
                 while self._in_flight_bytes > max(0, _UNSEEN_FRACTION * self._limit_bytes - growth_bytes):
@@ -224,17 +218,16 @@ class StorageLimit:
             raise TimedOut(f"the write waited too long for other writes of user {self._user}") from None
         if self._used_bytes + growth_bytes <= self._limit_bytes:
             self._min_bytes_while_full = inf
-        elif not self._may_use_reserve(write):
+        elif not self._may_use_reserve(command, adds_bytes, growth_bytes):
             return False
         self._in_flight_bytes += growth_bytes
         return True
 
-    def _may_use_reserve(self, write: _Write) -> bool:
+    def _may_use_reserve(self, command: RequestCommand, adds_bytes: int, growth_bytes: int) -> bool:
         used_bytes = self._used_bytes
         self._min_bytes_while_full = min(self._min_bytes_while_full, used_bytes)
         excess_bytes = used_bytes - max(self._limit_bytes, self._min_bytes_while_full)
         reserve_bytes = max(_RESERVE_FRACTION * self._limit_bytes, _MIN_RESERVE_BYTES)
-        command, adds_bytes, growth_bytes = write
         if not adds_bytes or may_be_lock_request(command, adds_bytes):
             # Workers must get leases and claims even if another user keeps adding jobs. But to the meter,
             # etcd's locks are ordinary keys.
