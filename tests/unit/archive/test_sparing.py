@@ -13,6 +13,7 @@ from raftkv.archive.status import build_status
 from raftkv.database.watching import CompactedError
 from raftkv.errors import RevisionCompacted
 from raftkv.state_machine.commands.commands import BatchCommand, ErasePrefix, PurgeKeyHistory
+from raftkv.state_machine.commands.feature_levels import MIXED_RANGE_LEVEL
 from raftkv.state_machine.commands.operations import Delete, DeleteRange, Put
 from tests.support.archive.archived_machine import (
     DAY_MS,
@@ -195,16 +196,19 @@ async def _evict_with_index_in_file(node: ArchivedMachine, prefix: bytes) -> Non
     await node.merge_index()
     node.archive.max_bytes = node.file.size_bytes - 1
     await node.archive.pruner.prune()
-    assert node.file.index.has_mixed_range
+    assert node.file.index.has_mixed_range == (node.machine.feature_level >= MIXED_RANGE_LEVEL)
 
 
-@pytest.mark.parametrize("is_stopped", [False, True])
-async def test_index_state_is_one_that_the_previous_release_reads_after_eviction_or_a_stop(
-    make_node: NodeFactory, is_stopped: bool
+@pytest.mark.parametrize("may_be_downgraded", [False, True])
+async def test_index_state_is_one_that_the_previous_release_reads_during_an_upgrade_or_after_a_merge(
+    make_node: NodeFactory, may_be_downgraded: bool
 ) -> None:
     node = make_node()
+    node.machine.feature_level = MIXED_RANGE_LEVEL - may_be_downgraded
     await _evict_with_index_in_file(node, b"files/")
-    await (node.archive.close() if is_stopped else node.archive.merge_index())
+    if not may_be_downgraded:
+        await node.archive.merge_index()
+    assert node.file.loss is not None
     assert len(json.loads(node.file.fetch_value("SELECT json FROM key_index_state"))) == 4
     assert node.file.fetch_value("SELECT (SELECT count(*) FROM keys) = (SELECT count(*) FROM changes)")
 
