@@ -38,9 +38,8 @@ class ArchivePruner:
         writer, file, evictor = self._writer, self._writer.file, self._writer.evictor
         async with self._prune_lock:
             try:
-                # Each call deletes one batch, and returns False once no such changes remain.
-                while file.pending_erasures:
-                    await writer.run_in_thread(erasure.continue_erasure, file)
+                await self._finish_erasures()
+                # Each call deletes one batch, and returns False once no expired changes remain.
                 while await writer.run_in_thread(
                     eviction.delete_expired_changes, file, writer.get_cluster_ms() - writer.max_age_ms
                 ):
@@ -63,6 +62,14 @@ class ArchivePruner:
                 if not (cannot_shrink and self._is_log_waiting_for_space()):
                     raise
                 await self._writer.watchdog.run(self._writer.error_guard.erase_to_free_space)
+
+    async def _finish_erasures(self) -> None:
+        writer, now_s = self._writer, asyncio.get_running_loop().time
+        while writer.file.pending_erasures:
+            started_at_s = now_s()
+            await writer.run_in_thread(erasure.continue_erasure, writer.file)
+            # A request makes many short calls to the thread. Without a pause, each would wait for a step.
+            await asyncio.sleep(now_s() - started_at_s)
 
     @property
     def backfill_capacity_bytes(self) -> float:

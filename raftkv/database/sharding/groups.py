@@ -14,6 +14,7 @@ from typing import Any, Concatenate, Literal, NamedTuple, Protocol, cast
 
 import msgpack
 
+from raftkv.archive.archive import Archive
 from raftkv.base.batches import split_into_batches
 from raftkv.base.logs import get_logger
 from raftkv.database.auth.accounts import AUTH_REQUIRED_KEY, CHANGE_MARKER_KEY, AccountStore
@@ -101,6 +102,9 @@ class ShardAdminDatabaseProtocol(Protocol):
 
     @property
     def admission(self) -> WriteAdmission: ...
+
+    @property
+    def archive(self) -> Archive | None: ...
 
 
 class GroupRpcHandler:
@@ -331,6 +335,9 @@ class GroupRpcHandler:
 
     async def erase_prefix(self, prefix: str, may_finish: bool, /, *, deadline: float) -> tuple[int, bool]:
         """Apply one ``ErasePrefix``. Return the number of deleted keys, and whether more steps are needed."""
+        if (archive := self._host.archive) is not None:
+            # Keep pace with the archive, or others' reads of the history would wait for all the deletions.
+            await archive.flush_unless_stalled()
         await recheck_before_write(deadline)
         result = await self._host.node_interface.propose(encode(ErasePrefix(prefix, may_finish)), deadline)
         return result.deleted, result.more
