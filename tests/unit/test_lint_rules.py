@@ -28,7 +28,7 @@ PURE_STANDARD_LIBRARY = frozenset({
 })
 PURE_LIBRARIES = {
     "consensus": frozenset({"msgspec"}),
-    "protocol": frozenset({"base64", "msgspec", "re", "urllib.parse", "zlib"}),
+    "protocol": frozenset({"base64", "hashlib", "msgspec", "re", "urllib.parse", "zlib"}),
     "state_machine": frozenset({"msgpack", "msgspec", "zlib"}),
 }
 # fmt: on
@@ -39,6 +39,7 @@ IMPURE_BUILTINS = frozenset({"breakpoint", "eval", "exec", "hash", "id", "input"
 SLEEP_ALLOWLIST = {
     "tools/harness/waiting.py": "conditions are polled, with a deadline",
     "tests/support/virtual_time.py": "the time is virtual",
+    "tests/support/client/serial_order.py": "only unit tests use it, so the time is virtual",
     "tests/support/cluster/buggy.py": "a planted fault makes a node's disk hang until the test ends it",
     "tools/harness/load.py": "writes are sent at a given rate",
     "tests/system/programs/test_sandbox.py": "the sandbox must reject the call",
