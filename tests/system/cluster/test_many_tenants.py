@@ -112,7 +112,6 @@ class SharedStore:
     async def _write_until(self, is_done: asyncio.Event, tenants: Sequence[Tenant]) -> None:
         while not is_done.is_set():
             await self._random.choice(tenants).work(f"order/{self._random.getrandbits(40)}")
-            await asyncio.sleep(0.02)
 
     async def _kill_leader(self, group: ProcessCluster) -> None:
         leader = await group.leader()
