@@ -41,9 +41,11 @@ _RESCAN_INTERVAL_S_PER_KEY = 200e-6
 # A node doesn't see the writes in flight through other nodes. So each has at most this fraction of the limit
 # in flight, or else a single write, and measures after it has admitted this fraction of the free space.
 _UNSEEN_FRACTION = 1 / 32
-# Locks and the ends of jobs may exceed the limit by this fraction, but at least by this size.
+# Locks and the ends of jobs may exceed the limit by this fraction. A small limit has a larger fraction, up
+# to the given size.
 _RESERVE_FRACTION = 1 / 8
-_MIN_RESERVE_BYTES = 64 << 10
+_SMALL_RESERVE_FRACTION = 1 / 5
+_SMALL_RESERVE_BYTES = 64 << 10
 
 # A user's limit in bytes, and the ranges that the user may write.
 type _Settings = tuple[int, list[tuple[bytes, bytes | None]]]
@@ -226,8 +228,12 @@ class StorageLimit:
     def _may_use_reserve(self, command: RequestCommand, adds_bytes: int, growth_bytes: int) -> bool:
         used_bytes = self._used_bytes
         self._min_bytes_while_full = min(self._min_bytes_while_full, used_bytes)
-        excess_bytes = used_bytes - max(self._limit_bytes, self._min_bytes_while_full)
-        reserve_bytes = max(_RESERVE_FRACTION * self._limit_bytes, _MIN_RESERVE_BYTES)
+        small_reserve_bytes = min(_SMALL_RESERVE_FRACTION * self._limit_bytes, _SMALL_RESERVE_BYTES)
+        reserve_bytes = max(_RESERVE_FRACTION * self._limit_bytes, small_reserve_bytes)
+        # The reserve begins at the limit, so that a restart doesn't grant it again. It begins higher only at
+        # a usage that it can't explain, as after the limit was lowered.
+        is_far_above = self._min_bytes_while_full > self._limit_bytes + 2 * reserve_bytes
+        excess_bytes = used_bytes - (self._min_bytes_while_full if is_far_above else self._limit_bytes)
         if not adds_bytes or may_be_lock_request(command, adds_bytes):
             # Workers must get leases and claims even if another user keeps adding jobs. But to the meter,
             # etcd's locks are ordinary keys.

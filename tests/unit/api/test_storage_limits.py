@@ -185,6 +185,20 @@ async def test_a_full_tenant_takes_etcd_locks_until_its_reserve_is_used_up(share
     assert not shared.node.service.database.alarms
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("limit", [100_000, LIMIT])
+async def test_the_reserve_stays_within_a_quarter_although_the_node_forgets_it(
+    shared: SharedNode, limit: int
+) -> None:
+    client = await shared.add_tenant("acme/", limit)
+    await fill(client)
+    for change in range(1, 4):
+        await repeat_until_refused(lambda _: client.grant(3600))
+        assert 1.1 * limit < measure(shared) < 1.25 * limit
+        # With a new limit, the node starts over as it does after a restart.
+        await shared.admin.tenants.create("acme/", max_bytes=limit + change)
+
+
 async def test_a_meter_notices_keys_that_bypass_the_history(shared: SharedNode) -> None:
     client = await shared.add_tenant("acme/", 30_000)
     await client.put("acme/a", VALUE)
