@@ -10,7 +10,11 @@ from typing import Any
 
 from raftkv.protocol.numbered_keys import SequencedKey
 from raftkv.state_machine.commands.commands import BatchCommand, RequestCommand, SequencedCommand
-from raftkv.state_machine.commands.feature_levels import IDEMPOTENCY_CAPACITY_LEVEL, PURGED_RESULTS_LEVEL
+from raftkv.state_machine.commands.feature_levels import (
+    ERASURE_LEVEL,
+    IDEMPOTENCY_CAPACITY_LEVEL,
+    PURGED_RESULTS_LEVEL,
+)
 from raftkv.state_machine.commands.results import (
     BatchResult,
     PutResult,
@@ -118,7 +122,8 @@ def execute_once(
         # The stored result may have lost the values, if it was too large.
         retry_result = record.decode_for_retry(batch_shard)
         assert retry_result is not None
-        record = record.with_key_hashes(hash_revealed_keys(command, retry_result))
+        hashes = hash_revealed_keys(command, retry_result, with_prefixes=state.feature_level >= ERASURE_LEVEL)
+        record = record.with_key_hashes(hashes)
     if table is state.idempotency_keys:
         table.add(scoped_key, record, is_append_only=state.feature_level >= IDEMPOTENCY_CAPACITY_LEVEL)
     else:
