@@ -198,3 +198,34 @@ async def test_recreated_user_inherits_no_idempotency_key_in_any_group(*, misses
         await home.copy_accounts_to_groups(store.deadline)
     await put_user(store, "acme/", watches=5)
     assert await increment_in_both_groups() == [2, 2]
+
+
+@pytest.mark.parametrize("is_recreated_during_move", [False, True])
+async def test_moving_shard_carries_no_idempotency_key_of_a_deleted_user(
+    *, is_recreated_during_move: bool
+) -> None:
+    store = await make_store()
+    home = store.services[HOME_GROUP_NAME].database
+
+    async def increment(group: str, user: str) -> int:
+        command, database = Increment(b"{%b}%b" % (KEY, user.encode()), 1), store.services[group].database
+        return (
+            await database.execute(command, deadline=store.deadline, user=user, idempotency_key="k")
+        ).value
+
+    await put_user(store, "bolt/")
+    assert [await increment(HOME_GROUP_NAME, user) for user in ("acme/", "bolt/")] == [1, 1]
+    calls = count()
+
+    async def delete_user(_: str, steps: list[bytes]) -> None:
+        if b"acme/\nk" in b"".join(steps) and not next(calls):
+            await home.accounts.delete_user("acme/", deadline=store.deadline)
+            assert not await home.copy_accounts_to_groups(store.deadline)
+            if is_recreated_during_move:
+                await put_user(store, "acme/")
+
+    intercept_rpc(store, "g2", "steps", delete_user)
+    await move_shard(store, "g2")
+    assert next(calls)
+    await put_user(store, "acme/")
+    assert [await increment("g2", user) for user in ("acme/", "bolt/")] == [2, 1]
