@@ -33,6 +33,8 @@ def explain_syntax_error(error: json.JSONDecodeError | TOMLDecodeError) -> str:
     text = error.doc[error.pos : error.pos + 2]
     if isinstance(error, json.JSONDecodeError) and text.startswith(("//", "/*", "#")):
         return ". JSON has no comments: delete the one there"
+    if isinstance(error, json.JSONDecodeError) and error.doc.startswith(("NaN", "Infinity"), error.pos):
+        return ". JSON has no NaN or Infinity: write a number or a string there"
     # A space other than the ordinary one, an invisible character, or a typographic quote.
     if not text[:1].isascii() and unicodedata.category(text[0]) in ("Zs", "Cf", "Pi", "Pf"):
         character = f"{unicodedata.name(text[0]).lower()} (U+{ord(text[0]):04X})"

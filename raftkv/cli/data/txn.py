@@ -1,8 +1,8 @@
 """The ``txn`` and ``batch`` commands: run several operations in one request, given as REST API JSON."""
 
 import json
+import re
 from collections.abc import Callable, Mapping
-from contextlib import suppress
 from typing import Any, BinaryIO
 
 import click
@@ -132,15 +132,26 @@ def _submit_request_from_file(
     try:
         return send_request(body, **options).document
     except BadRequest as rejection:
-        with suppress(RecursionError):
-            try:
-                json.loads(body, parse_int=str)
-            except json.JSONDecodeError as error:
-                # The node only names the byte, which is hard to find in an editor.
-                rejection.detail = (
-                    f"the file isn't JSON (line {error.lineno}, column {error.colno}: {error.msg})"
-                    f"{explain_syntax_error(error)}"
-                )
+        # The node only names the byte, which is hard to find in an editor.
+        if error := _find_syntax_error(body, rejection.detail):
+            rejection.detail = (
+                f"the file isn't JSON (line {error.lineno}, column {error.colno}: {error.msg})"
+                f"{explain_syntax_error(error)}"
+            )
         raise
-    except ResultsNotKept as error:
-        return {**error.extra, "results": None, "detail": error.detail}
+    except ResultsNotKept as applied:
+        return {**applied.extra, "results": None, "detail": applied.detail}
+
+
+def _find_syntax_error(body: bytes, node_detail: str) -> json.JSONDecodeError | None:
+    """Return Python's syntax error, or else the node's. Python accepts more, such as ``NaN``."""
+    try:
+        json.loads(body, parse_int=str)
+    except json.JSONDecodeError as error:
+        return error
+    except RecursionError:
+        pass
+    if match := re.search(r"isn't JSON: JSON is malformed: (.*) \(byte (\d+)\)", node_detail):
+        position = len(body[: int(match[2])].decode(errors="backslashreplace"))
+        return json.JSONDecodeError(match[1], body.decode(), position)
+    return None

@@ -91,6 +91,18 @@ def test_syntax_error_names_its_line_and_column(node: RestNode, command: str) ->
     assert (failed.exit_code, "isn't JSON (line 3, column 12: Expecting ':'" in failed.stderr) == (2, True)
 
 
+@pytest.mark.parametrize("command", ["txn", "batch"])
+@pytest.mark.parametrize(("number", "column"), [("NaN", 35), ("Infinity", 35), ("-Infinity", 36)])
+def test_number_that_only_python_accepts_names_its_line(
+    node: RestNode, command: str, number: str, column: int
+) -> None:
+    field = "then" if command == "txn" else "ops"
+    text = f'\n{{"{field}": [\n{{"put": {{"key": "äö NaN", "value": {number}}}}}]}}'
+    failed = run(node, command, "-", stdin=text)
+    assert f"isn't JSON (line 3, column {column + 1}: " in failed.stderr
+    assert (failed.exit_code, "JSON has no NaN or Infinity" in failed.stderr) == (2, True)
+
+
 @pytest.mark.parametrize(("text", "is_comment"), [('{"then": [] // none\n}', True), ('{"//": []}', False)])
 def test_comment_in_file_is_named_as_the_cause(node: RestNode, text: str, is_comment: bool) -> None:
     failed = run(node, "txn", "-", stdin=text)
