@@ -69,6 +69,8 @@ def get(lease_id: int, client: Client, output: str) -> None:
     keys = (escape_text(key) for key in info.keys)
     remaining = f"lease {lease_id}: {_format_remaining_time(info)} of {_format_ttl(info.ttl_s)} left"
     summary = ", ".join((remaining, *map(_describe_use, info.document.get("uses", ()))))
+    if info.partial:
+        summary += ", also holds something that you may not read"
     print_result(info.document, output, "\n".join((summary, *keys)))
 
 

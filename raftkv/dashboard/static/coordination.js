@@ -44,12 +44,11 @@ const keysLink = (label, query) => h("a", { href: `#keys?${buildQuery(query)}` }
 export function coordinationView(container, signal, { name, lease, after }) {
   const filter = { name, matches: makeFilter(displayBytes(name ?? "")), isFiltered: Boolean(name) };
   const [outcome, actionButton] = makeActionButtons();
-  /** Without permission to list them all, the user can only ask for a name. */
-  function namedCard(title, load) {
-    if (mayReadAll() || (name && hasPermission("read", name))) return liveCard(title, signal, load);
-    const reason = name ? `You may not read ${displayBytes(name)}.` : "You may not list all of them.";
-    return card(title, mutedText(`${reason} Enter a whole name as the filter.`));
-  }
+  const readableCard = (title, load) =>
+    liveCard(title, signal, async () => [
+      ...(await load()),
+      !mayReadAll() && mutedText("Only those that you may read are shown."),
+    ]);
   const leasesHref = (after) => `#coordination?${buildQuery({ name, after })}`;
   setChildren(
     container,
@@ -61,10 +60,10 @@ export function coordinationView(container, signal, { name, lease, after }) {
     ),
     outcome,
     lease && liveCard(`Lease ${lease}`, signal, () => leaseDetails(lease)),
-    namedCard("Locks and semaphores", () => queueTable(LOCKS, filter, actionButton)),
-    namedCard("Elections", () => queueTable(ELECTIONS, filter, actionButton)),
+    readableCard("Locks and semaphores", () => queueTable(LOCKS, filter, actionButton)),
+    readableCard("Elections", () => queueTable(ELECTIONS, filter, actionButton)),
     liveCard("Rate limiters", signal, () => rateLimiterTable(filter)),
-    namedCard("Services", () => serviceTable(filter)),
+    readableCard("Services", () => serviceTable(filter)),
     mayReadAll()
       ? liveCard(
           "Leases",
@@ -75,9 +74,6 @@ export function coordinationView(container, signal, { name, lease, after }) {
   );
 }
 
-const onlyNameNote = (name) =>
-  mutedText(`You may not list all of them, so only the whole name ${displayBytes(name)} was looked up.`);
-
 const describeLockType = ({ limit, shared, holders = 1 }) =>
   limit ? `semaphore, ${holders} of ${limit} taken` : shared ? "shared lock" : "lock";
 
@@ -87,10 +83,6 @@ const describePosition = ({ holder }, { holders = 1 }, index) =>
 /** Resolve to [response, queues, note], with the locks or elections that match the filter. */
 async function findQueues(kind, { name, matches }) {
   const { path, noun } = kind;
-  if (!mayReadAll()) {
-    const response = await read(`/v1/${path}`, { name });
-    return [response, response[path], onlyNameNote(name)];
-  }
   const response = await read(`/v1/${path}`);
   const queues = response[path].filter((lock) =>
     matches(
@@ -107,7 +99,7 @@ async function findQueues(kind, { name, matches }) {
   if (!response.more) return [response, queues];
   if (!name)
     return [response, queues, mutedText("There are more than these. Enter a whole name as the filter.")];
-  if (!queues.some((lock) => getBytesField(lock, "name") === name))
+  if (hasPermission("read", name) && !queues.some((lock) => getBytesField(lock, "name") === name))
     queues.unshift(...(await read(`/v1/${path}`, { name }))[path]);
   const searched = formatCount(response[path].length, noun);
   return [
@@ -237,12 +229,12 @@ async function rateLimiterTable(filter) {
 }
 
 async function serviceTable(filter) {
-  const response = mayReadAll() ? await read("/v1/services") : null;
+  const response = await read("/v1/services");
   const isMatch = (name) => filter.matches(displayBytes(name));
   const rank = (name) => (name === filter.name ? 0 : isMatch(name) ? 1 : 2);
-  const names = (
-    response?.services.map((service) => getBytesField(service, "name")) ?? [filter.name]
-  ).toSorted((a, b) => rank(a) - rank(b));
+  const names = response.services
+    .map((service) => getBytesField(service, "name"))
+    .toSorted((a, b) => rank(a) - rank(b));
   const services = await Promise.all(
     names.slice(0, MAX_SERVICES).map((name) => read(`/v1/services/${percentEncode(name)}`)),
   );
@@ -265,7 +257,6 @@ async function serviceTable(filter) {
       mutedText(
         `All names were searched, but only the instances of ${formatCount(MAX_SERVICES, "service")}.`,
       ),
-    !response && onlyNameNote(filter.name),
   ];
 }
 
@@ -314,5 +305,6 @@ async function leaseDetails(lease) {
     ),
     useRows.length > 0 && table("Locks, elections and services", ["Name", "Kind", "Position"], useRows),
     keyRows.length > 0 && table("Attached keys", ["Key"], keyRows),
+    response.partial && mutedText("It also holds something that you may not read."),
   ];
 }

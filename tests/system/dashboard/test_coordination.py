@@ -157,7 +157,8 @@ def test_lease_names_no_lock_or_service_that_the_user_may_not_read(
     assert page.request.post(f"{root.endpoints[0]}/v1/services/secret", data=instance, headers=headers).ok
     visit_as(f"coordination?lease={own}", Permission(("read",), prefix="app/"))
     expect(find_rows(page, "Locks, elections and services")).to_have_text(["app/alockholder"])
-    for lease in (with_lock, with_service):
+    for lease, name in ((with_lock, "b"), (with_service, "c")):
         page.evaluate("(lease) => (location.hash = `coordination?lease=${lease}`)", lease)
-        expect_text(page, f"on all keys of lease {lease}")
+        expect(find_rows(page, "Locks, elections and services")).to_have_text([f"app/{name}lockholder"])
+        expect_text(page, "It also holds something that you may not read.")
         assert "secret" not in page.inner_text("body")

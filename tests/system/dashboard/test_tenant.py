@@ -54,8 +54,8 @@ def test_tenant_sees_its_own_data_on_every_tab_and_no_request_is_refused(
         "jobs?queue=acme/mail&state=finished": ["The history reaches back"],
         "jobs?queue=acme/mail&job=welcome": ["Traceback", "Outcome"],
         "jobs?schedule=acme/nightly": ["Recent runs"],
-        "coordination": ["acme/api", "Enter a whole name"],
-        "coordination?name=acme/deploy": ["worker-1", "Release"],
+        "coordination": ["acme/api", "acme/deploy", "worker-1", "Release"],
+        "coordination?name=depl": ["worker-1", "Release"],
         f"coordination?lease={lease}": ["acme/deploy"],
         **{view: ["the permission admin"] for view in ("activity", "access", "operations")},
     }.items():

@@ -38,7 +38,7 @@ LEADER = {"leader": {"name": b"e", "key": b"e/1", "rev": 2}}
 RECEIPT = {"receipt": "RECEIPT"}
 SCHEDULE = b'{"cron": "* * * * *", "timezone": "UTC", "last": 0, "runs": 0}'
 # These leave out what the user may not read, instead of refusing.
-FILTERED_LISTS = ("GET /v1/queues", "GET /v1/schedules")
+FILTERED_LISTS = [f"GET /v1/{name}" for name in ("queues", "schedules", "locks", "elections", "services")]
 # Revisions, the times in a queue's answers, and the random ids of requests.
 _VARYING_PARTS = re.compile(
     r'(revision|fencing_token)\W{1,3}\d+|"(time|oldest_age_s|cursor|receipt)":"?\d[^,}]*|[0-9a-f]{32}|\d{15}'

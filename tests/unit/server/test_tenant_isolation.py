@@ -9,6 +9,7 @@ import re
 from base64 import b64encode
 from collections.abc import Iterator
 from contextlib import AsyncExitStack
+from itertools import product
 from pathlib import Path
 from typing import Any, NamedTuple
 from urllib.parse import quote
@@ -239,6 +240,9 @@ def test_no_answer_names_another_tenant(loop: MemoryLoop, nodes: list[Node]) -> 
     acme, bolt = create_tenant(loop, nodes[0], "acme/", "own"), create_tenant(loop, nodes[0], "bolt/", "hush")
     for path in REVEALING:
         assert any(find_word("bolt", send(loop, node, ROOT_TOKEN, f"GET {path}")) for node in nodes), path
+    for node, kind in product(nodes, ("locks", "elections", "services")):
+        answer = send(loop, node, acme.token, f"GET /v1/{kind}")
+        assert re.findall(r'"name":"(.*?)"', answer) == ["acme/k", "acme/own"], answer
 
     reached = set()
     # An error may repeat the name that it was asked for. Reads come first, while everything still exists.

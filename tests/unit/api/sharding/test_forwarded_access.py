@@ -117,8 +117,18 @@ def test_owning_group_enforces_permissions_of_forwarded_request(
     groups: GroupPair, accounts: AccountHeaders
 ) -> None:
     groups.headers = accounts.headers["everywhere"]
+    lists = {"locks": {}, "services": {"id": "1", "address": "a:1"}}
+    for kind, fields in lists.items():
+        groups.request(groups.home, "POST", f"/v1/{kind}/{KEY}", {"ttl": "1h", **fields})
+        assert groups.request(groups.home, "GET", f"/v1/{kind}").json[kind]
     groups.other.run(groups.other.service.database.accounts.put_role("everywhere", [], deadline=inf))
-    assert [groups.request(groups.home, *request).status for request in REQUESTS] == [403] * len(REQUESTS)
+    for method, path, body in REQUESTS:
+        reply = groups.request(groups.home, method, path, body)
+        if (kind := path.removeprefix("/v1/")) in lists:
+            # These leave out what the user may not read, instead of refusing.
+            assert reply.json[kind] == []
+        else:
+            assert reply.status == 403, path
 
 
 def test_home_cluster_validates_token_of_forwarded_admin_request(
