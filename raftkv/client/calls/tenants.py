@@ -4,6 +4,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from raftkv.base.durations import Duration
+from raftkv.client.callbacks import check_listener, reject_unrun
 from raftkv.client.calls.accounts import AccessToken
 from raftkv.client.http.executor import ApiNamespace
 from raftkv.client.requests import Request, build_json_request, build_query, to_query_flag
@@ -74,13 +75,14 @@ class AsyncTenants(ApiNamespace):
             BadRequest: ``prefix`` is malformed, contains a tenant, or overlaps the keys of a recipe.
             RaftkvError: The erasure may be incomplete. Repeat it.
         """
+        check_listener("on_progress", on_progress)
         request = Request("POST", "/v1/erase", build_query(prefix=prefix, dry_run=to_query_flag(dry_run)))
         first_step = None
         while True:
             step = await self._executor.call_json(request, timeout)
             first_step = first_step or step
             if on_progress is not None:
-                on_progress(step["deleted"])
+                reject_unrun(on_progress(step["deleted"]))
             if dry_run or not step["more"]:
                 return Erasure(first_step["keys"], first_step["has_accounts"])
             if step["waits_for_move"]:

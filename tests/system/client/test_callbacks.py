@@ -40,6 +40,10 @@ async def roll_back(client, function):
     await call(client.history.rollback, "a/", to=revision, on_page=function)
 
 
+async def erase(client, function):
+    await call(client.tenants.erase, "a/", on_progress=function)
+
+
 async def follow_view(client, function):
     view = client.view("a/")
     await call(view.start)
@@ -74,6 +78,7 @@ CALLED = {
     "Client.delete_prefix.on_page": delete_prefix,
     "Client.on_state_change.listener": follow_state,
     "History.rollback.on_page": roll_back,
+    "Tenants.erase.on_progress": erase,
     "View.on_change.callback": follow_view,
 }
 CALLBACKS = {**CALLED, "Client.work.on_stuck": get_stuck, "Queue.work.on_stuck": get_stuck_on_queue}

@@ -192,6 +192,9 @@ async def test_websocket_reconnects_with_replaced_client_certificate(
         await client.put("k", "v")
         return carried.count > before
 
+    async def uses_http() -> bool:
+        return not await uses_websocket()
+
     def users() -> set[str]:
         transports = secured.loop.call(lambda: list(secured._server.connections._transports.values()))
         return {get_common_name(transport.get_extra_info("peercert")) for transport in transports}
@@ -202,7 +205,8 @@ async def test_websocket_reconnects_with_replaced_client_certificate(
         for name in ("alice", "bob"):
             shutil.copy(user_files(name).certificate, files["cert"])
             shutil.copy(user_files(name).key, files["key"])
-            assert not await uses_websocket()
+            # An open socket only checks the files at intervals.
+            await until(uses_http)
             await until(uses_websocket)
             assert name in users()
 
