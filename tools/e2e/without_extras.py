@@ -135,6 +135,7 @@ def check_queues(shell: Shell) -> None:
     shell.run("queue show mail first")
     shell.run("queue pause mail")
     shell.run("queue resume mail")
+    shell.run("queue limit mail 2")
     shell.run("queue work mail --max-jobs 1 --max-attempts 1 false")
     shell.run("queue failed mail")
     shell.run("queue retry mail first")
@@ -159,6 +160,7 @@ def check_accounts(shell: Shell) -> None:
     shell.run("user delete ada")
     shell.run("role delete reader")
     shell.run("tenant create acme/ --max-bytes 1MiB")
+    shell.run("tenant erase acme/ --yes")
 
 
 def check_backups(shell: Shell, endpoints: str) -> None:
