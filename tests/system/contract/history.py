@@ -27,7 +27,8 @@ class History:
         """Call a ``client.history`` method. Return None if the front end has no Python client."""
         if not isinstance(python := self._python, front_ends.AsyncClient):
             return None
-        return await python._call(getattr(python._client.history, name), **arguments) or True
+        result = await python._call(getattr(python._client.history, name), **arguments)
+        return True if result is None else result
 
     async def versions(self, key: str) -> list[dict[str, Any]]:
         result = await self._call("versions", key=key)
@@ -54,13 +55,13 @@ class History:
     async def rollback(self, prefix: str, to: str, unchanged_since: str = "0s") -> dict[str, str]:
         """Roll back a prefix, and return the skipped keys with their reasons."""
         query = {"prefix": prefix, "to": to, "unchanged_since": unchanged_since}
-        if result := await self._call("rollback", **query):
+        if (result := await self._call("rollback", **query)) is not None:
             return dict(result.skipped)
         page = await self._rest.request("POST", "/v1/rollback", query)
         return {skipped["key"]: skipped["reason"] for skipped in page["skipped"]}
 
     async def purge(self, key: str) -> None:
-        if not await self._call("purge", key=key):
+        if await self._call("purge", key=key) is None:
             await self._rest.request("POST", "/v1/purge", {"key": key})
 
 
