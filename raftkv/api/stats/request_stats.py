@@ -237,6 +237,16 @@ class RequestStats:
             )
             self.slow_requests.append(slow_request)
 
+    def forget(self, prefix: str) -> None:
+        """Drop the keys' names that contain an erased prefix, which in a recipe's keys isn't at the start."""
+        erased = _format_key(prefix.encode())
+        kept = [each for each in self.slow_requests if each.key is None or erased not in each.key]
+        self.slow_requests = deque(kept, maxlen=MAX_SLOW_REQUESTS)
+        for bucket in self._buckets:
+            counts = bucket.counts_by_dimension["prefixes"]
+            for name in [name for name in counts if erased in name]:
+                del counts[name]
+
     def count_recent_requests(self) -> int:
         """Return the estimated number of requests in the last minute."""
         return sum(bucket.reported_requests for bucket in self._get_recent_buckets())

@@ -5,6 +5,7 @@ import json
 from collections.abc import Iterator
 from contextlib import closing
 from dataclasses import replace
+from math import inf
 from time import perf_counter
 from typing import Any
 
@@ -16,6 +17,7 @@ from raftkv.api.stats.request_stats import DIMENSIONS, MAX_SLOW_REQUESTS, Reques
 from raftkv.base.metrics import NodeMetrics
 from raftkv.client.async_client import AsyncClient
 from raftkv.protocol.cluster_id import FORWARDED_HEADER
+from raftkv.state_machine.commands.commands import ErasePrefix
 from tests.support.api.accounts import ROOT_TOKEN, bearer, create_accounts
 from tests.support.api.client import Connection
 from tests.support.api.groups import KEY, GroupPair
@@ -151,6 +153,18 @@ def test_long_polls_and_watches_are_not_listed_as_slow_requests(node: RestNode) 
     activity = fetch_activity(node)
     assert activity["nodes"] == {"n1": 5}
     assert [entry["request"] for entry in activity["slow"]] == ["POST /v1/leases"]
+
+
+@pytest.mark.usefixtures("zero_slow_threshold")
+def test_erasure_removes_its_keys_from_the_slow_log_and_the_counts(node: RestNode) -> None:
+    for key in ("acme/ada@example.com/name", "acme2/ben/name"):
+        send(node, "PUT", f"/v1/kv/{key}", 1)
+    assert "ada@" in str(fetch_activity(node))
+    node.loop.run(node.service.database.execute(ErasePrefix("acme/", may_finish=True), deadline=inf))
+    activity = fetch_activity(node)
+    assert "ada@" not in str(activity)
+    assert "acme2/ben/name" in [entry["key"] for entry in activity.pop("slow")]
+    assert "acme2/ben/" in str(activity)
 
 
 @pytest.mark.usefixtures("zero_slow_threshold")
