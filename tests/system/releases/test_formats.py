@@ -15,18 +15,20 @@ from pydantic import BaseModel
 
 from raftkv import Client, Node, Permission, PermissionDenied, ResultsNotKept, backup
 from raftkv.archive import queries
+from raftkv.archive.erasure import continue_erasure
 from raftkv.archive.file import ArchiveFile
 from raftkv.archive.records import LossCause
 from raftkv.backup.continuous.bucket import BackupBucket
 from raftkv.backup.continuous.retention import RetentionPeriodTracker
 from raftkv.cli.data.changes import is_sync_message
 from raftkv.client.recipes.view_cache import ViewCacheFile
-from raftkv.errors import FatalNodeError
+from raftkv.errors import FatalNodeError, TimedOut
 from raftkv.launcher import PROGRAM
 from raftkv.protocol.cluster_id import CLUSTER_HEADER
 from raftkv.settings import LiveSettings
 from raftkv.state_machine.store.row import unpack_item
 from raftkv.storage.conflict_markers import check_no_conflict_marker
+from raftkv.storage.custom_state_marker import is_custom_state_missing
 from raftkv.storage.disk import OsFileSystem
 from raftkv.storage.identity import read_identity
 from raftkv.testing import LocalCluster
@@ -45,7 +47,7 @@ from tools.release_files import (
     paused_apscheduler,
     run_schedule,
 )
-from tools.release_samples import level_2, level_3
+from tools.release_samples import level_2, level_3, level_4
 
 backups = pytest.mark.parametrize("name", ["backup.snap", "continuous"])
 sources = pytest.mark.parametrize("name", ["n1", "backup.snap", "continuous"])
@@ -170,14 +172,18 @@ def check_schedulers(client: Client, store: Path) -> None:
     assert beat.schedule["report"].total_run_count > 0
 
 
-def check_accounts(client: Client, store: Path) -> None:
-    """Check the users' credentials and permissions. Afterwards, ``client`` has no access."""
-    facts = load_expected(store)
-    assert {"ada", "bob"} <= {user.name for user in client.users.list()}
+def require_credentials(client: Client) -> None:
     client.roles.set("operator", [Permission(("admin",))])
     client.users.set("operator", roles=["operator"], password="for this test")
     with Client(client.endpoints, timeout=DEADLINE_S, user="operator", password="for this test") as operator:
         operator.users.require_credentials()
+
+
+def check_accounts(client: Client, store: Path) -> None:
+    """Check the users' credentials and permissions. Afterwards, ``client`` has no access."""
+    facts = load_expected(store)
+    assert {"ada", "bob"} <= {user.name for user in client.users.list()}
+    require_credentials(client)
     for credentials in ({"token": facts["token"]}, {"user": "ada", "password": facts["password"]}):
         with Client(client.endpoints, timeout=DEADLINE_S, **credentials) as ada:
             assert ada.get("config/color").text == "blue"
@@ -277,13 +283,41 @@ def test_ttls_of_each_release_count_the_time_since_it_was_made(
 @sources
 @parametrize_stores("level-4", since="0.12.0")
 def test_tenant_and_erasure_of_each_release_are_kept(store: Path, name: str, tmp_path: Path) -> None:
+    facts = load_expected(store)
     with running(prepare_cluster(store, name, tmp_path)) as client:
-        assert describe_keys(client) == load_expected(store)["keys"]
-        assert [user.limits["bytes"] for user in client.users.list()] == [1 << 20]
-        assert client.history.versions("acme/users/17/name").versions == ()
+        assert describe_keys(client) == facts["keys"]
+        assert [user.limits["bytes"] for user in client.users.list()] == [level_4.MAX_BYTES]
+        erased = client.history.versions(f"{level_4.ERASED_USER}name")
+        assert erased.versions == ()
         if name == "n1":
-            assert client.history.versions("acme/users/17/name").removed == "purged"
-            assert len(client.history.versions("acme/users/18/name").versions) == 2
+            assert erased.removed == "purged"
+            assert len(client.history.versions(f"{level_4.KEPT_USER}name").versions) == 2
+
+        with pytest.raises(ResultsNotKept):
+            level_4.read_name(client, level_4.ERASED_USER)
+        # The stored hashes show that the other result has no value of this prefix.
+        client.tenants.erase("other/")
+        assert level_4.read_name(client, level_4.KEPT_USER).results[0].value == b"old"
+
+        require_credentials(client)
+        with Client(client.endpoints, timeout=DEADLINE_S, token=facts["token"]) as tenant:
+            stats = tenant.queue(level_4.QUEUE).stats()
+            assert (stats.max_running, stats.waiting) == (level_4.MAX_RUNNING, 1)
+            with pytest.raises(PermissionDenied):
+                tenant.get("config/color")
+
+
+@parametrize_stores("level-4", since="0.12.0")
+def test_interrupted_erasure_in_archive_of_each_release_finishes(store: Path, tmp_path: Path) -> None:
+    copy = Path(shutil.copy(store / "erasing.sqlite", tmp_path))
+    key = f"{level_4.KEPT_USER}name".encode()
+    with closing(ArchiveFile(copy, read_identity(OsFileSystem(), store / "n1").cluster_id)) as archive:
+        with pytest.raises(TimedOut, match="still erasing"):
+            queries.read_key_history(archive, key, before=1_000, limit=10)
+        continue_erasure(archive)
+        assert queries.read_key_history(archive, key, before=1_000, limit=10) == []
+        assert queries.find_key_gap(archive, key).is_purged
+        assert len(queries.read_key_history(archive, b"config/color", before=1_000, limit=10)) == 2
 
 
 @parametrize_stores("level-3", since="0.11.0")
@@ -306,10 +340,7 @@ def test_further_jobs_and_chosen_grace_times_of_each_release_are_kept(store: Pat
     assert jobs == {"default": (None, False), "chosen": (None, True)}
 
 
-@parametrize_stores("level-3", since="0.11.0")
-def test_evicted_archive_of_each_release_has_spared_prefix_and_knows_its_gap(
-    store: Path, tmp_path: Path
-) -> None:
+def check_evicted_archive(store: Path, tmp_path: Path) -> None:
     copy = Path(shutil.copy(store / "evicted.sqlite", tmp_path))
     last_order_revision = load_expected(store)["keys"]["orders/1"][1]
     with closing(ArchiveFile(copy, read_identity(OsFileSystem(), store / "n1").cluster_id)) as archive:
@@ -321,6 +352,18 @@ def test_evicted_archive_of_each_release_has_spared_prefix_and_knows_its_gap(
     (gap,) = state.find_overlapping_gaps(b"orders/", b"orders0", after_revision=0)
     assert state.current_span.after_revision < gap.until_revision == last_order_revision
     assert state.complete_span.after_revision >= last_order_revision
+
+
+@parametrize_stores("level-3", since="0.11.0")
+def test_evicted_archive_of_each_release_has_spared_prefix_and_knows_its_gap(
+    store: Path, tmp_path: Path
+) -> None:
+    check_evicted_archive(store, tmp_path)
+
+
+@parametrize_stores("level-4", since="0.12.0")
+def test_stale_entries_in_mixed_range_of_each_release_are_skipped(store: Path, tmp_path: Path) -> None:
+    check_evicted_archive(store, tmp_path)
 
 
 @parametrize_stores("raft", since="0.7.0")
@@ -489,3 +532,8 @@ def test_cluster_conflict_marker_of_each_release_is_recognized(store: Path) -> N
 def test_log_conflict_marker_of_each_release_is_recognized(store: Path) -> None:
     with pytest.raises(FatalNodeError, match=r"lack committed entries that this node has \(entry 7 of term"):
         check_no_conflict_marker(OsFileSystem(), store)
+
+
+@parametrize_stores("missing-state", since="0.12.0")
+def test_missing_custom_state_marker_of_each_release_is_recognized(store: Path) -> None:
+    assert is_custom_state_missing(OsFileSystem(), store)

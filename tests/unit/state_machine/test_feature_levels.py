@@ -28,7 +28,7 @@ from tests.support.state_machine.next_release import NEXT_LEVEL, next_release
 from tools.harness.encoded import encode_level
 
 # Each released level, with a checksum of its commands and their fields. Never change an entry.
-RELEASED_LEVELS = {1: "0d04db56", 2: "c043ce9e", 3: "0ec48715"}
+RELEASED_LEVELS = {1: "0d04db56", 2: "c043ce9e", 3: "0ec48715", 4: "5bea0e95"}
 
 OLD = Put(b"k", b"v")
 NEW = Increment(b"k", 1)
