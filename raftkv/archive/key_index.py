@@ -100,7 +100,7 @@ class IndexState(NamedTuple):
     stale_revision: int = 0
     # Their approximate size, unless a merge is deleting them.
     stale_bytes: int = 0
-    # NB: this is only stored while it is set, because the previous release erases a file that has it.
+    # NB: this is only stored while it is set, because 0.11.0 erases a file that has it.
     mixed: _MixedRange | None = None
 
     def encode(self) -> bytes:
