@@ -21,7 +21,7 @@ SUBJECTS = {
     "failover --equal-timeouts": "failover with equal timeouts",
     "workloads client": "calls from Python",
     "workloads secured": "calls with TLS and a token",
-    "workloads counters": "transactions one at a time",
+    "workloads counters": "transactions",
     "workloads everyday": "CPU time",
     "workloads rest": "plain HTTP",
     "workloads etcd": "gRPC",
