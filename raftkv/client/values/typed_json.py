@@ -71,8 +71,10 @@ def _build_reader(kind: Any) -> Reader:
     builders = [_build_msgspec_reader, _build_pydantic_reader]
     try:
         parts = list_parts(kind, enters=lambda part: not is_pydantic(part))
-        if _prefers_pydantic(kind, parts):
+        if _has_only_pydantic_models(kind, parts) or has_pydantic_schema(get_origin(kind) or kind):
             builders.reverse()
+        elif _needs_pydantic(parts):
+            builders = [_build_combined_reader, _build_msgspec_reader]
         try:
             return builders[0](kind, parts)
         except TypeError, RuntimeError, ImportError:
@@ -84,9 +86,7 @@ def _build_reader(kind: Any) -> Reader:
         raise TypeError(f"JSON can't be read as {type_repr(kind)}: {reason}") from error
 
 
-def _prefers_pydantic(kind: Any, parts: list[Any]) -> bool:
-    if _has_only_pydantic_models(kind, parts):
-        return True
+def _needs_pydantic(parts: list[Any]) -> bool:
     if _list_late_fields(parts) or any(hasattr(part, "__pydantic_config__") for part in _list_classes(parts)):
         return False
     # msgspec can hand a model over to pydantic, but not a constraint, or a type such as ``EmailStr``.
@@ -150,6 +150,37 @@ def _build_pydantic_reader(kind: Any, parts: list[Any]) -> Reader:
     if reason := _describe_one_way_settings(adapter):
         read = partial(_read_twice, read, reason)
     return _add_constraints(read, kind, parts, _is_msgspec_constraint, _build_msgspec_check)
+
+
+def _build_combined_reader(kind: Any, parts: list[Any]) -> Reader:
+    """Read what msgspec has written, for a type with pydantic's annotations.
+
+    pydantic misreads some of msgspec's forms, and runs validators whose serializers never ran. So its result
+    only counts if msgspec has none, or none that the annotations accept.
+    """
+    read_with_pydantic = _build_pydantic_reader(kind, parts)
+    # msgspec would give a field its default if it is stored under an alias.
+    has_aliases = any(getattr(part, "validation_alias", None) for part in parts)
+    try:
+        decode = msgspec.json.Decoder(kind, dec_hook=_read_field).decode
+        decode_and_check = None if has_aliases else _build_msgspec_reader(kind, parts)
+    except TypeError:
+        return read_with_pydantic
+
+    def read(data: bytes) -> Any:
+        try:
+            value = decode(data)
+        except ValueError:
+            return read_with_pydantic(data)
+        with suppress(ValueError):  # This is much faster than checking each part.
+            if read_with_pydantic(data) == value:
+                return value
+        if decode_and_check is not None:
+            with suppress(MisreadFieldError):
+                return decode_and_check(data)
+        return _read_twice(read_with_pydantic, "its validator would change it at each read", data)
+
+    return read
 
 
 def _add_constraints(

@@ -2,8 +2,9 @@
 
 import json
 from dataclasses import dataclass, field, make_dataclass
-from datetime import timedelta
-from typing import Annotated, Any, NamedTuple, NewType, TypedDict
+from datetime import UTC, date, datetime, timedelta
+from decimal import Decimal
+from typing import Annotated, Any, Literal, NamedTuple, NewType, TypedDict
 
 import msgspec
 import pydantic
@@ -81,6 +82,53 @@ def test_conversion_that_a_struct_would_skip_raises() -> None:
     assert (read({"body": "A"}, Signed[lower]).body, read({"body": "a"}, Wrapper[lower]).body) == ("a", "a")
     with pytest.raises(ValueError, match="its field 'body' can't be read"):
         read({"body": "A"}, Wrapper[lower])
+
+
+@pydantic.dataclasses.dataclass
+class Attachment:
+    data: bytes
+
+
+@pytest.mark.parametrize("sibling", [int, PositiveInt, Annotated[int, msgspec.Meta(gt=0)]])
+@pytest.mark.parametrize(
+    ("hint", "value"),
+    [
+        (Attachment, Attachment(b"abcd")),
+        (pydantic.SkipValidation[date], date(2026, 1, 1)),
+        (Decimal, Decimal("Infinity")),
+        (dict[Literal[1, 2], int], {1: 1}),
+        (datetime, datetime(2026, 1, 1, tzinfo=UTC)),
+    ],
+)
+def test_constraint_on_one_field_does_not_change_how_others_are_read(
+    hint: Any, value: object, sibling: Any
+) -> None:
+    kind = make_dataclass("Order", [("part", hint), ("count", sibling)])
+    assert repr(store_and_read(kind(value, 1), kind).part) == repr(value)
+
+
+@pytest.mark.mostly_slow
+@pytest.mark.parametrize("place", ["typed dict", "dataclass", "generic dataclass", "struct"])
+@pytest.mark.parametrize(
+    ("hint", "stored"),
+    [
+        (Annotated[int, pydantic.AfterValidator(lambda number: number * 2)], "2"),
+        (pydantic.Base64Str, '"WVdKalpBPT0="'),
+    ],
+)
+def test_validator_that_would_change_a_stored_value_at_each_read_raises(
+    hint: Any, stored: str, place: str
+) -> None:
+    kind, document = list_places(hint)[place]
+    with pytest.raises(ValueError, match=r"its field '(n|body)' can't be read"):
+        read(json.loads(json.dumps(document).replace('"X"', stored)), kind)
+
+
+def test_dataclass_reads_forms_that_only_its_annotations_describe() -> None:
+    tags = Annotated[list[str], pydantic.BeforeValidator(str.split)]
+    assert read({"body": "a b"}, Signed[tags]).body == ["a", "b"]
+    kind = make_dataclass("Order", [("count", Annotated[int, Field(alias="n")], field(default=0))])
+    assert (read({"n": 5}, kind), store_and_read(kind(5), kind)) == (kind(5), kind(5))
 
 
 def test_alias_is_read_like_the_type_that_it_names() -> None:
