@@ -2,8 +2,8 @@
 # Test with other packages than those for development, in new virtual environments: ./scripts/e2e versions [PART...].
 # Without a PART, it runs both.
 #
-#   oldest   the smoke test, the HTTP tests, and the tests of sync's parsers and the plug-ins, with the lowest versions
-#            in pyproject.toml
+#   oldest   the smoke test, the HTTP tests, and the tests of sync's parsers, typed values, settings and the plug-ins,
+#            with the lowest versions in pyproject.toml
 #   django   the Django app's types with django-stubs, and the example project's tests with pytest-django
 . "$(dirname "$0")/../../scripts/venv.sh"
 
@@ -22,6 +22,10 @@ readonly http_tests=(
   tests/unit/api/test_{history,kv,response,split_requests,waiting_requests,watch}.py
   tests/unit/api/sharding/test_forwarding.py tests/system/api/test_sockets.py
 )
+readonly value_tests=(
+  tests/unit/client/test_{generated_models,live_settings,read_back,typed_json,typed_values,unknown_fields}.py
+  tests/unit/test_settings_{source,variables}.py
+)
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 uv() { "$venv_bin/uv" --quiet "$@"; }
@@ -36,9 +40,9 @@ install() {
 }
 
 try_oldest() {
-  install --resolution lowest-direct --extra apscheduler --extra celery --extra django
+  install --resolution lowest-direct --extra apscheduler --extra celery --extra django --extra pydantic
   RAFTKV_TEST_SCALE=0.1 "$python" -m pytest -q -n 3 --no-skips -m "not deep" tests/system/test_smoke.py "${http_tests[@]}" \
-    tests/unit/cli/test_sync_{env_files,limits}.py tests/system/contrib/test_{apscheduler,celery,django}.py
+    "${value_tests[@]}" tests/unit/cli/test_sync_{env_files,limits}.py tests/system/contrib/test_{apscheduler,celery,django}.py
 }
 
 try_django() {
