@@ -18,7 +18,7 @@ from urllib.parse import quote, unquote_to_bytes
 
 API_PREFIX = "/v1/"
 NAMED_PREFIX = "/v1/named/"
-NAME_PARAM = "name"
+_NAME_PARAM = "name"
 _KV_PREFIX = "/v1/kv/"
 _PLACEHOLDER = "-"
 
@@ -51,7 +51,7 @@ def to_named_path(path_and_query: str) -> str:
             segments.append(segment)
         else:
             segments.append(_PLACEHOLDER)
-            parameters.append(f"{NAME_PARAM}={quote(unquote_to_bytes(segment), safe='')}")
+            parameters.append(f"{_NAME_PARAM}={quote(unquote_to_bytes(segment), safe='')}")
     if query:
         parameters.append(query)
     return f"{NAMED_PREFIX}{'/'.join(segments)}?{'&'.join(parameters)}"
@@ -78,4 +78,4 @@ def strip_name_params(query: str) -> str:
 
 
 def _is_name_param(param: str) -> bool:
-    return param.startswith(f"{NAME_PARAM}=")
+    return param.startswith(f"{_NAME_PARAM}=")

@@ -18,6 +18,7 @@ from raftkv.api.http.memory_reservation import RequestMemoryTracker
 from raftkv.api.http.response import AnyResponse, Headers
 from raftkv.database.large_requests import TimeSlicer
 from raftkv.errors import RaftkvError
+from raftkv.protocol.named_paths import strip_name_params
 from raftkv.protocol.packed_headers import (
     PREFER_HEADER,
     SOCKET_OFFER_HEADER,
@@ -82,6 +83,11 @@ class HttpExchange:
         self._large_response: _LargeResponse | None = None
 
     # -- the request ---------------------------------------------------------------------------------------
+
+    @property
+    def query(self) -> str:
+        """The query that belongs to ``path``. It lacks the names that have been moved into that path."""
+        return self.raw_query if self.path == self.raw_path else strip_name_params(self.raw_query)
 
     @property
     def is_abandoned(self) -> bool:
