@@ -156,31 +156,59 @@ def _build_combined_reader(kind: Any, parts: list[Any]) -> Reader:
     """Read what msgspec has written, for a type with pydantic's annotations.
 
     pydantic misreads some of msgspec's forms, and runs validators whose serializers never ran. So its result
-    only counts if msgspec has none, or none that the annotations accept.
+    only counts for a form that msgspec can't read, or for an annotation outside of all classes.
     """
     read_with_pydantic = _build_pydantic_reader(kind, parts)
-    # msgspec would give a field its default if it is stored under an alias.
-    has_aliases = any(getattr(part, "validation_alias", None) for part in parts)
+    has_field_options = _has_field_options(parts)
     try:
         decode = msgspec.json.Decoder(kind, dec_hook=_read_field).decode
-        decode_and_check = None if has_aliases else _build_msgspec_reader(kind, parts)
+        decode_and_check = None if has_field_options else _build_msgspec_reader(kind, parts)
     except TypeError:
         return read_with_pydantic
+    has_other_forms = has_field_options or any(map(_is_read_by_pydantic, parts))
 
     def read(data: bytes) -> Any:
         try:
             value = decode(data)
         except ValueError:
+            if not has_other_forms:
+                raise
             return read_with_pydantic(data)
+        if decode_and_check is None:
+            _require_same_data(value, read_with_pydantic(data))
+            return value
         with suppress(ValueError):  # This is much faster than checking each part.
             if read_with_pydantic(data) == value:
                 return value
-        if decode_and_check is not None:
-            with suppress(MisreadFieldError):
-                return decode_and_check(data)
-        return _read_twice(read_with_pydantic, "its validator would change it at each read", data)
+        try:
+            return decode_and_check(data)
+        except MisreadFieldError as error:
+            if error.path:
+                raise
+        return read_with_pydantic(data)  # The annotation is in no class, so the caller has asked for it.
 
     return read
+
+
+def _is_read_by_pydantic(part: Any) -> bool:
+    """Return whether ``part`` is a validator or a type that may take a form which msgspec rejects."""
+    return (has_pydantic_schema(part) and not is_pydantic(part)) or (get_origin(part) or part) in _COLLECTIONS
+
+
+def _has_field_options(parts: list[Any]) -> bool:
+    """Return whether a field has an alias, or pydantic's ``Field`` as its default. msgspec ignores both."""
+    defaults = [
+        field.default for kind in filter(is_dataclass, _list_classes(parts)) for field in fields(kind)
+    ]
+    has_alias = any(getattr(part, "validation_alias", None) for part in parts)
+    return has_alias or any(hasattr(default, "validation_alias") for default in defaults)
+
+
+def _require_same_data(value: object, other: object) -> None:
+    with suppress(TypeError):  # A default may be a ``Field``, which can't be dumped.
+        if value == other or dump_any(value) == dump_any(other):
+            return
+    raise MisreadFieldError((), "msgspec and pydantic read it differently. Make its class a pydantic model")
 
 
 def _add_constraints(

@@ -77,13 +77,6 @@ def test_constraint_of_either_library_is_obeyed_anywhere(hint: Any, place: str) 
         read(invalid, kind)
 
 
-def test_conversion_that_a_struct_would_skip_raises() -> None:
-    lower = Annotated[str, StringConstraints(to_lower=True)]
-    assert (read({"body": "A"}, Signed[lower]).body, read({"body": "a"}, Wrapper[lower]).body) == ("a", "a")
-    with pytest.raises(ValueError, match="its field 'body' can't be read"):
-        read({"body": "A"}, Wrapper[lower])
-
-
 @pydantic.dataclasses.dataclass
 class Attachment:
     data: bytes
@@ -110,25 +103,55 @@ def test_constraint_on_one_field_does_not_change_how_others_are_read(
 @pytest.mark.mostly_slow
 @pytest.mark.parametrize("place", ["typed dict", "dataclass", "generic dataclass", "struct"])
 @pytest.mark.parametrize(
-    ("hint", "stored"),
+    ("hint", "unchanged", "changed"),
     [
-        (Annotated[int, pydantic.AfterValidator(lambda number: number * 2)], "2"),
-        (pydantic.Base64Str, '"WVdKalpBPT0="'),
+        (Annotated[str, StringConstraints(to_lower=True)], '"a"', '"A"'),
+        (Annotated[int, pydantic.AfterValidator(lambda number: number * 2)], "0", "2"),
+        (Annotated[list[int], pydantic.AfterValidator(sorted)], "[1, 2]", "[2, 1]"),
+        (pydantic.Base64Str, '""', '"YWJjZA=="'),
     ],
 )
-def test_validator_that_would_change_a_stored_value_at_each_read_raises(
-    hint: Any, stored: str, place: str
+def test_validator_that_would_change_a_stored_value_raises(
+    hint: Any, unchanged: str, changed: str, place: str
 ) -> None:
     kind, document = list_places(hint)[place]
+    valid, invalid = (json.loads(json.dumps(document).replace('"X"', text)) for text in (unchanged, changed))
+    assert json.loads(encode_value(read(valid, kind))) == valid
     with pytest.raises(ValueError, match=r"its field '(n|body)' can't be read"):
-        read(json.loads(json.dumps(document).replace('"X"', stored)), kind)
+        read(invalid, kind)
 
 
-def test_dataclass_reads_forms_that_only_its_annotations_describe() -> None:
+@pytest.mark.parametrize("stored", [True, 900.0, "900"])
+def test_constraint_on_one_field_does_not_make_others_lax(stored: object) -> None:
+    kind = make_dataclass("Order", [("price", int), ("count", PositiveInt)])
+    with pytest.raises(ValueError, match="Expected `int`"):
+        read({"price": stored, "count": 1}, kind)
+
+
+def test_validator_outside_of_all_classes_changes_the_value() -> None:
+    assert read(["YWJjZA=="], list[pydantic.Base64Str]) == ["abcd"]
+
+
+def test_dataclass_reads_a_form_that_only_its_validator_describes() -> None:
     tags = Annotated[list[str], pydantic.BeforeValidator(str.split)]
     assert read({"body": "a b"}, Signed[tags]).body == ["a", "b"]
-    kind = make_dataclass("Order", [("count", Annotated[int, Field(alias="n")], field(default=0))])
-    assert (read({"n": 5}, kind), store_and_read(kind(5), kind)) == (kind(5), kind(5))
+
+
+@pytest.mark.parametrize("has_equality", [True, False])
+@pytest.mark.parametrize(
+    ("hint", "default"),
+    [(Annotated[int, Field(alias="n", gt=0)], 1), (int, Field(default=1, alias="n", gt=0))],
+)
+def test_options_of_a_field_in_a_dataclass_are_never_ignored(
+    hint: Any, default: Any, has_equality: bool
+) -> None:
+    declared = [("id", PositiveInt), ("count", hint, field(default=default))]
+    kind = make_dataclass("Order", declared, eq=has_equality)
+    assert store_and_read(kind(1, 5), kind).count == 5
+    with pytest.raises(ValueError, match="greater than 0"):
+        read({"id": 1, "count": 0}, kind)
+    with pytest.raises(ValueError, match="Make its class a pydantic model"):
+        read({"id": 1, "n": 5}, kind)
 
 
 def test_alias_is_read_like_the_type_that_it_names() -> None:
