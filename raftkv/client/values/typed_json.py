@@ -183,7 +183,7 @@ def _build_combined_reader(kind: Any, parts: list[Any]) -> Reader:
         try:
             return decode_and_check(data)
         except MisreadFieldError as error:
-            if error.path:
+            if error.path or _may_pydantic_misread_fields(parts):
                 raise
         return read_with_pydantic(data)  # The annotation is in no class, so the caller has asked for it.
 
@@ -193,6 +193,15 @@ def _build_combined_reader(kind: Any, parts: list[Any]) -> Reader:
 def _is_read_by_pydantic(part: Any) -> bool:
     """Return whether ``part`` is a validator or a type that may take a form which msgspec rejects."""
     return (has_pydantic_schema(part) and not is_pydantic(part)) or (get_origin(part) or part) in _COLLECTIONS
+
+
+def _may_pydantic_misread_fields(parts: list[Any]) -> bool:
+    """Return whether a class that msgspec writes contains a validator or a pydantic dataclass."""
+    return any(
+        _is_read_by_pydantic(inner) or (is_pydantic(inner) and is_dataclass(inner))
+        for kind in _list_classes(parts)
+        for inner in list_parts(kind, enters=lambda part: not is_pydantic(part))
+    )
 
 
 def _has_field_options(parts: list[Any]) -> bool:

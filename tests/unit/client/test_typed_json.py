@@ -132,6 +132,15 @@ def test_validator_outside_of_all_classes_changes_the_value() -> None:
     assert read(["YWJjZA=="], list[pydantic.Base64Str]) == ["abcd"]
 
 
+def test_validator_outside_of_all_classes_raises_if_pydantic_may_misread_their_fields() -> None:
+    mail = make_dataclass("Mail", [("part", Attachment)])
+    kind = Annotated[list[mail], pydantic.AfterValidator(lambda mails: mails[:1])]
+    value = mail(Attachment(b"abcd"))
+    assert store_and_read([value], kind) == [value]
+    with pytest.raises(ValueError, match="doesn't satisfy"):
+        store_and_read([value, value], kind)
+
+
 def test_dataclass_reads_a_form_that_only_its_validator_describes() -> None:
     tags = Annotated[list[str], pydantic.BeforeValidator(str.split)]
     assert read({"body": "a b"}, Signed[tags]).body == ["a", "b"]
