@@ -1,7 +1,7 @@
 # docs/operations/kubernetes.md explains how to install, update, scale and restore a cluster.
 
 # The image, built from the Dockerfile of the same release as this chart.
-image: raftkv:0.11.0
+image: raftkv:0.12.0
 imagePullSecrets: []
 
 # The number of members: an odd number, at least 3. With 0, a cluster keeps its number, and a new one has 3.

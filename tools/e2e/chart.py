@@ -412,8 +412,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
         shell = KubernetesShell(directory, options.namespace)
         shell.substitutions = {
             "deploy/chart": shlex.quote(str(options.chart.resolve())),
-            "registry.example.com/raftkv:0.11.0": options.image,
-            "registry.example.com/raftkv:0.11.1": options.new_image,
+            "registry.example.com/raftkv:0.12.0": options.image,
+            "registry.example.com/raftkv:0.12.1": options.new_image,
             "raftkv.default.svc": f"raftkv.{options.namespace}.svc",
         }
         if "install" in steps:

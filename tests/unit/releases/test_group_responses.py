@@ -13,7 +13,7 @@ from tools.harness.group_responses import collect_group_responses
 
 # The fields that were added since the last release, each as "LOCATION: TYPE". Before you list one, check that
 # the release accepts it, and that the checkout can do without it: some responses are parsed strictly.
-ADDED_FIELDS: set[str] = {"GET /v1/queues['body']['queues'][0]['max_running']: NoneType"}
+ADDED_FIELDS: set[str] = set()
 
 # The fields that were withdrawn since then, in the same form. Before you list one, check that the release's
 # groups don't read it.
