@@ -27,11 +27,22 @@ _NEW_REQUESTS: list[tuple[str, str, Any]] = [
 ]
 
 
-async def check_new_operations_rejected(
-    group: Cluster, *, new_node: HarnessNode, old_node: HarnessNode
+async def check_mixed_cluster(
+    group: Cluster, *, new_node: HarnessNode, old_node: HarnessNode, has_new_level: bool
 ) -> None:
-    """Check that the nodes of a mixed cluster reject the new operations."""
+    """Check that both builds reject the new operations, or run them if the last release has their level."""
     await group.put(old_node, _ERASED_KEY, "1")
+    if has_new_level:
+        await _check_new_operations_rejected(group, new_node, old_node)
+        return
+    for node in (new_node, old_node):
+        await check_new_operations_work(group, node)
+        await group.put(old_node, _ERASED_KEY, "1")
+
+
+async def _check_new_operations_rejected(
+    group: Cluster, new_node: HarnessNode, old_node: HarnessNode
+) -> None:
     for method, path, body in _NEW_REQUESTS:
         reply = await group.request(method, new_node, path, json=body)
         assert (reply.body.get("code"), reply.body.get("outcome")) == ("upgrade_unfinished", "not_applied"), (
@@ -45,7 +56,7 @@ async def check_new_operations_rejected(
 
 
 async def check_new_operations_work(group: Cluster, node: HarnessNode) -> None:
-    """Send the same requests. The erased key is in files that the last release has written."""
+    """Check that ``node`` runs the new operations. The last release has written the erased key."""
     assert _find_erased_name(group)
     for method, path, body in _NEW_REQUESTS:
         reply = await group.request(method, node, path, json=body)
