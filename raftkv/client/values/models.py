@@ -3,7 +3,7 @@
 Each library is imported when a value first needs it.
 """
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import is_dataclass
 from functools import lru_cache
 from typing import Any, NoReturn
@@ -15,8 +15,23 @@ lazy from pydantic import TypeAdapter
 
 # The names, keys and indexes that lead to a part of a value.
 type FieldPath = tuple[object, ...]
+type Reader = Callable[[bytes], Any]
+# pydantic takes no configuration for a dataclass, but does for an alias of it.
+type Itself[T] = T
 
 CACHED_TYPES = 1024
+
+
+class MisreadFieldError(ValueError):
+    """A field would be returned with other data than is stored, or than its type allows."""
+
+    def __init__(self, path: FieldPath, reason: str) -> None:
+        super().__init__(path, reason)
+        self.path = path
+        self.reason = reason
+
+    def __str__(self) -> str:
+        return f"the value doesn't fit the type, because {name_field(self.path)} can't be read: {self.reason}"
 
 
 def is_model(value: object) -> bool:

@@ -12,7 +12,14 @@ from enum import Enum
 from math import isfinite
 from typing import Any, NoReturn
 
-from raftkv.client.values.models import FieldPath, dump_any, get_adapter, is_pydantic, refuse
+from raftkv.client.values.models import (
+    FieldPath,
+    MisreadFieldError,
+    dump_any,
+    get_adapter,
+    is_pydantic,
+    refuse,
+)
 from raftkv.client.values.same_data import (
     Difference,
     find_difference,
@@ -21,7 +28,7 @@ from raftkv.client.values.same_data import (
     open_parameters,
 )
 from raftkv.client.values.type_hints import has_fields, list_fields
-from raftkv.client.values.typed_json import MisreadFieldError, get_reader
+from raftkv.client.values.typed_json import get_reader
 
 _WAY_OUT = "Fix the value or the class, or put a dict"
 _MASKED = (

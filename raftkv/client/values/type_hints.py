@@ -9,6 +9,7 @@ from typing import (
     Annotated,
     Any,
     Literal,
+    NamedTuple,
     NewType,
     TypeAliasType,
     TypeVar,
@@ -22,6 +23,22 @@ from typing import (
 from raftkv.client.values.models import CACHED_TYPES, FieldPath, is_pydantic
 
 _MISSING = object()
+
+
+class TypedValue(NamedTuple):
+    """A value, or a part of one, with a type that describes it.
+
+    Attributes:
+        bindings: The arguments of the enclosing generic types.
+        path: The names of the fields that lead to it.
+        owner: The class that it is a field of, if ``kind`` is that field's declared type.
+    """
+
+    value: Any
+    kind: Any
+    bindings: Mapping[Any, Any] = frozendict()
+    path: FieldPath = ()
+    owner: Any = None
 
 
 def has_fields(kind: object) -> bool:
@@ -75,9 +92,14 @@ def list_parts(kind: Any, enters: Callable[[type], bool]) -> list[Any]:
     return list(parts.values())
 
 
+def list_direct_parts(kind: Any) -> list[Any]:
+    """Return a type and all that it is made of, up to the models in it."""
+    return list_parts(kind, enters=lambda part: not has_fields(part))
+
+
 def allows_anything(kind: Any) -> bool:
     """Return whether a field has a part without a type, such as ``Any``, a type variable or a bare list."""
-    for part in list_parts(kind, enters=lambda part: not has_fields(part)):
+    for part in list_direct_parts(kind):
         if part is Any or part is object or isinstance(part, TypeVar):
             return True
         bare: Any = get_origin(part) or part
@@ -94,42 +116,66 @@ def get_class(kind: Any) -> Any:
     return origin if target is None else get_class(target)
 
 
-def pair_with_types(
-    value: Any, kind: Any, bindings: Mapping[Any, Any], path: FieldPath = ()
-) -> Iterator[tuple[FieldPath, Any, Any]]:
-    """Yield a value and its parts, each with every type that describes it, but not within pydantic's models.
+def pair_with_types(whole: TypedValue) -> Iterator[TypedValue]:
+    """Yield a value and its parts, each with every type that describes it. A union's first member counts."""
+    yield whole
+    children = list_children(whole)
+    for child in children[:1] if get_origin(whole.kind) is Union else children:
+        yield from pair_with_types(child)
 
-    ``bindings`` has the arguments of the enclosing generic types. The paths have only the names of fields.
+
+def list_children(whole: TypedValue) -> list[TypedValue]:
+    """Return a value's direct parts, or the value with a narrower type. pydantic's models have no parts.
+
+    For a union, these are alternatives: one for each member that the value may belong to.
     """
-    yield path, value, kind
+    value, kind, bindings, path = whole.value, whole.kind, whole.bindings, whole.path
     origin: Any = get_origin(kind) or kind
     arguments = get_args(kind)
     if isinstance(kind, TypeVar) and kind in bindings:
         outer_bindings = {variable: bound for variable, bound in bindings.items() if variable is not kind}
-        yield from pair_with_types(value, bindings[kind], outer_bindings, path)
-        return
+        return [TypedValue(value, bindings[kind], outer_bindings, path)]
     bindings = {**bindings, **_bind_parameters(kind)}
     parts: Any = ()
     if (target := _get_target(origin)) is not None:
         parts = [(value, target)]
     elif origin is Union:
-        parts = [(value, member) for member in arguments if _may_be(value, member, bindings)][:1]
+        members = [
+            TypedValue(value, member, bindings, path)
+            for member in arguments
+            if _may_be(value, member, bindings)
+        ]
+        return members if len(members) < 2 else list(filter(_fits_closely, members)) or members[:1]
     elif origin is Annotated or not isinstance(origin, type):  # Also ``Final`` and ``NotRequired``.
         parts = [(value, inner) for inner in arguments[:1] if origin is not Literal]
     elif is_pydantic(origin) or not _may_be(value, kind, bindings):
-        return
+        return []
     elif declared := list_fields(origin):
         get: Any = dict.get if is_typeddict(origin) else getattr
-        for name, hint in declared.items():
-            if (part := get(value, name, _MISSING)) is not _MISSING:
-                yield from pair_with_types(part, hint, bindings, (*path, name))
+        return [
+            TypedValue(part, hint, bindings, (*path, name), origin)
+            for name, hint in declared.items()
+            if (part := get(value, name, _MISSING)) is not _MISSING
+        ]
     elif isinstance(value, Mapping) and arguments:
         parts = [*zip(value, repeat(arguments[0])), *zip(value.values(), repeat(arguments[-1]))]
     elif isinstance(value, Collection) and arguments:
         is_fixed = origin is tuple and arguments[-1] is not ...
         parts = zip(value, arguments if is_fixed else repeat(arguments[0]), strict=False)
-    for part, hint in parts:
-        yield from pair_with_types(part, hint, bindings, path)
+    return [TypedValue(part, hint, bindings, path) for part, hint in parts]
+
+
+def _fits_closely(whole: TypedValue) -> bool:
+    """Return whether a type describes all of a value, which a base class doesn't."""
+    value, origin = whole.value, get_origin(whole.kind) or whole.kind
+    if not _may_be(value, whole.kind, whole.bindings):
+        return False
+    if is_typeddict(origin) and not value.keys() <= list_fields(origin).keys():
+        return False
+    if has_fields(origin) and type(value) is not origin:
+        return False
+    # Looking into further unions would take exponential time.
+    return origin is Union or all(map(_fits_closely, list_children(whole)))
 
 
 def _get_target(kind: Any) -> Any:
@@ -165,5 +211,5 @@ def _may_be(value: object, kind: Any, bindings: Mapping[Any, Any]) -> bool:
     if origin is Annotated:
         return _may_be(value, get_args(kind)[0], bindings)
     if is_typeddict(origin):
-        return isinstance(value, dict)
+        return isinstance(value, dict) and origin.__required_keys__ <= value.keys()
     return origin is Any or not isinstance(origin, type) or isinstance(value, origin)

@@ -70,6 +70,33 @@ class ModelGenerator:
 
         return Shape(kind, make)
 
+    def dataclass_around_pydantic(self) -> Shape:
+        """Return a plain dataclass with a field that msgspec writes, although it has pydantic's settings."""
+        pick = self._random.choice
+        shapes = {f"field_{index}": self._part("dataclass", 1, in_pydantic=True) for index in range(2)}
+        shapes["special"] = pick(
+            [
+                Shape(bytes, lambda: b"abcd"),
+                Shape(Annotated[int, AfterValidator(lambda cents: cents * 100)], lambda: pick((0, 5))),
+                Shape(str, lambda: pick(_TEXTS)),
+            ]
+        )
+        fields = [
+            (name, shape.hint, dataclasses.field(init=self._random.random() < 0.9, default=None))
+            for name, shape in shapes.items()
+        ]
+        config = pick([{}, {"ser_json_bytes": "hex", "val_json_bytes": "hex"}])
+        decorate = pick((pydantic.with_config(**config), pydantic.dataclasses.dataclass(config=config)))
+        inner = decorate(dataclasses.make_dataclass("Inner", fields))
+        outer = dataclasses.make_dataclass("Outer", [("inner", inner)])
+
+        def make() -> Any:
+            value = object.__new__(inner)  # Like an assignment, this skips validation.
+            vars(value).update({name: shape.make() for name, shape in shapes.items()})
+            return outer(value)
+
+        return Shape(outer, make)
+
     def _goes_wild(self, chance: float = 0.08) -> bool:
         return self._is_wild and self._random.random() < chance
 

@@ -1,12 +1,14 @@
 """Property tests of the rule that a model is stored only if its class reads it back."""
 
 import dataclasses
-from datetime import date, time, timedelta
-from typing import Any, TypeAliasType
+from collections import Counter
+from contextlib import suppress
+from datetime import UTC, date, datetime, time, timedelta
+from typing import Annotated, Any, TypeAliasType
 
 import msgspec
 import pytest
-from pydantic import BaseModel, TypeAdapter
+from pydantic import AfterValidator, AwareDatetime, BaseModel, PositiveInt, TypeAdapter
 
 from raftkv.client.encoding import encode_value
 from raftkv.client.values.json_values import decode_json, encode_unchecked
@@ -14,7 +16,8 @@ from tests.support.client.healthy_models import Signed
 from tests.support.client.model_generator import LIBRARIES, ModelGenerator, Shape
 from tests.support.scale import scaled
 
-pytestmark = [pytest.mark.slow, pytest.mark.parametrize("library", LIBRARIES)]
+pytestmark = pytest.mark.slow
+for_each_library = pytest.mark.parametrize("library", LIBRARIES)
 
 
 class Stranger(BaseModel):
@@ -54,6 +57,7 @@ def list_forms(shape: Shape) -> list[tuple[Any, Any]]:
     ]
 
 
+@for_each_library
 def test_ordinary_model_is_stored_and_read_back_equal(library: str) -> None:
     for seed in range(scaled(60)):
         for value, kind in list_forms(ModelGenerator(seed, is_wild=False).model(library)):
@@ -62,6 +66,7 @@ def test_ordinary_model_is_stored_and_read_back_equal(library: str) -> None:
             assert data == encode_unchecked(value), f"seed {seed}"
 
 
+@for_each_library
 def test_any_model_is_refused_or_read_back_equal(library: str) -> None:
     refusals = []
     stored_count = 0
@@ -78,6 +83,7 @@ def test_any_model_is_refused_or_read_back_equal(library: str) -> None:
     assert stored_count / 5 < len(refusals) < stored_count * 5
 
 
+@for_each_library
 @pytest.mark.parametrize("is_wild", [False, True])
 def test_union_with_a_pydantic_model_raises_or_returns_what_was_stored(library: str, is_wild: bool) -> None:
     for seed in range(scaled(60)):
@@ -89,3 +95,35 @@ def test_union_with_a_pydantic_model_raises_or_returns_what_was_stored(library: 
             assert is_wild or library != "pydantic", f"seed {seed}"
         else:
             assert is_equal(value, read), f"seed {seed}"
+
+
+def list_neighborhoods(value: Any, kind: Any) -> list[tuple[Any, Any]]:
+    """Return values that begin with ``value``, each with a type whose other parts involve pydantic."""
+    other = dataclasses.make_dataclass("Other", [("other", int)])
+    timed = dataclasses.make_dataclass("Timed", [("at", AwareDatetime)])
+    return [
+        ([value], list[kind | Stranger]),
+        ([value], list[kind | other]),
+        ([value, 1], tuple[kind, PositiveInt]),
+        ([value, Stranger(stranger=1)], tuple[kind, Stranger]),
+        ([value, {"a": 1}], tuple[kind, Counter[str]]),
+        ([value, timed(datetime(2030, 1, 2, tzinfo=UTC))], tuple[kind, timed]),
+        ([value, value], Annotated[list[kind], AfterValidator(lambda values: values[:1])]),
+    ]
+
+
+@pytest.mark.parametrize("grammar", ["ordinary", "wild", "around pydantic"])
+def test_rest_of_a_type_never_changes_the_data_of_a_dataclass(grammar: str) -> None:
+    counts = Counter()
+    for seed in range(scaled(40)):
+        generator = ModelGenerator(seed, is_wild=grammar == "wild")
+        is_mixed = grammar == "around pydantic"
+        shape = generator.dataclass_around_pydantic() if is_mixed else generator.model("dataclass")
+        value = shape.make()
+        for index, (whole, kind) in enumerate(list_neighborhoods(value, shape.hint)):
+            with suppress(ValueError, TypeError):
+                data = encode_value(whole)
+                counts["stored"] += 1
+                assert is_equal(value, decode_json(data, kind)[0]), f"seed {seed}, type {index}"
+                counts["read"] += 1
+    assert counts["read"] > counts["stored"] / 3

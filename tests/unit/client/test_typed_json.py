@@ -1,10 +1,12 @@
 """Tests that ``json(T)`` obeys all of ``T``, or raises."""
 
 import json
+from collections import Counter
 from dataclasses import dataclass, field, make_dataclass
 from datetime import UTC, date, datetime, timedelta
 from decimal import Decimal
-from typing import Annotated, Any, Literal, NamedTuple, NewType, TypedDict
+from typing import Annotated, Any, Literal, NamedTuple, NewType, NotRequired, TypedDict
+from uuid import UUID, uuid4
 
 import msgspec
 import pydantic
@@ -121,11 +123,33 @@ def test_validator_that_would_change_a_stored_value_raises(
         read(invalid, kind)
 
 
-@pytest.mark.parametrize("stored", [True, 900.0, "900"])
-def test_constraint_on_one_field_does_not_make_others_lax(stored: object) -> None:
-    kind = make_dataclass("Order", [("price", int), ("count", PositiveInt)])
-    with pytest.raises(ValueError, match="Expected `int`"):
-        read({"price": stored, "count": 1}, kind)
+@pytest.mark.parametrize(
+    ("hint", "valid", "invalid"),
+    [
+        (int, 900, True),
+        (int, 900, 900.0),
+        (int, 900, "900"),
+        (datetime, "2030-01-02T00:00:00Z", 20300102),
+        (Decimal, 1.5, True),
+    ],
+)
+@pytest.mark.parametrize(
+    ("sibling", "stored"),
+    [
+        (PositiveInt, 1),
+        (Annotated[str, pydantic.AfterValidator(str.strip)], "a"),
+        (Annotated[set[str], pydantic.BeforeValidator(str.split)], "a b"),
+        (pydantic.AwareDatetime, 1_900_000_000),
+        (Counter[str], {"a": 1}),
+    ],
+)
+def test_annotation_of_one_field_does_not_make_others_lax(
+    sibling: Any, stored: object, hint: Any, valid: object, invalid: object
+) -> None:
+    kind = make_dataclass("Order", [("price", hint), ("other", sibling)])
+    assert read({"price": valid, "other": stored}, kind).price == msgspec.convert(valid, hint)
+    with pytest.raises(ValueError, match=r"(?i)price|decimal"):
+        read({"price": invalid, "other": stored}, kind)
 
 
 def test_validator_outside_of_all_classes_changes_the_value() -> None:
@@ -137,8 +161,183 @@ def test_validator_outside_of_all_classes_raises_if_pydantic_may_misread_their_f
     kind = Annotated[list[mail], pydantic.AfterValidator(lambda mails: mails[:1])]
     value = mail(Attachment(b"abcd"))
     assert store_and_read([value], kind) == [value]
-    with pytest.raises(ValueError, match="doesn't satisfy"):
+    with pytest.raises(ValueError, match=r"its field 'part\.data' can't be read"):
         store_and_read([value, value], kind)
+
+
+def test_validator_outside_of_all_classes_does_not_let_those_within_change_a_field() -> None:
+    lower = Annotated[str, StringConstraints(to_lower=True)]
+    kind = dict[lower, Signed[lower]]
+    assert read({"X": {"body": "abc"}}, kind) == {"x": Signed("abc")}
+    with pytest.raises(ValueError, match="its field 'body' can't be read"):
+        read({"X": {"body": "ABC"}}, kind)
+
+
+@pydantic.dataclasses.dataclass
+class Event:
+    at: datetime
+    name: Annotated[str, StringConstraints(to_lower=True)] = ""
+
+
+def test_pydantic_dataclass_in_a_union_is_read_unless_its_data_would_change() -> None:
+    event = Event(datetime(2030, 1, 2, tzinfo=UTC), "sale")
+    assert store_and_read(Signed(event), Signed[Event] | Money) == Signed(event)
+    other_spelling = {"body": {"at": "2030-01-02T00:00:00+00:00", "name": "SALE", "unknown": 1}}
+    assert read(other_spelling, Signed[Event] | Money) == Signed(event)
+
+    # It is pydantic that writes this one, because no plain dataclass contains it.
+    attachment = Attachment(b"abcd")
+    mail = make_dataclass("Mail", [("body", Attachment)])
+    assert store_and_read(attachment, Attachment | mail) == attachment
+    for kind in (mail, Signed[Attachment]):
+        with pytest.raises(ValueError, match=r"its field 'body\.data' can't be read"):
+            store_and_read(mail(attachment), Attachment | kind)
+
+
+def test_union_reads_forms_that_its_classes_could_not_write_back() -> None:
+    @dataclass
+    class Post:
+        tags: list[str]
+
+        @pydantic.field_validator("tags", mode="before")
+        @classmethod
+        def split(cls, text: str) -> list[str]:
+            return text.split(",")
+
+    login = pydantic.create_model("Login", name=str, password=(str, Field(exclude=True)))
+    assert read({"tags": "a,b"}, Post | Money) == Post(["a", "b"])
+    assert read({"name": "a", "password": "b"}, login | Signed[Event]).password == "b"
+
+
+def test_nested_pydantic_dataclass_does_not_make_other_fields_lax() -> None:
+    kind = make_dataclass("Order", [("id", int), ("event", Event), ("counts", Counter[str])])
+    document = {"id": 7, "event": {"at": 1_900_000_000}, "counts": {}}
+    assert read(document, kind).event.at.year == 2030
+    with pytest.raises(ValueError, match="its field 'id' can't be read"):
+        read(document | {"id": "007"}, kind)
+
+
+def test_validator_in_a_decorator_is_not_applied_to_what_it_has_never_seen() -> None:
+    @dataclass
+    class Price:
+        cents: int
+
+        @pydantic.field_validator("cents")
+        @classmethod
+        def convert(cls, euros: int) -> int:
+            return euros * 100
+
+    assert store_and_read(Price(0), Price | Article) == Price(0)
+    with pytest.raises(ValueError, match="its field 'cents' can't be read"):
+        store_and_read(Price(5), Price | Article)
+
+
+@pytest.mark.parametrize("library", [make_dataclass, msgspec.defstruct])
+@pytest.mark.parametrize(
+    ("hint", "valid", "invalid"),
+    [
+        (PositiveInt | Literal[-1], [-1, 5], 0),
+        (Annotated[str, Field(min_length=3)] | Literal[""], ["", "abc"], "a"),
+    ],
+)
+def test_value_must_satisfy_one_member_of_a_union(
+    library: Any, hint: Any, valid: list[object], invalid: object
+) -> None:
+    kind = library("Order", [("part", hint)])
+    assert [store_and_read(kind(part), kind).part for part in valid] == valid
+    with pytest.raises(ValueError, match="its field 'part' can't be read"):
+        read({"part": invalid}, kind)
+
+
+def test_constraint_of_a_union_member_counts_only_for_that_member() -> None:
+    class Credit(TypedDict):
+        kind: Literal["credit"]
+        cents: Annotated[int, msgspec.Meta(gt=0)]
+
+    class Debit(TypedDict):
+        kind: Literal["debit"]
+        cents: Annotated[int, msgspec.Meta(lt=0)]
+
+    numbers = list[Annotated[int, msgspec.Meta(gt=0)]] | list[str]
+    for kind, valid, invalid in [
+        (Credit | Debit, {"kind": "debit", "cents": -1}, {"kind": "debit", "cents": 1}),
+        (numbers, ["a"], [-1]),
+    ]:
+        assert read(valid, kind) == valid
+        with pytest.raises(ValueError, match="doesn't satisfy"):
+            read(invalid, kind)
+
+
+def test_default_is_checked_only_if_it_is_stored() -> None:
+    class Draft(msgspec.Struct, rename="camel"):
+        side_note: Annotated[str, Field(min_length=1)] = ""
+        tags: Annotated[list[str], Field(min_length=1)] = []
+        rank: Annotated[int | msgspec.UnsetType, Field(gt=0)] = msgspec.UNSET
+
+    @dataclass
+    class Sketch:
+        sideNote: Annotated[str, Field(min_length=1)] = ""
+        tags: Annotated[list[str], Field(min_length=1)] = field(default_factory=list)
+        id: UUID = field(default_factory=uuid4)
+
+    assert read([{}, {"sideNote": "a"}], list[Draft]) == [Draft(), Draft("a")]
+    assert [sketch.sideNote for sketch in read([{}, {"sideNote": "a"}], list[Sketch])] == ["", "a"]
+    for kind in (Draft, Sketch):
+        for stored in ({"sideNote": ""}, {"tags": []}):
+            with pytest.raises(ValueError, match="doesn't satisfy"):
+                read([{}, stored], list[kind])
+
+
+@pytest.mark.parametrize(
+    ("hint", "default", "stored"),
+    [
+        (Annotated[tuple[str, ...], Field(min_length=1)], (), []),
+        (Annotated[Decimal, Field(gt=0)], Decimal(0), "0.00"),
+        (Annotated[timedelta, Field(gt=timedelta())], timedelta(), "PT0S"),
+        (Annotated[bytes, Field(min_length=1)], b"", ""),
+        (PositiveInt, 0, 0),
+    ],
+)
+def test_stored_default_is_checked_in_any_spelling(hint: Any, default: Any, stored: object) -> None:
+    kind = msgspec.defstruct("Order", [("part", hint, default)])
+    assert read({}, kind).part == default
+    as_array = msgspec.defstruct("Order", [("part", hint, default)], array_like=True)
+    for document, struct in [({"part": stored}, kind), ([stored], as_array)]:
+        with pytest.raises(ValueError, match="doesn't satisfy"):
+            read(document, struct)
+
+
+class File(TypedDict):
+    name: Annotated[str, msgspec.Meta(min_length=1)]
+
+
+class Folder(File):
+    children: NotRequired[list[Folder | File]]
+
+
+def test_deep_tree_of_unions_is_checked_without_exponential_work() -> None:
+    valid, invalid = {"name": "a"}, {"name": ""}
+    for _ in range(40):
+        valid, invalid = ({"name": "a", "children": [child]} for child in (valid, invalid))
+    assert read(valid, Folder | File) == valid
+    with pytest.raises(ValueError, match="doesn't satisfy"):
+        read(invalid, Folder | File)
+
+
+def test_base_class_in_a_union_does_not_hide_the_constraints_of_its_subclass() -> None:
+    base = make_dataclass("Base", [("id", int)])
+    child = make_dataclass("Child", [("count", Annotated[int, msgspec.Meta(gt=0)])], bases=(base,))
+    for kind in (base | child, child | base):
+        assert read({"id": 1, "count": 1}, kind) == child(1, 1)
+        with pytest.raises(ValueError, match="its field 'count' can't be read"):
+            read({"id": 1, "count": 0}, kind)
+
+
+def test_validator_in_a_struct_may_expect_the_stored_form() -> None:
+    kind = Wrapper[Annotated[date, pydantic.BeforeValidator(date.fromisoformat)]]
+    assert read({"body": "2030-01-02"}, kind).body == date(2030, 1, 2)
+    with pytest.raises(ValueError, match="doesn't satisfy"):
+        read({"body": 5}, Wrapper[Annotated[int, pydantic.BeforeValidator(str.strip)]])
 
 
 def test_dataclass_reads_a_form_that_only_its_validator_describes() -> None:
@@ -154,13 +353,27 @@ def test_dataclass_reads_a_form_that_only_its_validator_describes() -> None:
 def test_options_of_a_field_in_a_dataclass_are_never_ignored(
     hint: Any, default: Any, has_equality: bool
 ) -> None:
-    declared = [("id", PositiveInt), ("count", hint, field(default=default))]
+    declared = [
+        ("id", PositiveInt),
+        ("count", hint, field(default=default)),
+        ("key", UUID, field(default_factory=uuid4)),
+    ]
     kind = make_dataclass("Order", declared, eq=has_equality)
     assert store_and_read(kind(1, 5), kind).count == 5
+    assert read({"id": 1, "count": 5}, kind).count == 5
     with pytest.raises(ValueError, match="greater than 0"):
         read({"id": 1, "count": 0}, kind)
     with pytest.raises(ValueError, match="Make its class a pydantic model"):
         read({"id": 1, "n": 5}, kind)
+
+
+@pytest.mark.parametrize("has_slots", [True, False])
+def test_missing_field_whose_default_only_pydantic_knows_raises(has_slots: bool) -> None:
+    declared = [("id", PositiveInt), ("tags", list[str], Field(default_factory=list))]
+    kind = make_dataclass("Order", declared, slots=has_slots)
+    assert read({"id": 1, "tags": []}, kind).tags == []
+    with pytest.raises(ValueError, match="Make its class a pydantic model"):
+        read({"id": 1}, kind)
 
 
 def test_alias_is_read_like_the_type_that_it_names() -> None:
@@ -240,6 +453,17 @@ def test_field_that_pydantic_would_misread_in_a_union_raises() -> None:
         assert store_and_read(value, type(value)) == value
         with pytest.raises(ValueError, match=f"its field '{name}' can't be read"):
             store_and_read(value, type(value) | Money)
+
+
+@pytest.mark.parametrize(
+    ("default", "stored"), [(["a", "b"], ["a"]), (["a"], []), ({"a": 1, "b": 2}, {"a": 1})]
+)
+def test_late_field_that_has_lost_elements_does_not_get_them_back(default: Any, stored: object) -> None:
+    late = field(init=False, default_factory=default.copy)
+    kind = make_dataclass("Order", [("id", int), ("tags", type(default), late)])
+    assert read({"id": 1, "tags": default}, kind | Money).tags == default
+    with pytest.raises(ValueError, match="its field 'tags' can't be read"):
+        read({"id": 1, "tags": stored}, kind | Money)
 
 
 def test_type_that_no_library_can_read_raises_type_error() -> None:
