@@ -174,7 +174,10 @@ class SharedStore:
         for group in self.groups:
             for node in group.nodes:
                 node.start()
-            await group.leader()
+            # The confirmation refuses a group that is still starting.
+            for node in group.nodes:
+                await group.until_serving(node)
+                await group.until_caught_up(node)
         if len(self.groups) > 1:
             await self.run_cli("shards", "confirm", "--replace")
 
