@@ -32,6 +32,8 @@ address = f"127.0.0.1:{server.server_port}"
 threading.Thread(target=server.serve_forever, daemon=True).start()
 with Client() as client, client.register("hello", address, ttl=TTL_S, meta={"version": 1}):
     print(f"listening on {address}", flush=True)
-    stop.wait()
+    # stop.wait() could miss the signal: if another thread receives it, nothing wakes this one.
+    while not stop.is_set():
+        time.sleep(0.1)
 time.sleep(DRAIN_S)  # serve clients that have just looked it up
 server.shutdown()

@@ -15,7 +15,7 @@ import hashlib
 import os
 import tempfile
 from collections.abc import Iterator, Mapping, Sequence
-from concurrent.futures import as_completed
+from concurrent.futures import Future, wait
 from contextlib import ExitStack, closing, contextmanager, suppress
 from pathlib import Path
 from typing import IO, Any, cast
@@ -37,6 +37,7 @@ from raftkv.backup.parts import (
 from raftkv.backup.progress import Progress
 from raftkv.backup.tee_reader import TeeReader
 from raftkv.base.fsync import fsync_to_drive
+from raftkv.base.signal_waits import SIGNAL_CHECK_INTERVAL_S
 from raftkv.base.threads import run_in_daemon_thread
 from raftkv.client.requests import Consistency
 from raftkv.errors import FatalNodeError, RaftkvError, Unauthenticated
@@ -331,7 +332,11 @@ def _download_all_groups(
 
     futures = [run_in_daemon_thread(download_group, name) for name in readers_by_group]
     # Wait for every download, and then raise the earliest error, if any.
-    finished = list(as_completed(futures))
+    finished: list[Future[None]] = []
+    for future in futures:
+        future.add_done_callback(finished.append)
+    while len(finished) < len(futures):
+        wait(futures, SIGNAL_CHECK_INTERVAL_S)
     for future in finished:
         future.result()
 

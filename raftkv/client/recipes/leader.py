@@ -3,13 +3,13 @@
 The module also has the checks that validate user-supplied callbacks.
 """
 
-import threading
 from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack, suppress
 from functools import partial
 from typing import Any, NoReturn
 
 from raftkv.base.durations import Duration
+from raftkv.base.signal_waits import InterruptibleEvent
 from raftkv.client.locks.lock import AsyncLeadership
 from raftkv.client.recipes.base import logger
 from raftkv.client.recipes.lifecycle import (
@@ -110,7 +110,7 @@ async def run_as_leader(
         activity: StoppableActivity, leadership: AsyncLeadership, retry_state: RetryState
     ) -> BaseException | None:
         retry_state.record_success()
-        stop_event = threading.Event() if runtime.has_threads else runtime.create_event()
+        stop_event = InterruptibleEvent() if runtime.has_threads else runtime.create_event()
 
         async def signal_on_leadership_loss_or_shutdown() -> None:
             with suppress(ActivityStopped):

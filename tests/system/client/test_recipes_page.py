@@ -15,6 +15,7 @@ import pytest
 
 from raftkv import Client
 from raftkv.testing import LocalCluster
+from tests.support.signals import signal_background_thread
 from tools.harness.pages import ROOT, extract_section, find_code_blocks, read_doc_page
 from tools.harness.waiting import DEADLINE_S
 
@@ -193,7 +194,7 @@ async def test_discovery_recipe_calls_live_instances_and_drops_dead_instances(
     await client.line("1 running")
     await client.line(f"hello from {second}")
     assert "no instance answered\n" not in client.said
-    other.process.terminate()
+    signal_background_thread(other.process.pid)
     await client.line("0 running")
     assert (await other.ends())[0] == 0
     await client.line("no instance answered")

@@ -38,6 +38,7 @@ from raftkv.launcher import reserve_ports
 from raftkv.testing import LocalCluster
 from raftkv.testing.isolation import isolate_clients
 from tests.support.django_site import LONG_TIMEOUTS, run_management_commands, set_up
+from tests.support.signals import signal_background_thread
 from tools.harness.waiting import DEADLINE_S, block_until
 
 set_up()
@@ -380,6 +381,15 @@ def test_sigterm_terminates_child_processes_of_scheduled_function(
         block_until(lambda: client.get("exit codes"), "the end of the children")
         asyncio.run(scheduler.stop())
     assert set(client.get("exit codes").json()) == {-signal.SIGTERM}
+
+
+def test_scheduler_stops_if_background_thread_gets_sigterm(tmp_path: Path, raftkv_endpoints: str) -> None:
+    schedules = {"count": {"CALL": COUNT, "CRON": "@yearly", "TTL": "1h"}}
+    overrides = {"RAFTKV": LONG_TIMEOUTS | {"ENDPOINTS": raftkv_endpoints}, "RAFTKV_SCHEDULES": schedules}
+    with run_management_commands(tmp_path, "raftkv_scheduler", **overrides) as (scheduler,):
+        block_until(lambda: client.leader("schedules/{django.count}/leader"), "the scheduler leads")
+        signal_background_thread(scheduler.process.pid)
+        assert scheduler.process.wait(DEADLINE_S) == 0
 
 
 def test_system_check_accepts_timedelta_as_schedule() -> None:

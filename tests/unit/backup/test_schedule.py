@@ -145,7 +145,7 @@ def test_failed_backup_is_reported_and_retried_with_backoff(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     clock = FakeClock(NOON + timedelta(hours=4.5))
-    monkeypatch.setattr(schedule.time, "sleep", clock.sleep)
+    monkeypatch.setattr(schedule, "sleep_interruptibly", clock.sleep)
     monkeypatch.setattr(schedule, "_utc_now", lambda: clock.now)
     (tmp_path / "raftkv-20260101T000000Z.snap.tmp").touch()  # left by a killed process
     tries: list[str] = []
@@ -171,7 +171,7 @@ def test_schedule_warns_and_keeps_interval_if_listing_omits_new_backup(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     clock = FakeClock(NOON + timedelta(hours=1.5))
-    monkeypatch.setattr(schedule.time, "sleep", clock.sleep)
+    monkeypatch.setattr(schedule, "sleep_interruptibly", clock.sleep)
     monkeypatch.setattr(schedule, "_utc_now", lambda: clock.now)
     monkeypatch.setattr(schedule, "list_backups", lambda _: [])
 
@@ -185,7 +185,7 @@ def test_schedule_warns_and_keeps_interval_if_listing_omits_new_backup(
 
 def test_future_dated_backup_does_not_delay_retry(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     clock = FakeClock(NOON + timedelta(hours=1.5))
-    monkeypatch.setattr(schedule.time, "sleep", clock.sleep)
+    monkeypatch.setattr(schedule, "sleep_interruptibly", clock.sleep)
     monkeypatch.setattr(schedule, "_utc_now", lambda: clock.now)
     next_backup_path(tmp_path, NOON + timedelta(days=365)).write_bytes(A)
     tries: list[str] = []

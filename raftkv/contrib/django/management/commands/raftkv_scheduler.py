@@ -1,6 +1,6 @@
 """The ``manage.py raftkv_scheduler`` command, which runs each configured schedule in its own thread."""
 
-from concurrent.futures import ThreadPoolExecutor, as_completed
+from concurrent.futures import FIRST_EXCEPTION, ThreadPoolExecutor, wait
 from typing import Any
 
 from django.core.management.base import BaseCommand, CommandError
@@ -10,6 +10,9 @@ from raftkv.contrib.django.conf import client
 from raftkv.contrib.django.logs import log_failures_to_stderr
 from raftkv.contrib.django.schedules import load_schedules
 from raftkv.contrib.django.stopping import stop_on_signals
+
+# A signal that another thread receives doesn't wake the main thread, which must run its handler.
+_SIGNAL_CHECK_INTERVAL_S = 1.0
 
 
 class Command(BaseCommand):
@@ -25,13 +28,13 @@ class Command(BaseCommand):
         with ThreadPoolExecutor(len(schedules)) as executor:
             try:
                 names_by_future = {executor.submit(run): name for name, run in schedules.items()}
-                for future in as_completed(names_by_future):
-                    try:
-                        future.result()
-                    except (raftkv.RaftkvError, TypeError, ValueError) as error:
-                        raise CommandError(
-                            f"The schedule {names_by_future[future]!r} can't run: {error}"
-                        ) from error
+                while names_by_future:
+                    for future in wait(names_by_future, _SIGNAL_CHECK_INTERVAL_S, FIRST_EXCEPTION).done:
+                        name = names_by_future.pop(future)
+                        try:
+                            future.result()
+                        except (raftkv.RaftkvError, TypeError, ValueError) as error:
+                            raise CommandError(f"The schedule {name!r} can't run: {error}") from error
             finally:
                 # If one schedule fails, stop the others too.
                 client.stop()
