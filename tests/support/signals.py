@@ -7,8 +7,10 @@ thread, so a program that waits there without a time limit never stops.
 import os
 import signal
 import sys
+import threading
 from collections import deque
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from tools.harness.waiting import block_until
@@ -27,7 +29,7 @@ def signal_background_thread(pid: int) -> None:
         return
 
     def try_to_signal() -> bool:
-        wait_until_main_thread_is_idle(pid)
+        _wait_until_main_thread_is_idle(pid)
         thread_ids = {int(thread.name) for thread in Path(f"/proc/{pid}/task").iterdir()}
         for thread_id in sorted(thread_ids - {pid}):
             with suppress(ProcessLookupError):  # the thread has ended
@@ -38,7 +40,26 @@ def signal_background_thread(pid: int) -> None:
     block_until(try_to_signal, "a background thread")
 
 
-def wait_until_main_thread_is_idle(pid: int) -> None:
+@contextmanager
+def require_signal_handling_before(function: Callable[..., object]) -> Iterator[Callable[..., object]]:
+    """Yield a wrapper for a background thread, which first gets a signal and waits for its handler."""
+    handled = []
+
+    def call(*arguments: object, **options: object) -> object:
+        _wait_until_main_thread_is_idle(os.getpid())
+        signal.pthread_kill(threading.get_ident(), signal.SIGUSR1)
+        block_until(lambda: handled, "the signal handler")
+        return function(*arguments, **options)
+
+    previous_handler = signal.signal(signal.SIGUSR1, lambda signum, _: handled.append(signum))
+    try:
+        yield call
+    finally:
+        signal.signal(signal.SIGUSR1, previous_handler)
+    assert handled, "the function wasn't called"
+
+
+def _wait_until_main_thread_is_idle(pid: int) -> None:
     """Wait until the process's main thread is found asleep several times in a row. This needs Linux."""
     states = deque(maxlen=_IDLE_POLLS)
 

@@ -12,6 +12,7 @@ import pytest
 from raftkv.backup import BackupError, s3
 from raftkv.backup.continuous.bucket import BackupBucket
 from tests.support.s3 import use_s3_at
+from tests.support.signals import require_signal_handling_before
 from tools.harness.certificates import node_files
 
 CONTENT = os.urandom(300_000)
@@ -92,6 +93,15 @@ def test_slow_upload_does_not_time_out_while_server_responds_to_probes(
     server.checks_before_upload = 5
     bucket.create("one", CONTENT)
     assert bucket.read("one") == CONTENT
+
+
+def test_signal_handler_runs_during_upload_if_upload_thread_gets_signal(
+    server: Server, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(s3, "STALL_TIMEOUT_S", 3600)
+    with require_signal_handling_before(s3.S3Store.put) as put:
+        monkeypatch.setattr(s3.S3Store, "put", put)
+        BackupBucket.from_url("s3://a/b").create("one", CONTENT)
 
 
 def test_interrupted_download_is_retried_up_to_three_times(server: Server) -> None:

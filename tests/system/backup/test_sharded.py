@@ -1,9 +1,6 @@
 """Tests for all-or-nothing backups of a sharded store, including during shard moves."""
 
 import json
-import os
-import signal
-import threading
 from collections.abc import Iterator
 from itertools import chain, repeat
 from pathlib import Path
@@ -21,8 +18,8 @@ from tests.support.api.node import FakeService
 from tests.support.backup.commands import run_backup, run_cli, run_restore
 from tests.support.loop_thread import LoopThread
 from tests.support.pipes import open_text_pipe
-from tests.support.signals import wait_until_main_thread_is_idle
-from tools.harness.waiting import DEADLINE_S, block_until
+from tests.support.signals import require_signal_handling_before
+from tools.harness.waiting import DEADLINE_S
 
 UNMOVED_KEY = "stays"  # a key of a shard that doesn't move
 
@@ -137,21 +134,9 @@ def test_backup_that_misses_moving_shard_is_retried_up_to_attempt_limit(
 def test_signal_handler_runs_during_download_if_download_thread_gets_signal(
     groups: GroupPair, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    handled = []
-    download_snapshot = GroupReader.download_snapshot
-
-    def download_after_signal(*arguments: Any, **options: Any) -> Any:
-        wait_until_main_thread_is_idle(os.getpid())
-        signal.pthread_kill(threading.get_ident(), signal.SIGUSR1)
-        block_until(lambda: handled, "the handler")
-        return download_snapshot(*arguments, **options)
-
-    monkeypatch.setattr(GroupReader, "download_snapshot", download_after_signal)
-    previous_handler = signal.signal(signal.SIGUSR1, lambda signum, _: handled.append(signum))
-    try:
+    with require_signal_handling_before(GroupReader.download_snapshot) as download_snapshot:
+        monkeypatch.setattr(GroupReader, "download_snapshot", download_snapshot)
         result = run_backup(tmp_path / "b", endpoints=groups.other.url)
-    finally:
-        signal.signal(signal.SIGUSR1, previous_handler)
     assert result.exit_code == 0, result.output
 
 
