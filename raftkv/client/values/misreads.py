@@ -5,16 +5,18 @@ Most are needed because msgspec writes dataclasses, and ignores pydantic's setti
 
 import json
 from collections import Counter
-from collections.abc import Callable, Container, Iterator
+from collections.abc import Callable, Container, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import fields, is_dataclass
-from functools import partial
+from functools import lru_cache, partial
 from typing import Any, TypeVar, get_origin
 
 lazy import msgspec
 lazy from pydantic import TypeAdapter, ValidationError
 
+from raftkv.client.values.model_walk import find_models
 from raftkv.client.values.models import (
+    CACHED_TYPES,
     FieldPath,
     MisreadFieldError,
     Reader,
@@ -52,8 +54,7 @@ def refuse_conversions(read: Reader, adapter: TypeAdapter[Any], kind: Any, parts
     """Make ``read`` as strict as msgspec with the fields that pydantic has no say in: ``true`` is no 1."""
     if any(map(has_pydantic_schema, list_direct_parts(kind))):
         return read
-    validated = filter(_has_own_validation, _list_written_classes(parts))
-    lax_names = list_fields_with(parts, has_pydantic_schema).union(*map(list_fields, validated))
+    is_lax = lru_cache(maxsize=CACHED_TYPES)(partial(_is_lax, kind, parts))
 
     def read_strictly(data: bytes) -> Any:
         # In strict mode, a model may choose another member of a union. So only the errors count.
@@ -62,7 +63,8 @@ def refuse_conversions(read: Reader, adapter: TypeAdapter[Any], kind: Any, parts
             adapter.validate_json(data, strict=True, by_alias=True, by_name=True)
         except ValidationError as error:
             for fault in error.errors():
-                if isinstance(fault["input"], str | int | float) and lax_names.isdisjoint(fault["loc"]):
+                location = tuple(step for step in fault["loc"] if isinstance(step, str))
+                if isinstance(fault["input"], str | int | float) and not is_lax(location):
                     raise MisreadFieldError(fault["loc"], fault["msg"]) from None
         return value
 
@@ -87,14 +89,42 @@ def list_fields_with(parts: list[Any], is_wanted: Callable[[Any], object]) -> se
     """Return the names of the fields whose type has a wanted part. A type variable may stand for one."""
     classes = [part for part in parts if isinstance(part, type) and not is_pydantic(part)]
     may_bind = any(map(is_wanted, parts))
-    return {
-        name
-        for kind in classes
-        for name, hint in list_fields(kind).items()
-        if any(
-            is_wanted(part) or (may_bind and isinstance(part, TypeVar)) for part in list_direct_parts(hint)
-        )
-    }
+    declared = [field for kind in classes for field in list_fields(kind).items()]
+    return {name for name, hint in declared if _has_part(hint, is_wanted, may_bind)}
+
+
+def _has_part(hint: Any, is_wanted: Callable[[Any], object], may_bind: bool) -> bool:
+    parts = list_direct_parts(hint)
+    return any(is_wanted(part) or (may_bind and isinstance(part, TypeVar)) for part in parts)
+
+
+def _is_lax(kind: Any, parts: list[Any], location: tuple[str, ...]) -> bool:
+    """Return whether pydantic has a say in a field on the way to an error's location.
+
+    Besides the names of fields, a location has the keys of dicts and the tags of unions.
+    """
+    may_bind_schema = any(map(has_pydantic_schema, parts))
+    hints = {id(kind): kind}
+    for step in location:
+        outer_hints, hints = hints, {}
+        for hint in outer_hints.values():
+            direct = list_direct_parts(hint)
+            if any(isinstance(part, TypeVar) for part in direct):
+                direct += parts
+            owners = [part for part in direct if isinstance(part, type) and step in list_fields(part)]
+            for owner in owners:
+                inner = list_fields(owner)[step]
+                if _has_own_validation(owner) or _has_part(inner, has_pydantic_schema, may_bind_schema):
+                    return True
+                hints[id(inner)] = inner
+            if not owners or any(map(_is_mapping, direct)):
+                hints[id(hint)] = hint
+    return False
+
+
+def _is_mapping(part: Any) -> bool:
+    origin = get_origin(part)
+    return isinstance(origin, type) and issubclass(origin, Mapping)
 
 
 def _list_written_classes(parts: list[Any]) -> list[Any]:
@@ -136,8 +166,10 @@ def _read_and_compare_fields(read: Reader, late: set[str], binary: set[str], dat
     value = read(data)
     stored, document = json.loads(data), _dump(value)
     if stored != document:
-        for path, _ in _summarize_fields(stored, late) - _summarize_fields(document, late):
-            raise MisreadFieldError(path, _MISREAD)
+        for path, _ in _summarize_fields(stored, late).keys() - _summarize_fields(document, late).keys():
+            # Another class may have an ordinary field with that name.
+            if path[-1] in list_late_fields([type(found.model) for found in find_models(value)]):
+                raise MisreadFieldError(path, _MISREAD)
         for path in _find_changed_fields(stored, document, binary):
             raise MisreadFieldError(path, _MISREAD)
     return value
@@ -221,10 +253,10 @@ def _find_changed_fields(before: object, after: object, names: Container[object]
             yield path[: ends[-1]]
 
 
-def _summarize_fields(document: object, names: Container[object]) -> set[tuple[FieldPath, object]]:
+def _summarize_fields(document: object, names: Container[object]) -> Counter[tuple[FieldPath, object]]:
     """Return the paths and the contents of the fields with these names, regardless of any order."""
     members = _list_members(document, names, ())
-    return {(path, frozenset(Counter(_list_scalars(part, ())).items())) for path, part in members}
+    return Counter((path, frozenset(Counter(_list_scalars(part, ())).items())) for path, part in members)
 
 
 def _list_members(

@@ -2,8 +2,8 @@
 
 A class is best read by the library that wrote it. But a type may mix the libraries, and each ignores the
 other's constraints. Only pydantic reads a union of untagged classes, and only msgspec reads a struct. So one
-library reads, ``constraints.py`` checks the other's annotations, and ``misreads.py`` checks what pydantic
-would get wrong. Ordinary types need no such check.
+library reads, ``constraints.py`` checks the other's annotations, ``misreads.py`` checks what pydantic would
+get wrong, and ``field_options.py`` what msgspec would. Ordinary types need no such check.
 """
 
 import json
@@ -20,6 +20,7 @@ lazy import msgspec
 lazy from pydantic import TypeAdapter
 
 from raftkv.client.values.constraints import Constraints, describe_failure, is_pydantic_annotation
+from raftkv.client.values.field_options import FieldOptions
 from raftkv.client.values.misreads import (
     add_guards,
     list_fields_with,
@@ -102,7 +103,7 @@ def _list_fields_with_options(parts: list[Any]) -> set[str]:
 
 def _build_msgspec_reader(kind: Any, parts: list[Any]) -> Reader:
     decode = msgspec.json.Decoder(kind, dec_hook=_read_field).decode
-    return Constraints.of_pydantic(kind, parts).add_to(decode)
+    return Constraints.of_pydantic(kind, parts).add_to(FieldOptions(kind).add_to(decode))
 
 
 def _read_field(kind: Any, value: Any) -> object:
@@ -146,6 +147,7 @@ def _build_combined_reader(kind: Any, parts: list[Any]) -> Reader:
     except TypeError:
         return read_with_pydantic
     read_other_form = refuse_conversions(read_with_pydantic, adapter, kind, parts)
+    options = FieldOptions(kind)
     with_options = _list_fields_with_options(parts)
     has_other_forms = with_options or any(map(_is_read_by_pydantic, parts))
 
@@ -156,6 +158,7 @@ def _build_combined_reader(kind: Any, parts: list[Any]) -> Reader:
             if not has_other_forms:
                 raise
             return read_other_form(data)
+        options.apply(value, data)
         try:
             validated = validate(data)
         except ValueError, TypeError, AttributeError:  # pydantic may have misread a field.

@@ -12,6 +12,7 @@ import msgspec
 import pydantic
 import pytest
 from pydantic import BaseModel, Field, PositiveInt, StringConstraints
+from pydantic.alias_generators import to_camel
 
 from raftkv import Item
 from raftkv.client.encoding import encode_value
@@ -150,6 +151,17 @@ def test_annotation_of_one_field_does_not_make_others_lax(
     assert read({"price": valid, "other": stored}, kind).price == msgspec.convert(valid, hint)
     with pytest.raises(ValueError, match=r"(?i)price|decimal"):
         read({"price": invalid, "other": stored}, kind)
+
+
+def test_field_is_not_lax_because_a_validated_one_has_its_name() -> None:
+    words = Annotated[list[str], pydantic.BeforeValidator(str.split)]
+    inner = make_dataclass("Inner", [("name", int)])
+    order = make_dataclass("Order", [("name", words), ("inner", inner), ("counts", dict[str, int])])
+    valid = {"name": "a b", "inner": {"name": 1}, "counts": {"name": 2}}
+    assert read({"inner": valid}, dict[str, order]) == {"inner": order(["a", "b"], inner(1), {"name": 2})}
+    for name in ("inner", "counts"):
+        with pytest.raises(ValueError, match=rf"its field '{name}\.name' can't be read"):
+            read(valid | {name: {"name": True}}, order)
 
 
 def test_validator_outside_of_all_classes_changes_the_value() -> None:
@@ -367,13 +379,152 @@ def test_options_of_a_field_in_a_dataclass_are_never_ignored(
         read({"id": 1, "n": 5}, kind)
 
 
-@pytest.mark.parametrize("has_slots", [True, False])
-def test_missing_field_whose_default_only_pydantic_knows_raises(has_slots: bool) -> None:
-    declared = [("id", PositiveInt), ("tags", list[str], Field(default_factory=list))]
-    kind = make_dataclass("Order", declared, slots=has_slots)
-    assert read({"id": 1, "tags": []}, kind).tags == []
+def nest(inner: Any, outer: str) -> Any:
+    """Return a class whose field ``body`` is a list of ``inner``. Each needs another reader."""
+    body = ("body", list[inner])
+    return {
+        "dataclass": lambda: make_dataclass("Outer", [body]),
+        "annotated": lambda: make_dataclass("Outer", [body, ("id", PositiveInt, 1)]),
+        "late": lambda: make_dataclass("Outer", [body, ("id", int, field(init=False, default=1))]),
+        "struct": lambda: msgspec.defstruct("Outer", [body]),
+    }[outer]()
+
+
+in_each_outer_class = pytest.mark.parametrize("outer", ["dataclass", "annotated", "late", "struct"])
+with_each_decorator = pytest.mark.parametrize(
+    "decorate",
+    [dataclass, dataclass(slots=True, frozen=True), pydantic.dataclasses.dataclass],
+    ids=["plain", "frozen", "pydantic"],
+)
+
+
+@in_each_outer_class
+@with_each_decorator
+def test_missing_field_gets_the_default_of_its_field_function(decorate: Any, outer: str) -> None:
+    @decorate
+    class Post:
+        tags: list[str] = Field(default_factory=list)
+        likes: int = Field(default=5)
+
+    first, second, full = read({"body": [{}, {}, {"tags": ["a"], "likes": 1}]}, nest(Post, outer)).body
+    assert (first.tags, first.likes, full.tags, full.likes) == ([], 5, ["a"], 1)
+    assert first.tags is not second.tags
+
+
+@in_each_outer_class
+@with_each_decorator
+def test_missing_field_raises_if_its_default_cannot_be_filled_in(decorate: Any, outer: str) -> None:
+    @decorate
+    class Required:
+        tags: list[str] = Field(description="has no default")
+
+    @decorate
+    class Computed:
+        tags: list[str] = Field(default_factory=list)
+
+        def __post_init__(self) -> None:
+            pass
+
+    for kind in (Required, Computed):
+        assert read({"body": [{"tags": []}]}, nest(kind, outer)).body[0].tags == []
+        with pytest.raises(ValueError, match=r"'body\.tags' can't be read: it is missing"):
+            read({"body": [{}]}, nest(kind, outer))
+
+
+@in_each_outer_class
+@pytest.mark.parametrize("decorate", [dataclass, pydantic.dataclasses.dataclass])
+def test_mutable_default_is_not_shared_and_its_changes_are_stored(decorate: Any, outer: str) -> None:
+    @decorate
+    class User:
+        roles: list[str] = Field(default=[])
+
+    kind = nest(User, outer)
+    value = read({"body": [{}, {}]}, kind)
+    value.body[0].roles.append("admin")
+    assert [user.roles for user in store_and_read(value, kind).body] == [["admin"], []]
+    assert read({"body": [{}]}, kind).body[0].roles == []
+
+
+def test_default_is_not_filled_in_after_hashing_or_without_its_validation() -> None:
+    tag = make_dataclass("Tag", [("weight", int, Field(default=1))], frozen=True)
+    price = make_dataclass("Price", [("amount", Decimal, Field(default="9.99", validate_default=True))])
+    assert read([{"weight": 2}], frozenset[tag]) == {tag(2)}
+    for kind in (frozenset[tag], list[price]):
+        with pytest.raises(ValueError, match="only pydantic can set its default"):
+            read([{}], kind)
     with pytest.raises(ValueError, match="Make its class a pydantic model"):
-        read({"id": 1}, kind)
+        read([1, {}], tuple[PositiveInt, price])
+
+
+def test_stored_field_keeps_its_value_if_post_init_reorders_its_models() -> None:
+    @dataclass
+    class Node:
+        rank: int = Field(default=0, alias="Rank")
+
+    @dataclass
+    class Root:
+        children: list[Node]
+        first: Node | None = None
+
+        def __post_init__(self) -> None:
+            self.children.reverse()
+            self.first = self.children[0]
+
+    root = read({"children": [{}, {"rank": 2}], "Rank": 9}, Root)
+    assert [child.rank for child in root.children] == [2, 0]
+
+
+@in_each_outer_class
+@with_each_decorator
+@pytest.mark.parametrize("alias", ["isAdmin", pydantic.AliasChoices("root", pydantic.AliasPath("isAdmin"))])
+def test_field_under_its_alias_is_never_read_as_its_default(decorate: Any, outer: str, alias: Any) -> None:
+    @decorate
+    class Annotation:
+        is_admin: Annotated[bool, Field(validation_alias=alias)] = False
+
+    @decorate
+    class Default:
+        is_admin: bool = Field(default=False, validation_alias=alias)
+
+    @pydantic.with_config(alias_generator=to_camel)
+    @dataclass
+    class Generated:
+        is_admin: bool = False
+
+    users = [{"is_admin": True, "unknown": 1}, {"is_admin": False}, {}]
+    for kind in (nest(Annotation, outer), nest(Default, outer), nest(Generated, outer)):
+        assert [user.is_admin for user in read({"body": users}, kind).body] == [True, False, False]
+        with pytest.raises(ValueError, match=r"'body\.isAdmin' can't be read: that is an alias"):
+            read({"body": [*users, {"isAdmin": True}]}, kind)
+
+
+def test_other_elements_do_not_hide_a_field_that_the_libraries_read_differently() -> None:
+    class User(TypedDict):
+        admin: NotRequired[Annotated[bool, Field(alias="isAdmin")]]
+
+    assert read([{"admin": True}, {}], list[User]) == [{"admin": True}, {}]
+    with pytest.raises(ValueError, match="read it differently"):
+        read([{"admin": True}, {"isAdmin": True}], list[User])
+
+
+def test_alias_counts_only_in_an_object_of_its_class() -> None:
+    inner = make_dataclass("Inner", [("n", int, Field(default=0, alias="body"))])
+    group = TypedDict("group", {"one": inner})  # noqa: UP013 - a local annotation
+    declared = [("body", inner), ("by_day", dict[datetime, inner]), ("group", group)]
+    kind = msgspec.defstruct("Outer", declared, rename="camel")
+    day = "2030-01-02T00:00:00+00:00"
+
+    def build(body: object, of_day: object, one: object) -> object:
+        return {"body": body, "byDay": {day: of_day}, "group": {"other": {"body": 9}, "one": one}}
+
+    value = read(build({"n": 1, "body": 1}, {"removed": {"body": 2}}, {}), kind)
+    assert value == kind(inner(1), {datetime.fromisoformat(day): inner(0)}, {"one": inner(0)})
+    aliased = {"body": 1}
+    for document in (build(aliased, {}, {}), build({}, aliased, {}), build({}, {}, aliased)):
+        with pytest.raises(ValueError, match=r"\.body' can't be read: that is an alias"):
+            read(document, kind)
+    with pytest.raises(ValueError, match="that is an alias"):
+        Item("k", rb'{"b\u006fdy": 1}', 1, 1, 1).json(inner)
 
 
 def test_alias_is_read_like_the_type_that_it_names() -> None:
@@ -464,6 +615,12 @@ def test_late_field_that_has_lost_elements_does_not_get_them_back(default: Any, 
     assert read({"id": 1, "tags": default}, kind | Money).tags == default
     with pytest.raises(ValueError, match="its field 'tags' can't be read"):
         read({"id": 1, "tags": stored}, kind | Money)
+
+
+def test_ordinary_field_may_have_the_name_of_a_late_one_in_another_class() -> None:
+    identity = make_dataclass("Identity", [("number", int), ("version", int, 0)])
+    order = make_dataclass("Order", [("id", identity)])
+    assert read({"id": {"number": 1}}, Ticket | order) == order(identity(1))
 
 
 def test_type_that_no_library_can_read_raises_type_error() -> None:
