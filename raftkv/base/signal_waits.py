@@ -1,4 +1,4 @@
-"""Waits for the main thread that can't keep a signal handler from running.
+"""Waits that let signal handlers run while the main thread is blocked in them.
 
 Python runs handlers only in the main thread, but the kernel may deliver a signal to any thread, and often
 picks one that is starting another. Nothing then wakes the main thread. On Windows, not even Ctrl-C interrupts

@@ -6,7 +6,7 @@ from functools import cache
 from typing import Any, TypeVar
 
 from raftkv.client.values.model_walk import FoundModel, find_models
-from raftkv.client.values.models import MisreadFieldError, Reader, is_pydantic
+from raftkv.client.values.models import MisreadFieldError, Reader, is_handled_by_msgspec, is_pydantic
 from raftkv.client.values.type_hints import list_direct_parts, list_fields, list_parts
 
 _WAY_OUT = "Make its class a pydantic model"
@@ -51,7 +51,7 @@ class FieldOptions:
 
     def _list_fields_to_search(self, kind: Any) -> list[str]:
         """Return the fields in which msgspec may have read a dataclass with options."""
-        if not _is_read_by_msgspec(kind):
+        if not is_handled_by_msgspec(kind):
             return []
         wanted = [*self._defaults, *self._aliases]
         return [
@@ -61,12 +61,8 @@ class FieldOptions:
         ]
 
 
-def _is_read_by_msgspec(kind: Any) -> bool:
-    return is_dataclass(kind) or not is_pydantic(kind)
-
-
 def _list_read_parts(kind: Any) -> list[Any]:
-    return list_parts(kind, enters=_is_read_by_msgspec)
+    return list_parts(kind, enters=is_handled_by_msgspec)
 
 
 def _is_field_info(part: object) -> bool:

@@ -23,6 +23,7 @@ from raftkv.client.values.models import (
     dump_any,
     dump_model,
     has_pydantic_schema,
+    is_handled_by_msgspec,
     is_model,
     is_pydantic,
     list_schemas,
@@ -129,14 +130,10 @@ def _is_mapping(part: Any) -> bool:
 
 def _list_written_classes(parts: list[Any]) -> list[Any]:
     """Return the classes that msgspec writes. These include the pydantic dataclasses within the others."""
-
-    def is_written(kind: object) -> bool:
-        return is_dataclass(kind) or not is_pydantic(kind)
-
     origins = [(part, get_origin(part) or part) for part in parts]
     outer = tuple(part for part, origin in origins if has_fields(origin) and not is_pydantic(origin))
-    inner = list_parts(tuple[*outer], enters=is_written)  # type: ignore[valid-type]
-    return [part for part in inner if has_fields(part) and is_written(part)]
+    inner = list_parts(tuple[*outer], enters=is_handled_by_msgspec)  # type: ignore[valid-type]
+    return [part for part in inner if has_fields(part) and is_handled_by_msgspec(part)]
 
 
 def _has_own_validation(kind: Any) -> bool:
@@ -166,13 +163,20 @@ def _read_and_compare_fields(read: Reader, late: set[str], binary: set[str], dat
     value = read(data)
     stored, document = json.loads(data), _dump(value)
     if stored != document:
-        for path, _ in _summarize_fields(stored, late).keys() - _summarize_fields(document, late).keys():
-            # Another class may have an ordinary field with that name.
-            if path[-1] in list_late_fields([type(found.model) for found in find_models(value)]):
+        changed = _summarize_fields(stored, late).keys() - _summarize_fields(document, late).keys()
+        ordinary = _list_ordinary_fields(value) if changed else set()
+        for path, _ in changed:
+            if path[-1] not in ordinary:
                 raise MisreadFieldError(path, _MISREAD)
         for path in _find_changed_fields(stored, document, binary):
             raise MisreadFieldError(path, _MISREAD)
     return value
+
+
+def _list_ordinary_fields(value: object) -> set[str]:
+    """Return the names of the fields of a value's models, except those that any has with ``init=False``."""
+    classes: list[Any] = list({type(found.model) for found in find_models(value)})
+    return {name for kind in classes for name in list_fields(kind)} - list_late_fields(classes)
 
 
 def _read_and_check_validators(read: Reader, hints: dict[object, list[Any]], data: bytes) -> Any:

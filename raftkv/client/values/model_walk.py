@@ -49,7 +49,7 @@ def find_models(
         elif isinstance(part, (Mapping, *_COLLECTIONS)):
             is_hashed = is_hashed or isinstance(part, set | frozenset)
             elements = part.values() if isinstance(part, Mapping) else part
-            forms = chain(_list_forms(part, form), repeat(None))
+            forms = chain(_list_stored_elements(part, form), repeat(None))
             pending += zip(elements, forms, repeat(path), repeat(is_hashed), strict=False)
 
 
@@ -58,7 +58,7 @@ def _get_stored_name(kind: Any, name: str) -> Any:
     return renamed[kind.__struct_fields__.index(name)] if renamed else name
 
 
-def _list_forms(collection: Any, stored: object) -> Iterable[object]:
+def _list_stored_elements(collection: Any, stored: object) -> Iterable[object]:
     """Return the JSON of a collection's elements, or of a mapping's values."""
     if isinstance(collection, Mapping) and isinstance(stored, dict):
         # A ``TypedDict`` drops unknown keys, and other mappings may convert theirs.

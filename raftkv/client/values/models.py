@@ -51,6 +51,11 @@ def is_pydantic(kind: object) -> bool:
     return hasattr(kind, "__pydantic_validator__")
 
 
+def is_handled_by_msgspec(kind: Any) -> bool:
+    """Return whether msgspec writes and reads a class that it finds in a plain dataclass or a struct."""
+    return is_dataclass(kind) or not is_pydantic(kind)
+
+
 def has_pydantic_schema(kind: object) -> bool:
     """Return whether ``kind`` is a model of pydantic, or another of its types, such as ``HttpUrl``."""
     return is_pydantic(kind) or hasattr(kind, "__get_pydantic_core_schema__")

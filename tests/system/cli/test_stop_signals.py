@@ -31,6 +31,14 @@ async def work(*_):
 async def run_async(start):
     async with raftkv.AsyncClient(timeout=120) as client:
         await start(client)
+async def watch_until_sigterm(client):
+    asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, client.stop)
+    await client.grant(3600)
+    async for _ in client.watch('w'):
+        pass
+def join_in_steps(function):
+    (thread := threading.Thread(target=function)).start()
+    while thread.is_alive(): thread.join(1)
 def stop_on_sigterm():
     signal.signal(signal.SIGTERM, lambda *_: client.stop())
     client.grant(3600)
@@ -43,6 +51,8 @@ PROGRAM_ENDINGS = [
     "client.queue('q', ttl=3600).work(print, concurrency=2)",
     "stop_on_sigterm(); list(client.watch('w'))",
     "stop_on_sigterm(); list(client.follow_instances('s'))",
+    "stop_on_sigterm(); join_in_steps(lambda: list(client.watch('w')))",
+    "asyncio.run(run_async(watch_until_sigterm))",
     "asyncio.run(run_async(lambda client: client.schedule('s', '@yearly', work, ttl=3600)))",
     "asyncio.run(run_async(lambda client: client.queue('q', ttl=3600).work(work)))",
 ]

@@ -2,7 +2,7 @@
 
 import json
 from collections import Counter
-from dataclasses import dataclass, field, make_dataclass
+from dataclasses import asdict, dataclass, field, make_dataclass
 from datetime import UTC, date, datetime, timedelta
 from decimal import Decimal
 from typing import Annotated, Any, Literal, NamedTuple, NewType, NotRequired, TypedDict
@@ -621,6 +621,13 @@ def test_ordinary_field_may_have_the_name_of_a_late_one_in_another_class() -> No
     identity = make_dataclass("Identity", [("number", int), ("version", int, 0)])
     order = make_dataclass("Order", [("id", identity)])
     assert read({"id": {"number": 1}}, Ticket | order) == order(identity(1))
+
+
+def test_misread_late_field_raises_even_if_a_validator_replaces_its_model() -> None:
+    kind = Annotated[Ticket | Money, pydantic.AfterValidator(asdict)]
+    assert read({"seat": 1, "id": 0}, kind) == {"seat": 1, "id": 0}
+    with pytest.raises(ValueError, match="its field 'id' can't be read"):
+        read({"seat": 1, "id": 5}, kind)
 
 
 def test_type_that_no_library_can_read_raises_type_error() -> None:
